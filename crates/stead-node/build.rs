@@ -9,8 +9,8 @@ const GLIBC: (u32, u32) = (2, 36);
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    let is_own = env::var_os("HOST") == env::var_os("TARGET");
-    if is_own && glibc().is_some_and(|version| version >= GLIBC) {
+    let is_native = env::var_os("HOST") == env::var_os("TARGET");
+    if is_native && glibc().is_some_and(|version| version >= GLIBC) {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
 }

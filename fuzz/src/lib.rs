@@ -15,8 +15,8 @@ use stead_agent::{
 use stead_fleet::{
     database::{Log, replay::replay, sqlite::Database},
     health::look::{age_in_message, ages_in_table},
-    note::Note,
-    upgrade::kernel::Kernels,
+    note::EvacuationRecord,
+    upgrade::kernel::HostKernels,
 };
 use stead_image::{
     ImageError,
@@ -38,12 +38,12 @@ use stead_incus::{
 use stead_machine::parsers::{MetadataService, firecracker_refusal};
 use stead_metal::{
     dhcp::{self, Offer},
-    tftp::{Heard, Request, Transfer},
+    tftp::{Reply, Request, Transfer},
 };
 use stead_model::{
     ClusterSpec, Failure, MachineFile, NodeSpec, PodFile, Recipe, agent,
     kubeadm::translate,
-    metal::Choice,
+    metal::BootChoice,
     programs::{VersionOf, VersionPart},
 };
 use stead_node::api::{Route, route};
@@ -55,10 +55,10 @@ use stead_os::{
 };
 use stead_placement::{Policy, check, place, plan};
 use stead_switch::{
-    control::{self, Answer},
-    frame::{FrameReader, FrameWatch, MAX_FRAME_BYTES, TooLong, announced},
+    control::{self, Response},
+    frame::{FrameReader, FrameTracker, MAX_FRAME_BYTES, TooLong, length_prefix},
     switch::{Machine, Switch},
-    vhost::{message, rehearsal::rehearse},
+    vhost::{message, rehearsal::loopback},
 };
 use tokio_tungstenite::tungstenite::{
     Message, WebSocket,
@@ -158,13 +158,13 @@ pub fn cluster_file(data: &[u8]) {
             let nodes = cluster.resolve();
             assert_eq!(nodes.len(), cluster.node_names().len());
             // Bonds and VLANs have the address of their link.
-            let wires = nodes.iter().flat_map(|n| &n.nics).filter(|i| i.is_wire());
+            let wires = nodes.iter().flat_map(|n| &n.nics).filter(|i| i.is_physical());
             let mut macs: Vec<_> = wires.map(|i| i.mac).collect();
             let all = macs.len();
             macs.sort();
             macs.dedup();
             assert_eq!(macs.len(), all, "two interfaces have the same hardware address");
-            if let Ok(topology) = stead_model::Topology::of(&cluster) {
+            if let Ok(topology) = stead_model::Topology::from_spec(&cluster) {
                 assert_eq!(topology.nodes.len(), nodes.len());
             }
         }
@@ -358,15 +358,15 @@ pub fn oci_layout(data: &[u8]) {
     let documents: Vec<&[u8]> = text.split("\n---\n").map(str::as_bytes).collect();
     let (index, others) = (documents[0], &documents[1..]);
     let any = |n: u64| {
-        let missing = || ImageError::Input { subject: "layout".into(), why: "has no such document".into() };
+        let missing = || ImageError::Input { subject: "layout".into(), reason: "has no such document".into() };
         let at = n.checked_rem(others.len() as u64).ok_or_else(missing)?;
         Ok(others[usize::try_from(at).unwrap_or(0)].to_vec())
     };
     for reference in [None, Some("v1".to_owned())] {
-        let wanted = oci::Wanted { architecture: "amd64".into(), reference };
+        let wanted = oci::Selector { architecture: "amd64".into(), reference };
         let chosen = [
             oci::choose(index, &wanted, &|descriptor| any(descriptor.size).map(Some)),
-            oci::choose_saved(index, &wanted, &|name| any(name.len() as u64)),
+            oci::choose_docker(index, &wanted, &|name| any(name.len() as u64)),
         ];
         for result in chosen {
             match result {
@@ -410,7 +410,7 @@ pub fn one_document(data: &[u8]) {
         assert!(nic.bridge.iter().chain(&nic.target).all(|n| plain(n) && !n.starts_with('-')));
     }
     let facts = instance::Facts { pool: "default".into(), ..Default::default() };
-    if let Ok((wanted, _)) = instance::wanted(&vm, &kept, &facts) {
+    if let Ok((wanted, _)) = instance::build_spec(&vm, &kept, &facts) {
         assert_eq!(wanted.config.get(instance::STATUS_KEY).map(String::as_str), Some("0"));
         let (again, _) = document::read(&kept).expect("what is kept of a document can be read");
         assert_eq!(again, vm);
@@ -550,13 +550,13 @@ pub fn fleet_answers(data: &[u8]) {
     let ages = ages_in_table(&text);
     assert!(ages.len() <= text.lines().count());
     let _ = age_in_message(&text);
-    if let Some(kernels) = Kernels::of(&text) {
+    if let Some(kernels) = HostKernels::parse(&text) {
         // What runs is not newer than itself.
-        let same = Kernels { newest: Some(kernels.running.clone()), running: kernels.running };
+        let same = HostKernels { newest: Some(kernels.running.clone()), running: kernels.running };
         assert!(!same.is_outdated());
     }
     let config = [(stead_fleet::note::KEY.to_owned(), text.into_owned())].into();
-    let _ = Note::read(&Member { config, ..Member::default() });
+    let _ = EvacuationRecord::read(&Member { config, ..Member::default() });
 }
 
 /// A metrics text is refused with the number of the bad line, or each of its lines is a sample or a comment.
@@ -579,14 +579,14 @@ pub fn mountinfo(data: &[u8]) {
     assert!(mounts.len() <= data.split(|b| *b == b'\n').count());
     for mount in &mounts {
         assert!(mount.at.as_os_str().len() + mount.source.as_os_str().len() < data.len());
-        let holding = mountinfo::holding(&mounts, &mount.at).expect("a mount point is on a mount");
+        let holding = mountinfo::containing(&mounts, &mount.at).expect("a mount point is on a mount");
         assert_eq!(holding.at.components().count(), mount.at.components().count());
     }
 }
 
 /// A program or a go.mod. An interpreter is a path out of the file; versions are those that the text has.
 pub fn program_files(data: &[u8]) {
-    if let Some(interpreter) = elf::program(data).interpreter() {
+    if let Some(interpreter) = elf::identify(data).interpreter() {
         assert!(interpreter.len() <= 3 * data.len());
     }
     let Ok(text) = std::str::from_utf8(data) else { return };
@@ -608,7 +608,7 @@ pub fn qmp(data: &[u8]) {
     for line in data.split(|b| *b == b'\n') {
         match qmp::parse(line) {
             QmpMessage::Event(event) => assert!(event.name.len() <= line.len()),
-            QmpMessage::Answer { id, result } => {
+            QmpMessage::Response { id, result } => {
                 assert!(id.is_none() || line.contains(&b':'));
                 if let Err(refusal) = result {
                     assert!(refusal.class.len() + refusal.desc.len() < line.len());
@@ -633,11 +633,11 @@ pub fn switch_frames(data: &[u8]) {
     let whole = switched(data, data.len().max(1));
     let cut = data.first().map_or(1, |n| usize::from(*n) % 7 + 1);
     assert_eq!(whole, switched(data, cut), "frames depend on how the stream is cut");
-    let written: Vec<u8> = whole.0.iter().flat_map(|frame| [&announced(frame)[..], frame].concat()).collect();
+    let written: Vec<u8> = whole.0.iter().flat_map(|frame| [&length_prefix(frame)[..], frame].concat()).collect();
     assert!(data.starts_with(&written));
-    let mut watch = FrameWatch::default();
-    assert_eq!(data.chunks(cut).find_map(|piece| watch.pass(piece).err()), whole.1);
-    assert!(whole.1.is_some() || watch.is_between() == (written.len() == data.len()));
+    let mut watch = FrameTracker::default();
+    assert_eq!(data.chunks(cut).find_map(|piece| watch.advance(piece).err()), whole.1);
+    assert!(whole.1.is_some() || watch.is_at_boundary() == (written.len() == data.len()));
     let mut switch = Switch::new(4, 1);
     for port in 0..4 {
         assert!(switch.plug(Machine { is_trunk: port >= 2, ..Machine::default() }).is_some());
@@ -662,12 +662,12 @@ fn switched(data: &[u8], piece: usize) -> (Vec<Vec<u8>>, Option<TooLong>) {
 /// message of its QEMU.
 pub fn switch_memory(data: &[u8]) {
     if let Some((head, body)) = data.split_first_chunk()
-        && let Some(header) = message::Header::read(head)
+        && let Some(header) = message::Header::parse(head)
     {
-        let _ = message::Request::read(&header, body);
+        let _ = message::Request::parse(&header, body);
     }
     let Some((features, memory)) = data.split_first() else { return };
-    let frames = match rehearse(memory, features & 1 == 0) {
+    let frames = match loopback(memory, features & 1 == 0) {
         Ok((frames, _)) => frames,
         Err(fault) => return assert!(!fault.to_string().is_empty()),
     };
@@ -675,7 +675,7 @@ pub fn switch_memory(data: &[u8]) {
     (0..2).for_each(|_| assert!(switch.plug(Machine::default()).is_some()));
     for (header, frame) in frames {
         assert!(frame.len() <= MAX_FRAME_BYTES);
-        switch.receive_unfinished(0, &header, &frame, Duration::ZERO);
+        switch.receive_offloaded(0, &header, &frame, Duration::ZERO);
         // The other port has a socket, and gets whole packets.
         let mut stream = Vec::new();
         switch.outbox(1).write_to(&mut stream).expect("memory takes everything");
@@ -689,8 +689,8 @@ pub fn switch_requests(data: &[u8]) {
     (0..2).for_each(|_| assert!(switch.plug(Machine::default()).is_some()));
     for (n, line) in data.split(|b| *b == b'\n').enumerate() {
         let now = Duration::from_secs(n as u64);
-        let answer = control::answer(&mut switch, line, now, |_, _| Err(io::ErrorKind::NotFound.into()));
-        assert!(!matches!(answer, Answer::Refused(refusal) if refusal.message.is_empty()));
+        let answer = control::handle_request(&mut switch, line, now, |_, _| Err(io::ErrorKind::NotFound.into()));
+        assert!(!matches!(answer, Response::Refused(refusal) if refusal.message.is_empty()));
         (0..9).for_each(|_| switch.receive(n % 2, &[0xff; 60], now));
         switch.advance(now);
     }
@@ -701,7 +701,7 @@ pub fn machine_words(data: &[u8]) {
     const LONGEST: usize = 512;
     let mut service = MetadataService::new(serde_json::json!({ "a": { "b": ["c"] } }));
     for end in 0..=data.len().min(LONGEST) {
-        if let Some(answer) = service.answer(&data[..end], LONGEST) {
+        if let Some(answer) = service.handle(&data[..end], LONGEST) {
             assert!(answer.starts_with(b"HTTP/1.1 "));
             break;
         }
@@ -719,7 +719,7 @@ pub fn tftp_packets(data: &[u8]) {
     let mut transfer = Transfer::new(&request, Arc::new(vec![7; 2000]));
     for packet in data.chunks(4) {
         assert!(transfer.next().is_none_or(|next| next.len() <= 1472));
-        if transfer.take(packet) == Heard::End {
+        if transfer.receive(packet) == Reply::End {
             break;
         }
     }
@@ -728,7 +728,7 @@ pub fn tftp_packets(data: &[u8]) {
 /// What firmware asks for by DHCP. An answer is to the question, and as long as firmware wants it.
 pub fn dhcp_messages(data: &[u8]) {
     let offer = Offer { server: [10, 0, 0, 1].into(), script: "http://10.0.0.1:8080/boot.ipxe".to_owned() };
-    if let Some((_, _, answer)) = dhcp::answer(data, dhcp::BOOT_SERVER, &offer) {
+    if let Some((_, _, answer)) = dhcp::answer(data, dhcp::BOOT_SERVER_PORT, &offer) {
         assert!(answer.len() >= 300 && answer[0] == 2 && answer[4..8] == data[4..8]);
     }
 }
@@ -736,9 +736,9 @@ pub fn dhcp_messages(data: &[u8]) {
 /// A partition table is refused, or written as it was read; the same of a choice between images.
 pub fn disk_tables(data: &[u8]) {
     if let Ok(table) = Table::parse(data) {
-        assert_eq!(Table::parse(&table.first_copy()).as_ref(), Ok(&table));
+        assert_eq!(Table::parse(&table.primary()).as_ref(), Ok(&table));
     }
-    if let Some(choice) = Choice::from_block(data) {
-        assert_eq!(Choice::from_block(&choice.to_block()), Some(choice));
+    if let Some(choice) = BootChoice::from_block(data) {
+        assert_eq!(BootChoice::from_block(&choice.to_block()), Some(choice));
     }
 }

@@ -47,32 +47,32 @@ pub enum ClientError {
         node: NodeName,
     },
     /// The client did not send the request, because an older agent would skip the check that protects instances.
-    #[error("cannot {operation} on {node}: {why}")]
+    #[error("cannot {operation} on {node}: {reason}")]
     WouldLoseData {
         operation: &'static str,
         node: NodeName,
         /// Names the instances that would be deleted.
-        why: String,
+        reason: String,
     },
     /// A command that the client ran on the node failed.
-    #[error("cannot {operation} on {node}: {why}")]
+    #[error("cannot {operation} on {node}: {reason}")]
     Command {
         operation: &'static str,
         node: NodeName,
         /// The command's error output.
-        why: String,
+        reason: String,
     },
     /// The agent supports only a newer protocol version and rejected the request.
     #[error(
-        "cannot {operation} on {node}: its agent is from a newer Stead (protocol {theirs}, this release \
-         supports up to {ours}): upgrade Stead"
+        "cannot {operation} on {node}: its agent is from a newer Stead (protocol {agent_version}, this release \
+         supports up to {client_version}): upgrade Stead"
     )]
     Version {
         operation: &'static str,
         node: NodeName,
-        theirs: u32,
+        agent_version: u32,
         /// Always [`stead_model::agent::PROTOCOL`].
-        ours: u32,
+        client_version: u32,
     },
     /// The command and its environment do not fit in one frame.
     #[error(
@@ -109,7 +109,7 @@ impl ClientError {
         matches!(self, Self::Unreachable { .. })
     }
     /// Returns whether the agent requires a newer protocol version, in which case a retry cannot succeed.
-    pub fn is_version(&self) -> bool {
+    pub fn is_version_mismatch(&self) -> bool {
         matches!(self, Self::Version { .. })
     }
 }

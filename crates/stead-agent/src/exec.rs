@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use std::io;
-use stead_model::agent::{ExecExit, Size};
+use stead_model::agent::{ExecExit, TerminalSize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
 type Stream = TokioIo<Upgraded>;
@@ -130,7 +130,7 @@ impl ExecInput {
         self.send(&Frame::StdinClosed).await
     }
     /// Resizes the terminal.
-    pub async fn resize(&mut self, size: Size) -> io::Result<()> {
+    pub async fn resize(&mut self, size: TerminalSize) -> io::Result<()> {
         self.send(&Frame::Resize(size)).await
     }
     /// Sends a signal to the command's process group, or to the terminal's foreground process group. The signal is

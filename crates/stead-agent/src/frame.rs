@@ -4,7 +4,7 @@
 //! which kinds their peer may send; the codec does not.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use stead_model::agent::{ExecExit, ExecRequest, Size};
+use stead_model::agent::{ExecExit, ExecRequest, TerminalSize};
 
 /// Maximum payload size, in bytes. This limits how much memory a peer can consume. Larger data is split across frames.
 pub const MAX_PAYLOAD: usize = 64 * 1024;
@@ -24,7 +24,7 @@ pub enum Frame {
     /// End of standard input, sent by the client.
     StdinClosed,
     /// A new terminal size, sent by the client.
-    Resize(Size),
+    Resize(TerminalSize),
     /// A signal for the command, sent by the client.
     Signal(u8),
     /// The exit status. The node sends this last.
@@ -149,7 +149,7 @@ mod tests {
 
     fn any_frame() -> impl Strategy<Value = Frame> {
         let data = || vec(any::<u8>(), 1..2000).prop_map(Bytes::from);
-        let size = || (any::<u16>(), any::<u16>()).prop_map(|(rows, columns)| Size { rows, columns });
+        let size = || (any::<u16>(), any::<u16>()).prop_map(|(rows, columns)| TerminalSize { rows, columns });
         prop_oneof![
             (vec(".{0,20}", 0..5), proptest::option::of(size())).prop_map(|(command, tty)| {
                 Frame::Request(ExecRequest { command, environment: Default::default(), cwd: None, tty })
@@ -167,7 +167,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_any_cutting(frames in vec(any_frame(), 0..8), cut in 1usize..50) {
+        fn frames_decode_at_any_chunk_size(frames in vec(any_frame(), 0..8), cut in 1usize..50) {
             let mut wire = BytesMut::new();
             for f in &frames {
                 encode(f, &mut wire).unwrap();
@@ -184,7 +184,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_answered_and_consumed(bytes in vec(any::<u8>(), 0..300)) {
+        fn decoding_arbitrary_bytes_makes_progress(bytes in vec(any::<u8>(), 0..300)) {
             let mut buffer = BytesMut::from(&bytes[..]);
             loop {
                 let before = buffer.len();
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_before_the_payload_is_there() {
+    fn header_is_validated_before_the_payload_arrives() {
         let mut b = BytesMut::from(&[1, 0, 1, 0, 1][..]);
         assert!(matches!(decode(&mut b), Err(FrameError::TooLong { length: 65537 })));
         let mut b = BytesMut::from(&[8, 0, 0, 0, 0][..]);
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn long_data_is_split_into_frames_and_long_messages_are_refused() {
+    fn long_data_is_split_and_long_messages_are_rejected() {
         let data = Bytes::from(vec![7; MAX_PAYLOAD * 2 + 1]);
         let mut wire = BytesMut::new();
         encode(&Frame::Stdin(data.clone()), &mut wire).unwrap();

@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_say_what_they_are_for() {
+    fn certificates_have_the_expected_key_usages() {
         let cluster = ClusterName::new("demo").unwrap();
         let ca = ClusterCa::create(&cluster, at()).unwrap();
         let node =
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_due_at_half_time() {
+    fn renewal_is_due_at_half_lifetime() {
         let ca = ClusterCa::create(&ClusterName::new("demo").unwrap(), at()).unwrap();
         let leaf = ca.issue_client("x", at()).unwrap().certificate_pem;
         for (days, due) in [(-2, true), (0, false), (364, false), (366, true), (800, true)] {

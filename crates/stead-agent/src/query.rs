@@ -40,7 +40,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn broken_escapes_are_refused() {
+    fn malformed_escapes_are_rejected() {
         for bad in ["%", "%2", "%zz", "%ff", "a%"] {
             assert_eq!(decode(bad), None, "{bad:?}");
         }
@@ -55,6 +55,6 @@ mod tests {
             prop_assert_eq!(decode(&encoded), Some(value));
         }
         #[test]
-        fn any_text_is_answered(value in ".{0,60}") { let _ = decode(&value); }
+        fn decoding_never_panics(value in ".{0,60}") { let _ = decode(&value); }
     }
 }

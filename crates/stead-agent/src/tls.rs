@@ -178,9 +178,9 @@ pub fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError>
 
 /// A clock that always returns the same Unix time.
 #[derive(Debug)]
-struct At(u64);
+struct FixedClock(u64);
 
-impl TimeProvider for At {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(self.0)))
     }
@@ -189,12 +189,12 @@ impl TimeProvider for At {
 /// Builds a configuration for a client that has no certificate yet. The client trusts servers signed by the CA.
 ///
 /// The caller supplies the Unix time in `now_s`, because a new machine's clock may be wrong.
-pub fn visitor_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientConfig>, TlsError> {
+pub fn anonymous_client_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
     let ca = CertificateDer::from_pem_slice(ca_pem.as_bytes())
         .map_err(|source| TlsError::Pem { what: "the CA certificate", source })?;
     roots.add(ca).map_err(TlsError::Ca)?;
-    let mut config = ClientConfig::builder_with_details(provider(), Arc::new(At(now_s)))
+    let mut config = ClientConfig::builder_with_details(provider(), Arc::new(FixedClock(now_s)))
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Certificate)?
         .with_root_certificates(roots)
@@ -205,7 +205,7 @@ pub fn visitor_config(ca_pem: &str, now_s: u64) -> Result<Arc<ClientConfig>, Tls
 
 /// Builds a server configuration that does not request client certificates. The server must authorize each request by
 /// its contents.
-pub fn visited_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
+pub fn anonymous_server_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let Parsed { chain, key, .. } = parse(identity)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_of_another_decade_keeps_nobody_out() {
+    fn wrong_clock_does_not_lock_out_clients() {
         let clock = NodeClock { validity: 1_000..=3_000 };
         assert_eq!(
             [0, 1_000, 2_999, 3_001, u64::MAX].map(|now| clock.at(now)),

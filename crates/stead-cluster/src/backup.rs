@@ -23,7 +23,7 @@ use stead_model::{
 use tokio::fs::{File, OpenOptions};
 
 /// Kubernetes' state directory on a node.
-const ENGINE: &str = EngineFacts::KUBERNETES.directory;
+const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
 
 /// The files that a complete backup contains.
 const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
@@ -33,20 +33,20 @@ const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
 /// # Errors
 /// Fails if the file exists, the cluster does not run Kubernetes, or no control plane can create a backup.
 pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
-    let record = required(host, cluster)?;
+    let record = load_kubernetes_record(host, cluster)?;
     if file.symlink_metadata().is_ok() {
         return Err(ClusterError::Refused(format!("{} already exists", file.display())));
     }
-    let folder = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    if !folder.is_dir() {
-        return Err(ClusterError::Refused(format!("directory {} does not exist", folder.display())));
+    let dir = file.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    if !dir.is_dir() {
+        return Err(ClusterError::Refused(format!("directory {} does not exist", dir.display())));
     }
-    let (_, agent) = client_env::publisher(host, cluster, &record).await?;
+    let (_, agent) = client_env::api_node(host, cluster, &record).await?;
     fetch(&host.layout(cluster), &agent, file).await
 }
 
 /// Saves a backup in the cluster's state directory, replacing the previous one. Returns its path.
-pub(crate) async fn keep(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
+pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
     let file = layout.backup();
     fetch(layout, agent, &file).await?;
     Ok(file)
@@ -56,16 +56,16 @@ async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, Clus
     // The control plane stores only one backup at a time, so concurrent backups must be serialised.
     let lock = layout.dir().join("backup.lock");
     let path = lock.clone();
-    let turn = blocking("wait for another backup", move || stead_files::Lock::wait(&path)).await?;
-    let _turn = turn.map_err(ClusterError::file("lock", lock))?;
+    let guard = blocking("wait for another backup", move || stead_files::Lock::wait(&path)).await?;
+    let _guard = guard.map_err(ClusterError::file("lock", lock))?;
     agent.back_up().await?;
     let mut part = file.as_os_str().to_owned();
     part.push(".part");
-    let Part(part) = &Part(part.into());
+    let PartialFile(part) = &PartialFile(part.into());
     let mut open = OpenOptions::new();
     open.write(true).create(true).truncate(true).mode(0o600);
     let mut to = open.open(part).await.map_err(ClusterError::file("create", part))?;
-    let path = format!("{ENGINE}/{BACKUP}");
+    let path = format!("{ENGINE_DIR}/{BACKUP}");
     let size = agent.get_files(&path, &mut to).await?;
     to.sync_all().await.map_err(ClusterError::file("write", part))?;
     check(part)?;
@@ -74,9 +74,9 @@ async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, Clus
 }
 
 /// A partially written file, removed on drop unless it has been renamed.
-struct Part(PathBuf);
+struct PartialFile(PathBuf);
 
-impl Drop for Part {
+impl Drop for PartialFile {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
@@ -98,9 +98,9 @@ pub async fn restore(
 ) -> Result<UpReport, ClusterError> {
     let layout = host.layout(cluster);
     let lock = layout.take_lock()?;
-    let mut record = required(host, cluster)?;
+    let mut record = load_kubernetes_record(host, cluster)?;
     check(file)?;
-    let (first, agent) = client_env::publisher(host, cluster, &record).await?;
+    let (first, agent) = client_env::api_node(host, cluster, &record).await?;
     let nodes = record.spec.node_names();
     let others: Vec<Client> = nodes
         .iter()
@@ -112,7 +112,7 @@ pub async fn restore(
 
     events.node(&first, "engine", "restoring from the backup");
     let mut from = File::open(file).await.map_err(ClusterError::file("read", file))?;
-    agent.put_files(ENGINE, &mut from).await?;
+    agent.put_files(ENGINE_DIR, &mut from).await?;
     // Until all other nodes have been reset, the nodes may belong to two different clusters.
     record.restoring = Some(file.to_owned());
     record.save(&layout)?;
@@ -143,7 +143,7 @@ fn failures<T>(results: Vec<Result<T, ClientError>>) -> Vec<ClusterError> {
     results.into_iter().filter_map(|r| Some(r.err()?.into())).collect()
 }
 
-fn required(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
+fn load_kubernetes_record(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> {
     let record = Record::require(&host.layout(cluster))?;
     match record.engine.has_control_planes() {
         true => Ok(record),
@@ -156,7 +156,7 @@ fn required(host: &Host, cluster: &ClusterName) -> Result<Record, ClusterError> 
 
 /// Checks that the file is a complete backup.
 fn check(file: &Path) -> Result<(), ClusterError> {
-    let refused = |why: String| Err(ClusterError::Refused(format!("{} {why}", file.display())));
+    let refused = |reason: String| Err(ClusterError::Refused(format!("{} {reason}", file.display())));
     let mut sizes = BTreeMap::new();
     let mut read = || -> io::Result<()> {
         let length = fs::metadata(file)?.len();
@@ -164,8 +164,8 @@ fn check(file: &Path) -> Result<(), ClusterError> {
         for entry in archive.entries_with_seek()? {
             let entry = entry?;
             // A truncated entry can only be detected by comparing its end with the file length.
-            let whole = entry.raw_file_position() + entry.size() <= length;
-            sizes.insert(entry.path()?.into_owned(), if whole { entry.size() } else { 0 });
+            let complete = entry.raw_file_position() + entry.size() <= length;
+            sizes.insert(entry.path()?.into_owned(), if complete { entry.size() } else { 0 });
         }
         Ok(())
     };
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_whole_or_refused() {
+    fn truncated_backup_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("x");
         let archive = |parts: &[(&str, usize)]| {
@@ -218,16 +218,16 @@ mod tests {
             }
             tar.into_inner().unwrap()
         };
-        let says = |content: &[u8]| {
+        let error_of = |content: &[u8]| {
             fs::write(&file, content).unwrap();
             check(&file).err().map(|e| e.to_string()).unwrap_or_default()
         };
-        let whole = archive(&[("keys.json", 9), ("snapshot.db", 5000)]);
-        assert_eq!(says(&whole), "");
-        assert!(says(&archive(&[("keys.json", 9)])).ends_with("snapshot.db is missing or truncated"));
-        assert!(says(&archive(&[("keys.json", 9), ("snapshot.db", 0)])).ends_with("truncated"));
-        for cut in (0..whole.len() - 1024).step_by(512) {
-            assert_ne!(says(&whole[..cut]), "", "truncated after {cut} bytes");
+        let complete = archive(&[("keys.json", 9), ("snapshot.db", 5000)]);
+        assert_eq!(error_of(&complete), "");
+        assert!(error_of(&archive(&[("keys.json", 9)])).ends_with("snapshot.db is missing or truncated"));
+        assert!(error_of(&archive(&[("keys.json", 9), ("snapshot.db", 0)])).ends_with("truncated"));
+        for cut in (0..complete.len() - 1024).step_by(512) {
+            assert_ne!(error_of(&complete[..cut]), "", "truncated after {cut} bytes");
         }
     }
 }

@@ -33,16 +33,16 @@ use stead_model::{
 };
 
 /// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(900);
-const LOOK: Duration = Duration::from_secs(2);
+pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the file layout of a bare-metal cluster.
 pub(crate) fn layout(host: &Host, cluster: &ClusterName) -> Layout {
-    Layout::new(&host.own.join("metal"), cluster)
+    Layout::new(&host.user_dir.join("metal"), cluster)
 }
 
 /// Returns whether `cluster` is a bare-metal cluster.
-pub fn is_one(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
+pub fn is_bare_metal(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
     Ok(Record::load(&host.layout(cluster))?.is_none() && Record::load(&layout(host, cluster))?.is_some())
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn agent(
     cluster: &ClusterName,
     node: &NodeName,
 ) -> Result<Option<Client>, ClusterError> {
-    if !is_one(host, cluster)? {
+    if !is_bare_metal(host, cluster)? {
         return Ok(None);
     }
     let layout = layout(host, cluster);
@@ -64,7 +64,7 @@ pub(crate) fn agent(
 
 /// A node and the bare-metal machine it is assigned to.
 #[derive(Debug, Clone)]
-pub struct BareNode {
+pub struct MetalNode {
     /// MAC address of the boot interface.
     pub mac: MacAddress,
     pub spec: NodeSpec,
@@ -72,33 +72,33 @@ pub struct BareNode {
     pub arguments: String,
 }
 
-impl BareNode {
+impl MetalNode {
     /// Serialises the spec as JSON. The output is deterministic.
-    pub fn text(&self) -> Result<String, ClusterError> {
+    pub fn spec_json(&self) -> Result<String, ClusterError> {
         serde_json::to_string(&self.spec)
             .map_err(|e| ClusterError::file("write", format!("the spec of {}", self.spec.name))(e.into()))
     }
 }
 
 /// A bare-metal cluster.
-pub struct BareCluster {
+pub struct MetalCluster {
     layout: Layout,
     record: Record,
-    inputs: Kept,
-    nodes: Vec<BareNode>,
+    inputs: SpecInputs,
+    nodes: Vec<MetalNode>,
     pki: Pki,
     is_new: bool,
 }
 
 /// Inputs for generating node specs, in addition to the record.
 #[derive(Debug)]
-struct Kept {
+struct SpecInputs {
     overlays: Vec<Digest>,
     manifest: stead_model::Manifest,
     manifests: BTreeMap<String, String>,
 }
 
-impl BareCluster {
+impl MetalCluster {
     /// Generates certificates and specs for the nodes of a cluster file, which must have passed
     /// [`stead_model::metal::check::cluster`]. Nothing is written until [`Self::save`].
     ///
@@ -106,7 +106,7 @@ impl BareCluster {
     /// Fails if another cluster has the same name or the image is unsuitable.
     pub async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
         let UpRequest { spec, base_dir } = request;
-        let refused = |why: String| Err(ClusterError::Refused(why));
+        let refused = |reason: String| Err(ClusterError::Refused(reason));
         if Record::load(&host.layout(&spec.name))?.is_some() {
             return refused(format!(
                 "a local cluster named {} already exists; choose another name for the bare-metal cluster",
@@ -141,17 +141,17 @@ impl BareCluster {
             stopped: false,
         };
         let overlays = overlay_layers(&store, &record, events).await?;
-        let same = overlays.values().next().cloned().unwrap_or_default();
-        if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != same) {
+        let shared = overlays.values().next().cloned().unwrap_or_default();
+        if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != shared) {
             return refused(format!(
                 "node {node} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
             ));
         }
         let pki = Pki::load(&layout, &record)?;
         let inputs =
-            Kept { overlays: same, manifest, manifests: manifests::read(&record.spec, &record.base_dir)? };
+            SpecInputs { overlays: shared, manifest, manifests: manifests::read(&record.spec, &record.base_dir)? };
         let mut cluster = Self { layout, record, inputs, nodes: Vec::new(), pki, is_new };
-        cluster.make_specs()?;
+        cluster.generate_specs()?;
         Ok(cluster)
     }
 
@@ -168,11 +168,11 @@ impl BareCluster {
         &self.inputs.overlays
     }
 
-    pub fn nodes(&self) -> &[BareNode] {
+    pub fn nodes(&self) -> &[MetalNode] {
         &self.nodes
     }
 
-    fn make_specs(&mut self) -> Result<(), ClusterError> {
+    fn generate_specs(&mut self) -> Result<(), ClusterError> {
         let no_overlays = BTreeMap::new();
         let specs = desired::node_specs(&Inputs {
             layout: &self.layout,
@@ -192,7 +192,7 @@ impl BareCluster {
         let mac = |node: &ResolvedNode| node.nics.first().map(|nic| nic.mac);
         self.nodes.clear();
         for (spec, node) in specs.into_iter().zip(&macs) {
-            self.nodes.extend(mac(node).map(|mac| BareNode { mac, spec, arguments: cmdline::of_node(node) }));
+            self.nodes.extend(mac(node).map(|mac| MetalNode { mac, spec, arguments: cmdline::for_node(node) }));
         }
         Ok(())
     }
@@ -225,7 +225,7 @@ impl BareCluster {
         let mut warnings = Vec::new();
         let addresses = self.nodes.iter().filter_map(|node| observe::agent_address(&node.spec));
         if let Some(e) = addresses.filter_map(|address| HostDialer::check(address).err()).next() {
-            warnings.push(format!("this host cannot manage the nodes: {}", e.with_remedy()));
+            warnings.push(format!("this host cannot manage the nodes: {}", e.into_io_error_with_hint()));
         }
         let first = self.nodes.first().and_then(|node| node.spec.network.nameservers.first());
         // Only a local address can be bound.
@@ -248,10 +248,10 @@ impl BareCluster {
     ///
     /// Calls `changed` whenever the node specs change. That happens once the cluster exists, because from then on no
     /// node may initialise a second one.
-    pub async fn keep_joining(
+    pub async fn run_join_loop(
         mut self,
         events: &Events,
-        mut changed: impl FnMut(&[BareNode]) -> Result<(), ClusterError>,
+        mut changed: impl FnMut(&[MetalNode]) -> Result<(), ClusterError>,
     ) -> Result<(), ClusterError> {
         if self.record.engine.is_none() {
             std::future::pending::<()>().await;
@@ -292,7 +292,7 @@ impl BareCluster {
             for (agent, state) in agents.iter().zip(&states) {
                 if state.is_some_and(is_online) && self.record.members.insert(agent.node().clone()) {
                     events.node(agent.node(), "online", "joined the cluster");
-                    self.make_specs()?;
+                    self.generate_specs()?;
                     self.save()?;
                     changed(&self.nodes)?;
                 }
@@ -306,7 +306,7 @@ impl BareCluster {
                     report(name, format!("{name} cannot join: {}", crate::error::chain(&e)));
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -331,8 +331,8 @@ impl BareCluster {
 async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, ClientError> {
     // Read the status first: querying the engine overwrites a failed bootstrap with `Waiting`.
     let status = agent.status().await?;
-    if let Some(why) = status.rescue {
-        return Ok(Err(format!("is in rescue mode: {why}")));
+    if let Some(reason) = status.rescue {
+        return Ok(Err(format!("is in rescue mode: {reason}")));
     }
     match status.engine.filter(|engine| engine.state == EngineState::Failed) {
         Some(failed) => Ok(Err(format!("cannot start its engine: {}", failed.detail.unwrap_or_default()))),
@@ -351,7 +351,7 @@ pub async fn image(
     host: &Host,
     name: ImageName,
     overlays: Vec<Digest>,
-) -> Result<stead_image::metal::Bare, ClusterError> {
+) -> Result<stead_image::metal::BootImage, ClusterError> {
     let store = host.store()?;
-    Ok(blocking("read the image", move || stead_image::metal::Bare::of(&store, &name, &overlays)).await??)
+    Ok(blocking("read the image", move || stead_image::metal::BootImage::load(&store, &name, &overlays)).await??)
 }

@@ -13,7 +13,7 @@ use stead_model::{EngineKind, NodeName, NodeSpec};
 pub(crate) type Part = (Desired, Observed);
 
 /// Returns the members and the non-members, or `None` if the cluster has no engine or all nodes are members.
-pub(crate) fn apart(desired: &Desired, observed: &Observed) -> Option<(Part, Part)> {
+pub(crate) fn split(desired: &Desired, observed: &Observed) -> Option<(Part, Part)> {
     if desired.engine.is_none() {
         return None;
     }
@@ -51,7 +51,7 @@ pub(crate) fn apart(desired: &Desired, observed: &Observed) -> Option<(Part, Par
 mod tests {
     use crate::{
         check::check,
-        fixtures::{as_applied, want},
+        fixtures::{as_applied, desired_state},
         observe::Observed,
         plan::{Action, plan},
     };
@@ -60,8 +60,8 @@ mod tests {
     const LAB: &str = "nodes: {node: 2, router: 1}";
 
     #[test]
-    fn a_router_is_started_beside_members_and_joins_nothing() {
-        let desired = want(LAB, 1, EngineKind::Incus);
+    fn router_starts_with_members_but_does_not_join() {
+        let desired = desired_state(LAB, 1, EngineKind::Incus);
         assert!(desired.nodes[2].spec.engine.is_none() && desired.nodes[2].spec.network.forwards);
         let plan = plan(&desired, &Observed::default());
         check(&plan, &desired, &Observed::default()).unwrap();
@@ -84,8 +84,8 @@ mod tests {
     }
 
     #[test]
-    fn a_router_that_goes_is_not_evacuated() {
-        let both = want(LAB, 1, EngineKind::Incus);
+    fn removed_router_is_not_evacuated() {
+        let both = desired_state(LAB, 1, EngineKind::Incus);
         let mut observed = as_applied(&both, EngineState::Online, &["node1", "node2"]);
         if let Some(router) = observed.nodes.get_mut(&both.nodes[2].machine.name)
             && let Some(status) = &mut router.status
@@ -93,7 +93,7 @@ mod tests {
             status.engine = None;
         }
         assert!(plan(&both, &observed).is_empty());
-        let desired = want("nodes: {node: 2}", 1, EngineKind::Incus);
+        let desired = desired_state("nodes: {node: 2}", 1, EngineKind::Incus);
         let plan = plan(&desired, &observed);
         check(&plan, &desired, &observed).unwrap();
         let is_removal = |action: &Action| matches!(action, Action::Evacuate { .. } | Action::Remove { .. });

@@ -28,7 +28,7 @@ use crate::{
     desired::{Desired, DesiredNode},
     machines::state_disk,
     observe::{Observed, ObservedNode},
-    plan::{Action, NetworkChange, Plan, Step, StepId, StopHow},
+    plan::{Action, NetworkChange, Plan, Step, StepId, StopMode},
 };
 use order::Order;
 use std::collections::BTreeSet;
@@ -47,7 +47,7 @@ pub fn check(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), 
 }
 
 fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
-    let Some(((members, seen), (others, others_seen))) = bystanders::apart(desired, observed) else {
+    let Some(((members, seen), (others, others_seen))) = bystanders::split(desired, observed) else {
         return check_part(plan, desired, observed);
     };
     Order::new(&plan.steps)?;
@@ -68,7 +68,7 @@ fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<()
 
 fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(), Flaw> {
     let order = Order::new(&plan.steps)?;
-    let check = Check { plan, desired, observed, order, anew: plan.initialises().is_some() };
+    let check = Check { plan, desired, observed, order, new_cluster: plan.initialises().is_some() };
     check.nodes()?;
     check.network()?;
     for node in &desired.nodes {
@@ -79,7 +79,7 @@ fn check_part(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<(),
         for node in &desired.nodes {
             check.membership(node)?;
         }
-        check.ways()?;
+        check.intermediaries()?;
         check.quorum()?;
         check.drains()?;
         check.steady()?;
@@ -93,7 +93,7 @@ struct Check<'a> {
     observed: &'a Observed,
     order: Order,
     /// Whether the plan initialises a new engine cluster.
-    anew: bool,
+    new_cluster: bool,
 }
 
 impl<'a> Check<'a> {
@@ -113,23 +113,23 @@ impl<'a> Check<'a> {
             matches!(s.action, Action::Initialise { .. } | Action::AwaitMember { .. } | Action::Join { .. })
         })
     }
-    fn wanted(&self, node: &NodeName) -> Option<&'a DesiredNode> {
+    fn desired_node(&self, node: &NodeName) -> Option<&'a DesiredNode> {
         self.desired.nodes.iter().find(|d| &d.machine.name == node)
     }
-    fn seen(&self, node: &NodeName) -> Option<&'a ObservedNode> {
+    fn observed_node(&self, node: &NodeName) -> Option<&'a ObservedNode> {
         self.observed.nodes.get(node)
     }
     fn is_up(&self, node: &NodeName) -> bool {
-        self.seen(node).is_some_and(ObservedNode::is_up)
+        self.observed_node(node).is_some_and(ObservedNode::is_up)
     }
     fn state(&self, node: &NodeName) -> Option<EngineState> {
-        self.seen(node)?.engine()
+        self.observed_node(node)?.engine()
     }
     /// Returns whether the node is running and its engine has kept its state.
-    fn is_there(&self, node: &NodeName) -> bool {
+    fn is_up_with_state(&self, node: &NodeName) -> bool {
         self.is_up(node) && self.state(node) != Some(EngineState::Waiting)
     }
-    fn seen_online(&self, node: &NodeName) -> bool {
+    fn is_online(&self, node: &NodeName) -> bool {
         self.is_up(node) && matches!(self.state(node), Some(EngineState::Online | EngineState::Evacuated))
     }
     fn recorded(&self, node: &NodeName) -> bool {
@@ -137,7 +137,7 @@ impl<'a> Check<'a> {
     }
     /// Returns whether the engine's state on the node survives a restart.
     fn keeps_state(&self, want: &DesiredNode) -> bool {
-        let on_disk = self.seen(&want.machine.name).is_none_or(ObservedNode::has_data_disk);
+        let on_disk = self.observed_node(&want.machine.name).is_none_or(ObservedNode::has_data_disk);
         (want.data_disk.is_some() && on_disk) || self.must_save(want)
     }
     /// Returns whether an Incus or LXD member holds its state in memory and will get a data disk at its next start.
@@ -146,22 +146,22 @@ impl<'a> Check<'a> {
         stead_incus::Dialect::of(self.desired.engine).is_some()
             && want.machine.disks.iter().any(|disk| disk.serial == DATA_SERIAL)
             && self.recorded(node)
-            && self.is_there(node)
-            && self.seen(node).is_some_and(|seen| !seen.has_data_disk())
+            && self.is_up_with_state(node)
+            && self.observed_node(node).is_some_and(|seen| !seen.has_data_disk())
     }
     /// Returns whether the node is a Kubernetes worker, according to its desired spec or else its current one.
-    fn only_works(&self, node: &NodeName) -> bool {
-        let wanted = self.wanted(node).map(|d| &d.spec);
-        let spec = wanted.or_else(|| self.seen(node)?.spec.as_ref());
+    fn is_worker(&self, node: &NodeName) -> bool {
+        let wanted = self.desired_node(node).map(|d| &d.spec);
+        let spec = wanted.or_else(|| self.observed_node(node)?.spec.as_ref());
         let engine = spec.and_then(|s| s.engine.as_ref());
         engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|part| !part.control_plane)
     }
     /// Returns the desired nodes that store the cluster's database.
-    fn keepers(&self) -> impl Iterator<Item = &'a NodeName> {
-        self.desired.nodes.iter().map(|d| &d.machine.name).filter(|n| !self.only_works(n))
+    fn database_nodes(&self) -> impl Iterator<Item = &'a NodeName> {
+        self.desired.nodes.iter().map(|d| &d.machine.name).filter(|n| !self.is_worker(n))
     }
     /// Returns the step that takes a member out of service: the drain before `stop`, or else `stop` itself.
-    fn begin_of(&self, stop: &'a Step) -> &'a Step {
+    fn outage_start(&self, stop: &'a Step) -> &'a Step {
         let mut drains = self.plan.steps.iter().filter(|s| {
             matches!(s.action, Action::Drain { .. })
                 && s.action.node() == stop.action.node()
@@ -180,19 +180,19 @@ impl<'a> Check<'a> {
     fn nodes(&self) -> Result<(), Flaw> {
         for step in &self.plan.steps {
             for node in step.action.node().into_iter().chain(step.action.through()) {
-                if self.wanted(node).is_none() && self.seen(node).is_none() {
+                if self.desired_node(node).is_none() && self.observed_node(node).is_none() {
                     return Err(Flaw::UnknownNode { step: step.id, node: node.clone() });
                 }
             }
             let Some(node) = step.action.node() else { continue };
-            let wanted = self.wanted(node).is_some();
+            let wanted = self.desired_node(node).is_some();
             match step.action {
                 Action::Stop { .. } => {}
                 Action::Evacuate { .. } | Action::Remove { .. } | Action::Delete { .. } if wanted => {
-                    return Err(Flaw::StillWanted { step: step.id, node: node.clone() });
+                    return Err(Flaw::StillDesired { step: step.id, node: node.clone() });
                 }
                 Action::Evacuate { .. } | Action::Remove { .. } | Action::Delete { .. } => {}
-                _ if !wanted => return Err(Flaw::NotWanted { step: step.id, node: node.clone() }),
+                _ if !wanted => return Err(Flaw::NotDesired { step: step.id, node: node.clone() }),
                 _ => {}
             }
             let of_engine = step.action.through().is_some()
@@ -206,8 +206,8 @@ impl<'a> Check<'a> {
 
     fn network(&self) -> Result<(), Flaw> {
         let needed = match &self.observed.network {
-            Some(_) if !self.observed.network_runs => Some(NetworkChange::Make),
-            None => Some(NetworkChange::Make),
+            Some(_) if !self.observed.network_runs => Some(NetworkChange::Create),
+            None => Some(NetworkChange::Create),
             Some(n) if *n == self.desired.network => None,
             Some(_) => Some(NetworkChange::Update),
         };
@@ -233,14 +233,14 @@ impl<'a> Check<'a> {
     /// Checks that a machine's stops and starts alternate and leave it running with its desired configuration.
     fn machine(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
-        let seen = self.seen(node);
+        let seen = self.observed_node(node);
         let mut runs = seen.is_some_and(|o| o.running.is_some());
-        let mut as_wanted = self.is_up(node) && seen.is_some_and(|o| is_as_wanted(want, o));
+        let mut as_desired = self.is_up(node) && seen.is_some_and(|o| is_as_desired(want, o));
         let mut up = self.is_up(node);
         let mut last: Option<&Step> = None;
         for step in self.steps(node) {
             let (stops, how) = match &step.action {
-                Action::Stop { how, .. } => (true, Some(*how)),
+                Action::Stop { mode: how, .. } => (true, Some(*how)),
                 Action::Start { .. } => (false, None),
                 _ => continue,
             };
@@ -250,11 +250,11 @@ impl<'a> Check<'a> {
             last = Some(step);
             if stops {
                 let loses =
-                    self.keeps_state(want) || (self.recorded(node) && self.seen_online(node) && !self.anew);
-                if how == Some(StopHow::Kill) && runs && loses {
+                    self.keeps_state(want) || (self.recorded(node) && self.is_online(node) && !self.new_cluster);
+                if how == Some(StopMode::Kill) && runs && loses {
                     return Err(Flaw::KillsData { step: step.id, node: node.clone() });
                 }
-                if (how == Some(StopHow::SaveState)) != (runs && self.must_save(want) && !self.anew) {
+                if (how == Some(StopMode::SaveState)) != (runs && self.must_save(want) && !self.new_cluster) {
                     return Err(Flaw::SavesWrongly { step: step.id, node: node.clone() });
                 }
                 (runs, up) = (false, false);
@@ -262,7 +262,7 @@ impl<'a> Check<'a> {
                 if runs {
                     return Err(Flaw::StartsRunning { step: step.id, node: node.clone() });
                 }
-                (runs, up, as_wanted) = (true, true, true);
+                (runs, up, as_desired) = (true, true, true);
                 let awaited = self.steps(node).any(|s| {
                     matches!(s.action, Action::AwaitAgent { .. } | Action::AwaitServices { .. })
                         && self.before(step, s)
@@ -275,8 +275,8 @@ impl<'a> Check<'a> {
         if !up {
             return Err(Flaw::NotRunning { node: node.clone() });
         }
-        if !as_wanted {
-            return Err(Flaw::NotAsWanted { node: node.clone() });
+        if !as_desired {
+            return Err(Flaw::NotAsDesired { node: node.clone() });
         }
         let running = seen.and_then(|o| o.status.as_ref()).is_some_and(|s| s.phase == NodePhase::Running);
         let awaited = |s: &Step| matches!(s.action, Action::AwaitServices { .. });
@@ -306,19 +306,19 @@ impl<'a> Check<'a> {
         let booted_for_it = match self.started_before(node, step) {
             Some(start) => matches!(start.action, Action::Start { initialises: true, .. }),
             None => self
-                .seen(node)
+                .observed_node(node)
                 .and_then(|o| o.spec.as_ref()?.engine.as_ref())
                 .is_some_and(|e| e.role == EngineRole::Init),
         };
-        if !booted_for_it || self.only_works(node) {
+        if !booted_for_it || self.is_worker(node) {
             return Err(Flaw::WrongRole { step: step.id, node: node.clone() });
         }
-        let others = self.keepers().count() > 1;
+        let others = self.database_nodes().count() > 1;
         let has_state = |want: &&DesiredNode| {
             let name = &want.machine.name;
-            let unchanged = || self.seen(name).is_some_and(|o| is_as_wanted(want, o));
+            let unchanged = || self.observed_node(name).is_some_and(|o| is_as_desired(want, o));
             self.recorded(name)
-                && !self.only_works(name)
+                && !self.is_worker(name)
                 && match self.state(name) {
                     Some(EngineState::Waiting) => false,
                     Some(EngineState::Offline) if self.must_save(want) => false,
@@ -343,17 +343,17 @@ impl<'a> Check<'a> {
             let restarted = self.started_before(node, step).is_some();
             match &step.action {
                 Action::AwaitMember { .. } => {
-                    let is_one = if restarted {
+                    let is_member = if restarted {
                         self.recorded(node) && self.keeps_state(want)
                     } else {
-                        self.recorded(node) || self.seen_online(node)
+                        self.recorded(node) || self.is_online(node)
                     };
-                    if !is_one || waits {
+                    if !is_member || waits {
                         return Err(Flaw::NoMember { step: step.id, node: node.clone() });
                     }
                 }
                 // A rejoin forcibly removes the old membership.
-                Action::Join { anew: true, .. } if !waits && (!restarted || self.keeps_state(want)) => {
+                Action::Join { rejoin: true, .. } if !waits && (!restarted || self.keeps_state(want)) => {
                     return Err(Flaw::HasState { step: step.id, node: node.clone() });
                 }
                 _ => {}
@@ -370,11 +370,11 @@ impl<'a> Check<'a> {
             Some(start) => self.arrivals(node).any(|s| self.before(start, s)),
             None => {
                 let running = self
-                    .seen(node)
+                    .observed_node(node)
                     .and_then(|o| o.status.as_ref())
                     .is_some_and(|s| s.phase == NodePhase::Running);
                 let stays = !self.observed.leaving.contains_key(node);
-                (self.recorded(node) && self.seen_online(node) && running && stays)
+                (self.recorded(node) && self.is_online(node) && running && stays)
                     || self.arrivals(node).next().is_some()
             }
         };
@@ -399,19 +399,19 @@ impl<'a> Check<'a> {
         };
         let lost =
             self.state(node) == Some(EngineState::Waiting) || (!self.is_up(node) && !self.keeps_state(want));
-        let at_work = self.wanted(driver).is_some()
-            && self.seen_online(driver)
+        let driver_is_online = self.desired_node(driver).is_some()
+            && self.is_online(driver)
             && self.recorded(driver)
-            && !self.only_works(driver);
-        if self.anew || (lost && !at_work) {
+            && !self.is_worker(driver);
+        if self.new_cluster || (lost && !driver_is_online) {
             return Ok(());
         }
         // A later wait step verifies that the node is a member again.
-        let shown = |r: &Step, stop: &Step| {
+        let verified = |r: &Step, stop: &Step| {
             !self.before(r, stop) || self.arrivals(node).any(|a| self.before(r, a) && self.before(a, stop))
         };
         let first = readmit.filter(|r| {
-            self.arrivals(node).all(|a| self.before(r, a)) && self.stops(node).all(|s| shown(r, s))
+            self.arrivals(node).all(|a| self.before(r, a)) && self.stops(node).all(|s| verified(r, s))
         });
         first.map(drop).ok_or_else(|| Flaw::NotReadmitted { node: node.clone() })
     }
@@ -431,23 +431,23 @@ impl<'a> Check<'a> {
             (_, Some(start)) => arrived(start),
             _ => {
                 let stays = !self.observed.leaving.contains_key(node);
-                self.seen_online(node) && self.recorded(node) && stays && !self.anew
+                self.is_online(node) && self.recorded(node) && stays && !self.new_cluster
                     || self.arrivals(node).any(|a| self.before(a, step))
             }
         }
     }
 
     /// Checks that every node that handles a request for another node is a member at that time.
-    fn ways(&self) -> Result<(), Flaw> {
+    fn intermediaries(&self) -> Result<(), Flaw> {
         for step in &self.plan.steps {
             let (Some(node), Some(through)) = (step.action.node(), step.action.through()) else { continue };
-            if self.only_works(through) {
+            if self.is_worker(through) {
                 return Err(Flaw::ThroughWorker { step: step.id, through: through.clone() });
             }
             if node == through {
                 match step.action {
                     // The cluster has only one control plane.
-                    Action::Readmit { .. } | Action::Drain { .. } if self.keepers().all(|n| n == node) => {
+                    Action::Readmit { .. } | Action::Drain { .. } if self.database_nodes().all(|n| n == node) => {
                         continue;
                     }
                     Action::Readmit { drained: false, .. } => continue,
@@ -458,12 +458,12 @@ impl<'a> Check<'a> {
             let drove = matches!(step.action, Action::Readmit { .. })
                 && self.observed.leaving.get(node) == Some(through)
                 && self.recorded(through)
-                && self.seen_online(through)
+                && self.is_online(through)
                 && self.stops(through).all(|s| self.before(step, s));
             if drove {
                 continue;
             }
-            if self.wanted(through).is_none() || !self.is_member_at(through, step) {
+            if self.desired_node(through).is_none() || !self.is_member_at(through, step) {
                 return Err(Flaw::ThroughNoMember { step: step.id, through: through.clone() });
             }
         }
@@ -488,10 +488,10 @@ impl<'a> Check<'a> {
         let member =
             |n: &&NodeName| self.recorded(n) && self.is_up(n) && self.state(n) != Some(EngineState::Waiting);
         for node in names().filter(member) {
-            for stop in self.stops(node).map(|stop| self.begin_of(stop)) {
+            for stop in self.stops(node).map(|stop| self.outage_start(stop)) {
                 for other in names().filter(|n| *n != node) {
                     // An unhealthy member that restarts later does not block this restart.
-                    let later = !self.seen_online(other) && self.stops(other).any(|s| self.before(stop, s));
+                    let later = !self.is_online(other) && self.stops(other).any(|s| self.before(stop, s));
                     if !later && !self.is_member_at(other, stop) {
                         return Err(Flaw::QuorumAtRisk {
                             step: stop.id,
@@ -502,7 +502,7 @@ impl<'a> Check<'a> {
                 }
                 // A permanently lost voter still counts towards quorum until it is removed.
                 let gone = |n: &&NodeName| {
-                    self.wanted(n).is_none() && self.recorded(n) && !self.is_there(n) && {
+                    self.desired_node(n).is_none() && self.recorded(n) && !self.is_up_with_state(n) && {
                         let mut steps = self.steps(n);
                         !steps.any(|s| matches!(s.action, Action::Remove { .. }) && self.before(s, stop))
                     }
@@ -517,7 +517,7 @@ impl<'a> Check<'a> {
                         && !back.iter().any(|b| self.before(b, c))
                 };
                 if let Some(change) = changes.iter().find(amid) {
-                    return Err(Flaw::ChangesMeanwhile { step: change.id, node: node.clone() });
+                    return Err(Flaw::ChangesDuringRestart { step: change.id, node: node.clone() });
                 }
             }
         }
@@ -526,7 +526,7 @@ impl<'a> Check<'a> {
 
     /// Returns whether the cluster has a quorum that the plan must preserve.
     fn has_quorum(&self) -> bool {
-        !self.anew && self.keepers().any(|n| self.recorded(n) && self.seen_online(n))
+        !self.new_cluster && self.database_nodes().any(|n| self.recorded(n) && self.is_online(n))
     }
 
     /// Checks that a member is drained before a restart if other nodes can take its pods, and is uncordoned afterwards.
@@ -534,11 +534,11 @@ impl<'a> Check<'a> {
     fn drains(&self) -> Result<(), Flaw> {
         let joins = |s: &&Step| matches!(s.action, Action::Join { .. });
         for worker in self.plan.steps.iter().filter(joins) {
-            let Some(node) = worker.action.node().filter(|n| self.only_works(n)) else { continue };
+            let Some(node) = worker.action.node().filter(|n| self.is_worker(n)) else { continue };
             for other in self.plan.steps.iter().filter(joins) {
-                let changes = other.action.node().is_some_and(|n| !self.only_works(n));
+                let changes = other.action.node().is_some_and(|n| !self.is_worker(n));
                 if changes && !self.before(other, worker) && !self.before(worker, other) {
-                    return Err(Flaw::ChangesMeanwhile { step: other.id, node: node.clone() });
+                    return Err(Flaw::ChangesDuringRestart { step: other.id, node: node.clone() });
                 }
             }
         }
@@ -547,32 +547,32 @@ impl<'a> Check<'a> {
         }
         let backups = self.plan.steps.iter().filter(|s| matches!(s.action, Action::Backup { .. }));
         for (step, node) in backups.filter_map(|s| Some((s, s.action.node()?))) {
-            if self.only_works(node) || !self.is_member_at(node, step) {
+            if self.is_worker(node) || !self.is_member_at(node, step) {
                 return Err(Flaw::ThroughNoMember { step: step.id, through: node.clone() });
             }
         }
         for want in &self.desired.nodes {
             let node = &want.machine.name;
-            let refuge = |other: &DesiredNode| {
+            let can_take_pods = |other: &DesiredNode| {
                 let engine = other.spec.engine.as_ref().and_then(|e| e.kubernetes.as_ref());
                 other.machine.name != *node
                     && engine
                         .is_some_and(|k| k.taints.iter().all(|t| t.effect == TaintEffect::PreferNoSchedule))
             };
             let rolled =
-                self.recorded(node) && self.seen_online(node) && self.desired.nodes.iter().any(refuge);
+                self.recorded(node) && self.is_online(node) && self.desired.nodes.iter().any(can_take_pods);
             for stop in self.stops(node).filter(|_| self.desired.engine.has_control_planes()) {
                 let saves = |s: &Step| matches!(s.action, Action::Backup { .. }) && self.before(s, stop);
-                let counts = !self.only_works(node) && self.recorded(node) && self.seen_online(node);
+                let counts = !self.is_worker(node) && self.recorded(node) && self.is_online(node);
                 if counts && !self.plan.steps.iter().any(saves) {
                     return Err(Flaw::NoBackup { step: stop.id, node: node.clone() });
                 }
             }
             for stop in self.stops(node).filter(|_| rolled) {
-                if self.begin_of(stop).id == stop.id {
+                if self.outage_start(stop).id == stop.id {
                     return Err(Flaw::NotDrained { step: stop.id, node: node.clone() });
                 }
-                let by_hand = self.state(node) == Some(EngineState::Evacuated)
+                let drained_manually = self.state(node) == Some(EngineState::Evacuated)
                     && !self.observed.leaving.contains_key(node);
                 let restored = |start: &Step| {
                     self.steps(node).any(|s| {
@@ -582,7 +582,7 @@ impl<'a> Check<'a> {
                     })
                 };
                 let back = self.starts(node).any(|start| self.before(stop, start) && restored(start));
-                if self.keeps_state(want) && !by_hand && !back {
+                if self.keeps_state(want) && !drained_manually && !back {
                     return Err(Flaw::StaysDrained { node: node.clone() });
                 }
             }
@@ -601,19 +601,19 @@ impl<'a> Check<'a> {
 
     /// Checks that surplus nodes are deleted last, after they have been removed from the engine's cluster and stopped.
     fn surplus(&self) -> Result<(), Flaw> {
-        for node in self.observed.nodes.keys().filter(|n| self.wanted(n).is_none()) {
+        for node in self.observed.nodes.keys().filter(|n| self.desired_node(n).is_none()) {
             let delete = self.steps(node).find(|s| matches!(s.action, Action::Delete { .. }));
             let delete = delete.ok_or_else(|| Flaw::NotDeleted { node: node.clone() })?;
             let stop = self.stops(node).find(|s| self.before(s, delete));
             let stop = stop.ok_or_else(|| Flaw::DeletesRunning { step: delete.id, node: node.clone() })?;
-            if let Action::Stop { how: StopHow::Kill, .. } = stop.action
+            if let Action::Stop { mode: StopMode::Kill, .. } = stop.action
                 && self.desired.engine.is_none()
             {
                 return Err(Flaw::KillsData { step: stop.id, node: node.clone() });
             }
             let mut first: StepId = stop.id;
-            if self.recorded(node) && !self.anew && !self.desired.engine.is_none() {
-                let up = self.is_there(node);
+            if self.recorded(node) && !self.new_cluster && !self.desired.engine.is_none() {
+                let up = self.is_up_with_state(node);
                 let out = self.steps(node).find(|s| match s.action {
                     Action::Evacuate { .. } => up,
                     Action::Remove { .. } => !up,
@@ -626,7 +626,7 @@ impl<'a> Check<'a> {
                 }
             }
             let awaited = |s: &&Step| {
-                s.action.node().is_some_and(|n| self.wanted(n).is_some())
+                s.action.node().is_some_and(|n| self.desired_node(n).is_some())
                     && !matches!(s.action, Action::AwaitAgent { .. })
             };
             if self.plan.steps.iter().filter(awaited).any(|s| !self.order.before(s.id, first)) {
@@ -639,7 +639,7 @@ impl<'a> Check<'a> {
 
 /// Returns whether a machine runs with its desired configuration. Ignores settings that only matter at the next boot,
 /// such as the engine role and the node's certificate.
-fn is_as_wanted(want: &DesiredNode, seen: &ObservedNode) -> bool {
+fn is_as_desired(want: &DesiredNode, seen: &ObservedNode) -> bool {
     let (Some(machine), Some(spec)) = (&seen.machine, &seen.spec) else { return false };
     let mut spec = spec.clone();
     if let (Some(is), Some(should)) = (&mut spec.engine, &want.spec.engine) {

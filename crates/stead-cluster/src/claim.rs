@@ -19,12 +19,12 @@ const CLAIMS: &str = "/run/stead/clusters";
 
 /// Fails with [`ClusterError::NameTaken`] if a cluster in another state directory has claimed the name.
 pub(crate) fn check(layout: &Layout) -> Result<(), ClusterError> {
-    check_in(Path::new(CLAIMS), layout, elsewhere(layout))
+    check_in(Path::new(CLAIMS), layout, running_elsewhere(layout))
 }
 
 /// Claims the name for this cluster, or fails with [`ClusterError::NameTaken`].
 pub(crate) fn take(layout: &Layout) -> Result<(), ClusterError> {
-    take_in(Path::new(CLAIMS), layout, elsewhere(layout))
+    take_in(Path::new(CLAIMS), layout, running_elsewhere(layout))
 }
 
 /// Releases the name, if this cluster has claimed it.
@@ -40,12 +40,12 @@ pub(crate) fn is_held(layout: &Layout) -> bool {
 
 /// Returns the cluster directory stored in the claim.
 fn holder(claims: &Path, layout: &Layout) -> Option<PathBuf> {
-    let said = fs::read(claims.join(layout.cluster().as_str())).ok()?;
-    Some(Path::new(OsStr::from_bytes(&said)).to_owned())
+    let content = fs::read(claims.join(layout.cluster().as_str())).ok()?;
+    Some(Path::new(OsStr::from_bytes(&content)).to_owned())
 }
 
 /// Finds a running cluster with this name in another state directory, even if its claim file was deleted.
-fn elsewhere(layout: &Layout) -> Option<PathBuf> {
+fn running_elsewhere(layout: &Layout) -> Option<PathBuf> {
     if is_held(layout) {
         return None;
     }
@@ -73,7 +73,7 @@ fn check_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Resul
 fn take_in(claims: &Path, layout: &Layout, elsewhere: Option<PathBuf>) -> Result<(), ClusterError> {
     files::private_dir(claims)?;
     // Serialise concurrent claims.
-    let _turn = files::wait_lock(&claims.join(".lock"))?;
+    let _guard = files::wait_lock(&claims.join(".lock"))?;
     check_in(claims, layout, elsewhere)?;
     // The directory must exist to have a canonical path.
     files::private_dir(&layout.dir())?;

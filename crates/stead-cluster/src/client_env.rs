@@ -26,7 +26,7 @@ use stead_model::{
 };
 
 /// How long to wait for one node's agent before trying the next.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configuration for the engine's standard client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -40,7 +40,7 @@ pub struct ClientEnv {
 }
 
 /// A connection to an engine that trusts the operator's certificate.
-struct Way {
+struct EngineAccess {
     access: Access,
     operator: stead_agent::Identity,
     /// Address on this host at which the engine's API is published.
@@ -50,7 +50,7 @@ struct Way {
     agent: stead_agent::Client,
 }
 
-async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way, ClusterError> {
+async fn engine_access(host: &Host, cluster: &ClusterName, record: &Record) -> Result<EngineAccess, ClusterError> {
     let layout = host.layout(cluster);
     if record.engine.is_none() {
         return Err(ClusterError::Refused(format!(
@@ -66,7 +66,7 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
         .ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     let operator = identities::operator(&layout)?;
-    let (node, agent) = publisher(host, cluster, record).await?;
+    let (node, agent) = api_node(host, cluster, record).await?;
     let request = AccessRequest {
         cluster: cluster.clone(),
         address,
@@ -79,7 +79,7 @@ async fn way(host: &Host, cluster: &ClusterName, record: &Record) -> Result<Way,
     let access = quorum::by_majority(async || probe(record, &netns, &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
-    Ok(Way { access, operator, address, node, agent })
+    Ok(EngineAccess { access, operator, address, node, agent })
 }
 
 /// Makes the engine trust the operator. Agents that speak protocol 1 have no route for this, so the operator falls back
@@ -162,17 +162,17 @@ fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16
 ///
 /// # Errors
 /// The outer error means that the cluster is not up or has no quorum. The inner result is the request's.
-pub async fn by_majority<T, E>(
+pub async fn with_quorum<T, E>(
     host: &Host,
     cluster: &ClusterName,
-    answer: impl Future<Output = Result<T, E>>,
+    request: impl Future<Output = Result<T, E>>,
 ) -> Result<Result<T, E>, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
     let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
-    let (_, agent) = publisher(host, cluster, &record).await?;
-    quorum::by_majority(async || probe(&record, &netns, &agent).await, answer)
+    let (_, agent) = api_node(host, cluster, &record).await?;
+    quorum::by_majority(async || probe(&record, &netns, &agent).await, request)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })
 }
@@ -182,7 +182,7 @@ pub async fn by_majority<T, E>(
 ///
 /// # Errors
 /// Fails if the cluster does not exist or no agent knows the engine's members.
-pub async fn greet(
+pub async fn probe_members(
     host: &Host,
     cluster: &ClusterName,
 ) -> Result<Vec<(quorum::KnownMember, quorum::Contact)>, ClusterError> {
@@ -192,16 +192,16 @@ pub async fn greet(
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     for node in record.spec.node_names() {
         let Ok(agent) = remote::connect(host, cluster, node.as_str()) else { continue };
-        let known = tokio::time::timeout(ANSWER_PATIENCE, crate::quorum::known(&record, &agent)).await;
+        let known = tokio::time::timeout(AGENT_TIMEOUT, crate::quorum::known_members(&record, &agent)).await;
         if let Ok(Some(known)) = known {
-            return Ok(crate::quorum::greet(known, &netns).await.unwrap_or_default());
+            return Ok(crate::quorum::probe_members(known, &netns).await.unwrap_or_default());
         }
     }
     Err(ClusterError::NotUp(format!("cluster {cluster} is not up")))
 }
 
 /// Picks a node whose engine API is published: the first with a running engine, or else the first whose agent responds.
-pub(crate) async fn publisher(
+pub(crate) async fn api_node(
     host: &Host,
     cluster: &ClusterName,
     record: &Record,
@@ -221,8 +221,8 @@ pub(crate) async fn publisher(
                 continue;
             }
         };
-        match tokio::time::timeout(ANSWER_PATIENCE, agent.status()).await {
-            Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_at_work(engine.state)) => {
+        match tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await {
+            Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
                 return Ok((node, agent));
             }
             Ok(Ok(_)) => answers = answers.or(Some((node, agent))),
@@ -232,7 +232,7 @@ pub(crate) async fn publisher(
     answers.or(silent).ok_or_else(|| stopped.unwrap_or_else(|| ClusterError::NoCluster(cluster.clone())))
 }
 
-fn is_at_work(engine: EngineState) -> bool {
+fn is_serving(engine: EngineState) -> bool {
     matches!(engine, EngineState::Online | EngineState::Evacuated)
 }
 
@@ -243,7 +243,7 @@ fn is_at_work(engine: EngineState) -> bool {
 /// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
 pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
     let engine = Record::require(&host.layout(cluster))?.engine;
-    let refused = |why: String| ClusterError::Refused(format!("cluster {cluster}: {why}"));
+    let refused = |reason: String| ClusterError::Refused(format!("cluster {cluster}: {reason}"));
     let facts = engine.facts().filter(|f| f.control_planes);
     let facts = facts.ok_or_else(|| refused(format!("its engine is {engine}, and only Kubernetes has a kubeconfig")))?;
     let env = client_env(host, cluster).await?;
@@ -251,9 +251,9 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
     let path = path.ok_or_else(|| refused("the node did not send a kubeconfig".to_owned()))?;
     let text = std::fs::read_to_string(&path).map_err(ClusterError::file("read", &path))?;
     let config = text::from_yaml(&path.display().to_string(), &text).map_err(|e| refused(e.to_string()))?;
-    let beside = path.parent().unwrap_or(&env.dir);
-    kubeconfig::embedded(cluster, &config, |file| std::fs::read(beside.join(file)))
-        .map_err(|why| refused(format!("the engine's kubeconfig {why}")))
+    let base_dir = path.parent().unwrap_or(&env.dir);
+    kubeconfig::embedded(cluster, &config, |file| std::fs::read(base_dir.join(file)))
+        .map_err(|reason| refused(format!("the engine's kubeconfig {reason}")))
 }
 
 /// Returns a client for the cluster's Incus or LXD, and makes the engine trust the operator's certificate.
@@ -262,7 +262,7 @@ pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, Clu
 /// Fails if the cluster runs neither engine, is not up, or does not respond.
 pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
     let record = Record::require(&host.layout(cluster))?;
-    let Way { operator, address, agent, .. } = way(host, cluster, &record).await?;
+    let EngineAccess { operator, address, agent, .. } = engine_access(host, cluster, &record).await?;
     Ok(connect(cluster, &agent, address, &operator).await?.0)
 }
 
@@ -273,10 +273,10 @@ pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client,
 /// not allowed.
 pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv, ClusterError> {
     let layout = host.layout(cluster);
-    let Way { access, operator, address, node, .. } = way(host, cluster, &Record::require(&layout)?).await?;
+    let EngineAccess { access, operator, address, node, .. } = engine_access(host, cluster, &Record::require(&layout)?).await?;
     let dir = layout.client();
     check(&access, &dir)
-        .map_err(|why| ClusterError::Refused(format!("the client configuration from {node} {why}")))?;
+        .map_err(|reason| ClusterError::Refused(format!("the client configuration from {node} {reason}")))?;
     let own = |name: &str, text: &str| AccessFile { name: name.into(), mode: 0o600, bytes: text.into() };
     let own = [own(CLIENT_CERTIFICATE, &operator.certificate_pem), own(CLIENT_KEY, &operator.key_pem)];
     for file in own.iter().chain(&access.files) {
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_only_sets_and_writes_what_a_client_needs() {
+    fn node_may_only_set_client_files_and_variables() {
         let dir = Path::new("/s/client");
         for (variable, value) in [("INCUS_CONF", "/s/client"), ("LXD_CONF", "/s/client/a/b")] {
             assert_eq!(check(&access(variable, value, "servercerts/demo.crt"), dir), Ok(()));

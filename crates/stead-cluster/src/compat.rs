@@ -158,13 +158,13 @@ pub(crate) async fn replace_network_supervisor(
 /// Fails if any node runs an agent from a newer release.
 pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterError> {
     let newer = observed.nodes.values().find_map(|node| node.other_version.clone());
-    newer.map_or(Ok(()), |why| Err(ClusterError::Refused(why)))
+    newer.map_or(Ok(()), |reason| Err(ClusterError::Refused(reason)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::want;
+    use crate::fixtures::desired_state;
     use stead_model::EngineKind;
 
     fn image(revision: NodeRevision) -> ImageNode {
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn features_that_an_image_lacks_are_refused() {
-        let node = want("nodes: 1", 1, EngineKind::Incus).nodes.remove(0);
+        let node = desired_state("nodes: 1", 1, EngineKind::Incus).nodes.remove(0);
         for (backend, forks, feature) in [
             (Backend::Namespace, false, None),
             (Backend::Qemu, false, None),
@@ -195,13 +195,13 @@ mod tests {
             );
             let cluster =
                 ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}")).unwrap();
-            let mut node = want(&yaml, 1, EngineKind::Incus).nodes.remove(0);
+            let mut node = desired_state(&yaml, 1, EngineKind::Incus).nodes.remove(0);
             keep_first_defaults(&mut node, &cluster, machine, spec);
             node
         };
         let yaml =
             "nodes: 1\nmachine: {backend: qemu}\nnetworks: [{name: lan, ipv4: 10.1.0.0/24, dhcp: false}]";
-        let current = want(yaml, 1, EngineKind::Incus).nodes.remove(0);
+        let current = desired_state(yaml, 1, EngineKind::Incus).nodes.remove(0);
         let mut first = current.clone();
         first.machine.accelerator = None;
         first.spec.network.nameservers.clear();

@@ -56,7 +56,7 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
     let (mut input, mut output) = session.split();
     let name = archive.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let send = async {
-        let (mut buffer, mut sent, mut told) = (vec![0; CHUNK_BYTES], 0, None);
+        let (mut buffer, mut sent, mut last_percent) = (vec![0; CHUNK_BYTES], 0, None);
         loop {
             let read = file.read(&mut buffer).await.map_err(ClusterError::file("read", archive))?;
             // If the command has exited, its output explains why.
@@ -66,20 +66,20 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
             }
             sent += read as u64;
             let percent = sent * 100 / size.max(1);
-            if told.replace(percent) != Some(percent) {
+            if last_percent.replace(percent) != Some(percent) {
                 events.node(node, "importing", format!("{name} {percent}%"));
             }
         }
     };
     let listen = async {
-        let mut said = Vec::new();
+        let mut log = Vec::new();
         loop {
             match output.next().await {
-                Ok(Some(Event::Stdout(bytes) | Event::Stderr(bytes))) => said.extend_from_slice(&bytes),
+                Ok(Some(Event::Stdout(bytes) | Event::Stderr(bytes))) => log.extend_from_slice(&bytes),
                 Ok(Some(Event::Exit(exit))) if exit.code == 0 => return Ok(()),
                 Ok(Some(Event::Exit(exit))) => {
-                    let said = String::from_utf8_lossy(&said);
-                    let last = said.trim().lines().next_back().unwrap_or_default().to_owned();
+                    let log = String::from_utf8_lossy(&log);
+                    let last = log.trim().lines().next_back().unwrap_or_default().to_owned();
                     return Err(exit.error.unwrap_or(last));
                 }
                 Ok(None) => return Err("the command closed its connection without an exit status".to_owned()),
@@ -89,9 +89,9 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
     };
     let (sent, imported) = futures_util::future::join(send, listen).await;
     sent?;
-    imported.map_err(|why| ClusterError::Program {
+    imported.map_err(|reason| ClusterError::Program {
         node: node.clone(),
-        why: format!("cannot import {}: {why}", archive.display()),
+        reason: format!("cannot import {}: {reason}", archive.display()),
     })
 }
 

@@ -20,7 +20,7 @@ use stead_machine::{
 };
 use stead_model::{
     Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
-    cluster::{Backend, Carrier, DiskRole, Publish, ResolvedNic, ResolvedNode},
+    cluster::{Backend, NicKind, DiskRole, Publish, ResolvedNic, ResolvedNode},
     kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
     manifest::Artifact,
     node::{
@@ -28,11 +28,11 @@ use stead_model::{
         Route, Vlan,
     },
     recipe::SystemSpec,
-    topology::Place,
+    topology::TopologyNode,
 };
 
 /// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
-const ASKED: usize = 4;
+const MAX_ARP_TARGETS: usize = 4;
 
 /// The desired state of a cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -90,9 +90,9 @@ pub struct Inputs<'a> {
 /// Fails if the image cannot run as requested, for example because it has no kernel for QEMU.
 pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
-    let refused = |why: String| Err(ClusterError::Refused(why));
+    let refused = |reason: String| Err(ClusterError::Refused(reason));
     let resolved = spec.resolve();
-    let topology = Topology::of(spec).map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
+    let topology = Topology::from_spec(spec).map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
     let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
     let kind = inputs.record.engine;
     if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
@@ -103,7 +103,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         ));
     }
     let parts = kubernetes(inputs)?;
-    let mut of_members = parts.iter();
+    let mut member_parts = parts.iter();
     let mut nodes = Vec::with_capacity(resolved.len());
     for (node, place) in resolved.iter().zip(&topology.nodes) {
         let engine = if node.is_member { kind } else { EngineKind::None };
@@ -115,7 +115,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let profile = backend::profile(backend);
         // Skip this check for namespaces: the host kernel may load missing modules on demand.
         let obstacles = if backend.has_kernel() || backend.is_remote() {
-            backend::obstacles(backend, inputs.host)
+            backend::unmet_requirements(backend, inputs.host)
         } else {
             Vec::new()
         };
@@ -150,22 +150,22 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             .collect();
         let dir = inputs.layout.node(&node.name);
         let forks = backend::forks(backend, node.fork)
-            .map_err(|why| ClusterError::Refused(format!("node {}: fork: {why}", node.name)))?;
-        let part = if node.is_member { of_members.next() } else { None };
+            .map_err(|reason| ClusterError::Refused(format!("node {}: fork: {reason}", node.name)))?;
+        let part = if node.is_member { member_parts.next() } else { None };
         let Some(identity) = inputs.identities.get(&node.name) else {
             return refused(format!("node {} has no certificate", node.name));
         };
         // Control planes must run on different members of the remote, regardless of where the workers run.
-        let apart = part.is_some_and(|part| part.control_plane)
+        let anti_affinity = part.is_some_and(|part| part.control_plane)
             && parts.iter().filter(|part| part.control_plane).count() > 1;
         let machine = MachineSpec {
-            hosting: hosting(inputs, node, engine, identity, apart)?,
+            hosting: hosting(inputs, node, engine, identity, anti_affinity)?,
             cluster: spec.name.clone(),
             name: node.name.clone(),
             backend,
             accelerator: backend::accelerator(backend, inputs.host),
             cpus: node.cpus.or(profile.cpus),
-            memory: node.memory.map(|m| m.of(inputs.host.memory)).or(profile.memory),
+            memory: node.memory.map(|m| m.resolve(inputs.host.memory)).or(profile.memory),
             vmlinux: boot.vmlinux.as_ref().map(blob),
             initrd: boot.initrd.as_ref().map(blob),
             stead_node: blob(&boot.stead_node),
@@ -184,7 +184,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             nics: node
                 .nics
                 .iter()
-                .filter(|nic| nic.is_wire())
+                .filter(|nic| nic.is_physical())
                 .map(|n| MachineNic {
                     name: n.name.clone(),
                     bridge: n.network.clone(),
@@ -202,7 +202,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             machine,
             spec: node_spec(inputs, (node, place, &topology), engine, identity, part),
             agent: SocketAddr::new(first_address(node), AGENT_PORT),
-            data_disk: node.disks.iter().find(|d| d.keeps_state()).map(|d| d.serial().to_owned()),
+            data_disk: node.disks.iter().find(|d| d.stores_state()).map(|d| d.serial().to_owned()),
         });
     }
     let version = inputs.manifest.engine_version().filter(|_| !kind.is_none()).map(str::to_owned);
@@ -216,12 +216,12 @@ fn hosting(
     node: &ResolvedNode,
     engine: EngineKind,
     identity: &Identity,
-    apart: bool,
+    anti_affinity: bool,
 ) -> Result<Option<Hosting>, ClusterError> {
     let spec = &inputs.record.spec;
     let Some(remote) = spec.machine.remote.clone() else { return Ok(None) };
     let privileged = node.privileged.unwrap_or(false);
-    let refused = |why: String| Err(ClusterError::Refused(format!("node {}: {why}", node.name)));
+    let refused = |reason: String| Err(ClusterError::Refused(format!("node {}: {reason}", node.name)));
     if !engine.is_none() && !engine.has_control_planes() {
         return refused(format!(
             "engine {engine} cannot run on a remote, because its instances would get no IP addresses"
@@ -234,7 +234,7 @@ fn hosting(
         ));
     }
     let owner = digest::of_bytes(identity.ca_pem.as_bytes()).hex()[..16].to_owned();
-    let group = if apart { format!("{}.control", spec.name) } else { spec.name.to_string() };
+    let group = if anti_affinity { format!("{}.control", spec.name) } else { spec.name.to_string() };
     Ok(Some(Hosting {
         remote,
         fleet: inputs.fleet.clone(),
@@ -249,16 +249,16 @@ fn hosting(
 /// already exists.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
-    let topology = Topology::of(spec).map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
+    let topology = Topology::from_spec(spec).map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
     let parts = kubernetes(inputs)?;
-    let mut of_members = parts.iter();
+    let mut member_parts = parts.iter();
     let mut specs = Vec::new();
     for (at, (node, place)) in spec.resolve().iter().zip(&topology.nodes).enumerate() {
         let Some(identity) = inputs.identities.get(&node.name) else {
             return Err(ClusterError::Refused(format!("node {} has no certificate", node.name)));
         };
         let (engine, part) = match node.is_member {
-            true => (inputs.record.engine, of_members.next()),
+            true => (inputs.record.engine, member_parts.next()),
             false => (EngineKind::None, None),
         };
         let mut spec = node_spec(inputs, (node, place, &topology), engine, identity, part);
@@ -284,7 +284,7 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
         };
     }
     let mut parts =
-        spec.kubernetes_nodes().map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
+        spec.kubernetes_nodes().map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
     let image = inputs.manifest;
     if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
         return Err(ClusterError::Refused(format!(
@@ -315,24 +315,24 @@ fn first_address(node: &ResolvedNode) -> IpAddr {
 }
 
 /// Builds the configuration of one of a node's interfaces.
-fn interface(nic: &ResolvedNic, place: &Place, all: &Topology) -> Interface {
+fn interface(nic: &ResolvedNic, place: &TopologyNode, all: &Topology) -> Interface {
     let mut interface = Interface {
         mtu: Some(nic.mtu),
         addresses: nic.addresses.clone(),
         ..Interface::named(nic.name.clone())
     };
     match &nic.carrier {
-        Carrier::Wire => interface.mac = Some(nic.mac),
-        Carrier::Vlan { link, id } => interface.vlan = Some(Vlan { link: link.clone(), id: *id }),
-        Carrier::Bond { links, mode } => {
+        NicKind::Wire => interface.mac = Some(nic.mac),
+        NicKind::Vlan { link, id } => interface.vlan = Some(Vlan { link: link.clone(), id: *id }),
+        NicKind::Bond { links, mode } => {
             let others = all.nodes.iter().filter(|other| other.name != place.name);
-            let asked = others.filter_map(|other| other.on(&nic.network)).flat_map(|nic| &nic.addresses);
-            let asks = asked.filter_map(|address| match address {
+            let peers = others.filter_map(|other| other.nic_on(&nic.network)).flat_map(|nic| &nic.addresses);
+            let asks = peers.filter_map(|address| match address {
                 IpNet::V4(address) => Some(address.addr()),
                 IpNet::V6(_) => None,
             });
             interface.bond =
-                Some(Bond { links: links.clone(), mode: *mode, asks: asks.take(ASKED).collect() });
+                Some(Bond { links: links.clone(), mode: *mode, arp_targets: asks.take(MAX_ARP_TARGETS).collect() });
         }
     }
     interface
@@ -340,7 +340,7 @@ fn interface(nic: &ResolvedNic, place: &Place, all: &Topology) -> Interface {
 
 fn node_spec(
     inputs: &Inputs<'_>,
-    (node, place, topology): (&ResolvedNode, &Place, &Topology),
+    (node, place, topology): (&ResolvedNode, &TopologyNode, &Topology),
     engine: EngineKind,
     identity: &Identity,
     kubernetes: Option<&KubernetesSpec>,

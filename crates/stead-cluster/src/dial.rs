@@ -23,21 +23,21 @@ use tokio::{
 /// Timeout for connecting to a node on this host. The link is virtual, so waiting longer does not help.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Timeout of the first connection attempt; it doubles on each retry. A running node responds within microseconds.
-const FIRST_TRY: Duration = Duration::from_millis(20);
+const INITIAL_TIMEOUT: Duration = Duration::from_millis(20);
 /// Maximum number of sockets created in one batch. Creating a socket requires a thread that enters the namespace, which
 /// costs more than the connection itself.
-const MOST_AT_ONCE: usize = 64;
+const MAX_BATCH: usize = 64;
 
 /// Dials from inside a network namespace.
 #[derive(Debug)]
 pub struct NetnsDialer {
     netns: String,
-    spare: Mutex<Spare>,
+    spare: Mutex<SocketPool>,
 }
 
 /// A pool of unused sockets for one address family.
 #[derive(Debug)]
-struct Spare {
+struct SocketPool {
     family: AddressFamily,
     /// Each socket is paired with the routing table of the namespace it was created in.
     sockets: Vec<(TcpStream, Arc<Routes>)>,
@@ -48,7 +48,7 @@ struct Spare {
 impl NetnsDialer {
     /// Creates a dialer for the named network namespace (see `ip netns`).
     pub fn new(netns: impl Into<String>) -> Self {
-        let spare = Spare { family: AddressFamily::INET, sockets: Vec::new(), next: 1 };
+        let spare = SocketPool { family: AddressFamily::INET, sockets: Vec::new(), next: 1 };
         Self { netns: netns.into(), spare: Mutex::new(spare) }
     }
 
@@ -63,12 +63,12 @@ impl NetnsDialer {
                 return Ok((TcpSocket::from_std_stream(socket), routes, false));
             }
             let count = spare.next;
-            spare.next = (count * 2).min(MOST_AT_ONCE);
+            spare.next = (count * 2).min(MAX_BATCH);
             count
         };
         let netns = self.netns.clone();
-        let made = blocking("enter a network namespace", move || netns::sockets(&netns, family, count));
-        let (mut sockets, routes) = made.await.map_err(io::Error::other)??;
+        let created = blocking("enter a network namespace", move || netns::sockets(&netns, family, count));
+        let (mut sockets, routes) = created.await.map_err(io::Error::other)??;
         let routes = Arc::new(routes);
         let socket = sockets.pop().ok_or(io::ErrorKind::NotFound)?;
         let mut spare = self.spare();
@@ -80,7 +80,7 @@ impl NetnsDialer {
         Ok((TcpSocket::from_std_stream(socket), routes, true))
     }
 
-    fn spare(&self) -> std::sync::MutexGuard<'_, Spare> {
+    fn spare(&self) -> std::sync::MutexGuard<'_, SocketPool> {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -88,7 +88,7 @@ impl NetnsDialer {
     /// lost.
     async fn connect(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        let mut patience = FIRST_TRY;
+        let mut attempt_timeout = INITIAL_TIMEOUT;
         loop {
             let (socket, routes, is_new) = self.socket(address).await?;
             let connect = async {
@@ -96,14 +96,14 @@ impl NetnsDialer {
                 socket.connect(address).await
             };
             let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
-            match timeout(patience.min(left), connect).await {
+            match timeout(attempt_timeout.min(left), connect).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 // The namespace may have been recreated since the pooled sockets were opened.
                 Ok(Err(_)) if !is_new => self.spare().sockets.clear(),
                 Ok(Err(e)) => return Err(e),
-                Err(_) if patience < left => {
+                Err(_) if attempt_timeout < left => {
                     self.spare().sockets.clear();
-                    patience *= 2;
+                    attempt_timeout *= 2;
                 }
                 Err(_) => return Err(io::ErrorKind::TimedOut.into()),
             }
@@ -141,7 +141,7 @@ impl Dial for HostDialer {
         address: SocketAddr,
     ) -> Pin<Box<dyn Future<Output = io::Result<tokio::net::TcpStream>> + Send + '_>> {
         Box::pin(async move {
-            Self::check(address).map_err(RouteError::with_remedy)?;
+            Self::check(address).map_err(RouteError::into_io_error_with_hint)?;
             tokio::net::TcpStream::connect(address).await
         })
     }

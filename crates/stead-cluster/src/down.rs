@@ -41,7 +41,7 @@ pub async fn down(
         return Err(ClusterError::NoCluster(cluster.clone()));
     }
     let _lock = layout.take_lock()?;
-    end_orphans(&layout, events).await?;
+    kill_orphans(&layout, events).await?;
     if deleted {
         // Recreate the directory so that the normal teardown removes what is left on the host.
         files::private_dir(&layout.network())?;
@@ -60,7 +60,7 @@ pub async fn down(
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();
     // Each node needs a file descriptor for its lock or its connection.
-    stead_os::origin::allow_files();
+    stead_os::origin::raise_open_file_limit();
     nodes.iter().for_each(|node| events.node(node, "stopping", ""));
     let stopped = match mode {
         DownMode::Delete => machines::kill_all(&layout, &nodes).await?,
@@ -80,7 +80,7 @@ pub async fn down(
     // Hold the machines' locks until their directories are deleted.
     let mut guards = Vec::new();
     for node in &nodes {
-        match machines::hold(&layout.node(node), node) {
+        match machines::lock_stopped(&layout.node(node), node) {
             Ok(guard) => guards.extend(guard),
             Err(e) => errors.push(e),
         }
@@ -135,7 +135,7 @@ fn warn_of_forgotten_remote(layout: &Layout, nodes: &[NodeName], events: &Events
 }
 
 /// Kills machines whose state directories were deleted while they were running.
-pub(crate) async fn end_orphans(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
+pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(), ClusterError> {
     let dir = layout.dir();
     let orphans = blocking("find orphaned machines", move || supervise::orphans(&dir)).await?;
     if orphans.is_empty() {
@@ -146,7 +146,7 @@ pub(crate) async fn end_orphans(layout: &Layout, events: &Events) -> Result<(), 
         "the files of cluster {cluster} were deleted while it was running; stopping its remaining machines"
     ));
     let dir = layout.dir();
-    let left = blocking("kill orphaned machines", move || supervise::end_orphans(&dir)).await?;
+    let left = blocking("kill orphaned machines", move || supervise::stop_orphans(&dir)).await?;
     if left.is_empty() {
         return Ok(());
     }
@@ -158,13 +158,13 @@ pub(crate) async fn end_orphans(layout: &Layout, events: &Events) -> Result<(), 
 }
 
 /// Finishes any shutdowns that an interrupted command started. When this returns, no machine is still stopping.
-pub(crate) async fn finish(layout: &Layout) -> Result<(), ClusterError> {
+pub(crate) async fn finish_pending_stops(layout: &Layout) -> Result<(), ClusterError> {
     let nodes = layout.existing_nodes()?;
     save_state::resume_all(layout, &nodes).await?;
     let ending = nodes.iter().filter(|node| supervise::is_stopping(&layout.node(node)));
     let ending: Vec<Client> = ending.filter_map(|node| agent(layout, node)).collect();
-    join_all(ending.iter().map(Client::rest)).await;
-    machines::finish_ends(layout).await
+    join_all(ending.iter().map(Client::stop_workloads)).await;
+    machines::finish_stops(layout).await
 }
 
 /// Shuts down all machines cleanly. Workloads are stopped first, because their engines may need each other to do that.
@@ -172,17 +172,17 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
     let agents: Vec<Option<Client>> = nodes.iter().map(|node| agent(layout, node)).collect();
     // Record the intent for all nodes before any workload stops, so that `up` restarts all of them after an
     // interruption.
-    let begin = |node: &NodeName| match save_state::needed(layout, node) {
+    let begin = |node: &NodeName| match save_state::required_disk(layout, node) {
         Some(disk) if save_state::pending(layout, node).is_none() => save_state::begin(layout, node, &disk),
         Some(_) => Ok(()),
         None => {
-            let _ = supervise::announce_end(&layout.node(node));
+            let _ = supervise::mark_stopping(&layout.node(node));
             Ok(())
         }
     };
     let begun: Vec<Result<(), ClusterError>> = nodes.iter().map(begin).collect();
     // Ignore errors: an unreachable engine stops its own workloads at shutdown.
-    join_all(agents.iter().flatten().map(Client::rest)).await;
+    join_all(agents.iter().flatten().map(Client::stop_workloads)).await;
     let stops = nodes.iter().zip(&agents).zip(begun).map(|((node, agent), begun)| async {
         begun?;
         save_state::resume(layout, node).await?;

@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
-use stead_machine::{TeardownError, network::watch::WatchError};
+use stead_machine::{TeardownError, network::watch::CaptureError};
 use stead_model::{ClusterName, Failure, FailureKind, NodeName};
 use stead_os::CommandError;
 use tokio::task::JoinError;
@@ -41,10 +41,10 @@ pub enum ClusterError {
         #[source]
         source: io::Error,
     },
-    #[error("state file {path} is damaged: {why}")]
+    #[error("state file {path} is damaged: {reason}")]
     Damaged {
         path: PathBuf,
-        why: String,
+        reason: String,
     },
     /// The request is invalid for this cluster.
     #[error("{0}")]
@@ -68,7 +68,7 @@ pub enum ClusterError {
     },
     /// Some resources of the cluster's machines are still on the host.
     #[error("cannot clean up the machines of cluster {cluster}")]
-    Remains {
+    Cleanup {
         cluster: ClusterName,
         #[source]
         source: TeardownError,
@@ -85,7 +85,7 @@ pub enum ClusterError {
     Watch {
         cluster: ClusterName,
         #[source]
-        source: Box<WatchError>,
+        source: Box<CaptureError>,
     },
     /// A machine could not be started, stopped or cleaned up.
     #[error("cannot {action} machine {node}")]
@@ -102,12 +102,12 @@ pub enum ClusterError {
         source: Box<PkiError>,
     },
     /// A node did not reach its desired state.
-    #[error("node {node}: {why}{}", if .tail.is_empty() { String::new() } else { format!("\n{}", .tail) })]
+    #[error("node {node}: {reason}{}", if .tail.is_empty() { String::new() } else { format!("\n{}", .tail) })]
     Node {
         /// `None` for a standalone machine.
         cluster: Option<ClusterName>,
         node: NodeName,
-        why: String,
+        reason: String,
         /// The last lines of the node's console and logs.
         tail: String,
     },
@@ -150,11 +150,11 @@ pub enum ClusterError {
         names: String,
     },
     /// A command on a node failed.
-    #[error("node {node}: {why}")]
+    #[error("node {node}: {reason}")]
     Program {
         node: NodeName,
         /// The failure, including the command's output.
-        why: String,
+        reason: String,
     },
     #[error(transparent)]
     Agent(Box<ClientError>),
@@ -173,24 +173,24 @@ pub enum ClusterError {
     },
     /// A plan failed verification. Nothing was changed.
     #[error("the plan for cluster {cluster} failed verification; nothing was changed")]
-    Unsound {
+    InvalidPlan {
         cluster: ClusterName,
         #[source]
         flaw: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The cluster changed while each plan was being applied.
-    #[error("cluster {cluster} kept changing; gave up after {plans} plans; last change: {why}")]
+    #[error("cluster {cluster} kept changing; gave up after {plans} plans; last change: {reason}")]
     Unsettled {
         cluster: ClusterName,
         plans: usize,
-        why: String,
+        reason: String,
     },
     /// The last copy of the engine's state was lost while a plan was being applied. A command never initialises a new
     /// cluster unless its first plan did.
-    #[error("cluster {cluster}: {why}, and no remaining member has the engine's state")]
-    LostMeanwhile {
+    #[error("cluster {cluster}: {reason}, and no remaining member has the engine's state")]
+    StateLost {
         cluster: ClusterName,
-        why: String,
+        reason: String,
     },
     /// A command on this host failed.
     #[error("cannot {action} {path}")]
@@ -237,7 +237,7 @@ impl Failure for ClusterError {
             | Self::NameTaken { .. }
             | Self::PoolDropped { .. }
             | Self::Refused(_) => FailureKind::BadInput,
-            Self::Task { .. } | Self::Unsound { .. } => FailureKind::Internal,
+            Self::Task { .. } | Self::InvalidPlan { .. } => FailureKind::Internal,
             Self::Image(source) => source.failure_kind(),
             Self::Agent(source) => source.failure_kind(),
             Self::Engine { source, .. } => source.failure_kind(),
@@ -287,12 +287,12 @@ impl Failure for ClusterError {
                 "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \
                  up FILE` to resume"
             )),
-            Self::Unsound { cluster, .. } => Some(format!(
+            Self::InvalidPlan { cluster, .. } => Some(format!(
                 "this is a bug in Stead; report it with the cluster file and the output of `stead status \
                  {cluster} --json`"
             )),
             Self::Unsettled { .. } => Some("run `stead up FILE` to resume".into()),
-            Self::LostMeanwhile { .. } => Some(
+            Self::StateLost { .. } => Some(
                 "the next `stead up FILE` will create a new, empty engine cluster; preview it with `stead \
                  up FILE --dry-run`".into(),
             ),

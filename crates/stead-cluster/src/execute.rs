@@ -15,30 +15,30 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeSet;
 
 /// How often one command may replan. A chosen member rarely dies; four failures in a row point to another cause.
-const REPLANS: usize = 3;
+const MAX_REPLANS: usize = 3;
 
 /// Why a step did not succeed.
 #[derive(Debug)]
-pub(crate) enum Setback {
+pub(crate) enum StepError {
     /// The cluster no longer matches the plan. Contains a description of the difference.
-    Moved(String),
+    Stale(String),
     Failed(ClusterError),
 }
 
-impl From<ClusterError> for Setback {
+impl From<ClusterError> for StepError {
     fn from(error: ClusterError) -> Self {
         Self::Failed(error)
     }
 }
 
 /// The cluster that plans are applied to: a real one on this host, or a simulated one in tests.
-pub(crate) trait World {
+pub(crate) trait Target {
     /// Observes the current state of the cluster.
-    async fn look(&mut self) -> Result<Observed, ClusterError>;
+    async fn observe(&mut self) -> Result<Observed, ClusterError>;
     /// Records the plan's intent before anything is changed.
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
     /// Executes a step.
-    async fn perform(&self, action: &Action) -> Result<(), Setback>;
+    async fn perform(&self, action: &Action) -> Result<(), StepError>;
 }
 
 /// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
@@ -47,35 +47,35 @@ pub(crate) trait World {
 /// Returns every node's failure, [`ClusterError::InvalidPlan`] before anything is changed, or
 /// [`ClusterError::Unsettled`] if the cluster keeps changing.
 pub(crate) async fn converge(
-    world: &mut impl World,
+    target: &mut impl Target,
     desired: &Desired,
     events: &Events,
 ) -> Result<(Plan, Vec<Plan>), ClusterError> {
-    let mut plan = planned(desired, &world.look().await?)?;
+    let mut plan = verified_plan(desired, &target.observe().await?)?;
     let mut later = Vec::new();
     let first = plan.clone();
     loop {
-        world.begin(&plan).await?;
+        target.begin(&plan).await?;
         Deletion::by_node(&plan.deletes).for_each(|line| events.warning(format!("this plan deletes {line}")));
         for w in &plan.warnings {
             events.warning(w);
         }
-        let Outcome { failed, moved } = execute(&plan, world).await;
+        let Outcome { failed, stale: moved } = execute(&plan, target).await;
         ClusterError::all(failed)?;
         if moved.is_empty() {
             return Ok((first, later));
         }
-        let why = moved.join("; ");
-        if later.len() == REPLANS {
+        let reason = moved.join("; ");
+        if later.len() == MAX_REPLANS {
             let cluster = desired.network.cluster.clone();
-            return Err(ClusterError::Unsettled { cluster, plans: later.len() + 1, why });
+            return Err(ClusterError::Unsettled { cluster, plans: later.len() + 1, reason });
         }
-        plan = planned(desired, &world.look().await?)?;
+        plan = verified_plan(desired, &target.observe().await?)?;
         if plan.initialises().is_some() && first.initialises().is_none() {
             let cluster = desired.network.cluster.clone();
-            return Err(ClusterError::LostMeanwhile { cluster, why });
+            return Err(ClusterError::StateLost { cluster, reason });
         }
-        events.warning(format!("replanning: {why}"));
+        events.warning(format!("replanning: {reason}"));
         later.push(plan.clone());
     }
 }
@@ -84,13 +84,13 @@ pub(crate) async fn converge(
 ///
 /// # Errors
 /// Fails if the running members cannot make the requested version or role change, or if the plan fails verification.
-pub(crate) fn planned(desired: &Desired, observed: &Observed) -> Result<Plan, ClusterError> {
+pub(crate) fn verified_plan(desired: &Desired, observed: &Observed) -> Result<Plan, ClusterError> {
     let plan = plan::plan(desired, observed);
-    if let Some(why) = upgrade::refusal(desired, observed).filter(|_| plan.initialises().is_none()) {
-        return Err(ClusterError::Refused(format!("cluster {}: {why}", plan.cluster)));
+    if let Some(reason) = upgrade::unsupported_change(desired, observed).filter(|_| plan.initialises().is_none()) {
+        return Err(ClusterError::Refused(format!("cluster {}: {reason}", plan.cluster)));
     }
     check::check(&plan, desired, observed)
-        .map_err(|flaw| ClusterError::Unsound { cluster: plan.cluster.clone(), flaw: Box::new(flaw) })?;
+        .map_err(|flaw| ClusterError::InvalidPlan { cluster: plan.cluster.clone(), flaw: Box::new(flaw) })?;
     Ok(plan)
 }
 
@@ -99,39 +99,39 @@ pub(crate) fn planned(desired: &Desired, observed: &Observed) -> Result<Plan, Cl
 pub(crate) struct Outcome {
     pub(crate) failed: Vec<ClusterError>,
     /// Differences found between the cluster and the plan.
-    pub(crate) moved: Vec<String>,
+    pub(crate) stale: Vec<String>,
 }
 
 /// Executes as many steps of a plan as possible.
-pub(crate) async fn execute(plan: &Plan, world: &impl World) -> Outcome {
+pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
     let mut outcome = Outcome::default();
     let mut done: BTreeSet<StepId> = BTreeSet::new();
     let mut waiting: Vec<&Step> = plan.steps.iter().collect();
-    let mut turn: Option<StepId> = None;
+    let mut exclusive: Option<StepId> = None;
     let mut running = FuturesUnordered::new();
     loop {
-        if outcome.moved.is_empty() {
+        if outcome.stale.is_empty() {
             waiting.retain(|step| {
                 let ready = step.after.iter().all(|s| done.contains(s));
-                let its_turn = !step.action.takes_turns() || turn.is_none();
-                if !(ready && its_turn) {
+                let may_start = !step.action.is_exclusive() || exclusive.is_none();
+                if !(ready && may_start) {
                     return true;
                 }
-                if step.action.takes_turns() {
-                    turn = Some(step.id);
+                if step.action.is_exclusive() {
+                    exclusive = Some(step.id);
                 }
-                running.push(async { (step.id, world.perform(&step.action).await) });
+                running.push(async { (step.id, target.perform(&step.action).await) });
                 false
             });
         }
         let Some((id, result)) = running.next().await else { return outcome };
-        if turn == Some(id) {
-            turn = None;
+        if exclusive == Some(id) {
+            exclusive = None;
         }
         match result {
             Ok(()) => drop(done.insert(id)),
-            Err(Setback::Moved(why)) => outcome.moved.push(why),
-            Err(Setback::Failed(e)) => outcome.failed.push(e),
+            Err(StepError::Stale(reason)) => outcome.stale.push(reason),
+            Err(StepError::Failed(e)) => outcome.failed.push(e),
         }
     }
 }
@@ -139,54 +139,54 @@ pub(crate) async fn execute(plan: &Plan, world: &impl World) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{name, want};
+    use crate::fixtures::{name, desired_state};
     use std::cell::RefCell;
     use stead_model::EngineKind;
 
     /// A target that logs when steps begin and end. Each step yields a few times so that others can interleave.
     #[derive(Default)]
-    struct Watched {
+    struct Recorder {
         log: RefCell<Vec<String>>,
-        under_way: RefCell<Vec<Action>>,
+        in_progress: RefCell<Vec<Action>>,
         fails: Option<Action>,
-        moves: Option<Action>,
+        goes_stale: Option<Action>,
     }
 
-    impl World for Watched {
-        async fn look(&mut self) -> Result<Observed, ClusterError> {
+    impl Target for Recorder {
+        async fn observe(&mut self) -> Result<Observed, ClusterError> {
             Ok(Observed::default())
         }
         async fn begin(&mut self, _: &Plan) -> Result<(), ClusterError> {
             Ok(())
         }
-        async fn perform(&self, action: &Action) -> Result<(), Setback> {
+        async fn perform(&self, action: &Action) -> Result<(), StepError> {
             let text = plan::text(action, EngineKind::Incus);
             self.log.borrow_mut().push(format!("begin {text}"));
-            self.under_way.borrow_mut().push(action.clone());
-            let changing = self.under_way.borrow().iter().filter(|a| a.takes_turns()).count();
-            assert!(changing <= 1, "{:?}", self.under_way.borrow());
+            self.in_progress.borrow_mut().push(action.clone());
+            let changing = self.in_progress.borrow().iter().filter(|a| a.is_exclusive()).count();
+            assert!(changing <= 1, "{:?}", self.in_progress.borrow());
             for _ in 0..3 {
                 tokio::task::yield_now().await;
             }
-            self.under_way.borrow_mut().retain(|a| a != action);
+            self.in_progress.borrow_mut().retain(|a| a != action);
             self.log.borrow_mut().push(format!("end {text}"));
             match action {
                 a if Some(a) == self.fails.as_ref() => {
-                    let (node, why) = (name("node2"), "broken".to_owned());
-                    Err(Setback::Failed(ClusterError::Program { node, why }))
+                    let (node, reason) = (name("node2"), "broken".to_owned());
+                    Err(StepError::Failed(ClusterError::Program { node, reason }))
                 }
-                a if Some(a) == self.moves.as_ref() => Err(Setback::Moved("elsewhere".into())),
+                a if Some(a) == self.goes_stale.as_ref() => Err(StepError::Stale("elsewhere".into())),
                 _ => Ok(()),
             }
         }
     }
 
     /// Executes the first `up` of four nodes.
-    fn carried_out(world: &Watched) -> (Plan, Outcome, Vec<String>) {
-        let plan = planned(&want("nodes: 4", 1, EngineKind::Incus), &Observed::default()).unwrap();
+    fn run_first_up(target: &Recorder) -> (Plan, Outcome, Vec<String>) {
+        let plan = verified_plan(&desired_state("nodes: 4", 1, EngineKind::Incus), &Observed::default()).unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let outcome = runtime.block_on(execute(&plan, world));
-        (plan, outcome, world.log.take())
+        let outcome = runtime.block_on(execute(&plan, target));
+        (plan, outcome, target.log.take())
     }
 
     fn at(log: &[String], line: &str) -> usize {
@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn steps_wait_only_for_their_dependencies() {
-        let (plan, outcome, log) = carried_out(&Watched::default());
-        assert!(outcome.failed.is_empty() && outcome.moved.is_empty());
+        let (plan, outcome, log) = run_first_up(&Recorder::default());
+        assert!(outcome.failed.is_empty() && outcome.stale.is_empty());
         assert_eq!(log.len(), plan.steps.len() * 2);
         let text = |id: &StepId| plan::text(&plan.steps[id.0 as usize - 1].action, plan.engine);
         for step in &plan.steps {
@@ -210,9 +210,9 @@ mod tests {
     }
 
     #[test]
-    fn steps_independent_of_a_failure_go_on() {
+    fn independent_steps_continue_after_a_failure() {
         let fails = Some(Action::AwaitAgent { node: name("node2") });
-        let (_, outcome, log) = carried_out(&Watched { fails, ..Watched::default() });
+        let (_, outcome, log) = run_first_up(&Recorder { fails, ..Recorder::default() });
         assert_eq!(outcome.failed.len(), 1);
         at(&log, "end node3: join incus through node1");
         at(&log, "end node4: join incus through node1");
@@ -220,10 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn no_step_starts_after_the_world_has_moved() {
+    fn no_step_starts_once_the_plan_is_stale() {
         let moves = Some(Action::Start { node: name("node4"), initialises: false });
-        let (_, outcome, log) = carried_out(&Watched { moves, ..Watched::default() });
-        assert_eq!(outcome.moved, ["elsewhere"]);
+        let (_, outcome, log) = run_first_up(&Recorder { goes_stale: moves, ..Recorder::default() });
+        assert_eq!(outcome.stale, ["elsewhere"]);
         let moved = at(&log, "end node4: start");
         assert!(!log[moved..].iter().any(|l| l.starts_with("begin")), "{log:#?}");
         // Steps that are already running are awaited.
@@ -231,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn a_world_that_keeps_moving_is_an_error() {
-        let moves = Some(Action::Network { change: plan::NetworkChange::Make });
-        let mut world = Watched { moves, ..Watched::default() };
+    fn replanning_is_bounded() {
+        let moves = Some(Action::Network { change: plan::NetworkChange::Create });
+        let mut target = Recorder { goes_stale: moves, ..Recorder::default() };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let desired = want("nodes: 1", 1, EngineKind::Incus);
-        let error = runtime.block_on(converge(&mut world, &desired, &Events::none())).unwrap_err();
+        let desired = desired_state("nodes: 1", 1, EngineKind::Incus);
+        let error = runtime.block_on(converge(&mut target, &desired, &Events::none())).unwrap_err();
         assert!(matches!(error, ClusterError::Unsettled { plans: 4, .. }), "{error}");
     }
 }

@@ -34,7 +34,7 @@ pub fn write_json<T: Stored>(path: &Path, value: &T) -> Result<bool, ClusterErro
 pub fn read_json<T: Stored>(path: &Path) -> Result<Option<T>, ClusterError> {
     stead_files::read_json(path).map_err(|e| match e.kind() {
         io::ErrorKind::InvalidData if NewerFormat::find(&e).is_none() => {
-            ClusterError::Damaged { path: path.to_owned(), why: e.to_string() }
+            ClusterError::Damaged { path: path.to_owned(), reason: e.to_string() }
         }
         _ => ClusterError::file("read", path)(e),
     })
@@ -62,11 +62,11 @@ pub fn remove_tree(dir: &Path) -> Result<(), ClusterError> {
 
 /// If a command is killed while spawning a process, the child holds the command's lock until it calls exec. That
 /// normally takes a millisecond, but can take this long on an overloaded host.
-const INHERITED_LOCK_PATIENCE: Duration = Duration::from_secs(2);
+const INHERITED_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Takes an exclusive lock on a file, creating it if necessary. Returns `None` if another process holds the lock.
 pub fn try_lock(path: &Path) -> Result<Option<Lock>, ClusterError> {
-    Lock::take(path, INHERITED_LOCK_PATIENCE).map_err(ClusterError::file("lock", path))
+    Lock::take(path, INHERITED_LOCK_TIMEOUT).map_err(ClusterError::file("lock", path))
 }
 
 /// Waits for an exclusive lock on a file, creating it if necessary.
@@ -88,7 +88,7 @@ mod tests {
     use stead_model::format::Plain;
 
     #[test]
-    fn writes_whole_and_only_when_changed() {
+    fn writes_only_when_content_changes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.json");
         assert!(write_json(&path, &Plain([1, 2])).unwrap());
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_gives_the_end() {
+    fn tail_returns_the_last_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, (0..10_000).map(|i| format!("line {i}\n")).collect::<String>()).unwrap();

@@ -58,12 +58,12 @@ fn manifest(layer: u8, engine: EngineKind) -> Manifest {
 
 /// Returns the desired state for a cluster file, given without `name` and `image`. `layer` selects the digest of the
 /// image's root layer.
-pub(crate) fn want(yaml: &str, layer: u8, engine: EngineKind) -> Desired {
-    try_want(yaml, layer, engine).unwrap()
+pub(crate) fn desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Desired {
+    try_desired_state(yaml, layer, engine).unwrap()
 }
 
 /// Like [`desired_state`], but returns errors. The simulated host has QEMU but no KVM.
-pub(crate) fn try_want(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desired, ClusterError> {
+pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desired, ClusterError> {
     let spec = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}")).unwrap();
     let identity = Identity { ca_pem: "ca".into(), certificate_pem: "c".into(), key_pem: "k".into() };
     let record = Record {
@@ -88,7 +88,7 @@ pub(crate) fn try_want(yaml: &str, layer: u8, engine: EngineKind) -> Result<Desi
         identities: &record.spec.node_names().into_iter().map(|n| (n, identity.clone())).collect(),
         host: &HostFacts {
             memory: Bytes::gib(8),
-            tun: Device::Opens,
+            tun: Device::Accessible,
             tools: BTreeMap::from([("qemu-system-x86_64".to_owned(), Some("/usr/bin/q".into()))]),
             ..HostFacts::default()
         },
@@ -137,8 +137,8 @@ pub(crate) fn status(node: &NodeName, engine: Option<(EngineState, Option<String
             version: None,
             detail: None,
             certificate,
-            leads: false,
-            refused: false,
+            is_leader: false,
+            failed_permanently: false,
         }),
         addresses: vec![],
         kernel: String::new(),

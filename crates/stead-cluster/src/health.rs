@@ -4,7 +4,7 @@ use serde::Serialize;
 use stead_model::agent::{EngineState, NodePhase, NodeStatus, ServiceState, ServiceStatus};
 
 /// Returns the serialised name of an enum value, such as `online`.
-pub(crate) fn word<T: Serialize>(value: &T) -> String {
+pub(crate) fn serde_name<T: Serialize>(value: &T) -> String {
     serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
@@ -14,17 +14,17 @@ pub(crate) fn is_running(s: &NodeStatus) -> bool {
 }
 
 /// Returns whether all services are running and have settled.
-pub(crate) fn runs(s: &NodeStatus) -> bool {
+pub(crate) fn is_settled(s: &NodeStatus) -> bool {
     is_running(s) && s.settled()
 }
 
-pub(crate) fn engine(s: &NodeStatus) -> Option<EngineState> {
+pub(crate) fn engine_state(s: &NodeStatus) -> Option<EngineState> {
     s.engine.as_ref().map(|e| e.state)
 }
 
 /// Returns whether the engine has finished starting and responds to requests.
-pub(crate) fn engine_answers(s: &NodeStatus) -> bool {
-    engine(s).is_some_and(|e| e != EngineState::Starting)
+pub(crate) fn engine_responds(s: &NodeStatus) -> bool {
+    engine_state(s).is_some_and(|e| e != EngineState::Starting)
 }
 
 /// Returns whether the engine is an online or evacuated member.
@@ -39,39 +39,39 @@ pub(crate) fn serves(state: EngineState) -> bool {
 
 /// Why a node is not healthy yet.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Outlook {
+pub(crate) enum Diagnosis {
     /// The node failed to boot.
     Rescue(String),
     /// The engine permanently rejected its configuration.
     Refused(String),
     /// A service failed permanently.
-    Failed { service: String, why: String },
+    Failed { service: String, reason: String },
     /// The node is still starting. Contains what it is waiting for.
-    Waits(String),
+    Pending(String),
 }
 
 /// Explains why a node is not healthy yet.
-pub(crate) fn outlook(s: &NodeStatus) -> Outlook {
-    if let Some(why) = &s.rescue {
-        return Outlook::Rescue(why.clone());
+pub(crate) fn diagnose(s: &NodeStatus) -> Diagnosis {
+    if let Some(reason) = &s.rescue {
+        return Diagnosis::Rescue(reason.clone());
     }
     if let Some(x) = s.services.iter().find(|x| x.state == ServiceState::Failed) {
-        let why = x.last_exit.as_deref().unwrap_or("unknown reason").to_owned();
-        return Outlook::Failed { service: x.name.clone(), why };
+        let reason = x.last_exit.as_deref().unwrap_or("unknown reason").to_owned();
+        return Diagnosis::Failed { service: x.name.clone(), reason };
     }
-    if let Some(e) = s.engine.as_ref().filter(|e| e.refused) {
-        return Outlook::Refused(e.detail.clone().unwrap_or_else(|| "unknown reason".to_owned()));
+    if let Some(e) = s.engine.as_ref().filter(|e| e.failed_permanently) {
+        return Diagnosis::Refused(e.detail.clone().unwrap_or_else(|| "unknown reason".to_owned()));
     }
     let engine = s.engine.iter().map(|e| {
         let detail = e.detail.as_ref().map(|d| format!(" ({d})")).unwrap_or_default();
-        format!("engine is {}{detail}", word(&e.state))
+        format!("engine is {}{detail}", serde_name(&e.state))
     });
     let unready = |x: &&ServiceStatus| !matches!(x.state, ServiceState::Ready | ServiceState::Done);
     let services = s.services.iter().filter(unready).map(|x| {
         let exit = x.last_exit.as_ref().map(|e| format!(" ({e})")).unwrap_or_default();
-        format!("service {} is {}{exit}", x.name, word(&x.state))
+        format!("service {} is {}{exit}", x.name, serde_name(&x.state))
     });
-    Outlook::Waits(engine.chain(services).collect::<Vec<_>>().join("; "))
+    Diagnosis::Pending(engine.chain(services).collect::<Vec<_>>().join("; "))
 }
 
 /// Formats the node's uptime.
@@ -119,8 +119,8 @@ mod tests {
                 version: None,
                 detail: Some("the engine is not running".into()),
                 certificate: None,
-                leads: false,
-                refused: false,
+                is_leader: false,
+                failed_permanently: false,
             }),
             addresses: vec![],
             kernel: String::new(),
@@ -132,23 +132,23 @@ mod tests {
     #[test]
     fn a_waiting_node_gives_the_reasons() {
         let mut s = status();
-        let why = "engine is starting (the engine is not running); service incusd is backoff (exit 1); service web is waiting";
-        assert_eq!(outlook(&s), Outlook::Waits(why.into()));
+        let reason = "engine is starting (the engine is not running); service incusd is backoff (exit 1); service web is waiting";
+        assert_eq!(diagnose(&s), Diagnosis::Pending(reason.into()));
         assert_eq!(uptime(&s), "1.2 s");
         s.services.retain(|x| x.name == "ntp");
         s.engine = None;
-        assert_eq!(outlook(&s), Outlook::Waits(String::new()));
+        assert_eq!(diagnose(&s), Diagnosis::Pending(String::new()));
     }
 
     #[test]
-    fn a_final_failure_is_reported_at_once() {
+    fn permanent_failure_is_reported_immediately() {
         let mut s = status();
         let refused = s.engine.as_mut().unwrap();
-        (refused.refused, refused.detail) = (true, Some("cannot create the pool: no such driver".into()));
-        assert_eq!(outlook(&s), Outlook::Refused("cannot create the pool: no such driver".into()));
+        (refused.failed_permanently, refused.detail) = (true, Some("cannot create the pool: no such driver".into()));
+        assert_eq!(diagnose(&s), Diagnosis::Refused("cannot create the pool: no such driver".into()));
         s.services[2].state = ServiceState::Failed;
-        assert_eq!(outlook(&s), Outlook::Failed { service: "web".into(), why: "unknown reason".into() });
+        assert_eq!(diagnose(&s), Diagnosis::Failed { service: "web".into(), reason: "unknown reason".into() });
         s.rescue = Some("no root".into());
-        assert_eq!(outlook(&s), Outlook::Rescue("no root".into()));
+        assert_eq!(diagnose(&s), Diagnosis::Rescue("no root".into()));
     }
 }

@@ -30,7 +30,7 @@ impl Pki {
         let usable = |i: &Identity| i.ca_pem == ca.certificate_pem() && !renewal_due(&i.certificate_pem, now);
         let operator: Option<Identity> = files::read_json(&layout.operator()).ok().flatten().filter(usable);
         // A node's certificate is stored in its node spec.
-        let kept = |node: &NodeName| {
+        let stored = |node: &NodeName| {
             let spec: Option<NodeSpec> =
                 files::read_json(&layout.node_spec_dir(node).join("node.json")).ok().flatten();
             spec?.agent.as_ref().map(Identity::from).filter(usable)
@@ -41,7 +41,7 @@ impl Pki {
         };
         let mut nodes = BTreeMap::new();
         for node in record.spec.resolve() {
-            let identity = match kept(&node.name) {
+            let identity = match stored(&node.name) {
                 Some(i) => i,
                 None => {
                     let addresses: Vec<IpAddr> =

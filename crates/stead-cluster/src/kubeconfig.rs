@@ -19,8 +19,8 @@ use std::{
 use stead_model::{ClusterName, text};
 
 /// How long to wait while another process holds the kubeconfig lock.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
-const LOCK_POLL: Duration = Duration::from_millis(20);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the cluster's kubeconfig context name. It is prefixed to avoid clashing with the user's other clusters.
 pub fn context_name(cluster: &ClusterName) -> String {
@@ -116,8 +116,8 @@ impl KubectlLock {
         loop {
             match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
                 Ok(_) => return Ok(Self(path)),
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < LOCK_PATIENCE => {
-                    thread::sleep(LOCK_POLL);
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < LOCK_TIMEOUT => {
+                    thread::sleep(LOCK_POLL_INTERVAL);
                 }
                 Err(e) => return Err(ClusterError::file("create the kubeconfig lock", path)(e)),
             }
@@ -137,7 +137,7 @@ impl Drop for KubectlLock {
 /// # Errors
 /// Fails if the file is not a kubeconfig, is locked by another process, or cannot be written.
 pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
-    let refused = |why: &str| Err(ClusterError::Refused(format!("{} {why}", file.display())));
+    let refused = |reason: &str| Err(ClusterError::Refused(format!("{} {reason}", file.display())));
     // Write through a symlink instead of replacing it.
     let real = match fs::canonicalize(file) {
         Ok(real) => real,
@@ -148,9 +148,9 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
         return refused("is not a file");
     }
     let (Some(dir), Some(name)) = (real.parent(), real.file_name()) else { return refused("is not a file") };
-    let folder = Folder::made(dir).map_err(ClusterError::file("create", dir))?;
+    let pinned = PinnedDir::create_all(dir).map_err(ClusterError::file("create", dir))?;
     let _lock = KubectlLock::take(file)?;
-    let at = folder.path.join(name);
+    let at = pinned.path.join(name);
     let (own, owner) = match fs::symlink_metadata(&at) {
         Ok(found) if !found.is_file() => return refused("is not a file"),
         Ok(found) => {
@@ -161,31 +161,31 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
             (Some(own), found)
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
-            (None, folder.file.metadata().map_err(ClusterError::file("read", dir))?)
+            (None, pinned.file.metadata().map_err(ClusterError::file("read", dir))?)
         }
         Err(e) => return Err(ClusterError::file("read", file)(e)),
     };
-    let all = merged(own, new).map_err(|why| ClusterError::Refused(format!("{} {why}", file.display())))?;
+    let all = merged(own, new).map_err(|reason| ClusterError::Refused(format!("{} {reason}", file.display())))?;
     let replace = || {
         // Use an unpredictable temporary name.
-        let mut beside = tempfile::Builder::new().prefix(".stead-").tempfile_in(&folder.path)?;
-        beside.write_all(to_yaml(&all).map_err(io::Error::other)?.as_bytes())?;
-        fchown(beside.as_file(), Some(owner.uid()), Some(owner.gid()))?;
-        beside.as_file().sync_all()?;
-        beside.persist(&at).map_err(|e| e.error)
+        let mut temp = tempfile::Builder::new().prefix(".stead-").tempfile_in(&pinned.path)?;
+        temp.write_all(to_yaml(&all).map_err(io::Error::other)?.as_bytes())?;
+        fchown(temp.as_file(), Some(owner.uid()), Some(owner.gid()))?;
+        temp.as_file().sync_all()?;
+        temp.persist(&at).map_err(|e| e.error)
     };
     replace().map(drop).map_err(ClusterError::file("write", file))
 }
 
 /// A directory held open by file descriptor. Root writes into directories owned by users, who could redirect the path
 /// at any time; the descriptor keeps referring to the same directory.
-struct Folder {
+struct PinnedDir {
     file: fs::File,
     /// The `/proc/self/fd` path, valid while `file` is open.
     path: PathBuf,
 }
 
-impl Folder {
+impl PinnedDir {
     /// Opens a directory. The path must not contain symlinks.
     fn open(dir: &Path) -> io::Result<Self> {
         let file = fs::File::open(dir)?;
@@ -197,18 +197,18 @@ impl Folder {
     }
 
     /// Opens a directory, creating missing components with the same owner as their parent.
-    fn made(dir: &Path) -> io::Result<Self> {
+    fn create_all(dir: &Path) -> io::Result<Self> {
         match fs::canonicalize(dir) {
             Ok(real) => Self::open(&real),
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
             Err(e) => {
-                let (Some(above), Some(name)) = (dir.parent(), dir.file_name()) else { return Err(e) };
-                let above = Self::made(above)?;
-                let new = above.path.join(name);
+                let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else { return Err(e) };
+                let parent = Self::create_all(parent)?;
+                let new = parent.path.join(name);
                 fs::create_dir(&new)?;
-                let owner = above.file.metadata()?;
+                let owner = parent.file.metadata()?;
                 lchown(&new, Some(owner.uid()), Some(owner.gid()))?;
-                Self::open(&fs::read_link(&above.path)?.join(name))
+                Self::open(&fs::read_link(&parent.path)?.join(name))
             }
         }
     }
@@ -220,7 +220,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn only_files_are_changed_and_links_stay() {
+    fn merge_keeps_symlinks_and_rejects_special_files() {
         let dir = tempfile::tempdir().unwrap();
         let [link, nowhere, real] = ["link", "nowhere", "real"].map(|name| dir.path().join(name));
         fs::write(&real, "").unwrap();
@@ -230,8 +230,8 @@ mod tests {
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         assert!(fs::read_to_string(&real).unwrap().contains("stead-demo"));
         for other in [nowhere.as_path(), dir.path(), Path::new("/dev/null")] {
-            let said = merge(&demo(), other).unwrap_err().to_string();
-            assert!(said.contains("is not a file") || said.contains("dangling symlink"), "{said}");
+            let error = merge(&demo(), other).unwrap_err().to_string();
+            assert!(error.contains("is not a file") || error.contains("dangling symlink"), "{error}");
         }
         assert!(!fs::metadata("/dev/null").unwrap().is_file());
     }
@@ -245,17 +245,17 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_in_it() {
+    fn certificates_are_embedded() {
         let config = demo();
         assert_eq!(config["current-context"], "stead-demo");
         assert_eq!(config["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
         assert_eq!(config["users"][0]["user"]["client-key-data"], STANDARD.encode("client.key"));
-        let why = embedded(&"demo".parse().unwrap(), &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
-        assert_eq!(why, "has no server");
+        let reason = embedded(&"demo".parse().unwrap(), &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
+        assert_eq!(reason, "has no server");
     }
 
     #[test]
-    fn a_users_own_file_keeps_what_it_has() {
+    fn merge_keeps_existing_entries() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join(".kube/config");
         merge(&demo(), &file).unwrap();

@@ -71,7 +71,7 @@ pub struct Host {
     /// The state directory, such as `/var/lib/stead`.
     pub state_dir: PathBuf,
     /// The directory that holds this user's clusters. For root it equals `state_dir`; rootless users have their own.
-    pub own: PathBuf,
+    pub user_dir: PathBuf,
     /// The `stead` binary, used to start supervisors.
     pub exe: PathBuf,
 }
@@ -79,11 +79,11 @@ pub struct Host {
 impl Host {
     /// Returns the directory of standalone machines.
     pub fn machines(&self) -> PathBuf {
-        self.own.join("machines")
+        self.user_dir.join("machines")
     }
     /// Returns the image store that this user's clusters and machines boot from.
-    pub fn own_images(&self) -> PathBuf {
-        self.own.join("images")
+    pub fn user_images(&self) -> PathBuf {
+        self.user_dir.join("images")
     }
     /// Returns the directory of keys, journals and backups for `stead fleet`.
     pub fn fleet(&self) -> PathBuf {
@@ -91,7 +91,7 @@ impl Host {
     }
     /// Returns the directory of boot snapshots.
     pub fn templates(&self) -> PathBuf {
-        self.own.join("templates")
+        self.user_dir.join("templates")
     }
     /// Opens the shared image store, creating it if necessary.
     pub fn store(&self) -> Result<Store, ClusterError> {
@@ -99,20 +99,20 @@ impl Host {
     }
     /// Returns this user's image store after copying `image` into it, so that running machines do not depend on the
     /// shared store.
-    pub fn own_image(&self, image: &stead_model::Digest) -> Result<Store, ClusterError> {
-        let usual = self.store()?;
-        if self.own == self.state_dir {
-            return Ok(usual);
+    pub fn import_to_user_store(&self, image: &stead_model::Digest) -> Result<Store, ClusterError> {
+        let shared = self.store()?;
+        if self.user_dir == self.state_dir {
+            return Ok(shared);
         }
-        let own = Store::open(&self.own_images())?;
-        own.take(&usual, image)?;
+        let own = Store::open(&self.user_images())?;
+        own.import_from(&shared, image)?;
         Ok(own)
     }
     pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
-        Layout::new(&self.own, cluster)
+        Layout::new(&self.user_dir, cluster)
     }
     /// Returns the names of this user's clusters, sorted.
     pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {
-        Layout::list(&self.own)
+        Layout::list(&self.user_dir)
     }
 }

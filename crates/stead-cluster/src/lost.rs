@@ -11,23 +11,23 @@ use stead_model::NodeName;
 ///
 /// # Errors
 /// Fails if the cluster is locked, a node is still running, or a rename fails.
-pub async fn put_aside(layout: &Layout, lost: &[NodeName]) -> Result<Vec<PathBuf>, ClusterError> {
+pub async fn quarantine_disks(layout: &Layout, lost: &[NodeName]) -> Result<Vec<PathBuf>, ClusterError> {
     let _cluster = layout.take_lock()?;
-    let mut aside = Vec::new();
+    let mut moved = Vec::new();
     for node in lost {
         let dir = layout.node(node);
         let disks = dir.join("disks");
         if !disks.exists() {
             continue;
         }
-        let _stopped = machines::hold(&dir, node)?;
+        let _stopped = machines::lock_stopped(&dir, node)?;
         machines::clean_up(&dir, node).await?;
         let free = |n: &u32| !dir.join(format!("lost-disks-{n}")).exists();
         let to = dir.join(format!("lost-disks-{}", (1..).find(free).unwrap_or(u32::MAX)));
         fs::rename(&disks, &to).map_err(ClusterError::file("rename", &disks))?;
-        aside.push(to);
+        moved.push(to);
     }
-    Ok(aside)
+    Ok(moved)
 }
 
 #[cfg(test)]
@@ -36,7 +36,7 @@ mod tests {
     use stead_model::ClusterName;
 
     #[tokio::test]
-    async fn disks_are_kept_beside_where_they_were() {
+    async fn quarantined_disks_stay_in_the_node_directory() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path(), &ClusterName::new("lab").unwrap());
         let node = NodeName::new("node2").unwrap();
@@ -44,7 +44,7 @@ mod tests {
         for turn in 1..=2 {
             fs::create_dir_all(&disks).unwrap();
             fs::write(disks.join("data.raw"), format!("{turn}")).unwrap();
-            let aside = put_aside(&layout, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
+            let aside = quarantine_disks(&layout, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
             assert_eq!(aside, [layout.node(&node).join(format!("lost-disks-{turn}"))]);
             assert_eq!(fs::read_to_string(aside[0].join("data.raw")).unwrap(), format!("{turn}"));
             assert!(!disks.exists());

@@ -14,15 +14,15 @@ use std::{
 };
 use stead_agent::Client;
 use stead_files::Lock;
-use stead_machine::{MachineSpec, TeardownError, backend::Extent, supervise};
+use stead_machine::{MachineSpec, TeardownError, backend::DiscardScope, supervise};
 use stead_model::{NodeName, NodeSpec, agent::StopRequest};
 
 /// How long a node may take to stop its services.
 const STOP_SECONDS: u32 = stead_model::engine::LONGEST_STOP_SECONDS;
 /// How long a machine may take to stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
 
-fn machine<E: std::error::Error + Send + Sync + 'static>(
+fn machine_error<E: std::error::Error + Send + Sync + 'static>(
     action: &'static str,
     node: &NodeName,
 ) -> impl FnOnce(E) -> ClusterError + use<E> {
@@ -41,7 +41,7 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     let renamed = state_disk::follow_rename(&spec)?;
     blocking("start a machine", move || supervise::spawn(&exe, &spec))
         .await?
-        .map_err(machine("start", &name))?;
+        .map_err(machine_error("start", &name))?;
     renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
 }
 
@@ -52,20 +52,20 @@ pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) ->
         && supervise::observe(dir).is_some()
     {
         // Record the intent before calling the agent, so that the exit is not reported as a crash.
-        supervise::announce_end(dir).map_err(machine("stop", node))?;
+        supervise::mark_stopping(dir).map_err(machine_error("stop", node))?;
         // If the agent does not respond, the supervisor stops the machine with a signal.
         let _ = agent.shutdown(&StopRequest { deadline_s: STOP_SECONDS }).await;
     }
     let dir = dir.to_owned();
-    blocking("stop a machine", move || supervise::stop(&dir, STOP_PATIENCE))
+    blocking("stop a machine", move || supervise::stop(&dir, STOP_TIMEOUT))
         .await?
-        .map_err(machine("stop", node))
+        .map_err(machine_error("stop", node))
 }
 
 /// Kills a machine. Does nothing if the machine is not running.
 pub(crate) async fn kill(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
     let dir = dir.to_owned();
-    blocking("kill a machine", move || supervise::kill(&dir)).await?.map_err(machine("kill", node))
+    blocking("kill a machine", move || supervise::kill(&dir)).await?.map_err(machine_error("kill", node))
 }
 
 /// Kills the machines of these nodes and returns one result per node, in order. The caller must call [`clean_up_all`]
@@ -76,22 +76,22 @@ pub(crate) async fn kill_all(
 ) -> Result<Vec<Result<(), ClusterError>>, ClusterError> {
     let dirs: Vec<PathBuf> = nodes.iter().map(|node| layout.node(node)).collect();
     let killed = blocking("kill machines", move || supervise::kill_all(&dirs)).await?;
-    Ok(killed.into_iter().zip(nodes).map(|(result, node)| result.map_err(machine("kill", node))).collect())
+    Ok(killed.into_iter().zip(nodes).map(|(result, node)| result.map_err(machine_error("kill", node))).collect())
 }
 
 /// Finishes stopping the machines that an interrupted command began to stop.
-pub(crate) async fn finish_ends(layout: &Layout) -> Result<(), ClusterError> {
+pub(crate) async fn finish_stops(layout: &Layout) -> Result<(), ClusterError> {
     let nodes = layout.existing_nodes()?;
     let ends = nodes.iter().map(|node| async {
         let dir = layout.node(node);
-        blocking("stop a machine", move || supervise::finish_end(&dir)).await?.map_err(machine("stop", node))
+        blocking("stop a machine", move || supervise::finish_stop(&dir)).await?.map_err(machine_error("stop", node))
     });
     ClusterError::all(join_all(ends).await.into_iter().filter_map(Result::err).collect())
 }
 
 /// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,
 /// and fails if it is running.
-pub(crate) fn hold(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
+pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
     match files::try_lock(&dir.join("lock")) {
         Ok(Some(lock)) => Ok(Some(lock)),
         Ok(None) => Err(ClusterError::Machine {
@@ -111,7 +111,7 @@ pub(crate) async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterE
     };
     blocking("clean up a machine", move || supervise::cleanup(&spec))
         .await?
-        .map_err(machine("clean up", node))
+        .map_err(machine_error("clean up", node))
 }
 
 /// Like [`clean_up`], for all machines of a cluster.
@@ -121,7 +121,7 @@ pub(crate) async fn clean_up_all(layout: &Layout, nodes: &[NodeName]) -> Result<
 
 /// Deletes everything that the cluster stores on remotes, including disks. Call [`clean_up_all`] first.
 pub(crate) async fn discard_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
-    for_all(layout, nodes, |specs| supervise::discard_all(specs, Extent::Cluster)).await
+    for_all(layout, nodes, |specs| supervise::discard_all(specs, DiscardScope::Cluster)).await
 }
 
 async fn for_all(
@@ -136,17 +136,17 @@ async fn for_all(
     let cluster = layout.cluster().clone();
     blocking("clean up machines", move || remove(&specs))
         .await?
-        .map_err(|source| ClusterError::Remains { cluster, source })
+        .map_err(|source| ClusterError::Cleanup { cluster, source })
 }
 
 /// Deletes the files of a stopped machine, including its disks. Fails if the machine is running.
 pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
-    let guard = hold(dir, node)?;
+    let guard = lock_stopped(dir, node)?;
     clean_up(dir, node).await?;
     if let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() {
         let discarded =
-            blocking("delete a machine's disks", move || supervise::discard_all(&[spec], Extent::Machines));
-        discarded.await?.map_err(machine("delete the disks of", node))?;
+            blocking("delete a machine's disks", move || supervise::discard_all(&[spec], DiscardScope::Machines));
+        discarded.await?.map_err(machine_error("delete the disks of", node))?;
     }
     fs::remove_dir_all(dir).map_err(ClusterError::file("remove", dir))?;
     drop(guard);

@@ -7,7 +7,7 @@ use stead_files::input;
 use stead_model::ClusterSpec;
 
 /// Extensions of the files that are read from a manifest directory.
-const ENDINGS: [&str; 3] = ["yaml", "yml", "json"];
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// Limit on the total size of all manifests. They are embedded as JSON in the node spec, which has its own size limit.
 const MAX_BYTES: usize = 2 << 20;
 /// Limit on nesting depth. Custom resource schemas reach about 40 levels.
@@ -22,18 +22,18 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
     let mut bytes = 0;
     let paths = spec.kubernetes.iter().flat_map(|k| k.manifest_paths());
     for (at, given) in paths.enumerate() {
-        let refused = |why: String| ClusterError::Refused(format!("manifests {given}: {why}"));
+        let refused = |reason: String| ClusterError::Refused(format!("manifests {given}: {reason}"));
         let path = base_dir.join(given);
         let mut files = vec![path.clone()];
         if path.is_dir() {
             let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
             let entries = entries.map_err(|e| refused(e.to_string()))?;
             let named =
-                |p: &std::path::PathBuf| p.extension().is_some_and(|e| ENDINGS.iter().any(|end| e == *end));
+                |p: &std::path::PathBuf| p.extension().is_some_and(|e| EXTENSIONS.iter().any(|end| e == *end));
             files = entries.into_iter().map(|e| e.path()).filter(named).collect();
             files.sort();
             if files.is_empty() {
-                return Err(refused(format!("the directory contains no *.{} files", ENDINGS.join(", *."))));
+                return Err(refused(format!("the directory contains no *.{} files", EXTENSIONS.join(", *."))));
             }
         }
         for file in files {
@@ -49,7 +49,7 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
                 )));
             }
             check(&text)
-                .map_err(|why| ClusterError::Refused(format!("manifest {}: {why}", file.display())))?;
+                .map_err(|reason| ClusterError::Refused(format!("manifest {}: {reason}", file.display())))?;
             let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
             found.insert(format!("{at:02}-{name}"), text);
         }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_manifest_is_refused_with_its_line() {
+    fn invalid_manifest_is_rejected_with_its_line() {
         let good = resource("a");
         for text in [
             &good,
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_and_files_keep_their_order() {
+    fn directories_and_files_keep_their_order() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         fs::create_dir(at("apps")).unwrap();
@@ -123,9 +123,9 @@ mod tests {
         let all = of("apps").unwrap();
         assert_eq!(all.keys().collect::<Vec<_>>(), ["00-net.yaml", "01-a.json", "01-b.yaml"]);
         assert_eq!(all["01-b.yaml"], resource("apps/b.yaml"));
-        for (path, why) in [("missing.yaml", "No such file"), ("none", "contains no *.yaml")] {
-            let said = of(path).unwrap_err().to_string();
-            assert!(said.starts_with(&format!("manifests {path}: ")) && said.contains(why), "{said}");
+        for (path, reason) in [("missing.yaml", "No such file"), ("none", "contains no *.yaml")] {
+            let error = of(path).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("manifests {path}: ")) && error.contains(reason), "{error}");
         }
     }
 }

@@ -8,12 +8,12 @@ pub(crate) mod records;
 
 use crate::{
     ClusterError, Events,
-    execute::Setback,
+    execute::StepError,
     files,
-    health::{self, is_online, serves, word},
+    health::{self, is_online, serves, serde_name},
     machines::state_disk,
     plan::{Deletion, DeletionKind},
-    wait::{Watch, failed},
+    wait::{Watch, node_error},
 };
 use futures_util::future::join_all;
 use records::Records;
@@ -33,17 +33,17 @@ use stead_model::{
 };
 
 /// How many times a node tries to join before `up` fails.
-const JOIN_TRIES: u32 = 3;
+const JOIN_ATTEMPTS: u32 = 3;
 /// How many times restoring a member is attempted. The database leader may be changing.
-const RESTORE_TRIES: u32 = 3;
+const RESTORE_ATTEMPTS: u32 = 3;
 /// How long a member may be without a database leader. An election takes one to a few seconds.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an agent on this host may take to respond.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(5);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long all members may take to come online after the last join. A leader change takes a second or two, and a
 /// missed first heartbeat takes ten.
-const STEADY_PATIENCE: Duration = Duration::from_secs(60);
-const POLL: Duration = Duration::from_millis(50);
+const STEADY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How a member is taken out of service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,10 +58,10 @@ pub(crate) enum Removal {
 
 /// Options for joining a node.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Joining<'a> {
+pub(crate) struct JoinOptions<'a> {
     pub(crate) engine: EngineKind,
     /// Whether the node's old membership is removed first.
-    pub(crate) anew: bool,
+    pub(crate) rejoin: bool,
     /// Whether the node is a Kubernetes worker.
     pub(crate) worker: bool,
     /// The deletions that the plan lists.
@@ -83,22 +83,22 @@ impl<'a> Peer<'a> {
 
 /// Returns the reason why a member cannot handle requests: its machine has stopped, its agent does not respond, or its
 /// engine stays offline.
-async fn useless(peer: Peer<'_>) -> Option<String> {
+async fn unusable_reason(peer: Peer<'_>) -> Option<String> {
     let began = Instant::now();
     loop {
         if supervise::observe(&peer.machine.dir).is_none() {
             return Some("its machine has stopped".into());
         }
-        let (why, patience) = match peer.agent.engine().await {
+        let (reason, timeout) = match peer.agent.engine().await {
             Ok(e) if serves(e.state) => return None,
             Ok(e) if e.state == EngineState::Waiting => return Some("it is no longer a member".into()),
-            Ok(e) => (format!("its engine is {}", word(&e.state)), ELECTION_PATIENCE),
-            Err(e) => (crate::error::chain(&e), ANSWER_PATIENCE),
+            Ok(e) => (format!("its engine is {}", serde_name(&e.state)), ELECTION_TIMEOUT),
+            Err(e) => (crate::error::chain(&e), AGENT_TIMEOUT),
         };
-        if began.elapsed() >= patience {
-            return Some(why);
+        if began.elapsed() >= timeout {
+            return Some(reason);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -109,64 +109,64 @@ pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
 }
 
 /// Classifies an error: the plan is stale if `through` has become unusable, and otherwise the step has failed.
-async fn setback(node: &NodeName, through: Peer<'_>, error: ClusterError) -> Setback {
-    match useless(through).await {
-        Some(why) => Setback::Moved(format!("cannot manage {node} through {}: {why}", through.name())),
-        None => Setback::Failed(error),
+async fn classify_error(node: &NodeName, through: Peer<'_>, error: ClusterError) -> StepError {
+    match unusable_reason(through).await {
+        Some(reason) => StepError::Stale(format!("cannot manage {node} through {}: {reason}", through.name())),
+        None => StepError::Failed(error),
     }
 }
 
 /// Returns whether the engine is either online or waiting for a join token.
-fn at_rest(s: &NodeStatus) -> bool {
-    health::engine(s).is_some_and(|e| is_online(e) || e == EngineState::Waiting)
+fn has_settled(s: &NodeStatus) -> bool {
+    health::engine_state(s).is_some_and(|e| is_online(e) || e == EngineState::Waiting)
 }
 
 /// Waits until a node's engine settles, and returns whether it needs a join token. A worker may hold the state of a
 /// cluster that no longer exists; the token then replaces that state.
-async fn takes_token(watch: &Watch<'_>, how: Joining<'_>) -> Result<bool, ClusterError> {
-    if how.worker {
-        let rests = |s: &NodeStatus| at_rest(s) || health::engine(s) == Some(EngineState::Offline);
-        return Ok(!health::engine(&watch.until("its engine", rests).await?).is_some_and(is_online));
+async fn needs_token(watch: &Watch<'_>, options: JoinOptions<'_>) -> Result<bool, ClusterError> {
+    if options.worker {
+        let rests = |s: &NodeStatus| has_settled(s) || health::engine_state(s) == Some(EngineState::Offline);
+        return Ok(!health::engine_state(&watch.until("its engine", rests).await?).is_some_and(is_online));
     }
-    Ok(rest(watch).await? == EngineState::Waiting)
+    Ok(settled_state(watch).await? == EngineState::Waiting)
 }
 
 /// Waits until a node's engine settles, then queries its current state. The agent's cached status may predate an
 /// interrupted command.
-async fn rest(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
+async fn settled_state(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
     loop {
-        watch.until("its engine", at_rest).await?;
+        watch.until("its engine", has_settled).await?;
         if let Ok(engine) = watch.agent.engine().await
             && (is_online(engine.state) || engine.state == EngineState::Waiting)
         {
             return Ok(engine.state);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until a member is online and all services on its node are running.
-pub(crate) async fn well(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    let well = |s: &NodeStatus| health::engine(s).is_some_and(is_online) && health::is_running(s);
+pub(crate) async fn await_healthy(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
+    let well = |s: &NodeStatus| health::engine_state(s).is_some_and(is_online) && health::is_running(s);
     watch.until("its engine to come online", well).await
 }
 
 /// Waits until a member is online. Other nodes can then join through it, even while its services are still starting.
-async fn online(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    watch.until("its engine to come online", |s| health::engine(s).is_some_and(is_online)).await
+async fn await_online(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
+    watch.until("its engine to come online", |s| health::engine_state(s).is_some_and(is_online)).await
 }
 
 /// Waits until an existing member is back online. Returns [`StepError::Stale`] if the node is no longer a member.
-pub(crate) async fn await_member(watch: &Watch<'_>) -> Result<NodeStatus, Setback> {
-    if rest(watch).await? == EngineState::Waiting {
-        return Err(Setback::Moved(format!("{} is no longer a member", watch.machine.name)));
+pub(crate) async fn await_member(watch: &Watch<'_>) -> Result<NodeStatus, StepError> {
+    if settled_state(watch).await? == EngineState::Waiting {
+        return Err(StepError::Stale(format!("{} is no longer a member", watch.machine.name)));
     }
-    Ok(well(watch).await?)
+    Ok(await_healthy(watch).await?)
 }
 
 /// Waits until the initialising node has created the cluster and can accept joins.
 pub(crate) async fn initialise(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    watch.until("its engine to come online", |s| health::engine(s).is_some_and(serves)).await
+    watch.until("its engine to come online", |s| health::engine_state(s).is_some_and(serves)).await
 }
 
 /// Joins a node to the cluster, unless it is already a member.
@@ -176,32 +176,32 @@ pub(crate) async fn initialise(watch: &Watch<'_>) -> Result<NodeStatus, ClusterE
 pub(crate) async fn join(
     watch: &Watch<'_>,
     through: Peer<'_>,
-    how: Joining<'_>,
+    options: JoinOptions<'_>,
     events: &Events,
-) -> Result<NodeStatus, Setback> {
+) -> Result<NodeStatus, StepError> {
     let name = &watch.machine.name;
     let node = Peer { machine: watch.machine, agent: watch.agent };
-    if takes_token(watch, how).await? {
+    if needs_token(watch, options).await? {
         events.node(name, "joining", format!("through {}", through.name()));
-        let mut how = how;
+        let mut options = options;
         for attempt in 1.. {
-            let Err(error) = join_once(node, through, how, events).await else { break };
-            if let Some(why) = useless(through).await {
-                return Err(Setback::Moved(format!("{name} cannot join through {}: {why}", through.name())));
+            let Err(error) = join_once(node, through, options, events).await else { break };
+            if let Some(reason) = unusable_reason(through).await {
+                return Err(StepError::Stale(format!("{name} cannot join through {}: {reason}", through.name())));
             }
             // Tokens are single-use. After an interrupted join, such as a daemon crash or a reboot, the node cleans up
             // and needs a new one.
-            if attempt == JOIN_TRIES || matches!(error, ClusterError::WouldDelete { .. }) {
-                return Err(Setback::Failed(error));
+            if attempt == JOIN_ATTEMPTS || matches!(error, ClusterError::WouldDelete { .. }) {
+                return Err(StepError::Failed(error));
             }
-            if !takes_token(watch, how).await? {
+            if !needs_token(watch, options).await? {
                 break;
             }
             events.warning(format!("{name}: {}; retrying", crate::error::chain(&error)));
-            how.anew = true;
+            options.rejoin = true;
         }
     }
-    Ok(online(watch).await?)
+    Ok(await_online(watch).await?)
 }
 
 /// Makes one join attempt with a new token.
@@ -211,35 +211,35 @@ pub(crate) async fn join(
 async fn join_once(
     node: Peer<'_>,
     through: Peer<'_>,
-    how: Joining<'_>,
+    options: JoinOptions<'_>,
     events: &Events,
 ) -> Result<(), ClusterError> {
     let name = node.name();
-    let Joining { engine, anew, worker, .. } = how;
-    let mut asked = JoinTokenRequest {
+    let JoinOptions { engine, rejoin: anew, worker, .. } = options;
+    let mut token_request = JoinTokenRequest {
         member: name.clone(),
         address: engine_address(&node.machine.spec_dir),
         control_plane: engine.has_control_planes() && !worker,
         replaces: false,
     };
-    let given = if anew { None } else { given(through.agent.join_token(&asked).await)? };
+    let given = if anew { None } else { token_unless_refused(through.agent.join_token(&token_request).await)? };
     let token = match given {
         Some(token) => token,
         None => {
-            protect_records(node, through, how, events).await?;
+            protect_records(node, through, options, events).await?;
             events.warning(format!("{name}: removing its old {engine} membership before it rejoins"));
-            asked.replaces = true;
+            token_request.replaces = true;
             if engine.has_control_planes() {
                 let request = RemoveMemberRequest {
                     member: name.clone(),
-                    address: asked.address,
+                    address: token_request.address,
                     force: true,
                     if_unused: false,
-                    stays: false,
+                    drain_only: false,
                 };
                 through.agent.remove_member(&request).await?;
             }
-            through.agent.join_token(&asked).await?
+            through.agent.join_token(&token_request).await?
         }
     };
     node.agent.join(&JoinRequest { token }).await?;
@@ -251,22 +251,22 @@ async fn join_once(
 async fn protect_records(
     node: Peer<'_>,
     through: Peer<'_>,
-    how: Joining<'_>,
+    options: JoinOptions<'_>,
     events: &Events,
 ) -> Result<(), ClusterError> {
-    let Some(engine) = how.engine.facts().filter(|_| state_disk::has_pools(how.engine)) else {
+    let Some(engine) = options.engine.facts().filter(|_| state_disk::has_pools(options.engine)) else {
         return Ok(());
     };
     let (name, address) = (node.name(), engine_address(&node.machine.spec_dir));
-    let mut held = Records::read(through.agent, engine).await?.of(name, address);
+    let mut held = Records::read(through.agent, engine).await?.for_node(name, address);
     if records::will_recover(node.agent, engine).await? {
         if !held.is_empty() {
             events.node(name, "joining", format!("recovering {}", Deletion::list(&held)));
         }
         return records::park(through.agent, engine, name, address).await;
     }
-    let all = how.deletes.iter().any(|one| one.node == *name && one.kind == DeletionKind::AllInstances);
-    held.retain(|one| !all && !how.deletes.contains(one));
+    let all = options.deletes.iter().any(|deletion| deletion.node == *name && deletion.kind == DeletionKind::AllInstances);
+    held.retain(|deletion| !all && !options.deletes.contains(deletion));
     if held.is_empty() {
         return Ok(());
     }
@@ -285,21 +285,21 @@ pub(crate) async fn require_empty(
     spec_dir: &Path,
     through: Peer<'_>,
     engine: EngineKind,
-) -> Result<(), Setback> {
+) -> Result<(), StepError> {
     let Some(engine) = engine.facts().filter(|_| state_disk::has_pools(engine)) else { return Ok(()) };
     let held = match Records::read(through.agent, engine).await {
-        Ok(records) => records.of(node, engine_address(spec_dir)),
-        Err(e) => return Err(setback(node, through, e).await),
+        Ok(records) => records.for_node(node, engine_address(spec_dir)),
+        Err(e) => return Err(classify_error(node, through, e).await),
     };
     if held.is_empty() {
         return Ok(());
     }
-    let names: Vec<&str> = held.iter().map(|one| one.name.as_str()).collect();
+    let names: Vec<&str> = held.iter().map(|deletion| deletion.name.as_str()).collect();
     Err(ClusterError::DownWithData { node: node.clone(), names: names.join(", ") }.into())
 }
 
 /// Maps a refusal to issue a token to `None`.
-fn given(answer: Result<Token, ClientError>) -> Result<Option<Token>, ClientError> {
+fn token_unless_refused(answer: Result<Token, ClientError>) -> Result<Option<Token>, ClientError> {
     match answer {
         Ok(token) => Ok(Some(token)),
         Err(ClientError::Status { .. }) => Ok(None),
@@ -309,11 +309,11 @@ fn given(answer: Result<Token, ClientError>) -> Result<Option<Token>, ClientErro
 
 /// Rolls back the interrupted removal of a member; see [`crate::plan::Action::Readmit`]. If the removal had already
 /// completed, the following wait step detects that.
-pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), Setback> {
+pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), StepError> {
     let address = engine_address(&watch.machine.spec_dir);
     let request = RestoreMemberRequest { member: watch.machine.name.clone(), address };
     if through.name() == &watch.machine.name {
-        if rest(watch).await? == EngineState::Waiting {
+        if settled_state(watch).await? == EngineState::Waiting {
             // The member was already removed, so there is nothing to restore.
             return Ok(());
         }
@@ -324,8 +324,8 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
     let _ = watch.agent.restore_member(&request).await;
     for attempt in 1.. {
         let Err(e) = through.agent.restore_member(&request).await else { break };
-        match setback(&watch.machine.name, through, e.into()).await {
-            Setback::Failed(_) if attempt < RESTORE_TRIES => {}
+        match classify_error(&watch.machine.name, through, e.into()).await {
+            StepError::Failed(_) if attempt < RESTORE_ATTEMPTS => {}
             setback => return Err(setback),
         }
     }
@@ -337,13 +337,13 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
 ///
 /// # Errors
 /// Fails without stopping anything if a workload cannot be moved, or if the engine rejects the request.
-pub(crate) async fn empty(node: &NodeName, spec_dir: &Path, agent: &Client) -> Result<(), ClusterError> {
+pub(crate) async fn vacate(node: &NodeName, spec_dir: &Path, agent: &Client) -> Result<(), ClusterError> {
     let request = RemoveMemberRequest {
         member: node.clone(),
         address: engine_address(spec_dir),
         force: false,
         if_unused: false,
-        stays: true,
+        drain_only: true,
     };
     match agent.remove_member(&request).await {
         Err(e) if !e.is_unreachable() => Err(e.into()),
@@ -356,19 +356,19 @@ pub(crate) async fn remove(
     node: &NodeName,
     spec_dir: &Path,
     through: Peer<'_>,
-    how: Removal,
-) -> Result<(), Setback> {
+    options: Removal,
+) -> Result<(), StepError> {
     let request = RemoveMemberRequest {
         member: node.clone(),
         address: engine_address(spec_dir),
-        force: how == Removal::Force,
+        force: options == Removal::Force,
         // A stopped member may still have its state.
         if_unused: true,
-        stays: how == Removal::Drain,
+        drain_only: options == Removal::Drain,
     };
     match through.agent.remove_member(&request).await {
         Ok(()) => Ok(()),
-        Err(e) => Err(setback(node, through, e.into()).await),
+        Err(e) => Err(classify_error(node, through, e.into()).await),
     }
 }
 
@@ -376,7 +376,7 @@ pub(crate) async fn remove(
 /// timeout.
 ///
 /// A member that failed to reach a peer rejects such requests until its next heartbeat, even though both are online.
-pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
+pub(crate) async fn await_forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
     /// Limits the number of requests in a large cluster.
     const MEMBERS: usize = 5;
     /// Three heartbeats, which are ten seconds apart.
@@ -397,7 +397,7 @@ pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engi
             ["isn't ready yet", "Missing event connection"].iter().any(|text| e.to_string().contains(text))
         };
         while crate::remote::run(from.agent, &[client, "query", &path], "").await.is_err_and(is_early) {
-            tokio::time::sleep(POLL * 10).await;
+            tokio::time::sleep(POLL_INTERVAL * 10).await;
         }
     });
     let _ = tokio::time::timeout(HEARTBEATS, join_all(waits)).await;
@@ -405,26 +405,26 @@ pub(crate) async fn forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engi
 
 /// Waits until all members report that they are online in the same round of queries. This keeps `up` from succeeding
 /// during a leader election or on a stale status.
-pub(crate) async fn steady(peers: &[Peer<'_>]) -> Result<(), ClusterError> {
-    let deadline = Instant::now() + STEADY_PATIENCE;
+pub(crate) async fn await_steady(peers: &[Peer<'_>]) -> Result<(), ClusterError> {
+    let deadline = Instant::now() + STEADY_TIMEOUT;
     loop {
         let looks = join_all(peers.iter().map(|p| p.agent.engine())).await;
         let not_yet = looks.iter().zip(peers).find_map(|(look, peer)| {
-            let why = match look {
+            let reason = match look {
                 Ok(e) if is_online(e.state) => return None,
                 Ok(e) => format!(
                     "engine {}{}",
-                    word(&e.state),
+                    serde_name(&e.state),
                     e.detail.as_ref().map(|d| format!(": {d}")).unwrap_or_default()
                 ),
                 Err(e) => crate::error::chain(e),
             };
-            Some((peer.machine, why))
+            Some((peer.machine, reason))
         });
-        let Some((machine, why)) = not_yet else { return Ok(()) };
+        let Some((machine, reason)) = not_yet else { return Ok(()) };
         if Instant::now() > deadline {
-            return Err(failed(machine.into(), format!("went offline again: {why}"), None, &[]));
+            return Err(node_error(machine.into(), format!("went offline again: {reason}"), None, &[]));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -25,20 +25,20 @@ use stead_model::{
 };
 
 /// How long an agent may take to respond.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many agents are queried concurrently. Querying a whole large cluster at once would exceed the timeout.
-const LOOKS_AT_ONCE: usize = 50;
+const MAX_CONCURRENT_QUERIES: usize = 50;
 
 /// How long an engine may be without a leader before it counts as having lost quorum. An election takes one to a few
 /// seconds.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(15);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// A database leader that has lost quorum keeps responding for 3 s, the election timeout of dqlite and cowsql.
-const STEP_DOWN_PATIENCE: Duration = Duration::from_secs(5);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before reporting that an engine has not settled.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 /// How long a rebooting machine needs to get its links back.
 const RELINK_PAUSE: Duration = Duration::from_millis(500);
-const SETTLE_POLL: Duration = Duration::from_millis(50);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The observed state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -103,20 +103,20 @@ pub async fn observe(
         let node = ObservedNode::from_files(layout, &name);
         nodes.insert(name, node);
     }
-    note_unlinked(&mut nodes).await?;
+    mark_unlinked(&mut nodes).await?;
     let mut agents = Agents::new();
     for (name, node) in nodes.iter().filter(|(_, node)| node.is_up()) {
         let agent = known.remove(name).or_else(|| node.agent(operator?, name, agents.values().next()));
         agents.extend(agent.map(|agent| (name.clone(), agent)));
     }
     // Each timeout starts when its query is sent.
-    let looks = agents.values().map(|agent| tokio::time::timeout(LOOK_TIMEOUT, agent.status()));
-    let looks: Vec<_> = stream::iter(looks).buffered(LOOKS_AT_ONCE).collect().await;
-    for (name, look) in agents.keys().zip(looks) {
+    let results = agents.values().map(|agent| tokio::time::timeout(STATUS_TIMEOUT, agent.status()));
+    let results: Vec<_> = stream::iter(results).buffered(MAX_CONCURRENT_QUERIES).collect().await;
+    for (name, result) in agents.keys().zip(results) {
         let Some(node) = nodes.get_mut(name) else { continue };
-        match look {
+        match result {
             Ok(Ok(status)) => node.status = Some(status),
-            Ok(Err(e)) if e.is_version() => {
+            Ok(Err(e)) if e.is_version_mismatch() => {
                 node.other_version = Some(format!("{e}: {}", e.hint().unwrap_or_default()));
             }
             _ => {}
@@ -128,18 +128,18 @@ pub async fn observe(
 
 /// Marks machines that are running without their links. A rebooting machine has none for a moment, so two consecutive
 /// checks must agree.
-async fn note_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
+async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
     let runs = |node: &ObservedNode| node.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Running);
     let mut suspects: Vec<(NodeName, MachineSpec)> = nodes
         .iter()
         .filter(|(_, node)| runs(node))
         .filter_map(|(name, node)| Some((name.clone(), node.machine.clone()?)))
         .collect();
-    for look in 0..2 {
+    for attempt in 0..2 {
         if suspects.is_empty() {
             return Ok(());
         }
-        if look > 0 {
+        if attempt > 0 {
             tokio::time::sleep(RELINK_PAUSE).await;
         }
         suspects = blocking("check the machines' links", move || {
@@ -194,7 +194,7 @@ async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Optio
     let agent = agents.get(observed.members.iter().find(is_online)?)?;
     let records = Records::read(agent, record.engine.facts()?).await.ok()?;
     let address = |node: &NodeName| Some(observed.nodes.get(node)?.spec.as_ref()?.engine.as_ref()?.address);
-    Some(observed.members.iter().flat_map(|node| records.of(node, address(node))).collect())
+    Some(observed.members.iter().flat_map(|node| records.for_node(node, address(node))).collect())
 }
 
 /// Returns the file names in a node's `disks` directory, sorted.
@@ -273,7 +273,7 @@ impl ObservedNode {
     fn agent(&self, operator: &Identity, name: &NodeName, other: Option<&Client>) -> Option<Client> {
         let address = agent_address(self.spec.as_ref()?)?;
         match other {
-            Some(other) => other.beside(name, address).ok(),
+            Some(other) => other.for_node(name, address).ok(),
             None => dial::agent(operator, &self.machine.as_ref()?.netns, name, address).ok(),
         }
     }
@@ -287,31 +287,31 @@ async fn settle_engines(
     agents: &Agents,
     events: &Events,
 ) {
-    let one_is_gone = members.iter().any(|m| !observed.nodes.get(m).is_some_and(ObservedNode::is_up));
-    let online_patience = if one_is_gone { STEP_DOWN_PATIENCE } else { Duration::ZERO };
+    let member_is_down = members.iter().any(|m| !observed.nodes.get(m).is_some_and(ObservedNode::is_up));
+    let online_timeout = if member_is_down { STEP_DOWN_TIMEOUT } else { Duration::ZERO };
     // Routers and testers have no engine.
     let has_engine = |name: &NodeName| {
         observed.nodes.get(name).and_then(|n| n.spec.as_ref()).is_none_or(|spec| spec.engine.is_some())
     };
-    let asked: Vec<(&NodeName, &Client)> = agents.iter().filter(|(name, _)| has_engine(name)).collect();
-    let looks = asked.iter().map(|&(name, agent)| async {
+    let queried: Vec<(&NodeName, &Client)> = agents.iter().filter(|(name, _)| has_engine(name)).collect();
+    let queries = queried.iter().map(|&(name, agent)| async {
         let machine = observed.nodes.get(name).and_then(|n| n.machine.as_ref());
-        let start_patience =
-            machine.map_or(Duration::ZERO, |m| backend::patience(m.backend, m.accelerator).agent);
+        let start_timeout =
+            machine.map_or(Duration::ZERO, |m| backend::startup_timeouts(m.backend, m.accelerator).agent);
         let (began, mut reported) = (Instant::now(), false);
         loop {
             let engine = match agent.engine().await {
                 // Retrying cannot fix a version mismatch.
-                Err(e) if e.is_version() => return None,
+                Err(e) if e.is_version_mismatch() => return None,
                 engine => engine.ok(),
             };
-            let patience = match engine.as_ref().map(|e| e.state) {
+            let timeout = match engine.as_ref().map(|e| e.state) {
                 Some(EngineState::Waiting) => Duration::ZERO,
-                Some(EngineState::Online | EngineState::Evacuated) => online_patience,
-                Some(EngineState::Offline | EngineState::Failed) => ELECTION_PATIENCE,
-                _ => start_patience,
+                Some(EngineState::Online | EngineState::Evacuated) => online_timeout,
+                Some(EngineState::Offline | EngineState::Failed) => ELECTION_TIMEOUT,
+                _ => start_timeout,
             };
-            if began.elapsed() >= patience {
+            if began.elapsed() >= timeout {
                 let status = agent.status().await.ok()?;
                 return Some(NodeStatus { engine, ..status });
             }
@@ -319,11 +319,11 @@ async fn settle_engines(
                 reported = true;
                 events.node(name, "engine", "waiting for the engine to settle");
             }
-            tokio::time::sleep(SETTLE_POLL).await;
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
         }
     });
-    let answers = join_all(looks).await;
-    for ((name, _), status) in asked.into_iter().zip(answers) {
+    let answers = join_all(queries).await;
+    for ((name, _), status) in queried.into_iter().zip(answers) {
         if let (Some(status), Some(node)) = (status, observed.nodes.get_mut(name)) {
             node.status = Some(status);
         }

@@ -29,9 +29,9 @@ use stead_os::Program;
 use tempfile::{NamedTempFile, TempDir};
 
 /// Timeout for tar and cp. Disks can be very large.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Prefix of the temporary files and directories used while packing or unpacking.
-const SCRATCH: &str = ".parcel-";
+const SCRATCH_PREFIX: &str = ".parcel-";
 /// The archive directory for files that the cluster file refers to.
 const FILES: &str = "files";
 
@@ -43,7 +43,7 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     let layout = host.layout(cluster);
     let _lock = layout.take_lock()?;
     let record = Record::require(&layout)?;
-    record.check_whole()?;
+    record.check_not_restoring()?;
     if let Some(remote) = &record.spec.machine.remote {
         return Err(ClusterError::Refused(format!(
             "the disks of cluster {cluster} are volumes on remote {remote}; export them there"
@@ -59,21 +59,21 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     if file.exists() {
         return Err(ClusterError::Refused(format!("{} already exists", file.display())));
     }
-    let store = host.own_image(&record.image)?;
+    let store = host.import_to_user_store(&record.image)?;
     let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
     images.insert(record.spec.image.clone(), record.image.clone());
     for name in record.spec.resolve().into_iter().filter_map(|node| node.image) {
         let digest = host.store()?.manifest(&name)?.0;
-        host.own_image(&digest)?;
+        host.import_to_user_store(&digest)?;
         images.insert(name, digest);
     }
-    let named = named_files(&record)?;
+    let named = referenced_files(&record)?;
     let (layout, file) = (layout.clone(), file.to_owned());
     blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
 }
 
 /// Returns the files that the cluster file refers to. They must be inside the cluster file's directory.
-fn named_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
+fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
     let named = record.spec.files().into_iter().map(|(key, path)| {
         let plain = Path::new(&path)
             .components()
@@ -112,7 +112,7 @@ fn write(
     files::private_dir(&own)?;
     if !named.is_empty() {
         let copy = Program::new("cp").args(["--archive", "-H", "--parents", "--"]).args(named).arg(&own);
-        command("copy files from", &record.base_dir, &copy.directory(&record.base_dir).timeout(PATIENCE))?;
+        command("copy files from", &record.base_dir, &copy.directory(&record.base_dir).timeout(COPY_TIMEOUT))?;
     }
     // Write the digests explicitly, because the names in the store may now refer to newer images.
     let names = scratch.path().join("images");
@@ -127,7 +127,7 @@ fn write(
     }
     blobs.sort();
     blobs.dedup();
-    let part = Part::beside(file).map_err(ClusterError::file("create", file))?;
+    let part = PartialFile::create_next_to(file).map_err(ClusterError::file("create", file))?;
     let of_nodes = layout
         .existing_nodes()?
         .into_iter()
@@ -148,20 +148,20 @@ fn write(
         .args(blobs.iter().map(|blob| format!("blobs/sha256/{blob}")));
     // tar exits 1 with "file changed as we read it" if another store hard-links a blob meanwhile. The content is
     // unchanged.
-    command("write", file, &tar.accept(1).timeout(PATIENCE))?;
-    part.name(file).map_err(ClusterError::file("write", file))
+    command("write", file, &tar.accept(1).timeout(COPY_TIMEOUT))?;
+    part.persist(file).map_err(ClusterError::file("write", file))
 }
 
 /// Creates a temporary directory in `parent` and removes any that killed runs left. The caller must hold the lock for
 /// `parent`.
 fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     for entry in fs::read_dir(parent).map_err(ClusterError::file("read", parent))?.flatten() {
-        if entry.file_name().as_bytes().starts_with(SCRATCH.as_bytes()) {
+        if entry.file_name().as_bytes().starts_with(SCRATCH_PREFIX.as_bytes()) {
             // A leftover tar process may still be writing here. If so, the next run removes the directory.
             let _ = fs::remove_dir_all(entry.path());
         }
     }
-    let made = tempfile::Builder::new().prefix(SCRATCH).tempdir_in(parent);
+    let made = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent);
     made.map_err(ClusterError::file("create a directory in", parent))
 }
 
@@ -171,32 +171,32 @@ fn descriptor_path(file: &fs::File) -> PathBuf {
 }
 
 /// An archive that is still being written. It has mode 0600 because it contains the cluster's keys.
-enum Part {
+enum PartialFile {
     /// An `O_TMPFILE` file, which disappears when this process exits.
-    Nameless(fs::File),
+    Unnamed(fs::File),
     /// A fallback for filesystems without `O_TMPFILE`, such as NFS.
     Hidden(NamedTempFile),
 }
 
-impl Part {
-    fn beside(file: &Path) -> io::Result<Self> {
+impl PartialFile {
+    fn create_next_to(file: &Path) -> io::Result<Self> {
         let parent = file.parent().unwrap_or(Path::new("/"));
         match open(parent, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR) {
-            Ok(nameless) => Ok(Self::Nameless(nameless.into())),
-            Err(_) => tempfile::Builder::new().prefix(SCRATCH).tempfile_in(parent).map(Self::Hidden),
+            Ok(nameless) => Ok(Self::Unnamed(nameless.into())),
+            Err(_) => tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempfile_in(parent).map(Self::Hidden),
         }
     }
 
     /// Returns the path that tar writes to.
     fn path(&self) -> PathBuf {
         match self {
-            Self::Nameless(file) => descriptor_path(file),
+            Self::Unnamed(file) => descriptor_path(file),
             Self::Hidden(file) => file.path().to_owned(),
         }
     }
 
     /// Syncs the file, links it as `name`, and returns its size in bytes. Never replaces an existing file.
-    fn name(self, name: &Path) -> io::Result<u64> {
+    fn persist(self, name: &Path) -> io::Result<u64> {
         let file = fs::File::open(self.path())?;
         file.sync_all()?;
         linkat(CWD, self.path(), CWD, name, AtFlags::SYMLINK_FOLLOW)?;
@@ -214,12 +214,12 @@ pub async fn unpack(host: &Host, file: &Path) -> Result<UpRequest, ClusterError>
 }
 
 fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
-    let clusters = host.own.join("clusters");
+    let clusters = host.user_dir.join("clusters");
     files::private_dir(&clusters)?;
-    let _one_at_a_time = files::wait_lock(&host.own.join("unpack.lock"))?;
+    let _one_at_a_time = files::wait_lock(&host.user_dir.join("unpack.lock"))?;
     let scratch = scratch(&clusters)?;
     let invalid =
-        |why: &str| ClusterError::Refused(format!("{} is not a saved cluster: {why}", file.display()));
+        |reason: &str| ClusterError::Refused(format!("{} is not a saved cluster: {reason}", file.display()));
     let copy = scan::check(file, scratch.path()).map_err(|e| match e {
         scan::ScanError::Space(e) => e.into(),
         scan::ScanError::Io(e) => ClusterError::file("unpack", file)(e),
@@ -228,20 +228,20 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let archive = copy.as_ref().map_or_else(|| file.to_owned(), descriptor_path);
     let mut tar = tar("unpack", file)?.args(["--extract", "--preserve-permissions"]);
     tar = tar.args(["--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(scratch.path());
-    command("unpack", file, &tar.timeout(PATIENCE))?;
+    command("unpack", file, &tar.timeout(COPY_TIMEOUT))?;
     // tar replaced the directory's mode with that of the archive's `.` entry.
     fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o700))
         .map_err(ClusterError::file("unpack", file))?;
-    if let Some(odd) = foreign(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))? {
-        return Err(invalid(&scan::ScanError::Entry(odd).to_string()));
+    if let Some(unexpected) = find_unexpected(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))? {
+        return Err(invalid(&scan::ScanError::Entry(unexpected).to_string()));
     }
     let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
         // The hint for `Damaged` refers to state on this host and would be misleading here.
-        Err(ClusterError::Damaged { why, .. }) => return Err(invalid(&format!("cluster.json: {why}"))),
+        Err(ClusterError::Damaged { reason, .. }) => return Err(invalid(&format!("cluster.json: {reason}"))),
         record => record?,
     };
     let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
-    record.spec.check().map_err(|(key, why)| invalid(&format!("{key}: {why}")))?;
+    record.spec.check().map_err(|(key, reason)| invalid(&format!("{key}: {reason}")))?;
     let layout = host.layout(&record.spec.name);
     let _lock = layout.take_lock()?;
     if layout.dir().exists() {
@@ -251,7 +251,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
              load the saved cluster into another `--state-dir`"
         )));
     }
-    take_images(host, &mut record, scratch.path())?;
+    import_images(host, &mut record, scratch.path())?;
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
     files::write_json(&scratch.path().join("cluster.json"), &record)?;
@@ -275,10 +275,10 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
 ///
 /// A symlink or a supervisor's state file could make root write or delete arbitrary paths. Only the contents of
 /// `files/` are unrestricted.
-fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
-    for entry in fs::read_dir(top.join(folder))? {
+fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(top.join(dir))? {
         let entry = entry?;
-        let (path, kind) = (folder.join(entry.file_name()), entry.file_type()?);
+        let (path, kind) = (dir.join(entry.file_name()), entry.file_type()?);
         let parts: Vec<&str> = path.iter().map(|part| part.to_str().unwrap_or_default()).collect();
         let is_packed = match parts[..] {
             [FILES] if kind.is_dir() => continue,
@@ -290,9 +290,9 @@ fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
             return Ok(Some(path));
         }
         if kind.is_dir()
-            && let Some(odd) = foreign(top, &path)?
+            && let Some(unexpected) = find_unexpected(top, &path)?
         {
-            return Ok(Some(odd));
+            return Ok(Some(unexpected));
         }
     }
     Ok(None)
@@ -300,14 +300,14 @@ fn foreign(top: &Path, folder: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Imports the archive's images into the host's store. An image is renamed if its name already refers to a different
 /// image.
-fn take_images(host: &Host, record: &mut Record, parcel: &Path) -> Result<(), ClusterError> {
-    let (store, brought) = (host.store()?, Store::open(parcel)?);
-    if let Some((_, newer)) = brought.newer_images()?.pop() {
+fn import_images(host: &Host, record: &mut Record, unpacked: &Path) -> Result<(), ClusterError> {
+    let (store, archived) = (host.store()?, Store::open(unpacked)?);
+    if let Some((_, newer)) = archived.newer_images()?.pop() {
         return Err(newer.into());
     }
     let mut renamed: BTreeMap<ImageName, ImageName> = BTreeMap::new();
-    for image in brought.list()? {
-        store.take(&brought, &image.digest)?;
+    for image in archived.list()? {
+        store.import_from(&archived, &image.digest)?;
         let is_free = store.manifest(&image.name).is_ok_and(|(digest, _)| digest == image.digest)
             || !store.list()?.iter().any(|other| other.name == image.name);
         let name = match is_free {
@@ -317,7 +317,7 @@ fn take_images(host: &Host, record: &mut Record, parcel: &Path) -> Result<(), Cl
                 name.parse().map_err(|e| ClusterError::Refused(format!("{e}")))?
             }
         };
-        store.name(&name, &image.digest)?;
+        store.tag(&name, &image.digest)?;
         renamed.insert(image.name, name);
     }
     let roles = record.spec.roles.values_mut().filter_map(|role| role.image.as_mut());
@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_packed_is_taken() {
+    fn unexpected_entries_are_found() {
         let found = |files: &[&str], links: &[&str]| {
             let top = tempfile::tempdir().unwrap();
             let made = |name: &str| {
@@ -344,7 +344,7 @@ mod tests {
             };
             files.iter().for_each(|name| fs::write(made(name), "").unwrap());
             links.iter().for_each(|name| std::os::unix::fs::symlink("/", made(name)).unwrap());
-            foreign(top.path(), Path::new("")).unwrap()
+            find_unexpected(top.path(), Path::new("")).unwrap()
         };
         assert_eq!(
             found(&["cluster.json", "nodes/a/disks/d.raw", "blobs/sha256/0"], &["files/ov/link"]),

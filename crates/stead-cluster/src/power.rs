@@ -8,7 +8,7 @@ pub mod losses;
 use crate::{
     ClusterError, Events, Host, Layout, Record, bare, down, files, health, identities,
     machines::{self, save_state},
-    plan::StopHow,
+    plan::StopMode,
     remote,
     wait::Watch,
 };
@@ -25,7 +25,7 @@ use stead_model::{ClusterName, NodeName, NodeSpec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
     /// Stop the nodes and keep their disks.
-    Off(StopHow),
+    Off(StopMode),
     /// Start the nodes that are stopped.
     On,
     /// Kill the nodes and start them again.
@@ -47,15 +47,15 @@ pub async fn switch(
 ) -> Result<(), ClusterError> {
     let nodes = names.iter().map(|name| remote::require_node(host, cluster, name));
     let nodes = nodes.collect::<Result<std::collections::BTreeSet<_>, _>>()?;
-    let (layout, _lock) = running(host, cluster)?;
-    down::finish(&layout).await?;
+    let (layout, _lock) = lock_running(host, cluster)?;
+    down::finish_pending_stops(&layout).await?;
     let switched = nodes.iter().map(|node| async {
         match power {
-            Power::Off(how) => stop(&layout, node, how, events).await,
+            Power::Off(mode) => stop(&layout, node, mode, events).await,
             Power::On => start(host, &layout, node, events).await,
             Power::Reset | Power::Restart => {
-                let how = if power == Power::Reset { StopHow::Kill } else { StopHow::Clean };
-                stop(&layout, node, how, events).await?;
+                let mode = if power == Power::Reset { StopMode::Kill } else { StopMode::Clean };
+                stop(&layout, node, mode, events).await?;
                 start(host, &layout, node, events).await
             }
         }
@@ -68,12 +68,12 @@ pub async fn switch(
 pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> Result<bool, ClusterError> {
     let layout = host.layout(cluster);
     crate::formats::check_cluster(&layout)?;
-    Ok(save_state::needed(&layout, node).is_some())
+    Ok(save_state::required_disk(&layout, node).is_some())
 }
 
 /// Locks a cluster and checks that its network is up.
-fn running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), ClusterError> {
-    if bare::is_one(host, cluster)? {
+fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), ClusterError> {
+    if bare::is_bare_metal(host, cluster)? {
         return Err(ClusterError::Refused(format!(
             "{cluster} is a bare-metal cluster; Stead cannot power its machines on or off"
         )));
@@ -88,15 +88,15 @@ fn running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cluster
     }
 }
 
-async fn stop(layout: &Layout, node: &NodeName, how: StopHow, events: &Events) -> Result<(), ClusterError> {
+async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events) -> Result<(), ClusterError> {
     let dir = layout.node(node);
     events.node(node, "stopping", "");
-    match how {
-        StopHow::Clean | StopHow::SaveState => match save_state::needed(layout, node) {
-            Some(disk) => save_state::and_stop(layout, node, &disk).await?,
+    match mode {
+        StopMode::Clean | StopMode::SaveState => match save_state::required_disk(layout, node) {
+            Some(disk) => save_state::save_and_stop(layout, node, &disk).await?,
             None => machines::stop(&dir, node, down::agent(layout, node).as_ref()).await?,
         },
-        StopHow::Kill => machines::kill(&dir, node).await?,
+        StopMode::Kill => machines::kill(&dir, node).await?,
     }
     // A machine on a remote keeps running if its supervisor was killed or disconnected.
     machines::clean_up(&dir, node).await?;
@@ -119,7 +119,7 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
     }
     let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
     // A member's services may never settle while other members are stopped, so a responding engine is enough.
-    let runs = |status: &_| health::runs(status) || health::engine_answers(status);
+    let runs = |status: &_| health::is_settled(status) || health::engine_responds(status);
     let status = Watch::new(&machine, &agent, events).until("its services to start", runs).await?;
     events.node(node, "running", health::uptime(&status));
     Ok(())

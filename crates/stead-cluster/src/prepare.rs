@@ -42,7 +42,7 @@ pub(crate) struct Prepared {
     pub(crate) desired: Desired,
     pub(crate) pki: Pki,
     /// Why the backend was chosen.
-    pub(crate) backend_why: String,
+    pub(crate) backend_reason: String,
 }
 
 impl Prepared {
@@ -71,7 +71,7 @@ pub(crate) async fn prepare(
     let state_dir = host.state_dir.clone();
     let facts = blocking("inspect this host", move || stead_machine::backend::observe(&state_dir)).await?;
     if !facts.ipv6 {
-        leave_out_ipv6(&mut spec, events)?;
+        disable_ipv6(&mut spec, events)?;
     }
     if spec.machine.remote.is_some() {
         spec.networks.iter_mut().for_each(|network| network.mtu = network.mtu.or(Some(TUNNELLED_MTU)));
@@ -95,7 +95,7 @@ pub(crate) async fn prepare(
     }
     let own = host.clone();
     let take = move || {
-        let stores = digests.iter().map(|digest| own.own_image(digest)).collect::<Result<Vec<_>, _>>();
+        let stores = digests.iter().map(|digest| own.import_to_user_store(digest)).collect::<Result<Vec<_>, _>>();
         // Every call returns the same store, which now contains all the images.
         stores.map(|mut stores| stores.swap_remove(0))
     };
@@ -106,7 +106,7 @@ pub(crate) async fn prepare(
         disks::require_none(&layout)?;
     }
     if let Some(old) = &old {
-        old.check_whole()?;
+        old.check_not_restoring()?;
         if old.spec.machine.remote != spec.machine.remote {
             return Err(ClusterError::Refused(format!(
                 "machine.remote cannot change, because the disks of cluster {0} cannot be moved between \
@@ -150,28 +150,28 @@ pub(crate) async fn prepare(
     }
     disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
-    Ok(Prepared { layout, record, desired, pki, backend_why: choice.why })
+    Ok(Prepared { layout, record, desired, pki, backend_reason: choice.reason })
 }
 
 /// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.
 async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
-    let made = |is: fn(&Interface) -> bool| {
+    let first_node_with = |is: fn(&Interface) -> bool| {
         let mut shared = desired
             .nodes
             .iter()
             .filter(|node| !node.machine.backend.has_kernel() && node.machine.hosting.is_none());
         shared.find(|node| node.spec.network.interfaces.iter().any(is)).map(|node| &node.machine.name)
     };
-    let bonds = made(|interface| interface.bond.is_some());
-    let vlans = made(|interface| interface.vlan.is_some());
+    let bonds = first_node_with(|interface| interface.bond.is_some());
+    let vlans = first_node_with(|interface| interface.vlan.is_some());
     if bonds.is_none() && vlans.is_none() {
         return Ok(());
     }
     let kernel = blocking("inspect the host kernel", stead_machine::network::drivers)
         .await?
         .map_err(|e| ClusterError::Refused(e.to_string()))?;
-    let lacks = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
-    match lacks.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
+    let features = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
+    match features.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
         None => Ok(()),
         Some((node, what)) => Err(ClusterError::Refused(format!(
             "node {node}: the host kernel does not support {what}; use `machine: {{backend: qemu}}` to \
@@ -195,8 +195,8 @@ async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
 }
 
 /// Removes IPv6 from the cluster file, for a host kernel that does not support it.
-fn leave_out_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
-    let had = spec.without_ipv6().map_err(|network| {
+fn disable_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
+    let had = spec.remove_ipv6().map_err(|network| {
         ClusterError::Refused(format!(
             "network {network} of cluster {} is IPv6-only, but the host kernel has IPv6 disabled; add \
              `ipv4` to the network, or boot the host without ipv6.disable=1",

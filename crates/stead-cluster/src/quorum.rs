@@ -14,19 +14,19 @@ const VOTERS: usize = 3;
 
 /// Probes the engine on every node. `agent` supplies the cluster certificate; without it the result is empty.
 pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probed {
-    match known(record, agent).await {
-        Some(known) => inside(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default(),
+    match known_members(record, agent).await {
+        Some(known) => in_netns(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default(),
         None => Probed::default(),
     }
 }
 
 /// Contacts each member and returns how it responded, or `None` if the namespace no longer exists.
-pub(crate) async fn greet(known: Known, netns: &str) -> Option<Vec<(KnownMember, Contact)>> {
-    inside(netns.to_owned(), async move || known.greet().await).await
+pub(crate) async fn probe_members(known: Known, netns: &str) -> Option<Vec<(KnownMember, Contact)>> {
+    in_netns(netns.to_owned(), async move || known.greet().await).await
 }
 
 /// Returns the engine's members, or `None` if the agent is unreachable or does not know the cluster certificate yet.
-pub(crate) async fn known(record: &Record, agent: &Client) -> Option<Known> {
+pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Known> {
     Dialect::of(record.engine)?;
     let port = record.engine.facts()?.port;
     let certificate = agent.status().await.ok()?.engine?.certificate?;
@@ -45,17 +45,17 @@ pub(crate) async fn known(record: &Record, agent: &Client) -> Option<Known> {
 }
 
 /// Runs a future on a dedicated thread inside a network namespace. Returns `None` if the namespace no longer exists.
-async fn inside<T: Send + 'static>(
+async fn in_netns<T: Send + 'static>(
     netns: String,
-    ask_members: impl AsyncFnOnce() -> T + Send + 'static,
+    probe: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> Option<T> {
-    let (give, take) = oneshot::channel();
-    let ask = move || {
+    let (sender, receiver) = oneshot::channel();
+    let run = move || {
         let runtime = stead_machine::netns::enter_thread(&netns)
             .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
         // The receiver is gone if the engine responded in the meantime.
-        let _ = give.send(runtime.ok().map(|runtime| runtime.block_on(ask_members())));
+        let _ = sender.send(runtime.ok().map(|runtime| runtime.block_on(probe())));
     };
-    std::thread::Builder::new().spawn(ask).ok()?;
-    take.await.ok()?
+    std::thread::Builder::new().spawn(run).ok()?;
+    receiver.await.ok()?
 }

@@ -59,7 +59,7 @@ impl Record {
         members.filter(|m| layout.node(m).exists()).cloned().collect()
     }
     /// Fails if a restore was interrupted.
-    pub fn check_whole(&self) -> Result<(), ClusterError> {
+    pub fn check_not_restoring(&self) -> Result<(), ClusterError> {
         let Some(file) = &self.restoring else { return Ok(()) };
         let (cluster, file) = (&self.spec.name, file.display());
         Err(ClusterError::Refused(format!(

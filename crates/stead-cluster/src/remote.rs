@@ -49,9 +49,9 @@ pub async fn dial(
 }
 
 /// Returns why the node's machine has exited, or `None` if it is running or rebooting.
-pub fn ended(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
+pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if bare::is_one(host, cluster)? {
+    if bare::is_bare_metal(host, cluster)? {
         // A bare-metal machine that is powered off cannot be distinguished from an unreachable one.
         return Ok(None);
     }
@@ -59,18 +59,18 @@ pub fn ended(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<St
     if supervise::observe(&dir).is_some() {
         return Ok(None);
     }
-    let said = supervise::last_state(&dir).and_then(|state| state.error);
-    Ok(Some(said.unwrap_or_else(|| "its supervisor has exited".to_owned())))
+    let error = supervise::last_state(&dir).and_then(|state| state.error);
+    Ok(Some(error.unwrap_or_else(|| "its supervisor has exited".to_owned())))
 }
 
 /// Returns how long the named node may take to boot.
-pub fn patience(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
+pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if bare::is_one(host, cluster)? {
-        return Ok(bare::PATIENCE);
+    if bare::is_bare_metal(host, cluster)? {
+        return Ok(bare::BOOT_TIMEOUT);
     }
     let machine = machine(&host.layout(cluster), &name)?;
-    Ok(backend::patience(machine.backend, machine.accelerator).running)
+    Ok(backend::startup_timeouts(machine.backend, machine.accelerator).running)
 }
 
 /// Returns the spec that a node's machine was last started with.
@@ -85,7 +85,7 @@ pub(crate) fn never_started(node: &NodeName) -> ClusterError {
 /// Returns the node's name, or fails with [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
 pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<NodeName, ClusterError> {
     let layout =
-        if bare::is_one(host, cluster)? { bare::layout(host, cluster) } else { host.layout(cluster) };
+        if bare::is_bare_metal(host, cluster)? { bare::layout(host, cluster) } else { host.layout(cluster) };
     let record = Record::require(&layout)?;
     let mut names = record.spec.node_names();
     names.extend(record.remaining(&layout));
@@ -97,9 +97,9 @@ pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<No
 }
 
 /// Builds the error for a failed command on a node.
-pub(crate) fn failed(agent: &Client, command: &[&str], why: &str) -> ClusterError {
-    let why = format!("`{}` failed: {why}", command.join(" "));
-    ClusterError::Program { node: agent.node().clone(), why }
+pub(crate) fn command_error(agent: &Client, command: &[&str], reason: &str) -> ClusterError {
+    let reason = format!("`{}` failed: {reason}", command.join(" "));
+    ClusterError::Program { node: agent.node().clone(), reason }
 }
 
 /// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
@@ -114,20 +114,20 @@ pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result
     // Ignore write errors: the command has exited, and its exit event explains why.
     let _ = to.stdin(input.as_bytes().to_vec()).await;
     let _ = to.close_stdin().await;
-    let (mut out, mut complaints) = (Vec::new(), Vec::new());
+    let (mut out, mut stderr) = (Vec::new(), Vec::new());
     loop {
         match from.next().await {
             Ok(Some(Event::Stdout(bytes))) => out.extend_from_slice(&bytes),
-            Ok(Some(Event::Stderr(bytes))) => complaints.extend_from_slice(&bytes),
+            Ok(Some(Event::Stderr(bytes))) => stderr.extend_from_slice(&bytes),
             Ok(Some(Event::Exit(exit))) if exit.code == 0 => {
                 return Ok(String::from_utf8_lossy(&out).into_owned());
             }
             Ok(Some(Event::Exit(exit))) => {
-                let said = String::from_utf8_lossy(&complaints).trim().to_owned();
-                return Err(failed(agent, command, exit.error.as_deref().unwrap_or(&said)));
+                let message = String::from_utf8_lossy(&stderr).trim().to_owned();
+                return Err(command_error(agent, command, exit.error.as_deref().unwrap_or(&message)));
             }
-            Ok(None) => return Err(failed(agent, command, "the connection closed without an exit status")),
-            Err(e) => return Err(failed(agent, command, &e.to_string())),
+            Ok(None) => return Err(command_error(agent, command, "the connection closed without an exit status")),
+            Err(e) => return Err(command_error(agent, command, &e.to_string())),
         }
     }
 }

@@ -6,16 +6,16 @@ use crate::{
     claim,
     desired::{Desired, DesiredNode},
     dial,
-    execute::{Setback, World},
+    execute::{StepError, Target},
     files, health,
     identities::Pki,
     machines::{self, save_state, state_disk},
-    members::{self, Joining, Peer, Removal},
+    members::{self, JoinOptions, Peer, Removal},
     observe::{self, Agents, Observed},
-    plan::{Action, Deletion, StopHow},
+    plan::{Action, Deletion, StopMode},
     prepare::Prepared,
     remote,
-    starts::Starts,
+    starts::StartLimiter,
     wait::Watch,
 };
 use futures_util::future::join_all;
@@ -30,7 +30,7 @@ use stead_model::{EngineKind, NodeName, NodeSpec, agent::NodeStatus, node::Engin
 use tokio::sync::Mutex;
 
 /// A cluster on this host, for the duration of one command.
-pub(crate) struct Site {
+pub(crate) struct LocalCluster {
     exe: PathBuf,
     layout: Layout,
     engine: EngineKind,
@@ -39,29 +39,29 @@ pub(crate) struct Site {
     desired: Desired,
     events: Events,
     /// Why the backend was chosen.
-    backend_why: String,
+    backend_reason: String,
     /// Cached agent clients for the desired nodes. An entry is dropped when its machine restarts.
     agents: Mutex<BTreeMap<NodeName, Client>>,
-    starts: Starts,
+    starts: StartLimiter,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
 }
 
-impl Site {
+impl LocalCluster {
     /// Creates the target for a prepared request. Changes nothing yet.
     pub(crate) fn new(host: &Host, prepared: Prepared, events: &Events) -> Self {
-        let Prepared { layout, record, desired, pki, backend_why } = prepared;
+        let Prepared { layout, record, desired, pki, backend_reason: backend_why } = prepared;
         Self {
             exe: host.exe.clone(),
             engine: record.engine,
             events: events.clone(),
             agents: Mutex::default(),
-            starts: Starts::new(record.engine, available_parallelism().map_or(1, NonZero::get)),
+            starts: StartLimiter::new(record.engine, available_parallelism().map_or(1, NonZero::get)),
             record: Mutex::new(record),
             layout,
             pki,
             desired,
-            backend_why,
+            backend_reason: backend_why,
             deletes: Vec::new(),
         }
     }
@@ -87,7 +87,7 @@ impl Site {
         }
         let address = self.desired(node)?.agent;
         let agent = match agents.values().next() {
-            Some(other) => other.beside(node, address),
+            Some(other) => other.for_node(node, address),
             None => dial::agent(&self.pki.operator, &self.desired.network.netns(), node, address),
         };
         let agent = agent?;
@@ -96,7 +96,7 @@ impl Site {
     }
 
     /// Returns a client for the agent of a node that is being removed.
-    fn agent_that_goes(&self, node: &NodeName) -> Option<Client> {
+    fn departing_agent(&self, node: &NodeName) -> Option<Client> {
         remote::agent(&self.layout, &self.pki.operator, node).ok()
     }
 
@@ -122,16 +122,16 @@ impl Site {
         started
     }
 
-    async fn stop(&self, node: &NodeName, how: StopHow, why: &[String]) -> Result<(), ClusterError> {
-        self.events.node(node, "stopping", why.join(", "));
+    async fn stop(&self, node: &NodeName, mode: StopMode, reasons: &[String]) -> Result<(), ClusterError> {
+        self.events.node(node, "stopping", reasons.join(", "));
         let dir = self.layout.node(node);
-        match how {
-            StopHow::Kill => machines::kill(&dir, node).await,
-            StopHow::SaveState => match state_disk::data_disk(&self.desired(node)?.machine) {
-                Some(disk) => save_state::and_stop(&self.layout, node, disk).await,
-                None => Err(ClusterError::Program { node: node.clone(), why: "cannot save its state: it has no data disk".into() }),
+        match mode {
+            StopMode::Kill => machines::kill(&dir, node).await,
+            StopMode::SaveState => match state_disk::data_disk(&self.desired(node)?.machine) {
+                Some(disk) => save_state::save_and_stop(&self.layout, node, disk).await,
+                None => Err(ClusterError::Program { node: node.clone(), reason: "cannot save its state: it has no data disk".into() }),
             },
-            StopHow::Clean => {
+            StopMode::Clean => {
                 // A surplus node has no client here, so its supervisor stops it with a signal.
                 let agent = self.agent(node).await.ok();
                 machines::stop(&dir, node, agent.as_ref()).await
@@ -140,7 +140,7 @@ impl Site {
     }
 
     /// Records the node as a member, and rewrites its spec so that it never initialises a cluster again.
-    async fn remember(&self, node: &NodeName, status: &NodeStatus) -> Result<(), ClusterError> {
+    async fn record_member(&self, node: &NodeName, status: &NodeStatus) -> Result<(), ClusterError> {
         let mut record = self.record.lock().await;
         let new = record.members.insert(node.clone());
         if record.leaving.remove(node).is_some() || new {
@@ -152,7 +152,7 @@ impl Site {
         Ok(())
     }
 
-    async fn remove(&self, node: &NodeName, through: &NodeName, how: Removal) -> Result<(), Setback> {
+    async fn remove(&self, node: &NodeName, through: &NodeName, how: Removal) -> Result<(), StepError> {
         let what = match how {
             Removal::Drain => "draining",
             Removal::Evacuate => "evacuating",
@@ -174,9 +174,9 @@ impl Site {
         let spec_dir = self.layout.node_spec_dir(node);
         if how == Removal::Evacuate
             && !self.engine.has_control_planes()
-            && let Some(own) = self.agent_that_goes(node)
+            && let Some(own) = self.departing_agent(node)
         {
-            members::empty(node, &spec_dir, &own).await?;
+            members::vacate(node, &spec_dir, &own).await?;
         }
         members::remove(node, &spec_dir, through, how).await?;
         if how == Removal::Drain {
@@ -190,45 +190,45 @@ impl Site {
     }
 
     /// Executes the steps that wait for a node or join it to the cluster.
-    async fn bring(&self, node: &NodeName, action: &Action) -> Result<(), Setback> {
+    async fn bring_up(&self, node: &NodeName, action: &Action) -> Result<(), StepError> {
         let machine = &self.desired(node)?.machine;
         let agent = self.agent(node).await?;
         let quiet = Events::none();
         let watch = |events| Watch::new(machine, &agent, events);
         match action {
             Action::AwaitServices { .. } => {
-                let status = watch(&self.events).until("its services to start", health::runs).await;
+                let status = watch(&self.events).until("its services to start", health::is_settled).await;
                 self.starts.end(node);
                 self.events.node(node, "running", health::uptime(&status?));
             }
             Action::AwaitAgent { .. } => {
-                let well = |s: &NodeStatus| health::runs(s) || health::engine_answers(s);
-                let status = watch(&self.events).until("its services to start", well).await;
+                let is_ready = |s: &NodeStatus| health::is_settled(s) || health::engine_responds(s);
+                let status = watch(&self.events).until("its services to start", is_ready).await;
                 self.starts.end(node);
                 self.events.node(node, "engine", health::uptime(&status?));
             }
             Action::Initialise { .. } => {
                 let status = members::initialise(&watch(&quiet)).await?;
-                self.remember(node, &status).await?;
+                self.record_member(node, &status).await?;
             }
             Action::AwaitMember { .. } => {
                 let status = members::await_member(&watch(&quiet)).await?;
-                self.remember(node, &status).await?;
+                self.record_member(node, &status).await?;
             }
             Action::Readmit { through, drained, .. } => {
                 if !drained {
                     self.events.node(node, "engine", "rolling back its interrupted removal");
                 }
-                let (way, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
-                members::readmit(&watch(&quiet), Peer { machine, agent: &way }).await?;
+                let (member_agent, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
+                members::readmit(&watch(&quiet), Peer { machine, agent: &member_agent }).await?;
             }
-            Action::Join { through, anew, worker, .. } => {
-                let (way, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
-                let through = Peer { machine, agent: &way };
-                let how =
-                    Joining { engine: self.engine, anew: *anew, worker: *worker, deletes: &self.deletes };
-                let status = members::join(&watch(&quiet), through, how, &self.events).await?;
-                self.remember(node, &status).await?;
+            Action::Join { through, rejoin: anew, worker, .. } => {
+                let (member_agent, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
+                let through = Peer { machine, agent: &member_agent };
+                let options =
+                    JoinOptions { engine: self.engine, rejoin: *anew, worker: *worker, deletes: &self.deletes };
+                let status = members::join(&watch(&quiet), through, options, &self.events).await?;
+                self.record_member(node, &status).await?;
             }
             _ => {}
         }
@@ -243,15 +243,15 @@ impl Site {
         let quiet = Events::none();
         let watches: Vec<Watch<'_>> =
             agents.iter().map(|(machine, agent)| Watch::new(machine, agent, &quiet)).collect();
-        let all = join_all(watches.iter().map(members::well)).await;
+        let all = join_all(watches.iter().map(members::await_healthy)).await;
         let statuses: Vec<NodeStatus> = all.iter().flatten().cloned().collect();
         ClusterError::all(all.into_iter().filter_map(Result::err).collect())?;
         let peers: Vec<Peer<'_>> = agents.iter().map(|(machine, agent)| Peer { machine, agent }).collect();
-        members::forwarding(&peers, &statuses, self.engine).await;
-        members::steady(&peers).await
+        members::await_forwarding(&peers, &statuses, self.engine).await;
+        members::await_steady(&peers).await
     }
 
-    async fn act(&self, action: &Action) -> Result<(), Setback> {
+    async fn act(&self, action: &Action) -> Result<(), StepError> {
         match action {
             Action::Network { .. } => {
                 self.events.step("network");
@@ -262,16 +262,16 @@ impl Site {
                     .map_err(|e| ClusterError::Network { cluster, source: Box::new(e) })?;
                 state.warnings.into_iter().for_each(|warning| self.events.warning(warning));
             }
-            Action::Stop { node, how, why } => self.stop(node, *how, why).await?,
+            Action::Stop { node, mode: how, reasons: why } => self.stop(node, *how, why).await?,
             Action::Start { node, initialises } => self.start(node, *initialises).await?,
             Action::AwaitServices { node }
             | Action::AwaitAgent { node }
             | Action::Initialise { node }
             | Action::AwaitMember { node }
             | Action::Readmit { node, .. }
-            | Action::Join { node, .. } => self.bring(node, action).await?,
+            | Action::Join { node, .. } => self.bring_up(node, action).await?,
             Action::Backup { node } => {
-                let file = backup::keep(&self.layout, &self.agent(node).await?).await?;
+                let file = backup::save_automatic(&self.layout, &self.agent(node).await?).await?;
                 self.events.node(node, "engine", format!("saved a backup to {}", file.display()));
             }
             Action::Drain { node, through } => self.remove(node, through, Removal::Drain).await?,
@@ -287,8 +287,8 @@ impl Site {
     }
 }
 
-impl World for Site {
-    async fn look(&mut self) -> Result<Observed, ClusterError> {
+impl Target for LocalCluster {
+    async fn observe(&mut self) -> Result<Observed, ClusterError> {
         observe::settled(
             &self.layout,
             &*self.record.lock().await,
@@ -321,23 +321,23 @@ impl World for Site {
             files::write_json(&node.machine.spec_dir.join("node.json"), &spec)?;
         }
         if !started.is_empty() {
-            self.events.step(format!("nodes ({} to start; {})", started.len(), self.backend_why));
+            self.events.step(format!("nodes ({} to start; {})", started.len(), self.backend_reason));
         }
         Ok(())
     }
 
-    async fn perform(&self, action: &Action) -> Result<(), Setback> {
+    async fn perform(&self, action: &Action) -> Result<(), StepError> {
         let result = self.act(action).await;
-        if let Err(Setback::Moved(_)) = &result {
+        if let Err(StepError::Stale(_)) = &result {
             // The steps that would release the start permits will never run now.
             self.starts.open();
         }
-        if let (Err(setback), Some(node)) = (&result, action.node()) {
-            let why = match setback {
-                Setback::Moved(why) => why.clone(),
-                Setback::Failed(e) => crate::error::chain(e),
+        if let (Err(error), Some(node)) = (&result, action.node()) {
+            let reason = match error {
+                StepError::Stale(reason) => reason.clone(),
+                StepError::Failed(e) => crate::error::chain(e),
             };
-            self.events.node(node, "failed", why);
+            self.events.node(node, "failed", reason);
         }
         result
     }

@@ -12,29 +12,29 @@ use stead_model::{EngineKind, NodeName};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Concurrent starts per CPU for nodes without an engine.
-const PLAIN_FOR_EACH: usize = 4;
+const ENGINELESS_PER_CPU: usize = 4;
 
 /// A semaphore for node starts, with one permit held per starting node.
-pub(crate) struct Starts {
-    at_once: usize,
+pub(crate) struct StartLimiter {
+    limit: usize,
     state: Mutex<State>,
 }
 
 struct State {
     gate: Arc<Semaphore>,
-    under_way: BTreeMap<NodeName, OwnedSemaphorePermit>,
+    in_progress: BTreeMap<NodeName, OwnedSemaphorePermit>,
 }
 
 impl State {
-    fn new(at_once: usize) -> Self {
-        Self { gate: Arc::new(Semaphore::new(at_once)), under_way: BTreeMap::new() }
+    fn new(limit: usize) -> Self {
+        Self { gate: Arc::new(Semaphore::new(limit)), in_progress: BTreeMap::new() }
     }
 }
 
-impl Starts {
-    pub(crate) fn new(engine: EngineKind, processors: usize) -> Self {
-        let at_once = if engine.is_none() { processors * PLAIN_FOR_EACH } else { processors };
-        Self { at_once, state: Mutex::new(State::new(at_once)) }
+impl StartLimiter {
+    pub(crate) fn new(engine: EngineKind, cpus: usize) -> Self {
+        let limit = if engine.is_none() { cpus * ENGINELESS_PER_CPU } else { cpus };
+        Self { limit, state: Mutex::new(State::new(limit)) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -45,13 +45,13 @@ impl Starts {
     pub(crate) async fn begin(&self, node: &NodeName) {
         let gate = Arc::clone(&self.state().gate);
         if let Ok(permit) = gate.acquire_owned().await {
-            self.state().under_way.insert(node.clone(), permit);
+            self.state().in_progress.insert(node.clone(), permit);
         }
     }
 
     /// Releases the node's permit once it has started or has failed.
     pub(crate) fn end(&self, node: &NodeName) {
-        self.state().under_way.remove(node);
+        self.state().in_progress.remove(node);
     }
 
     /// Lifts the limit. Used when a plan is abandoned and outstanding permits may never be released.
@@ -61,7 +61,7 @@ impl Starts {
 
     /// Restores the limit for the next plan.
     pub(crate) fn reset(&self) {
-        *self.state() = State::new(self.at_once);
+        *self.state() = State::new(self.limit);
     }
 }
 
@@ -73,21 +73,21 @@ mod tests {
 
     #[test]
     fn nodes_start_as_others_are_done() {
-        let starts = Starts::new(EngineKind::Incus, 1);
+        let starts = StartLimiter::new(EngineKind::Incus, 1);
         let may = |node: &str| starts.begin(&name(node)).now_or_never().is_some();
         assert!(may("node1") && !may("node2"));
         starts.end(&name("node1"));
         assert!(may("node2") && !may("node3"));
         starts.reset();
         assert!(may("node3") && !may("node4"));
-        let plain = Starts::new(EngineKind::None, 1);
+        let plain = StartLimiter::new(EngineKind::None, 1);
         let begun = (1..=10).take_while(|n| plain.begin(&name(&format!("node{n}"))).now_or_never().is_some());
-        assert_eq!(begun.count(), PLAIN_FOR_EACH);
+        assert_eq!(begun.count(), ENGINELESS_PER_CPU);
     }
 
     #[tokio::test]
     async fn an_open_gate_lets_all_through() {
-        let starts = Starts::new(EngineKind::Incus, 1);
+        let starts = StartLimiter::new(EngineKind::Incus, 1);
         starts.begin(&name("node1")).await;
         join(starts.begin(&name("node2")), async { starts.open() }).await;
         starts.begin(&name("node3")).await;

@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterError, Host, Record,
-    health::word,
+    health::serde_name,
     identities,
     machines::state_disk,
     observe::{self, Agents, ObservedNode},
@@ -68,13 +68,13 @@ pub struct EngineLine {
     pub state: String,
     /// The node's role, on Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub part: Option<Part>,
+    pub part: Option<KubernetesRole>,
 }
 
 /// A node's role in a Kubernetes cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Part {
+pub enum KubernetesRole {
     ControlPlane,
     Worker,
 }
@@ -83,7 +83,7 @@ pub enum Part {
 const MAX_NAMED: usize = 3;
 
 /// Formats a list of nodes, abbreviating it after [`MAX_NAMED`] names.
-fn some(nodes: &[String]) -> String {
+fn abbreviate(nodes: &[String]) -> String {
     let named = nodes.get(..MAX_NAMED).unwrap_or(nodes).join(", ");
     match nodes.len().saturating_sub(MAX_NAMED) {
         0 => named,
@@ -93,17 +93,17 @@ fn some(nodes: &[String]) -> String {
 
 /// Queries all of a cluster's agents and returns its state.
 pub async fn status(host: &Host, cluster: &ClusterName) -> Result<ClusterStatus, ClusterError> {
-    status_through(host, cluster, Agents::new()).await
+    status_with_agents(host, cluster, Agents::new()).await
 }
 
 /// Like [`status`], but reuses the connections in `known`.
-pub async fn status_through(
+pub async fn status_with_agents(
     host: &Host,
     cluster: &ClusterName,
     known: Agents,
 ) -> Result<ClusterStatus, ClusterError> {
     // Each node needs a file descriptor for its connection.
-    stead_os::origin::allow_files();
+    stead_os::origin::raise_open_file_limit();
     let layout = host.layout(cluster);
     crate::formats::check_cluster(&layout)?;
     let record = Record::require(&layout)?;
@@ -111,10 +111,10 @@ pub async fn status_through(
     let (observed, agents) = observe::observe(&layout, operator.as_ref(), known).await?;
     let mut nodes = Vec::new();
     let mut warnings = Vec::new();
-    warnings.extend(record.check_whole().err().map(|e| e.to_string()));
+    warnings.extend(record.check_not_restoring().err().map(|e| e.to_string()));
     let mut unmet: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let control_planes = record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes);
-    let mut all: Vec<Known> = record.spec.resolve().into_iter().map(Known::wanted).collect();
+    let mut all: Vec<NodeInfo> = record.spec.resolve().into_iter().map(NodeInfo::from_spec).collect();
     for name in record.remaining(&layout) {
         warnings.push(format!(
             "the removal of {name} has not finished; rerun the command to resume it, or keep the node with \
@@ -122,29 +122,29 @@ pub async fn status_through(
             all.len() + 1
         ));
         let seen = observed.nodes.get(&name);
-        all.push(Known::remaining(name, seen));
+        all.push(NodeInfo::remaining(name, seen));
     }
     for resolved in all {
-        let runs_it = resolved.index < control_planes;
-        let part = if runs_it { Part::ControlPlane } else { Part::Worker };
+        let is_control_plane = resolved.index < control_planes;
+        let part = if is_control_plane { KubernetesRole::ControlPlane } else { KubernetesRole::Worker };
         let seen = observed.nodes.get(&resolved.name);
         let agent = seen.and_then(|o| o.status.clone());
         let running = seen.is_some_and(|o| o.running.is_some());
         let stopping = seen.is_some_and(ObservedNode::is_stopping);
         let phase = match (&agent, running) {
             _ if stopping => "stopping".to_owned(),
-            (Some(s), _) => word(&s.phase),
+            (Some(s), _) => serde_name(&s.phase),
             (None, true) => "unreachable".to_owned(),
             (None, false) => "stopped".to_owned(),
         };
         // Routers and testers are not members of the engine's cluster.
-        let stands_by = seen.and_then(|o| o.spec.as_ref()).is_some_and(|spec| spec.engine.is_none());
-        let engine = if stands_by { EngineKind::None } else { record.engine };
+        let has_no_engine = seen.and_then(|o| o.spec.as_ref()).is_some_and(|spec| spec.engine.is_none());
+        let engine = if has_no_engine { EngineKind::None } else { record.engine };
         let state = match agent.as_ref().and_then(|s| s.engine.as_ref()) {
             _ if engine.is_none() => "none".to_owned(),
             // The agent's cached engine state predates the stop.
             _ if stopping => "stopping".to_owned(),
-            Some(e) => word(&e.state),
+            Some(e) => serde_name(&e.state),
             None => "unknown".to_owned(),
         };
         warnings.extend(seen.and_then(|o| o.other_version.clone()));
@@ -153,7 +153,7 @@ pub async fn status_through(
             warnings.push(state_disk::warning(cluster, &resolved.name, engine));
         }
         let absence = seen.and_then(|o| o.running.as_ref()?.absence.as_ref());
-        warnings.extend(absence.map(|absence| format!("{}: {}", resolved.name, absence.why)));
+        warnings.extend(absence.map(|absence| format!("{}: {}", resolved.name, absence.reason)));
         if let Some(s) = &agent {
             warnings.extend(s.rescue.iter().map(|r| format!("{}: rescue: {r}", resolved.name)));
             for text in &s.unmet {
@@ -177,10 +177,10 @@ pub async fn status_through(
     if observed.network.is_some() && !observed.network_runs && nodes.iter().any(|n| n.phase != "stopped") {
         warnings.push("the network supervisor is not running, so DNS and published ports do not work; restart it with `stead up FILE`".to_owned());
     }
-    warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", some(nodes))));
+    warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", abbreviate(nodes))));
     let mut instances = Vec::new();
     let online =
-        nodes.iter().filter(|n| n.engine.part != Some(Part::Worker) && n.phase != "stopping").find(|n| {
+        nodes.iter().filter(|n| n.engine.part != Some(KubernetesRole::Worker) && n.phase != "stopping").find(|n| {
             n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
         });
     if let Some(agent) = online.and_then(|n| agents.get(&n.name)) {
@@ -204,15 +204,15 @@ fn published(network: &HostNetworkSpec) -> Vec<Published> {
 }
 
 /// The identity of a node, whether or not it is still in the cluster file.
-struct Known {
+struct NodeInfo {
     name: NodeName,
     index: u32,
     backend: BackendChoice,
     addresses: Vec<String>,
 }
 
-impl Known {
-    fn wanted(node: ResolvedNode) -> Self {
+impl NodeInfo {
+    fn from_spec(node: ResolvedNode) -> Self {
         let addresses = node.nics.iter().flat_map(|n| n.addresses.iter().map(|a| a.addr().to_string()));
         Self { addresses: addresses.collect(), name: node.name, index: node.index, backend: node.backend }
     }
@@ -231,8 +231,8 @@ mod tests {
     #[test]
     fn a_warning_names_the_first_nodes() {
         let nodes = |n: usize| (1..=n).map(|i| format!("node{i}")).collect::<Vec<_>>();
-        assert_eq!(some(&nodes(1)), "node1");
-        assert_eq!(some(&nodes(3)), "node1, node2, node3");
-        assert_eq!(some(&nodes(1000)), "node1, node2, node3 and 997 more");
+        assert_eq!(abbreviate(&nodes(1)), "node1");
+        assert_eq!(abbreviate(&nodes(3)), "node1, node2, node3");
+        assert_eq!(abbreviate(&nodes(1000)), "node1, node2, node3 and 997 more");
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     ClusterError, Host, Layout, Record, client_env, files,
-    remote::{failed, run},
+    remote::{command_error, run},
 };
 use serde_json::{Value, json};
 use stead_agent::Client;
@@ -20,7 +20,7 @@ const ADMIN: &str = "/etc/kubernetes/admin.conf";
 const KUBECONFIG: &str = "/run/stead-join.conf";
 const CONFIG: &str = "/run/stead-join.json";
 /// The configuration that kubeadm initialised the cluster with, under `bootstrap: kubeadm`.
-const KUBEADMS: &str = "/etc/kubernetes/kubeadm-init.yaml";
+const KUBEADM_INIT_CONFIG: &str = "/etc/kubernetes/kubeadm-init.yaml";
 
 /// Returns a `kubeadm join` command that adds another machine as a worker. The token is valid for one day.
 ///
@@ -35,8 +35,8 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
             record.engine
         )));
     }
-    let (node, agent) = client_env::publisher(host, cluster, &record).await?;
-    let part = part(&layout, &node)?;
+    let (node, agent) = client_env::api_node(host, cluster, &record).await?;
+    let part = kubernetes_spec(&layout, &node)?;
     let version = agent.engine().await.ok().and_then(|e| e.version).unwrap_or_default();
     let admin = run(&agent, &["cat", ADMIN], "").await?;
     let mut config: Value =
@@ -49,23 +49,23 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
             write(&agent, CONFIG, &documents(cluster, &part, &version)).await?;
             CONFIG
         }
-        Bootstrap::Kubeadm => KUBEADMS,
+        Bootstrap::Kubeadm => KUBEADM_INIT_CONFIG,
     };
     let files = ["--config", documents, "--kubeconfig", KUBECONFIG];
     for phase in [&["upload-config", "all"][..], &["bootstrap-token", "--skip-token-print"]] {
         run(&agent, &[&["kubeadm", "init", "phase"], phase, &files].concat(), "").await?;
     }
     let create = ["kubeadm", "token", "create", "--print-join-command"];
-    let said = run(&agent, &[&create[..], &files].concat(), "").await;
+    let output = run(&agent, &[&create[..], &files].concat(), "").await;
     // Always remove the kubeconfig, because it contains the administrator's key.
     run(&agent, &["rm", "-f", KUBECONFIG, CONFIG], "").await?;
-    let said = said?;
-    let command = said.lines().map(str::trim).find(|line| line.starts_with("kubeadm join "));
-    command.map(str::to_owned).ok_or_else(|| failed(&agent, &create, said.trim()))
+    let output = output?;
+    let command = output.lines().map(str::trim).find(|line| line.starts_with("kubeadm join "));
+    command.map(str::to_owned).ok_or_else(|| command_error(&agent, &create, output.trim()))
 }
 
 /// Returns a node's Kubernetes configuration from its most recent spec.
-fn part(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
+fn kubernetes_spec(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let part = spec.and_then(|s| s.engine?.kubernetes);
     part.map(|part| *part).ok_or_else(|| ClusterError::NotUp(format!("node {node} has never been started")))
@@ -117,7 +117,7 @@ mod tests {
     use stead_model::ClusterSpec;
 
     #[test]
-    fn machines_that_join_are_told_of_the_cluster() {
+    fn join_configuration_describes_the_cluster() {
         let yaml = "name: a\nimage: x\nnodes: 1\nkubernetes: {ip_families: [ipv6, ipv4]}\n";
         let [part] = &ClusterSpec::from_yaml("c", yaml).unwrap().kubernetes_nodes().unwrap()[..] else {
             panic!()

@@ -6,7 +6,7 @@ use crate::{
     observe::{self, Agents},
     plan::{Action, Step, StepId},
     prepare::{self, Prepared},
-    site::Site,
+    site::LocalCluster,
 };
 use serde::Serialize;
 use std::time::Instant;
@@ -51,7 +51,7 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
         events,
     )
     .await?;
-    execute::planned(&prepared.desired, &observed)
+    execute::verified_plan(&prepared.desired, &observed)
 }
 
 /// Brings the cluster from any state to the requested one.
@@ -64,7 +64,7 @@ pub async fn up(host: &Host, request: UpRequest, events: &Events) -> Result<UpRe
 
 /// Restarts one node with a different image. The image is saved in the record, so the next `up` or `scale` applies it
 /// to the other nodes.
-pub async fn renew(
+pub async fn reimage_node(
     host: &Host,
     cluster: &ClusterName,
     node: &NodeName,
@@ -80,7 +80,7 @@ pub async fn renew(
 ///
 /// This is for engine versions that cannot run together: upgraded members block until the rest are upgraded, so the
 /// plan must not wait for members to come online. Other nodes are unchanged, and the image is saved in the record.
-pub async fn renew_together(
+pub async fn reimage_together(
     host: &Host,
     cluster: &ClusterName,
     nodes: &[NodeName],
@@ -89,8 +89,8 @@ pub async fn renew_together(
 ) -> Result<(), ClusterError> {
     let layout = host.layout(cluster);
     let _lock = layout.take_lock()?;
-    stead_os::origin::allow_files();
-    down::finish(&layout).await?;
+    stead_os::origin::raise_open_file_limit();
+    down::finish_pending_stops(&layout).await?;
     let Record { mut spec, base_dir, .. } = Record::require(&layout)?;
     spec.image = image;
     let mut prepared = prepare(host, UpRequest { spec, base_dir }, events).await?;
@@ -104,8 +104,8 @@ pub async fn renew_together(
         steps.push(Step { id: answers, action, after: vec![start] });
     }
     let plan = Plan::new(cluster.clone(), engine, steps);
-    let mut site = Site::new(host, prepared, events);
-    execute::World::begin(&mut site, &plan).await?;
+    let mut site = LocalCluster::new(host, prepared, events);
+    execute::Target::begin(&mut site, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;
     ClusterError::all(execute::execute(&plan, &site).await.failed)
@@ -122,16 +122,16 @@ async fn up_to(
     let layout = host.layout(&request.spec.name);
     let _lock = layout.take_lock()?;
     // Each node needs a file descriptor for its connection.
-    stead_os::origin::allow_files();
+    stead_os::origin::raise_open_file_limit();
     // Finish interrupted shutdowns first, so that the plan does not rely on machines that are stopping.
-    down::finish(&layout).await?;
+    down::finish_pending_stops(&layout).await?;
     let is_gone = |node: &NodeName| !layout.node(node).join("lock").exists();
     let network_is_gone = !layout.network().join("lock").exists();
     if Record::load(&layout)?
         .is_some_and(|record| network_is_gone || record.spec.node_names().iter().any(is_gone))
     {
         // Kill machines whose files were deleted, so that the plan recreates them.
-        down::end_orphans(&layout, events).await?;
+        down::kill_orphans(&layout, events).await?;
     }
     let mut prepared = prepare(host, request, events).await?;
     if let Some(only) = only {
@@ -140,9 +140,9 @@ async fn up_to(
     crate::compat::replace_network_supervisor(host, &layout, events).await?;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
-    let mut site = Site::new(host, prepared, events);
+    let mut site = LocalCluster::new(host, prepared, events);
     let (plan, later) = execute::converge(&mut site, &desired, events).await?;
-    lab::begin(&layout, &spec, !plan.is_empty()).await?;
+    lab::start_timeline(&layout, &spec, !plan.is_empty()).await?;
     Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: site.into_agents() })
 }
 
@@ -168,8 +168,8 @@ pub async fn scale(
     }
     spec.nodes = match spec.nodes {
         Nodes::Roles(RoleCounts(mut counts)) => {
-            let mut meant = counts.iter_mut().filter(|(own, _)| role.is_none_or(|role| own == role));
-            if let Some((_, nodes)) = meant.next() {
+            let mut selected = counts.iter_mut().filter(|(own, _)| role.is_none_or(|role| own == role));
+            if let Some((_, nodes)) = selected.next() {
                 *nodes = count;
             }
             Nodes::Roles(RoleCounts(counts))
@@ -192,6 +192,6 @@ pub async fn scale(
     if let Some(kubernetes) = &mut spec.kubernetes {
         kubernetes.nodes.retain(|node, _| names.contains(node));
     }
-    spec.check().map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
+    spec.check().map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
     up(host, UpRequest { spec, base_dir: record.base_dir }, events).await
 }

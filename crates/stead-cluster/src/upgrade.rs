@@ -9,15 +9,15 @@ use std::net::IpAddr;
 use stead_model::{NodeName, NodeSpec, agent::EngineState, kubernetes::Bootstrap};
 
 /// How many minor versions a kubelet may lag behind the API server.
-const OLDEST_KUBELET: u32 = 3;
+const MAX_KUBELET_SKEW: u32 = 3;
 
 /// Returns why the running members cannot change to the desired state, or `None` if they can.
-pub(crate) fn refusal(desired: &Desired, observed: &Observed) -> Option<String> {
+pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Option<String> {
     if !desired.engine.has_control_planes() {
-        return apart(desired, observed);
+        return schema_change(desired, observed);
     }
-    if let Some(why) = fixed_key(desired, observed) {
-        return Some(why);
+    if let Some(reason) = immutable_setting_change(desired, observed) {
+        return Some(reason);
     }
     let control_plane = |spec: &NodeSpec| Some(spec.engine.as_ref()?.kubernetes.as_ref()?.control_plane);
     let mut running: Vec<(&NodeName, bool, &String)> = Vec::new();
@@ -41,23 +41,23 @@ pub(crate) fn refusal(desired: &Desired, observed: &Observed) -> Option<String> 
     let next = minor(to)?;
     for (node, was_control_plane, from) in running {
         let Some(now) = minor(from) else { continue };
-        let why = if now > next {
+        let reason = if now > next {
             "Kubernetes does not support downgrading to an older minor version"
         } else if was_control_plane && next > now + 1 {
             "control planes can only be upgraded one minor version at a time"
-        } else if next > now + OLDEST_KUBELET {
+        } else if next > now + MAX_KUBELET_SKEW {
             "a worker may be at most three minor versions older than the control planes"
         } else {
             continue;
         };
-        return Some(format!("{node} runs {from}, but the image has {to}: {why}"));
+        return Some(format!("{node} runs {from}, but the image has {to}: {reason}"));
     }
     None
 }
 
 /// Rejects a rolling upgrade of Incus or LXD across database schemas. An upgraded member blocks until all others are
 /// upgraded, so the first one would never come back.
-fn apart(desired: &Desired, observed: &Observed) -> Option<String> {
+fn schema_change(desired: &Desired, observed: &Observed) -> Option<String> {
     let to = desired.version.as_ref()?;
     // Versions in the same series share a database schema.
     let series = |version: &str| version.splitn(3, '.').take(2).map(str::to_owned).collect::<Vec<_>>();
@@ -79,7 +79,7 @@ fn apart(desired: &Desired, observed: &Observed) -> Option<String> {
 
 /// Rejects changes to settings that are fixed when the cluster is created, because Services, pods and certificates keep
 /// their addresses.
-fn fixed_key(desired: &Desired, observed: &Observed) -> Option<String> {
+fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<String> {
     let part = |spec: &NodeSpec| Some(*spec.engine.as_ref()?.kubernetes.clone()?);
     let list = |ranges: &[IpNet]| ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
     let members = observed.nodes.iter().filter(|(name, _)| observed.members.contains(*name));
@@ -120,11 +120,11 @@ fn minor(version: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{as_applied, want};
+    use crate::fixtures::{as_applied, desired_state};
     use stead_model::EngineKind;
 
     fn kubernetes(yaml: &str, version: &str) -> Desired {
-        Desired { version: Some(version.to_owned()), ..want(yaml, 1, EngineKind::Kubernetes) }
+        Desired { version: Some(version.to_owned()), ..desired_state(yaml, 1, EngineKind::Kubernetes) }
     }
 
     #[test]
@@ -134,19 +134,19 @@ mod tests {
         for node in observed.nodes.values_mut() {
             node.status.as_mut().unwrap().engine.as_mut().unwrap().version = Some("v1.37.2".into());
         }
-        let says = |to: &str| refusal(&kubernetes("nodes: 2", to), &observed).unwrap_or_default();
-        assert_eq!((says("v1.37.0"), says("v1.38.1"), says("unknown")), Default::default());
-        assert!(says("v1.39.0").ends_with("one minor version at a time"));
+        let error_for = |to: &str| unsupported_change(&kubernetes("nodes: 2", to), &observed).unwrap_or_default();
+        assert_eq!((error_for("v1.37.0"), error_for("v1.38.1"), error_for("unknown")), Default::default());
+        assert!(error_for("v1.39.0").ends_with("one minor version at a time"));
         assert!(
-            says("v1.36.9")
+            error_for("v1.36.9")
                 .starts_with("node1 runs v1.37.2, but the image has v1.36.9: Kubernetes does not support downgrading")
         );
     }
 
     #[test]
-    fn members_that_would_wait_for_each_other_are_not_restarted_in_turn() {
+    fn rolling_upgrade_across_series_is_rejected() {
         let desired =
-            |to: &str| Desired { version: Some(to.to_owned()), ..want("nodes: 2", 1, EngineKind::Incus) };
+            |to: &str| Desired { version: Some(to.to_owned()), ..desired_state("nodes: 2", 1, EngineKind::Incus) };
         let running = |state| {
             let mut observed = as_applied(&desired(""), state, &["node1", "node2"]);
             for node in observed.nodes.values_mut() {
@@ -155,44 +155,44 @@ mod tests {
             observed
         };
         let observed = running(EngineState::Online);
-        assert_eq!(refusal(&desired("6.0.6"), &observed), None);
+        assert_eq!(unsupported_change(&desired("6.0.6"), &observed), None);
         assert!(
-            refusal(&desired("7.0.1"), &observed)
+            unsupported_change(&desired("7.0.1"), &observed)
                 .unwrap()
                 .starts_with("node1 runs 6.0.4, but the image has 7.0.1")
         );
         // Without quorum the members restart together, which is allowed.
-        assert_eq!(refusal(&desired("7.0.1"), &running(EngineState::Offline)), None);
+        assert_eq!(unsupported_change(&desired("7.0.1"), &running(EngineState::Offline)), None);
     }
 
     #[test]
-    fn a_cluster_keeps_its_ranges() {
+    fn address_ranges_cannot_change() {
         let observed = as_applied(&kubernetes("nodes: 1", ""), EngineState::Online, &["node1"]);
-        let says =
-            |key: &str| refusal(&kubernetes(&format!("nodes: 1\nkubernetes: {{{key}}}"), ""), &observed);
-        for (key, why) in [
+        let error_for =
+            |key: &str| unsupported_change(&kubernetes(&format!("nodes: 1\nkubernetes: {{{key}}}"), ""), &observed);
+        for (key, reason) in [
             ("service_cidrs: [10.111.0.0/16, 'fd00:77::/112']", "kubernetes.service_cidrs is fixed"),
             ("pod_cidrs: [10.112.0.0/16, 'fd00:78::/56']", "kubernetes.pod_cidrs is fixed"),
             ("bootstrap: kubeadm", "cannot change from direct to kubeadm"),
         ] {
-            assert!(says(key).unwrap().contains(why), "{key}");
+            assert!(error_for(key).unwrap().contains(reason), "{key}");
         }
-        assert_eq!(says("proxy: iptables"), None);
+        assert_eq!(error_for("proxy: iptables"), None);
         let moved = kubernetes("nodes: 1\nnetworks: [{name: lan, ipv4: 10.9.0.0/24, ipv6: 'fd99::/64'}]", "");
-        assert!(refusal(&moved, &observed).unwrap().contains("to 10.9.0.2, fd99::2"));
+        assert!(unsupported_change(&moved, &observed).unwrap().contains("to 10.9.0.2, fd99::2"));
     }
 
     #[test]
-    fn a_node_keeps_its_part() {
+    fn node_role_cannot_change() {
         let names = ["node1", "node2", "node3"];
         let observed = as_applied(&kubernetes("nodes: 3", ""), EngineState::Online, &names);
         let more = kubernetes("nodes: 3\nkubernetes: {control_planes: 3}", "");
         assert!(
-            refusal(&more, &observed)
+            unsupported_change(&more, &observed)
                 .unwrap()
                 .starts_with("node2 is a worker and cannot become a control plane")
         );
-        let alone = as_applied(&kubernetes("nodes: 1", ""), EngineState::Online, &["node1"]);
-        assert_eq!(refusal(&more, &alone), None);
+        let single = as_applied(&kubernetes("nodes: 1", ""), EngineState::Online, &["node1"]);
+        assert_eq!(unsupported_change(&more, &single), None);
     }
 }

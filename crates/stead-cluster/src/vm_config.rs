@@ -19,7 +19,7 @@ pub struct Imported {
     /// Paths are copied unchanged.
     pub file: MachineFile,
     /// Human-readable descriptions of the settings that were not converted.
-    pub left_out: Vec<String>,
+    pub unsupported: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -36,7 +36,7 @@ struct VmConfig {
     vsock: Option<Vsock>,
     mmds_config: Option<MmdsConfig>,
     #[serde(flatten)]
-    others: Others,
+    others: UnknownKeys,
 }
 
 #[derive(Deserialize)]
@@ -51,7 +51,7 @@ struct MachineConfig {
     vcpu_count: u32,
     mem_size_mib: u64,
     #[serde(flatten)]
-    others: Others,
+    others: UnknownKeys,
 }
 
 #[derive(Deserialize)]
@@ -68,7 +68,7 @@ struct Balloon {
     #[serde(rename = "stats_polling_interval_s")]
     _interval: Option<u64>,
     #[serde(flatten)]
-    others: Others,
+    others: UnknownKeys,
 }
 
 #[derive(Deserialize)]
@@ -121,7 +121,7 @@ struct Drive {
     io_engine: Option<String>,
     rate_limiter: Option<RateLimiter>,
     #[serde(flatten)]
-    others: Others,
+    others: UnknownKeys,
 }
 
 #[derive(Deserialize)]
@@ -133,14 +133,14 @@ struct Interface {
     rx_rate_limiter: Option<RateLimiter>,
     tx_rate_limiter: Option<RateLimiter>,
     #[serde(flatten)]
-    others: Others,
+    others: UnknownKeys,
 }
 
 /// Keys that have no equivalent in a machine file.
-type Others = BTreeMap<String, Value>;
+type UnknownKeys = BTreeMap<String, Value>;
 
 /// Firecracker-specific kernel arguments that would hide devices on other backends.
-const FIRECRACKERS: [&str; 1] = ["pci=off"];
+const FIRECRACKER_ONLY_ARGS: [&str; 1] = ["pci=off"];
 /// The guest's vsock context ID.
 const GUEST_CID: u32 = 3;
 /// The address of the metadata service.
@@ -155,24 +155,24 @@ const MAX_MIB: u64 = 64 << 20;
 /// Fails with the line number if the configuration is invalid.
 pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     let mut config: VmConfig = text::from_json(name, json)?;
-    let mut left_out = Vec::new();
-    let mut leave = |of: &str, others: &Others| {
-        let said = others.iter().filter(|(_, value)| says_something(value));
-        left_out.extend(said.map(|(key, _)| format!("{key}{of}")));
+    let mut unsupported = Vec::new();
+    let mut report_unknown = |of: &str, others: &UnknownKeys| {
+        let set = others.iter().filter(|(_, value)| is_set(value));
+        unsupported.extend(set.map(|(key, _)| format!("{key}{of}")));
     };
-    leave("", &config.others);
+    report_unknown("", &config.others);
     let (mut cpus, mut memory) = (1, 128);
     if let Some(machine) = &config.machine_config {
         (cpus, memory) = (machine.vcpu_count, machine.mem_size_mib);
         if memory > MAX_MIB {
-            let why = format!("{memory} MiB exceeds the maximum memory size");
-            return Err(SpecError::about_json(name, json, "mem_size_mib", why));
+            let reason = format!("{memory} MiB exceeds the maximum memory size");
+            return Err(SpecError::for_json_key(name, json, "mem_size_mib", reason));
         }
-        leave(" of the machine", &machine.others);
+        report_unknown(" of the machine", &machine.others);
     }
     let mut nics = Vec::new();
     for interface in config.network_interfaces {
-        leave(&format!(" of interface {}", interface.iface_id), &interface.others);
+        report_unknown(&format!(" of interface {}", interface.iface_id), &interface.others);
         nics.push(NicWord {
             kind: NicKind::Tap(interface.host_dev_name),
             mac: interface.guest_mac,
@@ -184,7 +184,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
         });
     }
     if let Some(balloon) = &config.balloon {
-        leave(" of the balloon", &balloon.others);
+        report_unknown(" of the balloon", &balloon.others);
     }
     let given = config.boot_source.boot_args.unwrap_or_default();
     let mut words: Vec<String> = given.split_ascii_whitespace().map(str::to_owned).collect();
@@ -192,7 +192,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     config.drives.sort_by_key(|drive| !drive.is_root_device);
     let mut disks = Vec::new();
     for drive in config.drives {
-        leave(&format!(" of drive {}", drive.drive_id), &drive.others);
+        report_unknown(&format!(" of drive {}", drive.drive_id), &drive.others);
         let Some(path) = drive.path_on_host else { continue };
         let read_only = drive.is_read_only.unwrap_or_default();
         if drive.is_root_device && !words.iter().any(|word| word.starts_with("root=")) {
@@ -211,14 +211,14 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     }
     if let Some(Vsock { guest_cid, .. }) = config.vsock.as_ref().filter(|vsock| vsock.guest_cid != GUEST_CID)
     {
-        left_out.push(format!("guest_cid {guest_cid} of the vsock (Stead always uses {GUEST_CID})"));
+        unsupported.push(format!("guest_cid {guest_cid} of the vsock (Stead always uses {GUEST_CID})"));
     }
     if let Some(MmdsConfig { version, ipv4_address }) = config.mmds_config {
-        left_out.push("the contents of mmds-config (set `metadata: FILE.json`)".to_owned());
+        unsupported.push("the contents of mmds-config (set `metadata: FILE.json`)".to_owned());
         if version.is_none_or(|version| version != "V2") {
-            left_out.push("version V1 of mmds-config (guests must use a V2 session token)".to_owned());
+            unsupported.push("version V1 of mmds-config (guests must use a V2 session token)".to_owned());
         }
-        left_out.extend(
+        unsupported.extend(
             ipv4_address
                 .filter(|address| *address != MMDS)
                 .map(|address| format!("ipv4_address {address} of mmds-config (Stead always uses {MMDS})")),
@@ -226,11 +226,11 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     }
     let entropy = config.entropy.map(|entropy| limits(entropy.rate_limiter));
     if entropy.is_some_and(|limits| limits.ops.is_some()) {
-        left_out.push("ops of the entropy device's rate_limiter".to_owned());
+        unsupported.push("ops of the entropy device's rate_limiter".to_owned());
     }
-    let is_firecrackers = |word: &String| FIRECRACKERS.contains(&word.as_str());
-    left_out.extend(
-        words.extract_if(.., |word| is_firecrackers(word)).map(|word| format!("{word} of boot_args")),
+    let is_firecracker_only = |word: &String| FIRECRACKER_ONLY_ARGS.contains(&word.as_str());
+    unsupported.extend(
+        words.extract_if(.., |word| is_firecracker_only(word)).map(|word| format!("{word} of boot_args")),
     );
     let file = MachineFile {
         kernel: Some(config.boot_source.kernel_image_path),
@@ -245,11 +245,11 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
         vsock: config.vsock.map(|vsock| vsock.uds_path),
         ..MachineFile::default()
     };
-    Ok(Imported { file, left_out })
+    Ok(Imported { file, unsupported })
 }
 
 /// Returns whether a value differs from Firecracker's default.
-fn says_something(value: &Value) -> bool {
+fn is_set(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => false,
         Value::String(word) => word != "None",
@@ -287,7 +287,7 @@ mod tests {
             "mmds-config": {"version": "V1", "network_interfaces": ["1"], "ipv4_address": "169.254.170.2"},
             "vsock": {"guest_cid": 7, "uds_path": "v.sock"}, "pmem": [], "metrics": {"metrics_path": "m"}
         }"#;
-        let Imported { file, left_out } = import("vm.json", config).unwrap();
+        let Imported { file, unsupported: left_out } = import("vm.json", config).unwrap();
         insta::assert_snapshot!(to_yaml(&file).unwrap(), @r#"
         kernel: vmlinux
         cmdline: root=/dev/vda ro console=ttyS0 reboot=k
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_is_refused_with_its_line() {
+    fn invalid_config_is_rejected_with_line_number() {
         let refused = |text: &str| import("vm.json", text).unwrap_err().to_string();
         assert!(refused("{\n\"drives\": []\n}").contains("boot-source"));
         assert!(

@@ -2,7 +2,7 @@
 
 use crate::{
     ClusterError, Events, files,
-    health::{Outlook, outlook, uptime},
+    health::{Diagnosis, diagnose, uptime},
 };
 use std::{
     path::Path,
@@ -13,7 +13,7 @@ use stead_machine::{MachinePhase, MachineSpec, MachineState, backend, supervise}
 use stead_model::{ClusterName, NodeName, agent::NodeStatus};
 
 /// Poll interval for a starting node. It is short compared with the second that a start takes.
-const POLL: Duration = Duration::from_millis(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Poll interval while the agent is not listening yet.
 const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
 /// How long an engine must keep rejecting its configuration for the same reason before that counts as permanent. The
@@ -30,11 +30,11 @@ struct Refusals(Option<(String, Instant)>);
 
 impl Refusals {
     /// Returns whether this error has persisted long enough to count as permanent.
-    fn is_final(&mut self, why: &str, now: Instant) -> bool {
+    fn is_final(&mut self, reason: &str, now: Instant) -> bool {
         match &self.0 {
-            Some((last, since)) if last == why => now.duration_since(*since) > REFUSED_FOR,
+            Some((last, since)) if last == reason => now.duration_since(*since) > REFUSED_FOR,
             _ => {
-                self.0 = Some((why.to_owned(), now));
+                self.0 = Some((reason.to_owned(), now));
                 false
             }
         }
@@ -43,7 +43,7 @@ impl Refusals {
 
 /// The node or standalone machine to wait for.
 #[derive(Clone, Copy)]
-pub(crate) struct Waited<'a> {
+pub(crate) struct WaitTarget<'a> {
     /// `None` for a standalone machine.
     pub(crate) cluster: Option<&'a ClusterName>,
     pub(crate) name: &'a NodeName,
@@ -51,7 +51,7 @@ pub(crate) struct Waited<'a> {
     pub(crate) dir: &'a Path,
 }
 
-impl<'a> From<&'a MachineSpec> for Waited<'a> {
+impl<'a> From<&'a MachineSpec> for WaitTarget<'a> {
     fn from(machine: &'a MachineSpec) -> Self {
         Self { cluster: Some(&machine.cluster), name: &machine.name, dir: &machine.dir }
     }
@@ -69,21 +69,21 @@ pub(crate) struct Watch<'a> {
 impl<'a> Watch<'a> {
     /// Creates a watch whose deadline is the backend's boot timeout from now.
     pub(crate) fn new(machine: &'a MachineSpec, agent: &'a Client, events: &'a Events) -> Self {
-        let patience = backend::patience(machine.backend, machine.accelerator);
-        Self { machine, agent, events, deadline: Instant::now() + patience.running }
+        let timeouts = backend::startup_timeouts(machine.backend, machine.accelerator);
+        Self { machine, agent, events, deadline: Instant::now() + timeouts.running }
     }
 
     /// See [`WaitTarget::until`].
     pub(crate) async fn until(
         &self,
         what: &str,
-        well: impl Fn(&NodeStatus) -> bool,
+        is_ready: impl Fn(&NodeStatus) -> bool,
     ) -> Result<NodeStatus, ClusterError> {
-        Waited::from(self.machine).until(self.agent, self.events, self.deadline, what, well).await
+        WaitTarget::from(self.machine).until(self.agent, self.events, self.deadline, what, is_ready).await
     }
 }
 
-impl Waited<'_> {
+impl WaitTarget<'_> {
     /// Polls the agent until `is_ready` returns true. `what` describes the condition in error messages.
     ///
     /// # Errors
@@ -95,7 +95,7 @@ impl Waited<'_> {
         events: &Events,
         deadline: Instant,
         what: &str,
-        well: impl Fn(&NodeStatus) -> bool,
+        is_ready: impl Fn(&NodeStatus) -> bool,
     ) -> Result<NodeStatus, ClusterError> {
         let mut last = None;
         let mut agent_seen = false;
@@ -108,25 +108,25 @@ impl Waited<'_> {
                         agent_seen = true;
                         events.node(self.name, "agent", uptime(&s));
                     }
-                    if well(&s) {
+                    if is_ready(&s) {
                         return Ok(s);
                     }
-                    match outlook(&s) {
-                        Outlook::Rescue(why) => return self.fail(format!("is in rescue mode: {why}"), None, &[]),
-                        Outlook::Refused(why) if refusals.is_final(&why, Instant::now()) => {
-                            return self.fail(format!("cannot configure its engine: {why}"), None, &[]);
+                    match diagnose(&s) {
+                        Diagnosis::Rescue(reason) => return self.fail(format!("is in rescue mode: {reason}"), None, &[]),
+                        Diagnosis::Refused(reason) if refusals.is_final(&reason, Instant::now()) => {
+                            return self.fail(format!("cannot configure its engine: {reason}"), None, &[]);
                         }
-                        Outlook::Refused(why) => last = Some(why),
-                        Outlook::Failed { service, why } => {
+                        Diagnosis::Refused(reason) => last = Some(reason),
+                        Diagnosis::Failed { service, reason } => {
                             let log = agent_log(agent, &service).await;
-                            let why = format!("service {service} failed permanently: {why}");
-                            return self.fail(why, None, &[(format!("{service}.log"), log)]);
+                            let reason = format!("service {service} failed permanently: {reason}");
+                            return self.fail(reason, None, &[(format!("{service}.log"), log)]);
                         }
-                        Outlook::Waits(why) => last = Some(why),
+                        Diagnosis::Pending(reason) => last = Some(reason),
                     }
-                    POLL
+                    POLL_INTERVAL
                 }
-                Err(e) if e.is_version() => return Err(e.into()),
+                Err(e) if e.is_version_mismatch() => return Err(e.into()),
                 Err(e) => {
                     if agent_seen {
                         last = Some(crate::error::chain(&e));
@@ -137,22 +137,22 @@ impl Waited<'_> {
             let state = supervise::observe(self.dir);
             match state.as_ref().and_then(|state| state.absence.as_ref()) {
                 Some(absence) if present.elapsed() > ABSENT_FOR => {
-                    return Err(self.plainly(absence.why.clone()));
+                    return Err(self.error_without_logs(absence.reason.clone()));
                 }
                 Some(_) => {}
                 None => present = Instant::now(),
             }
             let ended = state.clone().or_else(|| supervise::last_state(self.dir));
-            if let Some(MachineState { phase: MachinePhase::Failed, boots: 0, error: Some(why), .. }) = ended
+            if let Some(MachineState { phase: MachinePhase::Failed, boots: 0, error: Some(reason), .. }) = ended
             {
-                return Err(self.plainly(format!("its machine failed to start: {why}")));
+                return Err(self.error_without_logs(format!("its machine failed to start: {reason}")));
             }
             let gone = match state {
                 None => Some("its machine exited".to_owned()),
                 Some(s) => s.error.filter(|_| s.phase == MachinePhase::Failed),
             };
-            if let Some(why) = gone {
-                return self.fail(format!("{why} while waiting for {what}"), last.as_ref(), &[]);
+            if let Some(reason) = gone {
+                return self.fail(format!("{reason} while waiting for {what}"), last.as_ref(), &[]);
             }
             if Instant::now() > deadline {
                 let last = last.unwrap_or_else(|| "its agent never responded".to_owned());
@@ -163,22 +163,22 @@ impl Waited<'_> {
     }
 
     /// Builds an error without log excerpts, for failures that the logs do not explain.
-    fn plainly(self, why: String) -> ClusterError {
+    fn error_without_logs(self, reason: String) -> ClusterError {
         ClusterError::Node {
             cluster: self.cluster.cloned(),
             node: self.name.clone(),
-            why,
+            reason,
             tail: String::new(),
         }
     }
 
     fn fail<T>(
         self,
-        why: String,
+        reason: String,
         last: Option<&String>,
         logs: &[(String, String)],
     ) -> Result<T, ClusterError> {
-        Err(failed(self, why, last, logs))
+        Err(node_error(self, reason, last, logs))
     }
 }
 
@@ -194,25 +194,25 @@ async fn agent_log(agent: &Client, service: &str) -> String {
 }
 
 /// Builds the error for a node that did not reach its desired state, including the last lines of its logs.
-pub(crate) fn failed(
-    waited: Waited<'_>,
-    why: String,
+pub(crate) fn node_error(
+    target: WaitTarget<'_>,
+    reason: String,
     last: Option<&String>,
     logs: &[(String, String)],
 ) -> ClusterError {
     let mut tail = String::new();
     let files = ["supervisor.log", "console.log"]
-        .map(|f| (f.to_owned(), files::tail(&waited.dir.join(f), TAIL_LINES)));
+        .map(|f| (f.to_owned(), files::tail(&target.dir.join(f), TAIL_LINES)));
     for (file, text) in files.iter().chain(logs) {
         if !text.is_empty() {
             tail.push_str(&format!("--- last lines of {file}\n{text}\n"));
         }
     }
-    let why = match last {
-        Some(l) if !l.is_empty() => format!("{why}; last status: {l}"),
-        _ => why,
+    let reason = match last {
+        Some(l) if !l.is_empty() => format!("{reason}; last status: {l}"),
+        _ => reason,
     };
-    ClusterError::Node { cluster: waited.cluster.cloned(), node: waited.name.clone(), why, tail }
+    ClusterError::Node { cluster: target.cluster.cloned(), node: target.name.clone(), reason, tail }
 }
 
 #[cfg(test)]
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_of_a_refusal_has_its_own_time() {
+    fn new_reason_restarts_the_timer() {
         let (now, s) = (Instant::now(), Duration::from_secs);
         let mut refusals = Refusals::default();
         assert!(!refusals.is_final("no such driver", now));

@@ -79,7 +79,7 @@ fn too_large(limit: u64) -> io::Error {
 /// # Errors
 /// Fails with [`io::ErrorKind::InvalidData`] for any other encoding.
 pub fn decode(mut bytes: Vec<u8>) -> io::Result<String> {
-    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
         let text: Option<String> = char::decode_utf16(units).map(Result::ok).collect();
@@ -111,7 +111,7 @@ mod tests {
     use rustix::fs::{CWD, mkfifoat};
 
     #[test]
-    fn decodes_what_editors_write() {
+    fn decodes_utf8_and_utf16() {
         let text = "name: é\r\n";
         let utf16 = |mark: &str, unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
             format!("{mark}{text}").encode_utf16().flat_map(unit).collect()

@@ -15,7 +15,7 @@ use std::{
 };
 use stead_model::format::{self, Stored};
 
-const LOCK_POLL: Duration = Duration::from_millis(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Whether a file must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,11 +34,11 @@ pub fn private_dir(dir: &Path) -> io::Result<()> {
 
 /// Writes a file atomically with mode 0600. Readers see either the old or the new content, even if the write fails.
 pub fn write(path: &Path, content: &[u8], durability: Durability) -> io::Result<()> {
-    write_by_way_of(parent(path), path, content, 0o600, durability)
+    write_via(parent(path), path, content, 0o600, durability)
 }
 
 /// Like [`write`], but sets `mode` and stages the file in `directory`, which must be on the same filesystem as `path`.
-pub fn write_by_way_of(
+pub fn write_via(
     directory: &Path,
     path: &Path,
     content: &[u8],
@@ -117,9 +117,9 @@ pub fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
     }
     let length = source.metadata()?.len();
     copy.set_len(length)?;
-    let mut at = 0;
-    while at < length {
-        let begin = match seek(&source, rustix::fs::SeekFrom::Data(at)) {
+    let mut offset = 0;
+    while offset < length {
+        let begin = match seek(&source, rustix::fs::SeekFrom::Data(offset)) {
             // The rest is a hole.
             Err(rustix::io::Errno::NXIO) => break,
             begin => begin?,
@@ -129,7 +129,7 @@ pub fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
         copy.seek(SeekFrom::Start(begin))?;
         // On Linux, `io::copy` copies inside the kernel.
         io::copy(&mut Read::by_ref(&mut source).take(end - begin), &mut copy)?;
-        at = end;
+        offset = end;
     }
     Ok(())
 }
@@ -141,14 +141,14 @@ pub struct Lock(File);
 
 impl Lock {
     /// Acquires the lock. Returns `None` if another process still holds it after `timeout`.
-    pub fn take(path: &Path, patience: Duration) -> io::Result<Option<Self>> {
+    pub fn take(path: &Path, timeout: Duration) -> io::Result<Option<Self>> {
         let file = open_lock(path)?;
-        let deadline = Instant::now() + patience;
+        let deadline = Instant::now() + timeout;
         loop {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => return Ok(Some(Self(file))),
                 Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                    std::thread::sleep(LOCK_POLL);
+                    std::thread::sleep(LOCK_POLL_INTERVAL);
                 }
                 Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
                 Err(rustix::io::Errno::INTR) => {}
@@ -174,9 +174,9 @@ impl Lock {
     /// The previous holder may have unlinked the file between our open and our flock. Callers that delete their lock
     /// files must retry until this returns true.
     pub fn is_at(&self, path: &Path) -> io::Result<bool> {
-        let (mine, there) = (self.0.metadata()?, fs::metadata(path));
-        match there {
-            Ok(there) => Ok((there.dev(), there.ino()) == (mine.dev(), mine.ino())),
+        let (locked, current) = (self.0.metadata()?, fs::metadata(path));
+        match current {
+            Ok(current) => Ok((current.dev(), current.ino()) == (locked.dev(), locked.ino())),
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(e) => Err(e),
         }
@@ -214,7 +214,7 @@ mod tests {
     use stead_model::format::Plain;
 
     #[test]
-    fn files_are_whole_and_private() {
+    fn writes_are_atomic_and_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.json");
         assert_eq!(read_json::<Plain<u8>>(&path).unwrap(), None);
@@ -223,7 +223,7 @@ mod tests {
             assert_eq!(read_json::<Plain<Vec<u8>>>(&path).unwrap(), Some(Plain(vec![1, 2])));
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
-        write_by_way_of(dir.path(), &path, b"{", 0o444, Durability::Volatile).unwrap();
+        write_via(dir.path(), &path, b"{", 0o444, Durability::Volatile).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o444);
         assert_eq!(read_json::<Plain<u8>>(&path).unwrap_err().kind(), io::ErrorKind::InvalidData);
         // No write leaves a temporary file behind, not even a failed one.
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_have_the_same_holes() {
+    fn copy_sparse_preserves_holes() {
         let dir = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
         let file = File::create(&from).unwrap();
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_is_held_once_and_visible() {
+    fn lock_is_exclusive_and_observable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("lock");
         assert!(!Lock::is_held(&path).unwrap());
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn tail_gives_the_end() {
+    fn tail_returns_last_bytes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         fs::write(&path, "0123456789").unwrap();

@@ -14,14 +14,14 @@ use stead_placement::{
 
 /// The result that a plan should achieve.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub enum Aim {
+pub enum Goal {
     /// Place all instances according to the policy.
     #[default]
     Balance,
     /// Drain a member. Instances on other members move only if that frees capacity for the drain.
-    Empty(MemberName),
+    Drain(MemberName),
     /// Move instances back to a member. No other instance moves.
-    Home {
+    Return {
         member: MemberName,
         /// Instances that no longer exist are ignored.
         instances: BTreeSet<InstanceId>,
@@ -32,34 +32,34 @@ pub enum Aim {
 
 /// A plan together with the snapshot and policy that the checker needs to verify it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Aimed {
+pub struct GoalPlan {
     pub snapshot: Snapshot,
     pub policy: Policy,
     pub plan: Plan,
 }
 
-impl Aim {
+impl Goal {
     /// Computes a plan for this goal.
     ///
     /// # Errors
     /// Fails if the snapshot is inconsistent.
-    pub fn plan(&self, snapshot: &Snapshot, policy: &Policy) -> Result<Aimed, SnapshotError> {
+    pub fn plan(&self, snapshot: &Snapshot, policy: &Policy) -> Result<GoalPlan, SnapshotError> {
         match self {
-            Self::Balance => planned(snapshot.clone(), policy.clone()),
-            Self::Empty(member) => {
+            Self::Balance => plan_with(snapshot.clone(), policy.clone()),
+            Self::Drain(member) => {
                 let mut policy = policy.clone();
                 policy.drain.insert(member.clone());
-                let alone = planned(only(snapshot, |i| i.member == *member), policy.clone())?;
-                if left(&alone.plan, member) == 0 {
-                    return Ok(alone);
+                let minimal = plan_with(pin_others(snapshot, |i| i.member == *member), policy.clone())?;
+                if count_remaining(&minimal.plan, member) == 0 {
+                    return Ok(minimal);
                 }
                 // Let other instances move to free capacity, but not to improve the balance.
                 policy.tolerance_percent = MAX_PERCENT;
-                let together = planned(snapshot.clone(), policy)?;
-                Ok(if left(&together.plan, member) < left(&alone.plan, member) { together } else { alone })
+                let extended = plan_with(snapshot.clone(), policy)?;
+                Ok(if count_remaining(&extended.plan, member) < count_remaining(&minimal.plan, member) { extended } else { minimal })
             }
-            Self::Home { member, instances } => {
-                let mut snapshot = only(snapshot, |i| instances.contains(&i.workload.id));
+            Self::Return { member, instances } => {
+                let mut snapshot = pin_others(snapshot, |i| instances.contains(&i.workload.id));
                 // Give the member a unique role and make the instances require it.
                 let role = format!("home of {member}");
                 for m in snapshot.members.iter_mut().filter(|m| m.name == *member) {
@@ -69,20 +69,20 @@ impl Aim {
                     let roles = i.workload.settings.entry(ROLES.to_owned()).or_default();
                     *roles = format!("{roles},{role}");
                 }
-                planned(snapshot, policy.clone())
+                plan_with(snapshot, policy.clone())
             }
-            Self::Place(instance) => planned(only(snapshot, |i| i.workload.id == *instance), policy.clone()),
+            Self::Place(instance) => plan_with(pin_others(snapshot, |i| i.workload.id == *instance), policy.clone()),
         }
     }
 }
 
-fn planned(snapshot: Snapshot, policy: Policy) -> Result<Aimed, SnapshotError> {
+fn plan_with(snapshot: Snapshot, policy: Policy) -> Result<GoalPlan, SnapshotError> {
     let plan = plan(&snapshot, &policy)?;
-    Ok(Aimed { snapshot, policy, plan })
+    Ok(GoalPlan { snapshot, policy, plan })
 }
 
 /// Returns a copy of the snapshot in which every instance that does not take part is pinned.
-fn only(snapshot: &Snapshot, takes_part: impl Fn(&stead_placement::snapshot::Instance) -> bool) -> Snapshot {
+fn pin_others(snapshot: &Snapshot, takes_part: impl Fn(&stead_placement::snapshot::Instance) -> bool) -> Snapshot {
     let mut snapshot = snapshot.clone();
     for i in &mut snapshot.instances {
         i.pinned |= !takes_part(i);
@@ -91,7 +91,7 @@ fn only(snapshot: &Snapshot, takes_part: impl Fn(&stead_placement::snapshot::Ins
 }
 
 /// Counts the instances that the plan fails to move off `member`.
-fn left(plan: &Plan, member: &MemberName) -> usize {
+fn count_remaining(plan: &Plan, member: &MemberName) -> usize {
     let stays = |v: &Violation| matches!(v, Violation::Misplaced { member: on, .. } if on == member);
     plan.report.refusals.iter().filter(|r| stays(&r.violation)).count()
 }
@@ -117,15 +117,15 @@ mod tests {
         Snapshot::from_json("s.json", &all.to_string()).unwrap()
     }
 
-    fn moves(aim: &Aim, snapshot: &Snapshot) -> Vec<String> {
-        let Aimed { snapshot, policy, plan } = aim.plan(snapshot, &Policy::default()).unwrap();
+    fn moves(goal: &Goal, snapshot: &Snapshot) -> Vec<String> {
+        let GoalPlan { snapshot, policy, plan } = goal.plan(snapshot, &Policy::default()).unwrap();
         check(&snapshot, &policy, &plan).unwrap();
         plan.moves.iter().map(|m| format!("{} {}>{}", m.instance, m.from, m.to)).collect()
     }
 
     #[test]
-    fn only_who_must_is_moved_to_empty_a_member() {
-        let empty = Aim::Empty("a".into());
+    fn drain_moves_as_few_instances_as_possible() {
+        let empty = Goal::Drain("a".into());
         // c is more loaded than b, but a drain does not rebalance.
         let uneven = cluster(&["a", "b", "c"], &[("x", "a", 1), ("y", "c", 2), ("z", "c", 2)]);
         assert_eq!(moves(&empty, &uneven), ["x a>b"]);
@@ -136,19 +136,19 @@ mod tests {
     }
 
     #[test]
-    fn only_the_new_one_is_placed() {
+    fn place_moves_only_the_given_instance() {
         let id = |name: &str| InstanceId { project: "default".into(), name: name.into() };
         let piled =
             cluster(&["a", "b", "c"], &[("x", "a", 2), ("y", "a", 2), ("new", "a", 2), ("z", "b", 1)]);
-        assert_eq!(moves(&Aim::Place(id("new")), &piled), ["new a>c"]);
+        assert_eq!(moves(&Goal::Place(id("new")), &piled), ["new a>c"]);
         let even = cluster(&["a", "b"], &[("x", "a", 2), ("new", "b", 2)]);
-        assert_eq!(moves(&Aim::Place(id("new")), &even), Vec::<String>::new());
-        assert_eq!(moves(&Aim::Place(id("gone")), &piled), Vec::<String>::new());
+        assert_eq!(moves(&Goal::Place(id("new")), &even), Vec::<String>::new());
+        assert_eq!(moves(&Goal::Place(id("gone")), &piled), Vec::<String>::new());
     }
 
     #[test]
-    fn who_was_moved_away_comes_home_if_there_is_room() {
-        let home = |names: &[&str]| Aim::Home {
+    fn instances_return_if_the_member_has_capacity() {
+        let home = |names: &[&str]| Goal::Return {
             member: "a".into(),
             instances: names
                 .iter()

@@ -93,7 +93,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn as_engines_read_them() {
+    fn parses_units_like_the_engines() {
         assert_eq!((bytes("2GiB"), bytes("2GB")), (Some(2 << 30), Some(2_000_000_000)));
         assert_eq!((bytes("1024"), bytes("10 MiB"), bytes("5kB")), (Some(1024), Some(10 << 20), Some(5000)));
         assert_eq!((bytes("GiB"), bytes("-1"), bytes("1XB"), bytes("")), (None, None, None, None));
@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_panics(text in "\\PC{0,24}", member: u64) {
+        fn parsers_never_panic(text in "\\PC{0,24}", member: u64) {
             let _ = (bytes(&text), memory_mib(&text, member), cpu_milli(&text), allowance_milli(&text, Some(member)));
         }
     }

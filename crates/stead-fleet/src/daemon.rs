@@ -12,25 +12,25 @@ use stead_placement::snapshot::MemberName;
 
 /// Prints three lines: the first argument that is an engine's state directory, the size of its database in KiB, and the
 /// name of PID 1.
-const QUESTION: &str = r#"for d; do [ -d "$d/database/global" ] && break; done
+const DETECT_SCRIPT: &str = r#"for d; do [ -d "$d/database/global" ] && break; done
 [ -d "$d/database/global" ] || { echo "no engine has a database here" >&2; exit 1; }
 echo "$d"; du -sk "$d/database" | cut -f1
 if [ "$(readlink /proc/1/exe)" = "/init (deleted)" ]; then echo stead-node; else cat /proc/1/comm; fi"#;
 
 /// Signals the process with the given name that listens on the engine's socket. Per-instance helper processes have the
 /// same name and must not be signalled.
-const SIGNAL: &str =
+const SIGNAL_SCRIPT: &str =
     r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p")"#;
 
 /// A reachable host responds within seconds, but ssh takes minutes to give up on an unreachable one.
-const ANSWER: Duration = Duration::from_secs(15);
+const DETECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The suffix that turns a state directory into the socket path in the engine table.
-const SOCKET: &str = "/unix.socket";
+const SOCKET_SUFFIX: &str = "/unix.socket";
 
 /// The service manager that starts and stops the daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keeper {
+enum ServiceManager {
     Systemd,
     Snap,
     /// `stead-node`, which restarts any service that exits.
@@ -44,66 +44,66 @@ pub struct Daemon {
     /// The engine's state directory.
     pub directory: String,
     pub database_kib: u64,
-    keeper: Keeper,
+    manager: ServiceManager,
 }
 
 /// Each member's daemon, or the reason why it could not be detected.
 pub type Daemons = BTreeMap<MemberName, Result<Daemon, String>>;
 
 /// Detects the daemons of `members` in parallel.
-pub async fn daemons(shell: &dyn Shell, members: impl IntoIterator<Item = &MemberName>) -> Daemons {
-    let asked = members.into_iter().map(|member| async move {
-        let found = tokio::time::timeout(ANSWER, Daemon::on(shell, member)).await;
+pub async fn detect_all(shell: &dyn Shell, members: impl IntoIterator<Item = &MemberName>) -> Daemons {
+    let detections = members.into_iter().map(|member| async move {
+        let found = tokio::time::timeout(DETECT_TIMEOUT, Daemon::detect(shell, member)).await;
         (member.clone(), found.unwrap_or_else(|_| Err("its host is not responding".to_owned())))
     });
-    join_all(asked).await.into_iter().collect()
+    join_all(detections).await.into_iter().collect()
 }
 
 impl Daemon {
-    async fn on(shell: &dyn Shell, member: &MemberName) -> Result<Self, String> {
+    async fn detect(shell: &dyn Shell, member: &MemberName) -> Result<Self, String> {
         if !shell.reaches(&member.0) {
             return Err(
                 "no shell access to the member; pass --shell, for example --shell 'ssh root@{member}'".to_owned()
             );
         }
         let directories =
-            EngineFacts::all().flat_map(|f| f.sockets).filter_map(|socket| socket.strip_suffix(SOCKET));
+            EngineFacts::all().flat_map(|f| f.sockets).filter_map(|socket| socket.strip_suffix(SOCKET_SUFFIX));
         let argv: Vec<String> =
-            ["sh", "-c", QUESTION, "sh"].into_iter().chain(directories).map(str::to_owned).collect();
-        let ran = shell.run(&member.0, &argv).await?;
-        match ran.code {
-            0 => Self::of(&ran.stdout),
-            code if ran.stderr.trim().is_empty() => Err(format!("the command to detect its daemon exited with status {code}")),
-            _ => Err(ran.stderr.trim().to_owned()),
+            ["sh", "-c", DETECT_SCRIPT, "sh"].into_iter().chain(directories).map(str::to_owned).collect();
+        let output = shell.run(&member.0, &argv).await?;
+        match output.code {
+            0 => Self::parse(&output.stdout),
+            code if output.stderr.trim().is_empty() => Err(format!("the command to detect its daemon exited with status {code}")),
+            _ => Err(output.stderr.trim().to_owned()),
         }
     }
 
     /// Parses the output of [`DETECT_SCRIPT`].
-    pub(crate) fn of(answer: &str) -> Result<Self, String> {
+    pub(crate) fn parse(answer: &str) -> Result<Self, String> {
         let mut lines = answer.lines().map(str::trim);
         let mut next = || lines.next().unwrap_or_default();
         let (directory, kib, first) = (next(), next(), next());
         let keeps = |dialect: &Dialect| {
-            dialect.facts().sockets.iter().any(|socket| socket.strip_suffix(SOCKET) == Some(directory))
+            dialect.facts().sockets.iter().any(|socket| socket.strip_suffix(SOCKET_SUFFIX) == Some(directory))
         };
         let dialect = [Dialect::Incus, Dialect::Lxd].into_iter().find(keeps);
         let dialect = dialect.ok_or_else(|| format!("unexpected output from the daemon detection script: {answer:?}"))?;
-        let keeper = match first {
-            _ if directory.starts_with("/var/snap/") => Keeper::Snap,
-            "systemd" => Keeper::Systemd,
-            "stead-node" => Keeper::Node,
+        let manager = match first {
+            _ if directory.starts_with("/var/snap/") => ServiceManager::Snap,
+            "systemd" => ServiceManager::Systemd,
+            "stead-node" => ServiceManager::Node,
             other => {
                 return Err(format!("its init system is {other}, but only systemd is supported"));
             }
         };
-        Ok(Self { dialect, directory: directory.to_owned(), database_kib: kib.parse().unwrap_or(0), keeper })
+        Ok(Self { dialect, directory: directory.to_owned(), database_kib: kib.parse().unwrap_or(0), manager })
     }
 
     /// Returns a daemon managed by systemd.
     #[cfg(test)]
     pub(crate) fn example(dialect: Dialect) -> Self {
         let directory = dialect.facts().directory.to_owned();
-        Self { dialect, directory, database_kib: 1, keeper: Keeper::Systemd }
+        Self { dialect, directory, database_kib: 1, manager: ServiceManager::Systemd }
     }
 
     /// Returns the names of the systemd service and socket units.
@@ -115,12 +115,12 @@ impl Daemon {
     }
 
     fn signal(&self, signal: &str) -> Vec<String> {
-        words(&["sh", "-c", SIGNAL, "sh", self.dialect.facts().daemon, signal])
+        to_argv(&["sh", "-c", SIGNAL_SCRIPT, "sh", self.dialect.facts().daemon, signal])
     }
 
     /// Returns whether [`Self::stop`] also shuts down the member's instances. The snap's stop script always does.
     pub fn stop_shuts_down_instances(&self) -> bool {
-        self.keeper == Keeper::Snap
+        self.manager == ServiceManager::Snap
     }
 
     /// Returns the command that stops the daemon. A Stead node would restart a daemon that exits, so there it is
@@ -131,40 +131,40 @@ impl Daemon {
     /// socket is stopped first so that no client can activate the daemon again.
     pub fn stop(&self) -> Vec<String> {
         let [service, socket] = self.units();
-        match self.keeper {
-            Keeper::Systemd => {
-                words(&["systemctl", "stop", "--job-mode=ignore-requirements", socket, service])
+        match self.manager {
+            ServiceManager::Systemd => {
+                to_argv(&["systemctl", "stop", "--job-mode=ignore-requirements", socket, service])
             }
-            Keeper::Snap => words(&["snap", "stop", "lxd"]),
-            Keeper::Node => self.signal("STOP"),
+            ServiceManager::Snap => to_argv(&["snap", "stop", "lxd"]),
+            ServiceManager::Node => self.signal("STOP"),
         }
     }
 
     /// Returns the command that starts the daemon after [`Self::stop`].
     pub fn start(&self) -> Vec<String> {
-        match self.keeper {
-            Keeper::Systemd => words(&["systemctl", "start", self.units()[1], self.units()[0]]),
-            Keeper::Snap => words(&["snap", "start", "lxd"]),
-            Keeper::Node => self.signal("KILL"),
+        match self.manager {
+            ServiceManager::Systemd => to_argv(&["systemctl", "start", self.units()[1], self.units()[0]]),
+            ServiceManager::Snap => to_argv(&["snap", "start", "lxd"]),
+            ServiceManager::Node => self.signal("KILL"),
         }
     }
 
     /// Returns commands that restart the daemon without stopping its instances, even with the snap.
     pub fn restart(&self) -> Vec<Vec<String>> {
-        match self.keeper {
-            Keeper::Snap => vec![words(&["systemctl", "reload", "snap.lxd.daemon"])],
+        match self.manager {
+            ServiceManager::Snap => vec![to_argv(&["systemctl", "reload", "snap.lxd.daemon"])],
             // Do not wait for the start: a daemon that is waiting for other members never becomes ready.
-            Keeper::Systemd => vec![self.stop(), [self.start(), words(&["--no-block"])].concat()],
-            Keeper::Node => vec![self.signal("KILL")],
+            ServiceManager::Systemd => vec![self.stop(), [self.start(), to_argv(&["--no-block"])].concat()],
+            ServiceManager::Node => vec![self.signal("KILL")],
         }
     }
 
     /// Returns the command that makes this member the only database member. The daemon must be stopped.
-    pub fn take_database(&self) -> Vec<String> {
+    pub fn recover_quorum(&self) -> Vec<String> {
         // The command first checks whether the daemon responds, which would hang on a suspended daemon.
-        let elsewhere = match (self.keeper, self.dialect) {
-            (Keeper::Node, Dialect::Incus) => &["env", "INCUS_SOCKET=/dev/null"][..],
-            (Keeper::Node, Dialect::Lxd) => &["env", "LXD_SOCKET=/dev/null"],
+        let socket_override = match (self.manager, self.dialect) {
+            (ServiceManager::Node, Dialect::Incus) => &["env", "INCUS_SOCKET=/dev/null"][..],
+            (ServiceManager::Node, Dialect::Lxd) => &["env", "LXD_SOCKET=/dev/null"],
             _ => &[],
         };
         // The `incus` client has its own `--quiet` flag, so pass this one after `--`.
@@ -172,22 +172,22 @@ impl Daemon {
             Dialect::Incus => &["--", "--quiet"][..],
             Dialect::Lxd => &["--quiet"],
         };
-        words(&[elsewhere, self.admin(), &["cluster", "recover-from-quorum-loss"], quietly].concat())
+        to_argv(&[socket_override, self.admin(), &["cluster", "recover-from-quorum-loss"], quietly].concat())
     }
 
     /// Returns the command that prints this member's view of the raft configuration as YAML.
-    pub fn show(&self) -> Vec<String> {
-        words(&[self.admin(), &["cluster", "show"]].concat())
+    pub fn show_raft_config(&self) -> Vec<String> {
+        to_argv(&[self.admin(), &["cluster", "show"]].concat())
     }
 
     /// Returns the command that runs SQL on the global database.
     pub fn sql(&self, query: &str) -> Vec<String> {
-        words(&[self.admin(), &["sql", "global", query]].concat())
+        to_argv(&[self.admin(), &["sql", "global", query]].concat())
     }
 
     /// Returns the command that queues SQL to run on the global database when the daemon next starts.
     pub fn patch(&self, query: &str) -> Vec<String> {
-        words(&[
+        to_argv(&[
             "sh",
             "-c",
             r#"printf '%s\n' "$2" >>"$1/database/patch.global.sql""#,
@@ -198,19 +198,19 @@ impl Daemon {
     }
 
     /// Returns the command that forcibly removes a lost member and all its records.
-    pub fn forget(&self, member: &MemberName) -> Vec<String> {
-        words(&[self.dialect.client(), "cluster", "remove", "--force", "--yes", &local(&member.0)])
+    pub fn force_remove(&self, member: &MemberName) -> Vec<String> {
+        to_argv(&[self.dialect.client(), "cluster", "remove", "--force", "--yes", &local(&member.0)])
     }
 
     /// Returns the command that moves an instance to another member.
     pub fn move_instance(&self, project: &str, name: &str, target: &MemberName) -> Vec<String> {
         let (project, target) = (format!("--project={project}"), format!("--target={target}"));
-        words(&[self.dialect.client(), "move", &local(name), &project, &target])
+        to_argv(&[self.dialect.client(), "move", &local(name), &project, &target])
     }
 
     /// Returns the command that lists the members. It fails while the cluster is unavailable.
-    pub fn members(&self) -> Vec<String> {
-        words(&[self.dialect.client(), "cluster", "list", &local("")])
+    pub fn list_members(&self) -> Vec<String> {
+        to_argv(&[self.dialect.client(), "cluster", "list", &local("")])
     }
 
     fn admin(&self) -> &'static [&'static str] {
@@ -231,30 +231,30 @@ pub fn sql_list<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
     values.into_iter().map(|value| format!("'{}'", value.replace('\'', "''"))).collect::<Vec<_>>().join(", ")
 }
 
-fn words(all: &[&str]) -> Vec<String> {
+fn to_argv(all: &[&str]) -> Vec<String> {
     all.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// Column separators in table output. Incus 7 uses box-drawing characters.
-const BARS: [char; 2] = ['|', '│'];
+const SEPARATORS: [char; 2] = ['|', '│'];
 
 /// Parses a table printed by the engines' command-line tools, skipping the header row.
-pub fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
-    let rows = text.lines().filter_map(|line| line.trim().strip_prefix(BARS)?.strip_suffix(BARS));
-    rows.skip(1).map(|row| row.split(BARS).map(str::trim).collect())
+pub fn table_rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
+    let rows = text.lines().filter_map(|line| line.trim().strip_prefix(SEPARATORS)?.strip_suffix(SEPARATORS));
+    rows.skip(1).map(|row| row.split(SEPARATORS).map(str::trim).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell::typed;
+    use crate::shell::format_command;
 
     fn daemon(answer: &str) -> Daemon {
-        Daemon::of(answer).unwrap()
+        Daemon::parse(answer).unwrap()
     }
 
     #[test]
-    fn a_host_says_how_its_daemon_is_stopped() {
+    fn commands_match_the_service_manager() {
         let debian = daemon("/var/lib/incus\n2048\nsystemd\n");
         assert_eq!((debian.dialect, debian.database_kib), (Dialect::Incus, 2048));
         let all = [
@@ -264,8 +264,8 @@ mod tests {
         ];
         let typed: Vec<String> = all
             .iter()
-            .flat_map(|d| [d.stop(), d.take_database(), d.start(), d.forget(&"n2".into())])
-            .map(|argv| typed(&argv))
+            .flat_map(|d| [d.stop(), d.recover_quorum(), d.start(), d.force_remove(&"n2".into())])
+            .map(|argv| format_command(&argv))
             .collect();
         assert_eq!(typed[0], "systemctl stop --job-mode=ignore-requirements incus.socket incus.service");
         assert_eq!(typed[1], "incus admin cluster recover-from-quorum-loss -- --quiet");
@@ -275,16 +275,16 @@ mod tests {
         assert_eq!(typed[9], "env LXD_SOCKET=/dev/null lxd cluster recover-from-quorum-loss --quiet");
         assert_eq!(all[1].restart(), [["systemctl", "reload", "snap.lxd.daemon"]]);
         for strange in ["", "/srv\n1\nsystemd\n", "/var/lib/incus\n1\nrunit\n"] {
-            assert!(Daemon::of(strange).is_err(), "{strange}");
+            assert!(Daemon::parse(strange).is_err(), "{strange}");
         }
     }
 
     #[test]
-    fn tables_have_rows() {
+    fn parses_table_rows() {
         let table = "+----+---+\n| a  | b |\n+----+---+\n| n1 | 3 |\n+----+---+\n| n2 |   |\n+----+---+\n";
-        assert_eq!(rows(table).collect::<Vec<_>>(), [["n1", "3"], ["n2", ""]]);
+        assert_eq!(table_rows(table).collect::<Vec<_>>(), [["n1", "3"], ["n2", ""]]);
         let lines = table.replace('|', "│").replace('-', "─").replace('+', "┼");
-        assert_eq!(rows(&lines).collect::<Vec<_>>(), [["n1", "3"], ["n2", ""]]);
-        assert_eq!(rows("Error: no\n").count(), 0);
+        assert_eq!(table_rows(&lines).collect::<Vec<_>>(), [["n1", "3"], ["n2", ""]]);
+        assert_eq!(table_rows("Error: no\n").count(), 0);
     }
 }

@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, fmt};
 /// The only segment format so far. A segment in any other format is trusted to contain what its name says.
 const FORMAT: u64 = 1;
 /// Upper bound on the entries in a batch: a segment holds 8 MiB and an entry takes at least 32 bytes.
-const MOST_ENTRIES: usize = 1 << 18;
+const MAX_BATCH_ENTRIES: usize = 1 << 18;
 
 /// The last entry of a raft log. Positions are ordered as in a raft election: the greater one is more up to date.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -33,7 +33,7 @@ impl fmt::Display for Position {
 
 /// A defect that makes a raft log unusable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Flaw {
+pub enum LogError {
     #[error("raft log entries {first} to {last} are missing")]
     Gap {
         first: u64,
@@ -57,12 +57,12 @@ pub struct Log {
 
 impl Log {
     /// Returns whether [`Self::add`] needs the file's content or only its name.
-    pub fn reads(name: &str) -> bool {
+    pub fn needs_content(name: &str) -> bool {
         name.starts_with("open-") || segment(name).is_some()
     }
 
     /// Adds a file from the log directory. Fails if it is a truncated closed segment.
-    pub fn add(&mut self, name: &str, content: &[u8]) -> Result<(), Flaw> {
+    pub fn add(&mut self, name: &str, content: &[u8]) -> Result<(), LogError> {
         if let Some(number) = name.strip_prefix("open-").and_then(|n| n.parse().ok()) {
             let (count, term) = entries(content, u64::MAX);
             if count > 0 {
@@ -71,12 +71,12 @@ impl Log {
         } else if let Some((first, last)) = segment(name) {
             // Entries beyond the range in the file name are ignored.
             let named = last - first + 1;
-            let (count, term) = match number(content, 0) {
+            let (count, term) = match read_u64(content, 0) {
                 Some(FORMAT) => entries(content, named),
                 _ => (named, 0),
             };
             if count < named {
-                return Err(Flaw::Segment(name.to_owned()));
+                return Err(LogError::Segment(name.to_owned()));
             }
             self.closed.insert(first, Position { term, entry: last });
         } else if let Some(snapshot) = snapshot(name) {
@@ -86,13 +86,13 @@ impl Log {
     }
 
     /// Returns the last entry, or `None` if the member does not hold the database. Fails if the log has a gap.
-    pub fn end(&self) -> Result<Option<Position>, Flaw> {
-        let whole = self.snapshots.iter().rev().find(|(_, files)| **files == 2);
-        let snapshot = whole.map_or_else(Position::default, |(at, _)| *at);
+    pub fn end(&self) -> Result<Option<Position>, LogError> {
+        let complete = self.snapshots.iter().rev().find(|(_, files)| **files == 2);
+        let snapshot = complete.map_or_else(Position::default, |(at, _)| *at);
         let mut next = snapshot.entry + 1;
         for (first, last) in &self.closed {
             if *first > next {
-                return Err(Flaw::Gap { first: next, last: first - 1 });
+                return Err(LogError::Gap { first: next, last: first - 1 });
             }
             next = last.entry + 1;
         }
@@ -121,13 +121,13 @@ fn snapshot(name: &str) -> Option<Position> {
 }
 
 /// Returns the number of complete entries in a segment, up to `limit`, and the term of the last one.
-fn entries(segment: &[u8], most: u64) -> (u64, u64) {
+fn entries(segment: &[u8], limit: u64) -> (u64, u64) {
     let (mut count, mut term) = (0, 0);
-    let mut rest = segment.get(8..).filter(|_| number(segment, 0) == Some(FORMAT)).unwrap_or_default();
+    let mut rest = segment.get(8..).filter(|_| read_u64(segment, 0) == Some(FORMAT)).unwrap_or_default();
     while let Some((terms, after)) = batch(rest)
-        && count < most
+        && count < limit
     {
-        for of_entry in terms.into_iter().take(usize::try_from(most - count).unwrap_or(usize::MAX)) {
+        for of_entry in terms.into_iter().take(usize::try_from(limit - count).unwrap_or(usize::MAX)) {
             (count, term) = (count + 1, of_entry);
         }
         rest = after;
@@ -140,21 +140,21 @@ fn entries(segment: &[u8], most: u64) -> (u64, u64) {
 /// A batch consists of a header checksum, a data checksum, the entry count, the term, type and size of each entry, and
 /// then the data.
 fn batch(bytes: &[u8]) -> Option<(Vec<u64>, &[u8])> {
-    let count = usize::try_from(number(bytes, 8)?).ok().filter(|count| (1..=MOST_ENTRIES).contains(count))?;
+    let count = usize::try_from(read_u64(bytes, 8)?).ok().filter(|count| (1..=MAX_BATCH_ENTRIES).contains(count))?;
     let data = 16 + 16 * count;
     let header = bytes.get(8..data)?;
-    let terms = (0..count).map(|n| number(bytes, 16 + 16 * n)).collect::<Option<Vec<u64>>>()?;
+    let terms = (0..count).map(|n| read_u64(bytes, 16 + 16 * n)).collect::<Option<Vec<u64>>>()?;
     let size =
-        (0..count).map(|n| short(bytes, 28 + 16 * n).map(|size| size as usize)).sum::<Option<usize>>()?;
+        (0..count).map(|n| read_u32(bytes, 28 + 16 * n).map(|size| size as usize)).sum::<Option<usize>>()?;
     let (data, after) = bytes.get(data..)?.split_at_checked(size)?;
-    (short(bytes, 0)? == checksum(header) && short(bytes, 4)? == checksum(data)).then_some((terms, after))
+    (read_u32(bytes, 0)? == checksum(header) && read_u32(bytes, 4)? == checksum(data)).then_some((terms, after))
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u64> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.get(at..at + 8)?.try_into().ok()?))
 }
 
-fn short(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
@@ -183,7 +183,7 @@ mod tests {
     use proptest::prelude::*;
 
     /// Builds a segment from (term, entry count) batches.
-    fn written(batches: &[(u64, u64)]) -> Vec<u8> {
+    fn segment_bytes(batches: &[(u64, u64)]) -> Vec<u8> {
         let mut segment = FORMAT.to_le_bytes().to_vec();
         for (term, count) in batches {
             let mut header = count.to_le_bytes().to_vec();
@@ -201,20 +201,20 @@ mod tests {
         segment
     }
 
-    fn log(files: &[(&str, Vec<u8>)]) -> Result<Option<(u64, u64)>, Flaw> {
+    fn log(files: &[(&str, Vec<u8>)]) -> Result<Option<(u64, u64)>, LogError> {
         let mut log = Log::default();
         files.iter().try_for_each(|(name, content)| log.add(name, content))?;
         Ok(log.end()?.map(|end| (end.term, end.entry)))
     }
 
     #[test]
-    fn a_log_ends_with_the_last_whole_entry() {
-        let mut torn = written(&[(3, 2), (4, 5)]);
+    fn log_ends_at_the_last_complete_entry() {
+        let mut torn = segment_bytes(&[(3, 2), (4, 5)]);
         torn.truncate(torn.len() - 3);
         torn.resize(9000, 0);
         let files = [
-            ("0000000000000001-0000000000000004", written(&[(1, 3), (2, 1)])),
-            ("0000000000000005-0000000000000006", written(&[(2, 2), (2, 9)])),
+            ("0000000000000001-0000000000000004", segment_bytes(&[(1, 3), (2, 1)])),
+            ("0000000000000005-0000000000000006", segment_bytes(&[(2, 2), (2, 9)])),
             ("open-1", torn),
             ("open-2", vec![0; 9000]),
             ("metadata1", vec![1; 32]),
@@ -231,19 +231,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_found() {
-        let (first, second) = (written(&[(1, 4)]), written(&[(1, 2)]));
+    fn detects_gaps_and_truncated_segments() {
+        let (first, second) = (segment_bytes(&[(1, 4)]), segment_bytes(&[(1, 2)]));
         assert_eq!(
             log(&[("1-4", first.clone()), ("7-8", second.clone())]),
-            Err(Flaw::Gap { first: 5, last: 6 })
+            Err(LogError::Gap { first: 5, last: 6 })
         );
-        assert_eq!(log(&[("7-8", second)]), Err(Flaw::Gap { first: 1, last: 6 }));
-        assert_eq!(log(&[("1-5", first)]), Err(Flaw::Segment("1-5".into())));
+        assert_eq!(log(&[("7-8", second)]), Err(LogError::Gap { first: 1, last: 6 }));
+        assert_eq!(log(&[("1-5", first)]), Err(LogError::Segment("1-5".into())));
     }
 
     proptest! {
         #[test]
-        fn no_file_is_too_strange(name in "(open-|snapshot-)?[0-9]{1,20}(-[0-9]{1,20}){0,2}(.meta)?", content in prop::collection::vec(any::<u8>(), 0..99)) {
+        fn arbitrary_files_never_panic(name in "(open-|snapshot-)?[0-9]{1,20}(-[0-9]{1,20}){0,2}(.meta)?", content in prop::collection::vec(any::<u8>(), 0..99)) {
             let mut log = Log::default();
             let _ = log.add(&name, &content);
             let _ = log.add("open-1", &[&FORMAT.to_le_bytes()[..], &content].concat());

@@ -8,11 +8,11 @@
 mod staying;
 
 use crate::{
-    aim::Aim,
-    facts::Asking,
+    aim::Goal,
+    facts::GatherOptions,
     journal::{Journal, JournalError},
-    note::{self, Note},
-    plan::{self, PlanError, Planned, Sight},
+    note::{self, EvacuationRecord},
+    plan::{self, PlanError, ClusterPlan, ObserveOptions},
     rebalance::{self, Clock, Event, Outcome, RebalanceError, Request, Summary, is_busy, now_s},
 };
 use serde::Serialize;
@@ -31,49 +31,49 @@ use stead_placement::{
 use tokio::sync::watch;
 
 /// Maximum number of drain rounds. Another round is needed if instances are created on the member during a drain.
-const ROUNDS: usize = 3;
-const LOOK: Duration = Duration::from_millis(500);
+const MAX_ROUNDS: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time allowed for a restored member to come online, which covers two heartbeats.
-const ONLINE: Duration = Duration::from_secs(30);
+const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What happens to an instance that remains on an evacuated member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fate {
+pub enum Disposition {
     /// The instance is already stopped.
     Idle,
     /// The instance's `cluster.evacuate` setting requests a stop until the member is restored.
-    StopsAsAsked,
+    #[serde(rename = "stops-as-asked")] StopsByPolicy,
     /// The instance is running and cannot be moved.
-    Stuck,
+    #[serde(rename = "stuck")] Unmovable,
     /// The instance is running and cannot be moved, and stopping it would delete it.
-    Lost,
+    #[serde(rename = "lost")] Ephemeral,
 }
 
 /// An instance that remains on an evacuated member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Staying {
+pub struct RemainingInstance {
     pub instance: InstanceId,
-    pub fate: Fate,
+    #[serde(rename = "fate")] pub disposition: Disposition,
     /// The reason why the instance is not moved.
-    pub why: String,
+    #[serde(rename = "why")] pub reason: String,
 }
 
-impl fmt::Display for Staying {
+impl fmt::Display for RemainingInstance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { instance, why, .. } = self;
-        match self.fate {
-            Fate::Idle => write!(f, "{instance} is already stopped and will not be moved: {why}"),
-            Fate::StopsAsAsked => {
+        let Self { instance, reason, .. } = self;
+        match self.disposition {
+            Disposition::Idle => write!(f, "{instance} is already stopped and will not be moved: {reason}"),
+            Disposition::StopsByPolicy => {
                 write!(f, "{instance} is stopped until the member is restored, as set by its cluster.evacuate")
             }
-            Fate::Lost if !why.contains("ephemeral") => {
+            Disposition::Ephemeral if !reason.contains("ephemeral") => {
                 write!(
                     f,
-                    "{instance} is running and cannot be moved: {why}; it is ephemeral, so stopping it would delete it"
+                    "{instance} is running and cannot be moved: {reason}; it is ephemeral, so stopping it would delete it"
                 )
             }
-            Fate::Stuck | Fate::Lost => write!(f, "{instance} is running and cannot be moved: {why}"),
+            Disposition::Unmovable | Disposition::Ephemeral => write!(f, "{instance} is running and cannot be moved: {reason}"),
         }
     }
 }
@@ -83,52 +83,52 @@ impl fmt::Display for Staying {
 pub struct Evacuation {
     pub member: MemberName,
     pub moves: Vec<Move>,
-    pub staying: Vec<Staying>,
+    #[serde(rename = "staying")] pub remaining: Vec<RemainingInstance>,
 }
 
 impl Evacuation {
     /// Derives the evacuation from a plan that drains `member`.
-    pub fn of(member: &MemberName, planned: &Planned) -> Self {
+    pub fn from_plan(member: &MemberName, planned: &ClusterPlan) -> Self {
         let plan = &planned.plan;
         let leaves: BTreeSet<&InstanceId> =
             plan.moves.iter().filter(|m| m.from == *member).map(|m| &m.instance).collect();
         let here = planned.snapshot.instances.iter().filter(|i| i.member == *member);
-        let mut staying: Vec<Staying> = here
+        let mut remaining: Vec<RemainingInstance> = here
             .filter(|i| !leaves.contains(&i.workload.id))
             .map(|i| {
                 let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if *instance == i.workload.id);
                 let refusal = plan.report.refusals.iter().find(|r| about(&r.violation));
-                let why = refusal.map_or_else(|| "no member has enough capacity for it".to_owned(), |r| r.why.clone());
-                Staying { instance: i.workload.id.clone(), fate: fate(i), why }
+                let reason = refusal.map_or_else(|| "no member has enough capacity for it".to_owned(), |r| r.why.clone());
+                RemainingInstance { instance: i.workload.id.clone(), disposition: disposition_of(i), reason }
             })
             .collect();
-        staying.sort_by(|a, b| a.instance.cmp(&b.instance));
-        Self { member: member.clone(), moves: plan.moves.clone(), staying }
+        remaining.sort_by(|a, b| a.instance.cmp(&b.instance));
+        Self { member: member.clone(), moves: plan.moves.clone(), remaining }
     }
 
     /// Returns an evacuation without moves in which the given instances remain.
     #[cfg(test)]
-    pub(crate) fn example(member: &str, staying: &[(&str, Fate)]) -> Self {
-        let staying = staying.iter().map(|(name, fate)| Staying {
+    pub(crate) fn example(member: &str, remaining: &[(&str, Disposition)]) -> Self {
+        let remaining = remaining.iter().map(|(name, disposition)| RemainingInstance {
             instance: InstanceId { project: "default".into(), name: (*name).into() },
-            fate: *fate,
-            why: "it is pinned to its member".into(),
+            disposition: *disposition,
+            reason: "it is pinned to its member".into(),
         });
-        Self { member: member.into(), moves: Vec::new(), staying: staying.collect() }
+        Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
     }
 
     /// Returns the instances that block the evacuation. With `stop_unmovable`, only ephemeral instances do.
-    pub fn obstacles(&self, stop_stuck: bool) -> Vec<&Staying> {
-        self.staying.iter().filter(|s| s.fate == Fate::Lost || s.fate == Fate::Stuck && !stop_stuck).collect()
+    pub fn blockers(&self, stop_unmovable: bool) -> Vec<&RemainingInstance> {
+        self.remaining.iter().filter(|s| s.disposition == Disposition::Ephemeral || s.disposition == Disposition::Unmovable && !stop_unmovable).collect()
     }
 }
 
-fn fate(instance: &Instance) -> Fate {
+fn disposition_of(instance: &Instance) -> Disposition {
     match instance.evacuation {
-        _ if !instance.running => Fate::Idle,
-        _ if instance.ephemeral => Fate::Lost,
-        Wish::Stop => Fate::StopsAsAsked,
-        _ => Fate::Stuck,
+        _ if !instance.running => Disposition::Idle,
+        _ if instance.ephemeral => Disposition::Ephemeral,
+        Wish::Stop => Disposition::StopsByPolicy,
+        _ => Disposition::Unmovable,
     }
 }
 
@@ -140,17 +140,17 @@ pub enum EvacuationError {
     Offline(MemberName),
     /// Running instances can be neither moved nor stopped.
     #[error("cannot evacuate {member}: {}", obstacles.join("; "))]
-    Obstructed {
+    Blocked {
         member: MemberName,
         /// A description of each blocking instance.
         obstacles: Vec<String>,
         /// Whether `--stop` would unblock the evacuation.
-        stops: bool,
+        stop_helps: bool,
     },
     /// The engine's evacuation would move instances that must remain.
     #[error("cannot evacuate {member}: the server does not support evacuation modes and cannot safely leave these \
      instances in place: {}", instances.join(", "))]
-    Unruly {
+    NoEvacuationMode {
         member: MemberName,
         instances: Vec<String>,
     },
@@ -186,9 +186,9 @@ pub enum EvacuationError {
     Rebalance(#[from] RebalanceError),
     #[error(transparent)]
     Journal(#[from] JournalError),
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -201,10 +201,10 @@ impl Failure for EvacuationError {
             Self::Plan(source) => source.failure_kind(),
             Self::Rebalance(source) => source.failure_kind(),
             Self::Journal(source) => source.failure_kind(),
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
             Self::Offline(_)
-            | Self::Obstructed { .. }
-            | Self::Unruly { .. }
+            | Self::Blocked { .. }
+            | Self::NoEvacuationMode { .. }
             | Self::Stop { .. }
             | Self::Record { .. }
             | Self::Mark { .. }
@@ -216,15 +216,15 @@ impl Failure for EvacuationError {
             Self::Offline(member) => {
                 Some(format!("start or repair {member} first; `stead fleet health` shows what is wrong"))
             }
-            Self::Obstructed { stops: true, .. } => {
+            Self::Blocked { stop_helps: true, .. } => {
                 Some("fix the causes above, or pass --stop to stop these instances until the member is restored".into())
             }
-            Self::Obstructed { .. } | Self::RestoreDeletes { .. } => Some(
+            Self::Blocked { .. } | Self::RestoreDeletes { .. } => Some(
                 "stopping an ephemeral instance deletes it; wait until it exits, or set `ephemeral: false` \
                  with `incus config edit` or `lxc config edit`"
                     .into(),
             ),
-            Self::Unruly { .. } => Some("set cluster.evacuate=stop on these instances and rerun the command".into()),
+            Self::NoEvacuationMode { .. } => Some("set cluster.evacuate=stop on these instances and rerun the command".into()),
             Self::Stop { .. } | Self::Mark { .. } => Some(
                 "fix the cause and rerun the command, or run `stead fleet restore` to start the instances \
                  that were stopped".into(),
@@ -232,14 +232,14 @@ impl Failure for EvacuationError {
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
             Self::Journal(source) => source.hint(),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
             Self::NoMember(_) | Self::Record { .. } => None,
         }
     }
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> EvacuationError {
-    move |e| EvacuationError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> EvacuationError {
+    move |e| EvacuationError::Request { action, source: Box::new(e) }
 }
 
 /// The result of an evacuation or a restore.
@@ -247,29 +247,29 @@ fn asking(what: &'static str) -> impl Fn(Error) -> EvacuationError {
 pub struct Report {
     pub summary: Summary,
     /// The instances that were not moved, each with an explanation.
-    pub staying: Vec<(InstanceId, String)>,
+    pub remaining: Vec<(InstanceId, String)>,
     /// Whether the member is now evacuated, or restored with all its instances.
     pub is_done: bool,
 }
 
 /// Plans the evacuation of `member` without changing anything.
-pub async fn planned(
+pub async fn plan_evacuation(
     request: Request<'_>,
     member: &MemberName,
     clock: Clock<'_>,
-    waits: &dyn Fn(String),
+    on_wait: &dyn Fn(String),
 ) -> Result<Evacuation, EvacuationError> {
     let Request { client, policy, journals, shell, .. } = request;
-    let listed = listed(client, member).await?;
+    let listed = get_member(client, member).await?;
     if listed.status == "Offline" {
         return Err(EvacuationError::Offline(member.clone()));
     }
     rebalance::check_records(client).await?;
-    let server = client.server_info().await.map_err(asking("get the server's information"))?;
-    let learned = Journal::peek(journals, &server.environment.certificate_fingerprint)?.learned(now_s(clock));
-    let sight = Sight { asking: Asking { memory: Some(journals), tell: waits }, shell, learned: &learned };
-    let planned = plan::of_cluster(client, policy, &Aim::Empty(member.clone()), sight).await?;
-    Ok(Evacuation::of(member, &planned))
+    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
+    let learned = Journal::peek(journals, &server.environment.certificate_fingerprint)?.active_rejections(now_s(clock));
+    let options = ObserveOptions { gather: GatherOptions { cache_dir: Some(journals), on_wait }, shell, rejections: &learned };
+    let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
+    Ok(Evacuation::from_plan(member, &planned))
 }
 
 /// Moves all instances off a member and marks it as evacuated. The goal in `request` is ignored.
@@ -279,36 +279,36 @@ pub async fn planned(
 pub async fn evacuate(
     request: Request<'_>,
     member: &MemberName,
-    stop_stuck: bool,
+    stop_unmovable: bool,
     clock: Clock<'_>,
     stop: watch::Receiver<bool>,
-    tell: &dyn Fn(Event),
+    emit: &dyn Fn(Event),
 ) -> Result<Report, EvacuationError> {
     let client = request.client;
-    let aim = Aim::Empty(member.clone());
-    let waits = |who| tell(Event::Waits(who));
+    let goal = Goal::Drain(member.clone());
+    let on_wait = |who| emit(Event::Waiting(who));
     let mut report = Report::default();
-    let mut evacuation = Box::pin(planned(request, member, clock, &waits)).await?;
-    for _ in 0..ROUNDS {
-        Box::pin(may_begin(client, &evacuation, stop_stuck)).await?;
+    let mut evacuation = Box::pin(plan_evacuation(request, member, clock, &on_wait)).await?;
+    for _ in 0..MAX_ROUNDS {
+        Box::pin(check_evacuation(client, &evacuation, stop_unmovable)).await?;
         let here: BTreeSet<InstanceId> =
             evacuation.moves.iter().filter(|m| m.from == *member).map(|m| m.instance.clone()).collect();
-        let members = client.members().await.map_err(asking("list the cluster's members"))?;
-        members.iter().try_for_each(check_note)?;
-        change(client, member, |now| note::evacuating(now, &here, &members)).await?;
+        let members = client.members().await.map_err(request_failed("list the cluster's members"))?;
+        members.iter().try_for_each(check_record)?;
+        update_member(client, member, |now| note::begin(now, &here, &members)).await?;
         let moved =
-            Box::pin(rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop.clone(), tell))
+            Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop.clone(), emit))
                 .await?;
         let is_moved = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
         let mut failed = moved.summary.moves.clone();
         failed.retain(|(planned, outcome)| planned.from == *member && !is_moved(outcome));
         report.summary.moves.extend(moved.summary.moves);
-        report.summary.owed = moved.summary.owed;
-        if !failed.is_empty() && !stop_stuck {
+        report.summary.pending_restarts = moved.summary.pending_restarts;
+        if !failed.is_empty() && !stop_unmovable {
             return Ok(report);
         }
         // Plan again, because instances may have been created on the member with an explicit target.
-        evacuation = Box::pin(planned(request, member, clock, &waits)).await?;
+        evacuation = Box::pin(plan_evacuation(request, member, clock, &on_wait)).await?;
         if !failed.is_empty() {
             Box::pin(keep_failed(request, &mut evacuation, &failed)).await?;
             break;
@@ -320,14 +320,14 @@ pub async fn evacuate(
     if *stop.borrow() || evacuation.moves.iter().any(|m| m.from == *member) {
         return Ok(report);
     }
-    if let Some(shutdown) = Box::pin(may_begin(client, &evacuation, stop_stuck)).await? {
+    if let Some(shutdown) = Box::pin(check_evacuation(client, &evacuation, stop_unmovable)).await? {
         Box::pin(shutdown.apply(client, member)).await?;
     }
-    let outcome = |s: &Staying| match s.fate {
-        Fate::Stuck => format!("{} is stopped until the member is restored: {}", s.instance, s.why),
+    let outcome = |s: &RemainingInstance| match s.disposition {
+        Disposition::Unmovable => format!("{} is stopped until the member is restored: {}", s.instance, s.reason),
         _ => s.to_string(),
     };
-    report.staying = evacuation.staying.iter().map(|s| (s.instance.clone(), outcome(s))).collect();
+    report.remaining = evacuation.remaining.iter().map(|s| (s.instance.clone(), outcome(s))).collect();
     report.is_done = true;
     Ok(report)
 }
@@ -340,46 +340,46 @@ async fn keep_failed(
     failed: &[(Move, Outcome)],
 ) -> Result<(), EvacuationError> {
     let client = request.client;
-    let server = client.server_info().await.map_err(asking("get the server's information"))?;
+    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
     let past = Journal::peek(request.journals, &server.environment.certificate_fingerprint)?;
     for (Move { instance, .. }, outcome) in failed {
-        let Outcome::Failed(why) = outcome else { continue };
+        let Outcome::Failed(reason) = outcome else { continue };
         let InstanceId { project, name } = instance;
         if !evacuation.moves.iter().any(|m| m.instance == *instance)
-            || past.owed.iter().any(|debt| debt.instance == *instance)
-            || is_busy(client, project, name).await.map_err(asking("list the running operations"))?
+            || past.pending_restarts.iter().any(|debt| debt.instance == *instance)
+            || is_busy(client, project, name).await.map_err(request_failed("list the running operations"))?
         {
             continue;
         }
-        let now = client.instance(project, name).await.map_err(asking("get an instance"))?.value;
-        let fate = match (crate::power::may_run(&now), now.ephemeral) {
-            (false, _) => Fate::Idle,
-            (true, true) => Fate::Lost,
-            (true, false) => Fate::Stuck,
+        let now = client.instance(project, name).await.map_err(request_failed("get an instance"))?.value;
+        let disposition = match (crate::power::may_run(&now), now.ephemeral) {
+            (false, _) => Disposition::Idle,
+            (true, true) => Disposition::Ephemeral,
+            (true, false) => Disposition::Unmovable,
         };
         evacuation.moves.retain(|m| m.instance != *instance);
-        evacuation.staying.push(Staying { instance: instance.clone(), fate, why: why.clone() });
+        evacuation.remaining.push(RemainingInstance { instance: instance.clone(), disposition, reason: reason.clone() });
     }
     Ok(())
 }
 
 /// Fails if an instance blocks the evacuation. Otherwise returns the final shutdown step, or `None` if the member is
 /// already evacuated.
-async fn may_begin(
+async fn check_evacuation(
     client: &Client,
     evacuation: &Evacuation,
-    stop_stuck: bool,
+    stop_unmovable: bool,
 ) -> Result<Option<Shutdown>, EvacuationError> {
     let member = evacuation.member.clone();
-    let obstacles = evacuation.obstacles(stop_stuck);
+    let obstacles = evacuation.blockers(stop_unmovable);
     if !obstacles.is_empty() {
-        return Err(EvacuationError::Obstructed {
+        return Err(EvacuationError::Blocked {
             member,
-            stops: obstacles.iter().all(|s| s.fate == Fate::Stuck),
+            stop_helps: obstacles.iter().all(|s| s.disposition == Disposition::Unmovable),
             obstacles: obstacles.iter().map(ToString::to_string).collect(),
         });
     }
-    if listed(client, &member).await?.status == "Evacuated" {
+    if get_member(client, &member).await?.status == "Evacuated" {
         return Ok(None);
     }
     Shutdown::plan(client, evacuation).await.map(Some)
@@ -393,44 +393,44 @@ pub async fn restore(
     member: &MemberName,
     clock: Clock<'_>,
     stop: watch::Receiver<bool>,
-    tell: &dyn Fn(Event),
+    emit: &dyn Fn(Event),
 ) -> Result<Report, EvacuationError> {
     let client = request.client;
     // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
-    if matches!(listed(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
+    if matches!(get_member(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
         Box::pin(staying::restore_member(client, member)).await?;
     }
-    online(client, member).await?;
-    let not_started = Box::pin(staying::start_noted(client, member)).await?;
-    change(client, member, note::reopened).await?;
-    let instances = Note::of(&listed(client, member).await?).unwrap_or_default().instances;
+    wait_until_online(client, member).await?;
+    let not_started = Box::pin(staying::start_recorded(client, member)).await?;
+    update_member(client, member, note::restore_scheduler).await?;
+    let instances = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().instances;
     if instances.is_empty() {
-        let (is_done, summary) = (not_started.is_empty(), Summary { moves: Vec::new(), owed: not_started });
-        return Ok(Report { summary, staying: Vec::new(), is_done });
+        let (is_done, summary) = (not_started.is_empty(), Summary { moves: Vec::new(), pending_restarts: not_started });
+        return Ok(Report { summary, remaining: Vec::new(), is_done });
     }
-    let aim = Aim::Home { member: member.clone(), instances: instances.clone() };
+    let goal = Goal::Return { member: member.clone(), instances: instances.clone() };
     let mut moved =
-        Box::pin(rebalance::rebalance(Request { aim: &aim, ..request }, clock, stop, tell)).await?;
-    let now = client.instances().await.map_err(asking("list the cluster's instances"))?;
+        Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop, emit)).await?;
+    let now = client.instances().await.map_err(request_failed("list the cluster's instances"))?;
     let away: BTreeSet<InstanceId> = now
         .iter()
         .filter(|i| i.location != member.0)
         .map(crate::snapshot::id_of)
         .filter(|id| instances.contains(id))
         .collect();
-    change(client, member, |now| note::awaiting(now, &away)).await?;
-    let why = |id: &InstanceId| {
+    update_member(client, member, |now| note::with_instances(now, &away)).await?;
+    let reason = |id: &InstanceId| {
         let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if instance == id);
         let refusal = moved.plan.report.refusals.iter().find(|r| about(&r.violation));
         refusal.map_or_else(|| "its move did not complete".to_owned(), |r| r.why.clone())
     };
-    let staying = away
+    let remaining = away
         .iter()
-        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", why(id))))
+        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", reason(id))))
         .collect();
     let is_done = away.is_empty() && not_started.is_empty();
-    moved.summary.owed.extend(not_started);
-    Ok(Report { summary: moved.summary, staying, is_done })
+    moved.summary.pending_restarts.extend(not_started);
+    Ok(Report { summary: moved.summary, remaining, is_done })
 }
 
 /// Asks the engine to evacuate or restore a member. A request from an interrupted run may still complete first, so
@@ -443,37 +443,37 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
 }
 
 /// Waits until the cluster reports a restored member as online, which it must be to receive instances.
-async fn online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
-    let deadline = tokio::time::Instant::now() + ONLINE;
-    while listed(client, member).await?.status != "Online" {
+async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+    let deadline = tokio::time::Instant::now() + ONLINE_TIMEOUT;
+    while get_member(client, member).await?.status != "Online" {
         if tokio::time::Instant::now() > deadline {
             return Err(EvacuationError::Offline(member.clone()));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-async fn listed(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
+async fn get_member(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
     match client.member(&member.0).await {
-        Ok(member) => check_note(&member.value).map(|()| member.value),
+        Ok(member) => check_record(&member.value).map(|()| member.value),
         Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),
-        Err(e) => Err(asking("get the member")(e)),
+        Err(e) => Err(request_failed("get the member")(e)),
     }
 }
 
-fn check_note(member: &Member) -> Result<(), EvacuationError> {
+fn check_record(member: &Member) -> Result<(), EvacuationError> {
     let unreadable = |source| EvacuationError::Record { member: member.server_name.as_str().into(), source };
-    Note::read(member).map(drop).map_err(unreadable)
+    EvacuationRecord::read(member).map(drop).map_err(unreadable)
 }
 
-async fn change(
+async fn update_member(
     client: &Client,
     member: &MemberName,
     changed: impl Fn(&Member) -> MemberPut,
 ) -> Result<(), EvacuationError> {
     let done = client.change_member(&member.0, changed).await;
-    done.map_err(asking("save the evacuation record in the member's configuration"))
+    done.map_err(request_failed("save the evacuation record in the member's configuration"))
 }
 
 #[cfg(test)]
@@ -482,7 +482,7 @@ mod tests {
     use stead_placement::{Policy, Snapshot};
 
     /// Plans the drain of a member that has one instance of each kind, next to an empty member.
-    fn planned() -> Planned {
+    fn planned() -> ClusterPlan {
         let member = |name| {
             serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",
                 "memory_mib": 8192, "cpu_milli": 64_000 })
@@ -502,14 +502,14 @@ mod tests {
             instance("cache", serde_json::json!({ "evacuation": "stop" })),
         ]});
         let snapshot = Snapshot::from_json("s.json", &all.to_string()).unwrap();
-        let aimed = Aim::Empty("a".into()).plan(&snapshot, &Policy::default()).unwrap();
-        Planned { fingerprint: "f00".into(), snapshot: aimed.snapshot, plan: aimed.plan }
+        let aimed = Goal::Drain("a".into()).plan(&snapshot, &Policy::default()).unwrap();
+        ClusterPlan { fingerprint: "f00".into(), snapshot: aimed.snapshot, plan: aimed.plan }
     }
 
     #[test]
-    fn who_stays_is_told_apart() {
-        let evacuation = Evacuation::of(&"a".into(), &planned());
-        let lines: Vec<String> = evacuation.staying.iter().map(ToString::to_string).collect();
+    fn remaining_instances_are_classified() {
+        let evacuation = Evacuation::from_plan(&"a".into(), &planned());
+        let lines: Vec<String> = evacuation.remaining.iter().map(ToString::to_string).collect();
         insta::assert_snapshot!(lines.join("\n"), @r"
             cache is stopped until the member is restored: its cluster.evacuate says so
             device runs and cannot be moved: it is tied to its member
@@ -517,7 +517,7 @@ mod tests {
             off is stopped and stays: it is tied to its member
             ");
         let names =
-            |stop| evacuation.obstacles(stop).iter().map(|s| s.instance.to_string()).collect::<Vec<_>>();
+            |stop| evacuation.blockers(stop).iter().map(|s| s.instance.to_string()).collect::<Vec<_>>();
         assert_eq!(
             (names(false), names(true)),
             (vec!["device".into(), "job".into()], vec!["job".to_owned()])

@@ -3,8 +3,8 @@
 //! The results keep the engine's own types. [`crate::observe::snapshot`] converts them for the planner.
 
 use crate::{
-    contract::{Kernels, needs::Needs},
-    ground::Ground,
+    contract::{Kernels, needs::Requirements},
+    ground::ClusterResources,
     power::is_evacuated,
     shell::NoShell,
     usage::Usage,
@@ -23,20 +23,20 @@ use stead_model::{Failure, FailureKind};
 use tokio::time::sleep;
 
 /// Number of members to query in parallel. Requests are forwarded to each member over a small pool of connections.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// Delay before the user is notified that a request is slow.
-const SILENCE: Duration = Duration::from_millis(1500);
+const SLOW_NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
 /// Interval for checking whether an unresponsive member has been marked offline, which happens after 20 s without a
 /// heartbeat.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time to wait for a member that the cluster lists as online.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time to wait for an evacuated member, which is never listed as offline and may be powered off.
-const REBOOT: Duration = Duration::from_secs(10);
+const EVACUATED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member with the resources and state that it reports.
 #[derive(Debug, Clone)]
@@ -49,7 +49,7 @@ pub struct MemberFacts {
 }
 
 impl MemberFacts {
-    pub fn answers(&self) -> bool {
+    pub fn is_responding(&self) -> bool {
         self.resources.is_some()
     }
 }
@@ -65,7 +65,7 @@ pub struct Facts {
     pub refresh_migration: bool,
     pub members: Vec<MemberFacts>,
     /// The pools, volumes and networks that instances depend on.
-    pub ground: Ground,
+    pub resources: ClusterResources,
     /// The members' kernel limits, from the records stored in the cluster.
     pub kernels: Kernels,
     /// The instances of all projects, including their state.
@@ -81,8 +81,8 @@ impl Facts {
         self.members.iter().map(|m| &m.member).collect()
     }
     /// Returns the kernel requirements of all instances that have any.
-    pub fn needs(&self) -> Vec<Needs> {
-        self.instances.iter().map(|i| Needs::of(&i.expanded_config)).filter(|n| !n.is_empty()).collect()
+    pub fn kernel_requirements(&self) -> Vec<Requirements> {
+        self.instances.iter().map(|i| Requirements::parse(&i.expanded_config)).filter(|n| !n.is_empty()).collect()
     }
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().map(|m| &m.member).find(|m| m.server_name == name)
@@ -91,22 +91,22 @@ impl Facts {
 
 /// Options for [`gather`].
 #[derive(Clone, Copy)]
-pub struct Asking<'a> {
+pub struct GatherOptions<'a> {
     /// Directory for caching the member list, which is needed to name members when the cluster has no quorum.
-    pub memory: Option<&'a Path>,
+    pub cache_dir: Option<&'a Path>,
     /// Receives progress messages while a member or the database is slow to respond.
-    pub tell: &'a dyn Fn(String),
+    pub on_wait: &'a dyn Fn(String),
 }
 
-impl std::fmt::Debug for Asking<'_> {
+impl std::fmt::Debug for GatherOptions<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("GatherOptions").field("cache_dir", &self.memory).finish_non_exhaustive()
+        f.debug_struct("GatherOptions").field("cache_dir", &self.cache_dir).finish_non_exhaustive()
     }
 }
 
-impl Asking<'_> {
+impl GatherOptions<'_> {
     /// No cache and no progress messages.
-    pub const QUIETLY: Self = Self { memory: None, tell: &|_| {} };
+    pub const QUIET: Self = Self { cache_dir: None, on_wait: &|_| {} };
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -117,9 +117,9 @@ pub enum FactsError {
     Untrusted(String),
     #[error(transparent)]
     NoQuorum(#[from] NoQuorum),
-    #[error("cannot get the cluster's {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot get the cluster's {resource}")]
+    Request {
+        resource: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -131,7 +131,7 @@ impl Failure for FactsError {
         match self {
             Self::NotClustered(_) => FailureKind::BadInput,
             Self::Untrusted(_) | Self::NoQuorum(_) => FailureKind::Failed,
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
@@ -141,24 +141,24 @@ impl Failure for FactsError {
             Self::Untrusted(_) => {
                 Some("create a token on a cluster member and pass it to `stead fleet trust NAME`".into())
             }
-            Self::Ask { source, .. } if source.is_unready() => Some(
+            Self::Request { source, .. } if source.is_unready() => Some(
                 "the API is available only while a majority of the database members is up; list them on a \
                  member with `incus admin cluster list-database` or `lxd cluster list-database`"
                     .into(),
             ),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
         }
     }
 }
 
-fn asked(what: &'static str) -> impl Fn(Error) -> FactsError {
-    move |e| FactsError::Ask { what, source: Box::new(e) }
+fn request_failed(resource: &'static str) -> impl Fn(Error) -> FactsError {
+    move |e| FactsError::Request { resource, source: Box::new(e) }
 }
 
 /// Collects everything that a snapshot needs. An unresponsive member counts as offline and is not an error as long as
 /// the cluster has a quorum.
-pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsError> {
-    let server = client.server_info().await.map_err(asked("server information"))?;
+pub async fn gather(client: &Client, options: GatherOptions<'_>) -> Result<Facts, FactsError> {
+    let server = client.server_info().await.map_err(request_failed("server information"))?;
     if server.auth != "trusted" {
         return Err(FactsError::Untrusted(client.endpoint().to_string()));
     }
@@ -166,30 +166,30 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
         return Err(FactsError::NotClustered(client.endpoint().to_string()));
     }
     let fingerprint = server.environment.certificate_fingerprint.clone();
-    let memory = asking.memory.map(|directory| directory.join(format!("{fingerprint}.members")));
-    let known = memory.as_deref().map(Known::read).unwrap_or_default();
-    let until = Instant::now() + PATIENCE;
+    let cache = options.cache_dir.map(|directory| directory.join(format!("{fingerprint}.members")));
+    let known = cache.as_deref().map(Known::read).unwrap_or_default();
+    let until = Instant::now() + MEMBER_TIMEOUT;
     loop {
         let members = by_majority(
             async || crate::remote::probe_members(client, &known).await,
-            listed(client, &known, asking),
+            list_members(client, &known, options),
         )
         .await??;
         let known = Known {
             fingerprint: fingerprint.clone(),
             members: members.iter().map(KnownMember::of).collect(),
         };
-        if let Some(memory) = &memory {
+        if let Some(cache) = &cache {
             // Best effort: the cache is only used to name members in later errors.
-            let _ = known.write(memory);
+            let _ = known.write(cache);
         }
         // The cluster may lose its quorum after listing the members.
         let facts = by_majority(
             async || crate::remote::probe_members(client, &known).await,
-            of_members(client, &server, members, asking),
+            gather_details(client, &server, members, options),
         )
         .await??;
-        if facts.members.iter().filter(|m| m.answers()).count() * 2 > facts.members.len() {
+        if facts.members.iter().filter(|m| m.is_responding()).count() * 2 > facts.members.len() {
             return Ok(facts);
         }
         // After losing its quorum, a cluster keeps responding for a few seconds and lists its members as offline.
@@ -201,78 +201,78 @@ pub async fn gather(client: &Client, asking: Asking<'_>) -> Result<Facts, FactsE
         if Instant::now() > until {
             return Ok(facts);
         }
-        (asking.tell)("waiting for the members' heartbeats".to_owned());
-        sleep(LOOK).await;
+        (options.on_wait)("waiting for the members' heartbeats".to_owned());
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Collects the members' resources, the instances and everything the instances depend on.
-async fn of_members(
+async fn gather_details(
     client: &Client,
     server: &Server,
     members: Vec<Member>,
-    asking: Asking<'_>,
+    options: GatherOptions<'_>,
 ) -> Result<Facts, FactsError> {
-    let has_state = client.has(Feature::MemberState).await.map_err(asked("API extensions"))?;
+    let has_state = client.has(Feature::MemberState).await.map_err(request_failed("API extensions"))?;
     let members: Vec<MemberFacts> = stream::iter(members)
-        .map(|member| of_member(client, member, has_state, asking))
-        .buffered(AT_ONCE)
+        .map(|member| gather_member(client, member, has_state, options))
+        .buffered(CONCURRENCY)
         .try_collect()
         .await?;
     let instances = client.instances();
     tokio::pin!(instances);
     let instances = tokio::select! {
         listed = &mut instances => listed,
-        () = sleep(SILENCE) => {
-            for silent in members.iter().filter(|m| !m.answers()) {
-                (asking.tell)(format!("waiting for the instance list of {}, which is not responding", silent.member.server_name));
+        () = sleep(SLOW_NOTICE_DELAY) => {
+            for silent in members.iter().filter(|m| !m.is_responding()) {
+                (options.on_wait)(format!("waiting for the instance list of {}, which is not responding", silent.member.server_name));
             }
             instances.await
         }
     };
-    let instances = instances.map_err(asked("instances"))?;
+    let instances = instances.map_err(request_failed("instances"))?;
     let listed_at = SystemTime::now();
     let answering: Vec<&str> =
-        members.iter().filter(|m| m.answers()).map(|m| m.member.server_name.as_str()).collect();
-    let ground = Ground::gather(client, &answering, &instances.iter().collect::<Vec<_>>()).await;
+        members.iter().filter(|m| m.is_responding()).map(|m| m.member.server_name.as_str()).collect();
+    let resources = ClusterResources::gather(client, &answering, &instances.iter().collect::<Vec<_>>()).await;
     let mut facts = Facts {
         fingerprint: server.environment.certificate_fingerprint.clone(),
         virtual_machines: server.environment.driver.contains("qemu"),
-        refresh_migration: client.has(Feature::RefreshMigration).await.map_err(asked("API extensions"))?,
-        ground: ground.map_err(asked("pools, volumes and networks"))?,
+        refresh_migration: client.has(Feature::RefreshMigration).await.map_err(request_failed("API extensions"))?,
+        resources: resources.map_err(request_failed("pools, volumes and networks"))?,
         kernels: Kernels::default(),
         members,
         instances,
         listed_at,
         usage: Usage::default(),
     };
-    let kernels = Kernels::of(client, &facts.all_members(), &NoShell, &facts.needs()).await;
+    let kernels = Kernels::query(client, &facts.all_members(), &NoShell, &facts.kernel_requirements()).await;
     facts.kernels = kernels;
     Ok(facts)
 }
 
 /// Lists the members. This is the first request that needs the database.
-async fn listed(client: &Client, known: &Known, asking: Asking<'_>) -> Result<Vec<Member>, FactsError> {
+async fn list_members(client: &Client, known: &Known, options: GatherOptions<'_>) -> Result<Vec<Member>, FactsError> {
     let members = client.members();
     tokio::pin!(members);
     let listed = tokio::select! {
         listed = &mut members => listed,
-        () = sleep(SILENCE) => {
+        () = sleep(SLOW_NOTICE_DELAY) => {
             let names = known.names();
             let of = if names.is_empty() { String::new() } else { format!(" of {}", names.join(", ")) };
-            (asking.tell)(format!("waiting for the cluster's database: a majority{of} must be online"));
+            (options.on_wait)(format!("waiting for the cluster's database: a majority{of} must be online"));
             members.await
         }
     };
-    listed.map_err(asked("members"))
+    listed.map_err(request_failed("members"))
 }
 
 /// Queries a member's resources and state, giving up if the member is or goes offline.
-async fn of_member(
+async fn gather_member(
     client: &Client,
     member: Member,
     has_state: bool,
-    asking: Asking<'_>,
+    options: GatherOptions<'_>,
 ) -> Result<MemberFacts, FactsError> {
     let name = member.server_name.clone();
     if member.status == "Offline" {
@@ -283,22 +283,22 @@ async fn of_member(
             match report(client, &name, has_state).await {
                 // The member that forwards the request cannot reach the target. Retry until heartbeats show whether it
                 // is offline.
-                Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => sleep(LOOK).await,
+                Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => sleep(POLL_INTERVAL).await,
                 done => return done,
             }
         }
     };
     let gone = async {
-        sleep(SILENCE).await;
-        (asking.tell)(format!("waiting for {name}, which is not responding"));
-        let deadline = Instant::now() + if is_evacuated(&member) { REBOOT } else { PATIENCE };
+        sleep(SLOW_NOTICE_DELAY).await;
+        (options.on_wait)(format!("waiting for {name}, which is not responding"));
+        let deadline = Instant::now() + if is_evacuated(&member) { EVACUATED_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
         while Instant::now() < deadline && !is_offline(client, &name).await {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
         reported = answered => {
-            let (resources, state) = reported.map_err(asked("member resources"))?;
+            let (resources, state) = reported.map_err(request_failed("member resources"))?;
             Ok(MemberFacts { member, resources: Some(resources), state })
         }
         () = gone => Ok(MemberFacts { member, resources: None, state: None }),

@@ -116,7 +116,7 @@ backend members
             port = self.port,
         );
         for (name, address) in &self.members {
-            let _ = writeln!(text, "    server {} {}", word(name, "._-"), word(address, "._-:[]"));
+            let _ = writeln!(text, "    server {} {}", escape(name, "._-"), escape(address, "._-:[]"));
         }
         text
     }
@@ -124,7 +124,7 @@ backend members
 
 /// Escapes `text` as a single configuration token. Bytes other than letters, digits and `allowed` become `_` and two
 /// hex digits.
-fn word(text: &str, allowed: &str) -> String {
+fn escape(text: &str, allowed: &str) -> String {
     let byte = |byte: u8| match byte.is_ascii_alphanumeric() || allowed.as_bytes().contains(&byte) {
         true => char::from(byte).to_string(),
         false => format!("_{byte:02x}"),
@@ -137,13 +137,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_one_word() {
-        assert_eq!(word("a b\n#", "._-"), "a_20b_0a_23");
-        assert_eq!(word("[fd00::1]:8443", "._-:[]"), "[fd00::1]:8443");
+    fn names_are_escaped() {
+        assert_eq!(escape("a b\n#", "._-"), "a_20b_0a_23");
+        assert_eq!(escape("[fd00::1]:8443", "._-:[]"), "[fd00::1]:8443");
     }
 
     #[test]
-    fn both_configurations() {
+    fn renders_both_configurations() {
         let address: IpNet = "10.0.0.100/24".parse().unwrap();
         let frontend = Frontend {
             address,

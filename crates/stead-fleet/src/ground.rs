@@ -13,23 +13,23 @@ use stead_incus::{
 use stead_placement::snapshot::{Bar, MemberName, PoolName};
 
 /// Number of requests in flight.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 
 /// The volumes of one storage pool.
 #[derive(Debug, Clone, Default)]
 pub struct Volumes {
     all: Vec<Volume>,
     /// Lookup keys: (is an instance volume, member, project, name without the snapshot suffix).
-    at: HashSet<(bool, String, String, String)>,
+    index: HashSet<(bool, String, String, String)>,
 }
 
 impl Volumes {
     pub fn new(all: Vec<Volume>) -> Self {
         let key = |v: &Volume| {
-            let of_instance = is_of_instance(v);
-            (of_instance || v.kind == "custom").then(|| {
+            let is_instance = is_instance_volume(v);
+            (is_instance || v.kind == "custom").then(|| {
                 (
-                    of_instance,
+                    is_instance,
                     v.location.clone(),
                     project_or_default(&v.project).to_owned(),
                     base(&v.name).to_owned(),
@@ -37,17 +37,17 @@ impl Volumes {
             })
         };
         let at = all.iter().filter_map(key).collect();
-        Self { all, at }
+        Self { all, index: at }
     }
 
-    fn has(&self, of_instance: bool, member: &str, project: &str, name: &str) -> bool {
-        self.at.contains(&(of_instance, member.to_owned(), project.to_owned(), name.to_owned()))
+    fn has(&self, is_instance: bool, member: &str, project: &str, name: &str) -> bool {
+        self.index.contains(&(is_instance, member.to_owned(), project.to_owned(), name.to_owned()))
     }
 }
 
 /// The storage, networks and projects of a cluster.
 #[derive(Debug, Clone, Default)]
-pub struct Ground {
+pub struct ClusterResources {
     pub pools: Vec<StoragePool>,
     /// The volumes of each member-local pool, by pool name.
     pub volumes: BTreeMap<String, Volumes>,
@@ -55,12 +55,12 @@ pub struct Ground {
     pub networks: Vec<Network>,
     pub projects: Vec<Project>,
     /// (member, interface) pairs where a member lacks the parent interface of some instance's NIC.
-    pub without_parent: BTreeSet<(String, String)>,
+    pub missing_parents: BTreeSet<(String, String)>,
     /// Decides which instances can leave their members, and which pools are shared.
     pub rules: MoveRules,
 }
 
-impl Ground {
+impl ClusterResources {
     /// Collects the resources that `instances` need on `members`, which must be online.
     pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
         let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
@@ -84,12 +84,12 @@ impl Ground {
                         Err(e) => Err(e),
                     }
                 })
-                .buffered(AT_ONCE)
+                .buffered(CONCURRENCY)
                 .try_collect()
                 .await?;
             without_parent = found.into_iter().flatten().collect();
         }
-        Ok(Self { pools, volumes, networks, projects, without_parent, rules })
+        Ok(Self { pools, volumes, networks, projects, missing_parents: without_parent, rules })
     }
 
     /// Returns whether all members can access the pool.
@@ -105,7 +105,7 @@ impl Ground {
     }
 
     /// Returns the constraint that prevents moving `instance` to `member`, if there is one.
-    pub fn bar(&self, instance: &Instance, member: &Member) -> Option<Bar> {
+    pub fn constraint(&self, instance: &Instance, member: &Member) -> Option<Bar> {
         let name = member.server_name.as_str();
         let project = project_of(instance);
         if self.projects.iter().any(|p| p.name == project && p.excludes(member)) {
@@ -124,24 +124,24 @@ impl Ground {
             }
         }
         parents(&instance.expanded_devices)
-            .find(|parent| self.without_parent.contains(&(name.to_owned(), (*parent).to_owned())))
+            .find(|parent| self.missing_parents.contains(&(name.to_owned(), (*parent).to_owned())))
             .map(|parent| Bar::Parent(parent.to_owned()))
     }
 
     /// Returns the constraint for every member that cannot accept `instance`.
-    pub fn bars(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Bar> {
+    pub fn constraints(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Bar> {
         let others = members.iter().filter(|m| m.server_name != instance.location);
-        others.filter_map(|m| Some((MemberName(m.server_name.clone()), self.bar(instance, m)?))).collect()
+        others.filter_map(|m| Some((MemberName(m.server_name.clone()), self.constraint(instance, m)?))).collect()
     }
 
     /// Finds leftover volumes: those named after an instance that is on another member. Returns (pool, volume,
     /// instance).
-    pub fn left_overs<'a>(&'a self, instances: &'a [Instance]) -> Vec<(&'a str, &'a Volume, &'a Instance)> {
+    pub fn leftover_volumes<'a>(&'a self, instances: &'a [Instance]) -> Vec<(&'a str, &'a Volume, &'a Instance)> {
         let known: HashMap<(&str, &str), &Instance> =
             instances.iter().map(|i| ((project_of(i), i.name.as_str()), i)).collect();
         let mut found = Vec::new();
         for (pool, volumes) in &self.volumes {
-            for v in volumes.all.iter().filter(|v| is_of_instance(v) && !v.name.contains('/')) {
+            for v in volumes.all.iter().filter(|v| is_instance_volume(v) && !v.name.contains('/')) {
                 let of = known.get(&(project_or_default(&v.project), v.name.as_str()));
                 if let Some(i) = of.filter(|i| !v.location.is_empty() && v.location != i.location) {
                     found.push((pool.as_str(), v, *i));
@@ -175,7 +175,7 @@ pub fn project_of(instance: &Instance) -> &str {
     project_or_default(&instance.project)
 }
 
-fn is_of_instance(volume: &Volume) -> bool {
+fn is_instance_volume(volume: &Volume) -> bool {
     matches!(volume.kind.as_str(), "container" | "virtual-machine")
 }
 
@@ -241,49 +241,49 @@ mod tests {
     }
     const ROOT: &[(&str, &str)] = &[("type", "disk"), ("path", "/"), ("pool", "local")];
 
-    fn ground(volumes: Vec<Volume>, project: &[(&str, &str)]) -> Ground {
+    fn resources(volumes: Vec<Volume>, project: &[(&str, &str)]) -> ClusterResources {
         let project = &[project, &[("features.storage.volumes", "Yes")]].concat();
-        Ground {
+        ClusterResources {
             volumes: BTreeMap::from([("local".into(), Volumes::new(volumes))]),
             projects: vec![Project { name: "p".into(), config: map(project), ..Project::default() }],
-            without_parent: BTreeSet::from([("b".into(), "br7".into())]),
-            ..Ground::default()
+            missing_parents: BTreeSet::from([("b".into(), "br7".into())]),
+            ..ClusterResources::default()
         }
     }
 
     #[test]
-    fn what_only_the_source_has_bars_the_others() {
+    fn missing_resources_exclude_members() {
         let (a, b) = (member("a", &["default"]), member("b", &["default", "east"]));
         let data: &[(&str, &str)] =
             &[("type", "disk"), ("path", "/srv"), ("pool", "local"), ("source", "data/snap")];
         let with_data = instance(&[ROOT, data]);
-        let lacking = ground(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
+        let lacking = resources(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
         let want = Bar::Volume { pool: PoolName("local".into()), name: "data".into() };
-        assert_eq!(lacking.bar(&with_data, &b), Some(want.clone()));
+        assert_eq!(lacking.constraint(&with_data, &b), Some(want.clone()));
         // A volume with the same name in another project does not count.
-        let mut foreign = volume("custom", "data", "b");
-        foreign.project = "other".into();
-        assert_eq!(ground(vec![foreign], &[]).bar(&with_data, &b), Some(want));
-        let has = ground(vec![volume("custom", "data", "b")], &[]);
-        assert_eq!(has.bar(&with_data, &b), None);
+        let mut other_project = volume("custom", "data", "b");
+        other_project.project = "other".into();
+        assert_eq!(resources(vec![other_project], &[]).constraint(&with_data, &b), Some(want));
+        let has = resources(vec![volume("custom", "data", "b")], &[]);
+        assert_eq!(has.constraint(&with_data, &b), None);
 
         let nic: &[(&str, &str)] = &[("type", "nic"), ("nictype", "macvlan"), ("parent", "br7")];
-        assert_eq!(has.bar(&instance(&[ROOT, nic]), &b), Some(Bar::Parent("br7".into())));
-        assert_eq!(has.bar(&instance(&[ROOT, nic]), &a), None);
+        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &b), Some(Bar::Parent("br7".into())));
+        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &a), None);
         let managed: &[(&str, &str)] = &[("type", "nic"), ("network", "br7")];
-        assert_eq!(has.bar(&instance(&[ROOT, managed]), &b), None);
+        assert_eq!(has.constraint(&instance(&[ROOT, managed]), &b), None);
 
         let east = [("restricted", "true"), ("restricted.cluster.groups", "east, west")];
-        assert_eq!(ground(vec![], &east).bar(&instance(&[ROOT]), &a), Some(Bar::Project("p".into())));
-        assert_eq!(ground(vec![], &east).bar(&instance(&[ROOT]), &b), None);
-        assert_eq!(ground(vec![], &east[1..]).bar(&instance(&[ROOT]), &a), None);
+        assert_eq!(resources(vec![], &east).constraint(&instance(&[ROOT]), &a), Some(Bar::Project("p".into())));
+        assert_eq!(resources(vec![], &east).constraint(&instance(&[ROOT]), &b), None);
+        assert_eq!(resources(vec![], &east[1..]).constraint(&instance(&[ROOT]), &a), None);
     }
 
     #[test]
-    fn a_name_on_two_members_is_a_left_over() {
+    fn volume_on_a_second_member_is_a_leftover() {
         let (b, c) = (member("b", &[]), member("c", &[]));
         let i = instance(&[ROOT]);
-        let g = ground(
+        let g = resources(
             vec![
                 volume("container", "c1", "a"),
                 volume("container", "c1", "b"),
@@ -293,10 +293,10 @@ mod tests {
             &[],
         );
         let left = Some(Bar::LeftOver(PoolName("local".into())));
-        assert_eq!((g.bar(&i, &b), g.bar(&i, &c)), (left.clone(), left));
-        assert_eq!(g.bar(&i, &member("d", &[])), None);
+        assert_eq!((g.constraint(&i, &b), g.constraint(&i, &c)), (left.clone(), left));
+        assert_eq!(g.constraint(&i, &member("d", &[])), None);
         let all = [i];
-        let found: Vec<_> = g.left_overs(&all).into_iter().map(|(_, v, _)| v.location.as_str()).collect();
+        let found: Vec<_> = g.leftover_volumes(&all).into_iter().map(|(_, v, _)| v.location.as_str()).collect();
         assert_eq!(found, ["b"]);
     }
 }

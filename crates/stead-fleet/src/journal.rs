@@ -5,7 +5,7 @@
 //! and to avoid members that rejected an instance for a reason that the API does not show. A file lock excludes
 //! concurrent runs.
 
-use crate::{power::Power, snapshot::Learned};
+use crate::{power::Power, snapshot::Rejections};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -29,7 +29,7 @@ const MAX_BYTES: u64 = 256 << 20;
 
 /// Time for which a member that rejected an instance is avoided. After that it is tried again, in case it has been
 /// cleaned up.
-const BARRED_S: u64 = 24 * 3600;
+const REJECTION_TTL_S: u64 = 24 * 3600;
 
 /// One line of a journal. `at_s` is Unix time, and `number` is a move's index in the plan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,10 +42,10 @@ pub enum Entry {
         plan: Plan,
         /// Restarts that earlier runs left pending.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        owed: Vec<Debt>,
+        #[serde(rename = "owed")] pending_restarts: Vec<PendingRestart>,
         /// Rejections recorded by earlier runs.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
-        barred: Vec<Barred>,
+        #[serde(rename = "barred")] rejections: Vec<Rejection>,
         at_s: u64,
     },
     /// A move has started. From here on, the instance may be stopped or in transit.
@@ -66,18 +66,18 @@ pub enum Entry {
     /// A move failed. The instance is unchanged unless the reason says otherwise.
     Failed {
         number: usize,
-        why: String,
+        #[serde(rename = "why")] reason: String,
         at_s: u64,
     },
     /// An instance that was running is stopped and could not be started.
-    Owed(Debt),
+    #[serde(rename = "owed")] RestartPending(PendingRestart),
     /// A pending restart is resolved: the instance is running again or no longer exists.
-    Paid {
+    #[serde(rename = "paid")] RestartResolved {
         instance: InstanceId,
         at_s: u64,
     },
     /// A member rejected an instance.
-    Barred(Barred),
+    #[serde(rename = "barred")] Rejected(Rejection),
     /// The cause of a rejection has been removed.
     Cleared {
         instance: InstanceId,
@@ -91,11 +91,11 @@ pub enum Entry {
 }
 
 impl Stored for Entry {
-    const FORMAT: Format = Format::new("rebalance journal").migrations(&[running_becomes_power]);
+    const FORMAT: Format = Format::new("rebalance journal").migrations(&[migrate_running_to_power]);
 }
 
 /// Migrates version 1 to version 2, which replaces the boolean `running` with `power`.
-fn running_becomes_power(entry: &mut Map<String, Value>) {
+fn migrate_running_to_power(entry: &mut Map<String, Value>) {
     if let Some(Value::Bool(running)) = entry.shift_remove("running") {
         entry.insert("power".to_owned(), if running { "running" } else { "stopped" }.into());
     }
@@ -104,7 +104,7 @@ fn running_becomes_power(entry: &mut Map<String, Value>) {
 /// An instance that a move left stopped and that must be started again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Debt {
+pub struct PendingRestart {
     pub instance: InstanceId,
     /// The member on which the instance was running.
     pub home: MemberName,
@@ -114,7 +114,7 @@ pub struct Debt {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
     /// The reason why the instance could not be started.
-    pub why: String,
+    #[serde(rename = "why")] pub reason: String,
     /// The instance was still running when its shutdown timed out, and may stop later.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,
@@ -125,33 +125,33 @@ pub struct Debt {
 /// A member's refusal to accept an instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Barred {
+pub struct Rejection {
     pub instance: InstanceId,
     pub member: MemberName,
-    pub bar: Bar,
+    #[serde(rename = "bar")] pub constraint: Bar,
     /// Unix time.
     pub at_s: u64,
 }
 
 /// The work that earlier runs left in the journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Past {
-    pub unfinished: Vec<Unfinished>,
-    pub owed: Vec<Debt>,
-    pub barred: Vec<Barred>,
+pub struct JournalState {
+    pub unfinished: Vec<UnfinishedMove>,
+    pub pending_restarts: Vec<PendingRestart>,
+    pub rejections: Vec<Rejection>,
 }
 
-impl Past {
+impl JournalState {
     /// Returns the rejections that are still in effect at the Unix time `now_s`.
-    pub fn learned(&self, now_s: u64) -> Learned {
-        let fresh = self.barred.iter().filter(|b| now_s.saturating_sub(b.at_s) < BARRED_S);
-        fresh.map(|b| ((b.instance.clone(), b.member.clone()), b.bar.clone())).collect()
+    pub fn active_rejections(&self, now_s: u64) -> Rejections {
+        let fresh = self.rejections.iter().filter(|b| now_s.saturating_sub(b.at_s) < REJECTION_TTL_S);
+        fresh.map(|b| ((b.instance.clone(), b.member.clone()), b.constraint.clone())).collect()
     }
 }
 
 /// A move that an earlier run started but did not finish.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished {
+pub struct UnfinishedMove {
     /// The move's index in that run's plan.
     pub number: usize,
     pub planned: Move,
@@ -202,19 +202,19 @@ pub struct Journal {
 
 impl Journal {
     /// Reads the journal of `cluster` in `dir` without taking its lock.
-    pub fn peek(dir: &Path, cluster: &str) -> Result<Past, JournalError> {
+    pub fn peek(dir: &Path, cluster: &str) -> Result<JournalState, JournalError> {
         let path = path(dir, cluster);
         let file = match File::open(&path) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(Past::default()),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(JournalState::default()),
             file => file.at("open", &path)?,
         };
         let mut text = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut text).at("read", &path)?;
-        past(&text[..whole(&text)], &path, cluster)
+        replay(&text[..complete_len(&text)], &path, cluster)
     }
 
     /// Opens and locks the journal of `cluster` in `dir`, and returns the work that earlier runs left.
-    pub fn open(dir: &Path, cluster: &str) -> Result<(Self, Past), JournalError> {
+    pub fn open(dir: &Path, cluster: &str) -> Result<(Self, JournalState), JournalError> {
         let path = path(dir, cluster);
         fs::create_dir_all(dir).at("create directory", dir)?;
         let mut file = OpenOptions::new()
@@ -231,12 +231,12 @@ impl Journal {
         let mut text = Vec::new();
         (&mut file).take(MAX_BYTES).read_to_end(&mut text).at("read", &path)?;
         // A line truncated by a power failure can be dropped, because its action starts only after the line is on disk.
-        let whole = whole(&text);
-        let past = past(&text[..whole], &path, cluster)?;
-        if whole < text.len() {
-            file.set_len(whole as u64).at("truncate", &path)?;
+        let complete = complete_len(&text);
+        let state = replay(&text[..complete], &path, cluster)?;
+        if complete < text.len() {
+            file.set_len(complete as u64).at("truncate", &path)?;
         }
-        Ok((Self { path, file }, past))
+        Ok((Self { path, file }, state))
     }
 
     /// Starts a new run. Of the earlier entries, only the given pending restarts and rejections are carried over.
@@ -244,15 +244,15 @@ impl Journal {
         &mut self,
         cluster: &str,
         plan: &Plan,
-        owed: Vec<Debt>,
-        barred: Vec<Barred>,
+        pending_restarts: Vec<PendingRestart>,
+        rejections: Vec<Rejection>,
         at_s: u64,
     ) -> Result<(), JournalError> {
         // With pending restarts, append instead of truncating, so that a crash here cannot lose them.
-        if owed.is_empty() {
+        if pending_restarts.is_empty() {
             self.file.set_len(0).and_then(|()| self.file.seek(SeekFrom::Start(0))).at("truncate", &self.path)?;
         }
-        self.write(&Entry::Run { cluster: cluster.to_owned(), plan: plan.clone(), owed, barred, at_s })
+        self.write(&Entry::Run { cluster: cluster.to_owned(), plan: plan.clone(), pending_restarts, rejections, at_s })
     }
 
     /// Appends an entry and syncs it to disk.
@@ -274,17 +274,17 @@ fn path(dir: &Path, cluster: &str) -> PathBuf {
 }
 
 /// Returns the length of `text` up to and including its last newline.
-fn whole(text: &[u8]) -> usize {
+fn complete_len(text: &[u8]) -> usize {
     text.iter().rposition(|b| *b == b'\n').map_or(0, |n| n + 1)
 }
 
-fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
+fn replay(text: &[u8], path: &Path, cluster: &str) -> Result<JournalState, JournalError> {
     let mut moves: Vec<Move> = Vec::new();
     let mut begun: BTreeMap<usize, (Power, Option<String>)> = BTreeMap::new();
-    let mut debts: BTreeMap<InstanceId, Debt> = BTreeMap::new();
-    let mut bars: BTreeMap<(InstanceId, MemberName), Barred> = BTreeMap::new();
-    let of_debt = |d: Debt| (d.instance.clone(), d);
-    let of_bar = |b: Barred| ((b.instance.clone(), b.member.clone()), b);
+    let mut restarts: BTreeMap<InstanceId, PendingRestart> = BTreeMap::new();
+    let mut rejected: BTreeMap<(InstanceId, MemberName), Rejection> = BTreeMap::new();
+    let of_debt = |d: PendingRestart| (d.instance.clone(), d);
+    let of_bar = |b: Rejection| ((b.instance.clone(), b.member.clone()), b);
     for (n, line) in text.split(|b| *b == b'\n').enumerate().filter(|(_, l)| !l.is_empty()) {
         let entry = format::decode(line).map_err(|source| JournalError::Damaged {
             path: path.to_owned(),
@@ -295,11 +295,11 @@ fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
             Entry::Run { cluster: of, .. } if of != cluster => {
                 return Err(JournalError::OtherCluster(path.to_owned()));
             }
-            Entry::Run { plan, owed, barred, .. } => {
+            Entry::Run { plan, pending_restarts, rejections, .. } => {
                 moves = plan.moves;
                 begun.clear();
-                debts = owed.into_iter().map(of_debt).collect();
-                bars = barred.into_iter().map(of_bar).collect();
+                restarts = pending_restarts.into_iter().map(of_debt).collect();
+                rejected = rejections.into_iter().map(of_bar).collect();
             }
             Entry::Begun { number, power, uuid, .. } => {
                 // If a move was started twice, keep the original power state, unless the instance was started in
@@ -311,37 +311,37 @@ fn past(text: &[u8], path: &Path, cluster: &str) -> Result<Past, JournalError> {
             Entry::Done { number, .. } => {
                 begun.remove(&number);
                 if let Some(done) = moves.get(number) {
-                    debts.remove(&done.instance);
+                    restarts.remove(&done.instance);
                 }
             }
             Entry::Failed { number, .. } => {
                 begun.remove(&number);
             }
-            Entry::Owed(debt) => {
-                begun.retain(|n, _| moves.get(*n).is_none_or(|m| m.instance != debt.instance));
-                debts.extend([of_debt(debt)]);
+            Entry::RestartPending(restart) => {
+                begun.retain(|n, _| moves.get(*n).is_none_or(|m| m.instance != restart.instance));
+                restarts.extend([of_debt(restart)]);
             }
-            Entry::Paid { instance, .. } => {
-                debts.remove(&instance);
+            Entry::RestartResolved { instance, .. } => {
+                restarts.remove(&instance);
             }
-            Entry::Barred(barred) => bars.extend([of_bar(barred)]),
+            Entry::Rejected(rejections) => rejected.extend([of_bar(rejections)]),
             Entry::Cleared { instance, member, .. } => {
-                bars.remove(&(instance, member));
+                rejected.remove(&(instance, member));
             }
             Entry::Ended { .. } => {}
         }
     }
     let unfinished = begun.into_iter().filter_map(|(number, (power, uuid))| {
-        Some(Unfinished { number, planned: moves.get(number)?.clone(), power, uuid })
+        Some(UnfinishedMove { number, planned: moves.get(number)?.clone(), power, uuid })
     });
-    Ok(Past {
+    Ok(JournalState {
         unfinished: unfinished.collect(),
-        owed: debts.into_values().collect(),
-        barred: bars.into_values().collect(),
+        pending_restarts: restarts.into_values().collect(),
+        rejections: rejected.into_values().collect(),
     })
 }
 
-impl Unfinished {
+impl UnfinishedMove {
     pub fn instance(&self) -> &InstanceId {
         &self.planned.instance
     }
@@ -367,11 +367,11 @@ mod tests {
     }
 
     #[test]
-    fn tells_what_was_on_its_way() {
+    fn reports_unfinished_moves() {
         let dir = tempfile::tempdir().unwrap();
         let plan = a_plan();
         let (mut journal, before) = Journal::open(dir.path(), "f00").unwrap();
-        assert_eq!(before, Past::default());
+        assert_eq!(before, JournalState::default());
         journal.begin("f00", &plan, vec![], vec![], 1).unwrap();
         let uuid = Some("5eed".to_owned());
         journal
@@ -382,7 +382,7 @@ mod tests {
 
         let (mut journal, left) = Journal::open(dir.path(), "f00").unwrap();
         assert_eq!(Journal::peek(dir.path(), "f00").unwrap(), left, "peek must not need the lock");
-        let want = Unfinished { number: 0, planned: plan.moves[0].clone(), power: Power::Frozen, uuid };
+        let want = UnfinishedMove { number: 0, planned: plan.moves[0].clone(), power: Power::Frozen, uuid };
         assert_eq!(left.unfinished, [want]);
         // The resuming run starts the move again, with the instance already stopped.
         journal.write(&Entry::Begun { number: 0, power: Power::Stopped, uuid: None, at_s: 3 }).unwrap();
@@ -391,20 +391,20 @@ mod tests {
         assert_eq!(left.unfinished[0].power, Power::Frozen);
         journal.write(&Entry::Done { number: 0, at_s: 4 }).unwrap();
         drop(journal);
-        assert_eq!(Journal::open(dir.path(), "f00").unwrap().1, Past::default());
+        assert_eq!(Journal::open(dir.path(), "f00").unwrap().1, JournalState::default());
     }
 
     #[test]
-    fn debts_are_kept_until_they_are_paid() {
+    fn pending_restarts_persist_until_resolved() {
         let dir = tempfile::tempdir().unwrap();
         let plan = a_plan();
         let m = &plan.moves[0];
-        let debt = Debt {
+        let restart = PendingRestart {
             instance: m.instance.clone(),
             home: m.from.clone(),
             power: Power::Running,
             uuid: None,
-            why: "no such network".into(),
+            reason: "no such network".into(),
             shutting_down: false,
             at_s: 3,
         };
@@ -412,78 +412,78 @@ mod tests {
         let (mut journal, _) = open();
         journal.begin("f00", &plan, vec![], vec![], 1).unwrap();
         journal.write(&Entry::Begun { number: 0, power: Power::Running, uuid: None, at_s: 2 }).unwrap();
-        journal.write(&Entry::Owed(debt.clone())).unwrap();
+        journal.write(&Entry::RestartPending(restart.clone())).unwrap();
         journal.write(&Entry::Ended { at_s: 4 }).unwrap();
         drop(journal);
-        let (mut journal, past) = open();
-        assert_eq!((past.unfinished.len(), past.owed.as_slice()), (0, &[debt.clone()][..]));
+        let (mut journal, state) = open();
+        assert_eq!((state.unfinished.len(), state.pending_restarts.as_slice()), (0, &[restart.clone()][..]));
         // A power failure truncates the first entry of the next run.
-        journal.begin("f00", &plan, past.owed, vec![], 5).unwrap();
+        journal.begin("f00", &plan, state.pending_restarts, vec![], 5).unwrap();
         drop(journal);
         let path = dir.path().join("f00.journal");
         let text = fs::read(&path).unwrap();
         fs::write(&path, &text[..text.len() - 9]).unwrap();
-        assert_eq!(open().1.owed.as_slice(), std::slice::from_ref(&debt));
+        assert_eq!(open().1.pending_restarts.as_slice(), std::slice::from_ref(&restart));
         fs::write(&path, &text).unwrap();
-        let (mut journal, past) = open();
-        assert_eq!(past.owed, [debt]);
-        journal.write(&Entry::Paid { instance: m.instance.clone(), at_s: 6 }).unwrap();
+        let (mut journal, state) = open();
+        assert_eq!(state.pending_restarts, [restart]);
+        journal.write(&Entry::RestartResolved { instance: m.instance.clone(), at_s: 6 }).unwrap();
         drop(journal);
-        assert_eq!(open().1.owed, []);
+        assert_eq!(open().1.pending_restarts, []);
     }
 
     #[test]
-    fn members_that_refused_are_remembered_for_a_day() {
+    fn rejections_expire_after_a_day() {
         let dir = tempfile::tempdir().unwrap();
         let plan = a_plan();
         let m = &plan.moves[0];
         let bar = Bar::LeftOver("default".into());
-        let barred =
-            Barred { instance: m.instance.clone(), member: m.to.clone(), bar: bar.clone(), at_s: 100 };
+        let rejections =
+            Rejection { instance: m.instance.clone(), member: m.to.clone(), constraint: bar.clone(), at_s: 100 };
         let open = || Journal::open(dir.path(), "f00").unwrap();
         let (mut journal, _) = open();
         journal.begin("f00", &plan, vec![], vec![], 1).unwrap();
-        journal.write(&Entry::Barred(barred)).unwrap();
+        journal.write(&Entry::Rejected(rejections)).unwrap();
         drop(journal);
-        let (mut journal, past) = open();
+        let (mut journal, state) = open();
         let key = (m.instance.clone(), m.to.clone());
-        assert_eq!(past.learned(100), Learned::from([(key, bar)]));
-        assert_eq!(past.learned(100 + BARRED_S), Learned::new());
-        journal.begin("f00", &plan, vec![], past.barred, 2).unwrap();
+        assert_eq!(state.active_rejections(100), Rejections::from([(key, bar)]));
+        assert_eq!(state.active_rejections(100 + REJECTION_TTL_S), Rejections::new());
+        journal.begin("f00", &plan, vec![], state.rejections, 2).unwrap();
         drop(journal);
-        assert_eq!(open().1.barred.len(), 1);
+        assert_eq!(open().1.rejections.len(), 1);
         let cleared = Entry::Cleared { instance: m.instance.clone(), member: m.to.clone(), at_s: 3 };
         open().0.write(&cleared).unwrap();
-        assert_eq!(open().1.barred, []);
+        assert_eq!(open().1.rejections, []);
     }
 
     #[test]
-    fn a_line_cut_short_is_no_line_and_nonsense_is_an_error() {
+    fn truncated_line_is_dropped_and_invalid_line_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, _) = Journal::open(dir.path(), "f00").unwrap();
         journal.begin("f00", &a_plan(), vec![], vec![], 1).unwrap();
         drop(journal);
         let path = dir.path().join("f00.journal");
-        let whole = fs::read(&path).unwrap();
-        let torn = [&whole[..], br#"{"event":"begun","num"#].concat();
+        let complete = fs::read(&path).unwrap();
+        let torn = [&complete[..], br#"{"event":"begun","num"#].concat();
         fs::write(&path, torn).unwrap();
         let (mut journal, left) = Journal::open(dir.path(), "f00").unwrap();
-        assert_eq!(left, Past::default());
+        assert_eq!(left, JournalState::default());
         journal.write(&Entry::Ended { at_s: 2 }).unwrap();
         drop(journal);
-        assert!(fs::read(&path).unwrap().starts_with(&whole));
+        assert!(fs::read(&path).unwrap().starts_with(&complete));
         assert!(Journal::open(dir.path(), "f00").is_ok());
 
         let unknown = br#"{"event":"ended","at_s":2,"of":"a later version"}"#;
-        fs::write(&path, [&whole[..], unknown, b"\n"].concat()).unwrap();
+        fs::write(&path, [&complete[..], unknown, b"\n"].concat()).unwrap();
         let error = Journal::open(dir.path(), "f00").unwrap_err();
         assert!(stead_os::chain(&error).contains("unknown field `of`"), "{error}");
         assert!(stead_os::chain(&error).contains("upgrade Stead") && error.hint().is_none(), "{error}");
-        fs::write(&path, [&whole[..], b"{}\n"].concat()).unwrap();
+        fs::write(&path, [&complete[..], b"{}\n"].concat()).unwrap();
         let error = Journal::open(dir.path(), "f00").unwrap_err();
         assert!(matches!(error, JournalError::Damaged { line: 2, .. }), "{error}");
         fs::copy(&path, dir.path().join("f11.journal")).unwrap();
-        fs::write(dir.path().join("f11.journal"), whole).unwrap();
+        fs::write(dir.path().join("f11.journal"), complete).unwrap();
         assert!(matches!(Journal::open(dir.path(), "f11"), Err(JournalError::OtherCluster(_))));
     }
 }

@@ -19,15 +19,15 @@ use stead_os::{PathContext, PathError};
 /// The server configuration key that holds the lock.
 pub const KEY: &str = "user.stead.lock";
 /// Maximum number of attempts if the key disappears after being written.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// Delay before the read-back, long enough for a competing write that was based on the earlier value to arrive.
-const SETTLE: Duration = Duration::from_millis(300);
+const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
 /// Time allowed for a member's daemon to shut down. The cluster rejects configuration changes during that time.
-const SHUTS_DOWN: Duration = Duration::from_secs(90);
+const MEMBER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Start of the engines' error message when a member did not accept a configuration change.
-const UNTOLD: &str = "failed to notify peer";
+const PEER_NOTIFY_FAILED: &str = "failed to notify peer";
 
 /// The holder of a cluster lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct Holder {
     /// `user@host`.
     pub by: String,
     /// The operation, such as `upgrade`.
-    pub doing: String,
+    #[serde(rename = "doing")] pub operation: String,
     pub since: Timestamp,
     /// Identifies the holder's state directory.
     pub id: String,
@@ -47,20 +47,20 @@ impl Stored for Holder {
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    #[error("the cluster is locked by {} since {} ({})", .0.by, .0.since.strftime("%F %T UTC"), .0.doing)]
+    #[error("the cluster is locked by {} since {} ({})", .0.by, .0.since.strftime("%F %T UTC"), .0.operation)]
     Held(Holder),
     /// The lock was written by a newer release.
     #[error("cannot read {KEY}")]
     Newer(#[source] NewerFormat),
     #[error("another command on this host is changing this cluster and holds the lock on {}", .0.display())]
-    Here(PathBuf),
-    #[error("the cluster lock was written {TRIES} times but disappeared each time")]
+    HeldLocally(PathBuf),
+    #[error("the cluster lock was written {MAX_ATTEMPTS} times but disappeared each time")]
     Vanishes,
     #[error(transparent)]
     File(#[from] PathError),
-    #[error("cannot {what} the cluster lock")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action} the cluster lock")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -69,15 +69,15 @@ pub enum LockError {
 impl LockError {
     /// Returns whether the lock is free but cannot be written, because the cluster rejects configuration changes while
     /// a member's daemon is starting.
-    pub fn is_for_nobody(&self) -> bool {
-        matches!(self, Self::Ask { source, .. } if source.code() == Some(503) && source.to_string().contains(UNTOLD))
+    pub fn is_unwritable(&self) -> bool {
+        matches!(self, Self::Request { source, .. } if source.code() == Some(503) && source.to_string().contains(PEER_NOTIFY_FAILED))
     }
 }
 
 impl Failure for LockError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
             _ => FailureKind::Failed,
         }
     }
@@ -86,13 +86,13 @@ impl Failure for LockError {
             Self::Held(_) => {
                 Some("if that command is no longer running and will not be resumed, pass --take-over".into())
             }
-            Self::Here(_) => Some("wait for it to finish, or stop it and rerun this command to resume its work".into()),
+            Self::HeldLocally(_) => Some("wait for it to finish, or stop it and rerun this command to resume its work".into()),
             Self::Vanishes => Some(format!("another program is overwriting the server configuration; make it preserve {KEY}")),
-            Self::Ask { source, .. } if matches!(**source, Error::Timeout { .. }) => Some(
+            Self::Request { source, .. } if matches!(**source, Error::Timeout { .. }) => Some(
                 "the cluster rejects configuration changes while a member's daemon hangs; find that member \
                  with `stead fleet health` and stop its daemon".into(),
             ),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
             Self::File(_) | Self::Newer(_) => None,
         }
     }
@@ -106,7 +106,7 @@ pub struct Claim<'a> {
     /// `user@host`.
     pub by: &'a str,
     /// The operation, such as `upgrade`.
-    pub doing: &'a str,
+    pub operation: &'a str,
     pub now: Timestamp,
     /// Take the lock even if another operator holds it.
     pub take_over: bool,
@@ -117,48 +117,48 @@ pub struct Claim<'a> {
 pub struct Lock {
     holder: Holder,
     /// The lock file on this host, released on drop.
-    _here: stead_files::Lock,
+    _local: stead_files::Lock,
 }
 
 impl Lock {
-    pub async fn take(client: &Client, claim: Claim<'_>) -> Result<Self, LockError> {
-        let server = client.server_info().await.map_err(asking("read"))?;
-        let here = here(claim.directory, &server.environment.certificate_fingerprint)?;
-        let id = own_id(claim.directory)?;
-        let holder = Holder { by: claim.by.into(), doing: claim.doing.into(), since: claim.now, id };
+    pub async fn acquire(client: &Client, claim: Claim<'_>) -> Result<Self, LockError> {
+        let server = client.server_info().await.map_err(request_failed("read"))?;
+        let local = lock_locally(claim.directory, &server.environment.certificate_fingerprint)?;
+        let id = operator_id(claim.directory)?;
+        let holder = Holder { by: claim.by.into(), operation: claim.operation.into(), since: claim.now, id };
         // Reuse an interrupted run's lock without writing it. No setting can be written while a member waits for an
         // engine upgrade.
-        let config = client.server().await.map_err(asking("read"))?.value.config;
+        let config = client.server().await.map_err(request_failed("read"))?.value.config;
         if let Some(Err(FormatError::Newer(newer))) = config.get(KEY).map(format::decode::<Holder>) {
             return Err(LockError::Newer(newer));
         }
-        let left = held(&config);
-        if let Some(holder) = left.filter(|left| (&left.id, &left.doing) == (&holder.id, &holder.doing)) {
-            return Ok(Self { holder, _here: here });
+        let existing = current_holder(&config);
+        if let Some(holder) = existing.filter(|existing| (&existing.id, &existing.operation) == (&holder.id, &holder.operation)) {
+            return Ok(Self { holder, _local: local });
         }
         let text = format::encode(&holder).expect("a lock holder always serializes").to_string();
         let wanted = Config::from([(KEY.to_owned(), text)]);
-        let taken = |now: &Config| match held(now) {
+        let taken = |now: &Config| match current_holder(now) {
             Some(other) if other.id != holder.id && !claim.take_over => None,
             now => (now.as_ref() != Some(&holder)).then(|| wanted.clone()),
         };
         let write_and_read = async || {
-            write(client, taken).await.map_err(asking("acquire"))?;
-            tokio::time::sleep(SETTLE).await;
-            Ok(held(&client.server().await.map_err(asking("read"))?.value.config))
+            write(client, taken).await.map_err(request_failed("acquire"))?;
+            tokio::time::sleep(SETTLE_DELAY).await;
+            Ok(current_holder(&client.server().await.map_err(request_failed("read"))?.value.config))
         };
         confirm(&holder, write_and_read).await?;
-        Ok(Self { holder, _here: here })
+        Ok(Self { holder, _local: local })
     }
 
     /// Releases the lock unless another operator has taken it over. If this fails, the next run from this state
     /// directory reuses the lock.
-    pub async fn give_back(self, client: &Client) -> Result<(), LockError> {
-        let given_back = |now: &Config| {
-            let is_ours = held(now).as_ref() == Some(&self.holder);
-            is_ours.then(|| Config::from([(KEY.to_owned(), String::new())]))
+    pub async fn release(self, client: &Client) -> Result<(), LockError> {
+        let cleared = |now: &Config| {
+            let is_still_held = current_holder(now).as_ref() == Some(&self.holder);
+            is_still_held.then(|| Config::from([(KEY.to_owned(), String::new())]))
         };
-        write(client, given_back).await.map_err(asking("release"))
+        write(client, cleared).await.map_err(request_failed("release"))
     }
 }
 
@@ -168,8 +168,8 @@ async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> 
     let began = Instant::now();
     loop {
         match client.change_config(&changed).await {
-            Err(Error::Api { message, .. }) if message.contains(UNTOLD) && began.elapsed() < SHUTS_DOWN => {
-                tokio::time::sleep(SETTLE).await;
+            Err(Error::Api { message, .. }) if message.contains(PEER_NOTIFY_FAILED) && began.elapsed() < MEMBER_SHUTDOWN_TIMEOUT => {
+                tokio::time::sleep(SETTLE_DELAY).await;
             }
             done => return done,
         }
@@ -181,7 +181,7 @@ async fn confirm(
     holder: &Holder,
     write_and_read: impl AsyncFn() -> Result<Option<Holder>, LockError>,
 ) -> Result<(), LockError> {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match write_and_read().await? {
             Some(now) if now == *holder => return Ok(()),
             Some(other) => return Err(LockError::Held(other)),
@@ -191,31 +191,31 @@ async fn confirm(
     Err(LockError::Vanishes)
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> LockError {
-    move |e| LockError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> LockError {
+    move |e| LockError::Request { action, source: Box::new(e) }
 }
 
 /// Returns the lock's current holder. An unreadable value still counts as a lock, since another release may have
 /// written it.
-pub fn held(config: &Config) -> Option<Holder> {
+pub fn current_holder(config: &Config) -> Option<Holder> {
     let text = config.get(KEY).filter(|text| !text.is_empty())?;
     Some(format::decode(text).unwrap_or_else(|_| Holder {
         by: "an unknown operator".into(),
-        doing: text.chars().take(80).collect(),
+        operation: text.chars().take(80).collect(),
         since: Timestamp::UNIX_EPOCH,
         id: String::new(),
     }))
 }
 
 /// Takes the lock file that excludes other runs on this host.
-fn here(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError> {
+fn lock_locally(directory: &Path, cluster: &str) -> Result<stead_files::Lock, LockError> {
     stead_files::private_dir(directory).at("create directory", directory)?;
     let path = directory.join(format!("{cluster}.lock"));
-    stead_files::Lock::take(&path, Duration::ZERO).at("lock", &path)?.ok_or(LockError::Here(path))
+    stead_files::Lock::take(&path, Duration::ZERO).at("lock", &path)?.ok_or(LockError::HeldLocally(path))
 }
 
 /// Returns the ID of this state directory, creating it on first use. Later runs use it to recognize their own lock.
-fn own_id(directory: &Path) -> Result<String, LockError> {
+fn operator_id(directory: &Path) -> Result<String, LockError> {
     let path = directory.join("operator.json");
     if let Some(Plain(id)) = stead_files::read_json(&path).at("read", &path)? {
         return Ok(id);
@@ -234,27 +234,27 @@ mod tests {
     use stead_testkit::fake::{Fake, Fault};
 
     fn claim<'a>(directory: &'a tempfile::TempDir, by: &'a str) -> Claim<'a> {
-        Claim { directory: directory.path(), by, doing: "upgrade", now: Timestamp::now(), take_over: false }
+        Claim { directory: directory.path(), by, operation: "upgrade", now: Timestamp::now(), take_over: false }
     }
 
     #[tokio::test]
-    async fn a_lock_that_is_never_read_back_is_not_taken() {
+    async fn lock_is_not_acquired_until_read_back() {
         let ann =
-            Holder { by: "ann".into(), doing: String::new(), since: Timestamp::UNIX_EPOCH, id: "a".into() };
+            Holder { by: "ann".into(), operation: String::new(), since: Timestamp::UNIX_EPOCH, id: "a".into() };
         let never = confirm(&ann, async || Ok(None)).await;
         assert!(matches!(never, Err(LockError::Vanishes)), "{never:?}");
         let tries = Cell::new(0);
-        let at_last = async || Ok((tries.replace(tries.get() + 1) == TRIES - 1).then(|| ann.clone()));
+        let at_last = async || Ok((tries.replace(tries.get() + 1) == MAX_ATTEMPTS - 1).then(|| ann.clone()));
         confirm(&ann, at_last).await.unwrap();
     }
 
     #[tokio::test]
-    async fn a_member_that_shuts_down_is_waited_for() {
+    async fn acquire_waits_for_a_member_that_is_shutting_down() {
         let (fake, dir) = (Fake::cluster(Dialect::Incus, 3).start(), tempfile::tempdir().unwrap());
         let message =
             "failed to notify peer 10.0.0.4:8443: Failed to begin transaction: sql: database is closed";
         fake.inject(Fault::Refuse { request: "PATCH /1.0".into(), code: 500, message: message.into() }, 2);
-        Lock::take(&fake.client(), claim(&dir, "ann")).await.unwrap();
+        Lock::acquire(&fake.client(), claim(&dir, "ann")).await.unwrap();
     }
 
     #[tokio::test]
@@ -262,28 +262,28 @@ mod tests {
         let fake = Fake::cluster(Dialect::Incus, 3).start();
         let (client, [ann, bob]) = (fake.client(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
         let (a, b) = (claim(&ann, "ann"), claim(&bob, "bob"));
-        let (lock, named, winner, loser) = match tokio::join!(Lock::take(&client, a), Lock::take(&client, b))
+        let (lock, named, winner, loser) = match tokio::join!(Lock::acquire(&client, a), Lock::acquire(&client, b))
         {
             (Ok(lock), Err(LockError::Held(named))) => (lock, named, a, b),
             (Err(LockError::Held(named)), Ok(lock)) => (lock, named, b, a),
             both => panic!("{both:?}"),
         };
         assert_eq!(named.by, winner.by);
-        assert!(matches!(Lock::take(&client, winner).await, Err(LockError::Here(_))));
+        assert!(matches!(Lock::acquire(&client, winner).await, Err(LockError::HeldLocally(_))));
 
         // An interrupted run keeps the lock for its state directory.
         drop(lock);
-        assert!(matches!(Lock::take(&client, loser).await, Err(LockError::Held(_))));
+        assert!(matches!(Lock::acquire(&client, loser).await, Err(LockError::Held(_))));
         let (request, message) = ("PATCH /1.0".to_owned(), "no setting can be changed".to_owned());
         fake.inject(Fault::Refuse { request, code: 500, message }, 1);
-        let continued = Lock::take(&client, winner).await.unwrap();
+        let continued = Lock::acquire(&client, winner).await.unwrap();
         client.change_config(|_| Some(Config::new())).await.unwrap_err();
 
-        let taken_over = Lock::take(&client, Claim { take_over: true, ..loser }).await.unwrap();
-        let holder = async || held(&client.server().await.unwrap().value.config).map(|holder| holder.by);
-        continued.give_back(&client).await.unwrap();
+        let taken_over = Lock::acquire(&client, Claim { take_over: true, ..loser }).await.unwrap();
+        let holder = async || current_holder(&client.server().await.unwrap().value.config).map(|holder| holder.by);
+        continued.release(&client).await.unwrap();
         assert_eq!(holder().await.as_deref(), Some(loser.by));
-        taken_over.give_back(&client).await.unwrap();
+        taken_over.release(&client).await.unwrap();
         assert_eq!(holder().await, None);
     }
 }

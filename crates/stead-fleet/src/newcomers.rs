@@ -22,7 +22,7 @@ use stead_placement::{
 };
 
 #[derive(Debug, thiserror::Error)]
-pub enum NewcomersError {
+pub enum NewInstanceError {
     #[error("profile {profile} not found in project {project}")]
     NoProfile {
         project: String,
@@ -36,27 +36,27 @@ pub enum NewcomersError {
     /// The new instances conflict with existing ones, for example because a name is taken.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
 }
 
-impl Failure for NewcomersError {
+impl Failure for NewInstanceError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::NoProfile { .. } | Self::Amount { .. } => FailureKind::BadInput,
             Self::Snapshot(source) => source.failure_kind(),
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
         }
     }
 }
 
 /// The options shared by a batch of new instances. They correspond to those of `incus launch`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Asked {
+pub struct LaunchOptions {
     pub kind: InstanceKind,
     /// Defaults to the architecture of the member that handles the request.
     pub architecture: Option<String>,
@@ -71,9 +71,9 @@ pub struct Asked {
     pub cluster_group: Option<String>,
 }
 
-impl Asked {
+impl LaunchOptions {
     /// Validates limits and sizes. The engines would reject invalid values, and the planner would ignore them.
-    pub fn check(&self) -> Result<(), NewcomersError> {
+    pub fn check(&self) -> Result<(), NewInstanceError> {
         let is_amount = |key: &str, value: &str| match key {
             "limits.memory" => amounts::memory_mib(value, 1).is_some(),
             "limits.cpu" => amounts::cpu_milli(value).is_some(),
@@ -90,7 +90,7 @@ impl Asked {
         for (key, value) in settings.chain(sizes) {
             let setting = key.rsplit(',').next().unwrap_or(&key);
             if !value.is_empty() && !is_amount(setting, value) {
-                return Err(NewcomersError::Amount { key, value: value.clone() });
+                return Err(NewInstanceError::Amount { key, value: value.clone() });
             }
         }
         Ok(())
@@ -104,34 +104,34 @@ pub async fn place(
     mut facts: Facts,
     policy: &Policy,
     names: &[String],
-    asked: &Asked,
-    memory: &Path,
+    options: &LaunchOptions,
+    cache_dir: &Path,
     shell: &dyn Shell,
-) -> Result<Placement, NewcomersError> {
-    facts.usage = usage::measure(client, &facts, policy, &NoShell, Some(memory)).await;
-    let mut batch = newcomers(client, &facts, names, asked).await?;
-    contract::admit(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
+) -> Result<Placement, NewInstanceError> {
+    facts.usage = usage::measure(client, &facts, policy, &NoShell, Some(cache_dir)).await;
+    let mut batch = workloads(client, &facts, names, options).await?;
+    contract::add_constraints(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
     Ok(stead_placement::place(&snapshot::snapshot(&facts), policy, &batch)?)
 }
 
 /// Converts the batch into workloads for the planner.
-async fn newcomers(
+async fn workloads(
     client: &Client,
     facts: &Facts,
     names: &[String],
-    asked: &Asked,
-) -> Result<Vec<Workload>, NewcomersError> {
-    let profiles = profiles(client, asked).await?;
-    let server = client.server_info().await.map_err(ask("get the server's architectures"))?;
+    options: &LaunchOptions,
+) -> Result<Vec<Workload>, NewInstanceError> {
+    let profiles = profiles(client, options).await?;
+    let server = client.server_info().await.map_err(request_failed("get the server's architectures"))?;
     let native = server.environment.architectures.first().cloned();
-    let architecture = asked.architecture.clone().or(native).unwrap_or_default();
-    let (config, devices) = expanded(&profiles, asked);
+    let architecture = options.architecture.clone().or(native).unwrap_or_default();
+    let (config, devices) = expanded(&profiles, options);
     // Resolve a memory percentage against the largest member, so that it is never underestimated.
     let largest =
         facts.members.iter().filter_map(|m| m.resources.as_ref()).map(|r| r.memory.total >> 20).max();
     let workload = |name: &String| {
-        let id = InstanceId { project: asked.project.clone(), name: name.clone() };
-        snapshot::workload(id, asked.kind, &architecture, &config, &devices, largest.unwrap_or(0))
+        let id = InstanceId { project: options.project.clone(), name: name.clone() };
+        snapshot::workload(id, options.kind, &architecture, &config, &devices, largest.unwrap_or(0))
     };
     Ok(names.iter().map(workload).collect())
 }
@@ -141,16 +141,16 @@ pub async fn new_instance(
     client: &Client,
     name: &str,
     source: InstanceSource,
-    asked: &Asked,
-) -> Result<NewInstance, NewcomersError> {
+    options: &LaunchOptions,
+) -> Result<NewInstance, NewInstanceError> {
     // An instance's device replaces the profile device with the same name, so send the merged device.
-    let (_, mut devices) = expanded(&profiles(client, asked).await?, asked);
-    devices.retain(|name, _| asked.devices.contains_key(name));
-    let kind = match asked.kind {
+    let (_, mut devices) = expanded(&profiles(client, options).await?, options);
+    devices.retain(|name, _| options.devices.contains_key(name));
+    let kind = match options.kind {
         InstanceKind::Container => EngineKind::Container,
         InstanceKind::VirtualMachine => EngineKind::VirtualMachine,
     };
-    let (config, profiles) = (asked.config.clone(), asked.profiles.clone());
+    let (config, profiles) = (options.config.clone(), options.profiles.clone());
     Ok(NewInstance {
         name: name.to_owned(),
         kind,
@@ -162,16 +162,16 @@ pub async fn new_instance(
     })
 }
 
-fn ask(what: &'static str) -> impl Fn(Error) -> NewcomersError {
-    move |source| NewcomersError::Ask { what, source: Box::new(source) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> NewInstanceError {
+    move |source| NewInstanceError::Request { action, source: Box::new(source) }
 }
 
-async fn profiles(client: &Client, asked: &Asked) -> Result<Vec<Profile>, NewcomersError> {
+async fn profiles(client: &Client, options: &LaunchOptions) -> Result<Vec<Profile>, NewInstanceError> {
     let mut profiles = Vec::new();
-    for name in &asked.profiles {
-        let profile = client.profile(&asked.project, name).await.map_err(|e| match e.is_not_found() {
-            true => NewcomersError::NoProfile { project: asked.project.clone(), profile: name.clone() },
-            false => ask("get the instances' profiles")(e),
+    for name in &options.profiles {
+        let profile = client.profile(&options.project, name).await.map_err(|e| match e.is_not_found() {
+            true => NewInstanceError::NoProfile { project: options.project.clone(), profile: name.clone() },
+            false => request_failed("get the instances' profiles")(e),
         })?;
         profiles.push(profile.value);
     }
@@ -179,18 +179,18 @@ async fn profiles(client: &Client, asked: &Asked) -> Result<Vec<Profile>, Newcom
 }
 
 /// Expands the configuration as the server does: each profile in order, then the instance's own settings.
-fn expanded(profiles: &[Profile], asked: &Asked) -> (Config, Devices) {
+fn expanded(profiles: &[Profile], options: &LaunchOptions) -> (Config, Devices) {
     let mut config = Config::new();
     let mut devices = Devices::new();
     for profile in profiles {
         config.extend(profile.config.clone());
         devices.extend(profile.devices.clone());
     }
-    config.extend(asked.config.clone());
-    if let Some(group) = &asked.cluster_group {
+    config.extend(options.config.clone());
+    if let Some(group) = &options.cluster_group {
         config.insert(snapshot::CLUSTER_GROUP.to_owned(), group.clone());
     }
-    for (name, settings) in &asked.devices {
+    for (name, settings) in &options.devices {
         devices.entry(name.clone()).or_default().extend(settings.clone());
     }
     (config, devices)
@@ -205,8 +205,8 @@ mod tests {
     }
 
     #[test]
-    fn amounts_are_amounts() {
-        let asked = |config: &[(&str, &str)], size: &str| Asked {
+    fn limits_and_sizes_are_validated() {
+        let options = |config: &[(&str, &str)], size: &str| LaunchOptions {
             kind: InstanceKind::Container,
             architecture: None,
             project: "default".into(),
@@ -215,11 +215,11 @@ mod tests {
             devices: Devices::from([("root".into(), map(&[("size", size)]))]),
             cluster_group: None,
         };
-        asked(&[("limits.memory", "50%"), ("limits.cpu", "0-3"), ("user.size", "large")], "")
+        options(&[("limits.memory", "50%"), ("limits.cpu", "0-3"), ("user.size", "large")], "")
             .check()
             .unwrap();
         let error =
-            |config: &[(&str, &str)], size: &str| asked(config, size).check().unwrap_err().to_string();
+            |config: &[(&str, &str)], size: &str| options(config, size).check().unwrap_err().to_string();
         assert_eq!(
             error(&[("limits.memory", "lots")], "1GiB"),
             "limits.memory: \"lots\" is not a valid size or limit"
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_nearer_wins() {
+    fn instance_settings_override_profiles() {
         let root = |size: &str| map(&[("type", "disk"), ("path", "/"), ("pool", "local"), ("size", size)]);
         let profile = |config: &[(&str, &str)], size: &str| Profile {
             config: map(config),
@@ -240,7 +240,7 @@ mod tests {
             profile(&[("limits.memory", "1GiB"), ("limits.cpu", "2")], "5GiB"),
             profile(&[("limits.memory", "2GiB")], "6GiB"),
         ];
-        let asked = Asked {
+        let options = LaunchOptions {
             kind: InstanceKind::Container,
             architecture: None,
             project: "default".into(),
@@ -249,14 +249,14 @@ mod tests {
             devices: Devices::from([("root".into(), map(&[("size", "7GiB")]))]),
             cluster_group: Some("gpu".into()),
         };
-        let (config, devices) = expanded(&profiles, &asked);
+        let (config, devices) = expanded(&profiles, &options);
         assert_eq!(
             config,
             map(&[("limits.cpu", "4"), ("limits.memory", "2GiB"), ("volatile.cluster.group", "gpu")])
         );
         assert_eq!(devices["root"], root("7GiB"));
         let id = InstanceId { project: "default".into(), name: "n".into() };
-        let workload = snapshot::workload(id, asked.kind, "x86_64", &config, &devices, 4096);
+        let workload = snapshot::workload(id, options.kind, "x86_64", &config, &devices, 4096);
         assert_eq!(
             (workload.limits.memory_mib, workload.limits.cpu_milli, workload.cluster_group.as_deref()),
             (Some(2048), Some(4000), Some("gpu"))

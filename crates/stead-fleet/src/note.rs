@@ -18,7 +18,7 @@ const MANUAL: &str = "manual";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Note {
+pub struct EvacuationRecord {
     /// The value of `scheduler.instance` before the evacuation, or empty if it was unset. `None` once it has been
     /// restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,11 +30,11 @@ pub struct Note {
     pub stopped: BTreeSet<InstanceId>,
 }
 
-impl Stored for Note {
+impl Stored for EvacuationRecord {
     const FORMAT: Format = Format::implicit("evacuation record");
 }
 
-impl Note {
+impl EvacuationRecord {
     /// Reads a member's record, if it has one.
     ///
     /// # Errors
@@ -51,59 +51,59 @@ impl Note {
 
 /// Disables automatic placement on the member and adds the instances in `here` to its record. Instances that already
 /// belong to another evacuated member are not added.
-pub fn evacuating(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) -> MemberPut {
-    let mut note = Note::of(member).unwrap_or_default();
+pub fn begin(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) -> MemberPut {
+    let mut record = EvacuationRecord::of(member).unwrap_or_default();
     let elsewhere: BTreeSet<InstanceId> = others
         .iter()
         .filter(|other| other.server_name != member.server_name)
-        .filter_map(Note::of)
-        .flat_map(|note| note.instances)
+        .filter_map(EvacuationRecord::of)
+        .flat_map(|record| record.instances)
         .collect();
-    note.instances.extend(here.difference(&elsewhere).cloned());
+    record.instances.extend(here.difference(&elsewhere).cloned());
     let mut changed = member.writable();
     let before = changed.config.insert(SCHEDULER.to_owned(), MANUAL.to_owned());
-    if note.scheduler.is_none() {
+    if record.scheduler.is_none() {
         // This is a new evacuation, so entries that an earlier restore failed to start are stale.
-        note.stopped.clear();
+        record.stopped.clear();
     }
-    note.scheduler.get_or_insert(before.unwrap_or_default());
-    noted(changed, &note)
+    record.scheduler.get_or_insert(before.unwrap_or_default());
+    with_record(changed, &record)
 }
 
 /// Restores the member's original `scheduler.instance` setting.
-pub fn reopened(member: &Member) -> MemberPut {
+pub fn restore_scheduler(member: &Member) -> MemberPut {
     let mut changed = member.writable();
-    let Some(mut note) = Note::of(member) else { return changed };
-    match note.scheduler.take().as_deref() {
+    let Some(mut record) = EvacuationRecord::of(member) else { return changed };
+    match record.scheduler.take().as_deref() {
         None => {}
         Some("") => drop(changed.config.remove(SCHEDULER)),
         Some(before) => drop(changed.config.insert(SCHEDULER.to_owned(), before.to_owned())),
     }
-    noted(changed, &note)
+    with_record(changed, &record)
 }
 
 /// Replaces the instances to move back. The record is removed when it becomes empty.
-pub fn awaiting(member: &Member, instances: &BTreeSet<InstanceId>) -> MemberPut {
-    let note = Note { instances: instances.clone(), ..Note::of(member).unwrap_or_default() };
-    noted(member.writable(), &note)
+pub fn with_instances(member: &Member, instances: &BTreeSet<InstanceId>) -> MemberPut {
+    let record = EvacuationRecord { instances: instances.clone(), ..EvacuationRecord::of(member).unwrap_or_default() };
+    with_record(member.writable(), &record)
 }
 
 /// Applies `change` to [`EvacuationRecord::stopped`].
 pub fn with_stopped(member: &Member, change: impl FnOnce(&mut BTreeSet<InstanceId>)) -> MemberPut {
-    let before = Note::of(member).unwrap_or_default();
-    let mut note = before.clone();
-    change(&mut note.stopped);
-    if note == before { member.writable() } else { noted(member.writable(), &note) }
+    let before = EvacuationRecord::of(member).unwrap_or_default();
+    let mut record = before.clone();
+    change(&mut record.stopped);
+    if record == before { member.writable() } else { with_record(member.writable(), &record) }
 }
 
-fn noted(mut member: MemberPut, note: &Note) -> MemberPut {
-    if member.config.get(KEY).is_some_and(|text| format::decode::<Note>(text).is_err()) {
+fn with_record(mut member: MemberPut, record: &EvacuationRecord) -> MemberPut {
+    if member.config.get(KEY).is_some_and(|text| format::decode::<EvacuationRecord>(text).is_err()) {
         return member;
     }
-    match *note == Note::default() {
+    match *record == EvacuationRecord::default() {
         true => drop(member.config.remove(KEY)),
         false => {
-            let text = format::encode(note).expect("an evacuation record always serializes").to_string();
+            let text = format::encode(record).expect("an evacuation record always serializes").to_string();
             member.config.insert(KEY.to_owned(), text);
         }
     }
@@ -122,30 +122,30 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_afterwards_as_it_was_before() {
+    fn restore_returns_the_member_to_its_original_config() {
         for before in [None, Some("group"), Some("manual")] {
             let mut member = Member { server_name: "a".into(), ..Member::default() };
             member.config.extend(before.map(|v| (SCHEDULER.to_owned(), v.to_owned())));
-            let began = with("a", evacuating(&member, &ids(&["x"]), &[]));
+            let began = with("a", begin(&member, &ids(&["x"]), &[]));
             assert_eq!(began.config[SCHEDULER], "manual");
             // Rerun after an interruption: x has left and y is still there.
-            let again = with("a", evacuating(&began, &ids(&["y"]), &[]));
-            assert_eq!(Note::of(&again).unwrap().instances, ids(&["x", "y"]));
-            let open = with("a", reopened(&again));
+            let again = with("a", begin(&began, &ids(&["y"]), &[]));
+            assert_eq!(EvacuationRecord::of(&again).unwrap().instances, ids(&["x", "y"]));
+            let open = with("a", restore_scheduler(&again));
             assert_eq!(open.config.get(SCHEDULER).map(String::as_str), before);
-            assert_eq!(with("a", reopened(&open)), open);
-            assert_eq!(with("a", awaiting(&open, &ids(&[]))), member);
+            assert_eq!(with("a", restore_scheduler(&open)), open);
+            assert_eq!(with("a", with_instances(&open, &ids(&[]))), member);
         }
     }
 
     #[test]
-    fn a_guest_goes_home_and_not_back() {
+    fn instance_returns_only_to_its_original_member() {
         let a = with(
             "a",
-            evacuating(&Member { server_name: "a".into(), ..Member::default() }, &ids(&["x"]), &[]),
+            begin(&Member { server_name: "a".into(), ..Member::default() }, &ids(&["x"]), &[]),
         );
         let b = Member { server_name: "b".into(), ..Member::default() };
-        let b = with("b", evacuating(&b, &ids(&["x", "y"]), &[a, b.clone()]));
-        assert_eq!(Note::of(&b).unwrap().instances, ids(&["y"]));
+        let b = with("b", begin(&b, &ids(&["x", "y"]), &[a, b.clone()]));
+        assert_eq!(EvacuationRecord::of(&b).unwrap().instances, ids(&["y"]));
     }
 }

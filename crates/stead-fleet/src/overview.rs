@@ -4,7 +4,7 @@
 
 use crate::{
     health::{Health, Problem},
-    plan::Planned,
+    plan::ClusterPlan,
 };
 use jiff::Timestamp;
 use serde::Serialize;
@@ -47,10 +47,10 @@ pub struct MemberView {
 pub struct InstanceView {
     pub id: InstanceId,
     pub is_vm: bool,
-    pub runs: bool,
+    #[serde(rename = "runs")] pub is_running: bool,
     /// The member that the plan moves the instance to.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub goes_to: Option<MemberName>,
+    #[serde(rename = "goes_to")] pub target: Option<MemberName>,
 }
 
 /// What a rebalance would do.
@@ -64,7 +64,7 @@ pub struct PlanView {
 
 impl Overview {
     /// Builds the overview. `planned` holds the rebalance plan and its policy if the cluster has a quorum.
-    pub fn of(name: String, at: Timestamp, health: Health, planned: Option<(&Planned, &Policy)>) -> Self {
+    pub fn new(name: String, at: Timestamp, health: Health, planned: Option<(&ClusterPlan, &Policy)>) -> Self {
         let mut members: Vec<MemberView> = health
             .members
             .iter()
@@ -89,8 +89,8 @@ impl Overview {
                     .map(|i| InstanceView {
                         id: i.workload.id.clone(),
                         is_vm: i.workload.kind == InstanceKind::VirtualMachine,
-                        runs: i.running,
-                        goes_to: plan
+                        is_running: i.running,
+                        target: plan
                             .moves
                             .iter()
                             .rfind(|m| m.instance == i.workload.id)

@@ -3,12 +3,12 @@
 //! The planner and the checker themselves are in `stead-placement`.
 
 use crate::{
-    aim::{Aim, Aimed},
+    aim::{Goal, GoalPlan},
     contract::Kernels,
-    facts::{self, Asking, Facts, FactsError},
+    facts::{self, GatherOptions, Facts, FactsError},
     shell::{NoShell, Shell},
-    size::{self, Images, Sizes},
-    snapshot::{Learned, id_of, with_learned},
+    size::{self, ImageSizes, Sizes},
+    snapshot::{Rejections, id_of, snapshot_with},
     usage,
 };
 use std::collections::HashMap;
@@ -17,11 +17,11 @@ use stead_model::{Failure, FailureKind};
 use stead_placement::{Plan, Policy, Snapshot, check, plan, plan::Violation, snapshot::SnapshotError};
 
 /// Maximum number of times to replan after measuring the instances that a plan moves.
-const ROUNDS: usize = 4;
+const MAX_ROUNDS: usize = 4;
 
 /// A verified plan for the observed state of a cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Planned {
+pub struct ClusterPlan {
     /// SHA-256 fingerprint of the cluster certificate.
     pub fingerprint: String,
     /// The snapshot that the plan is based on.
@@ -31,22 +31,22 @@ pub struct Planned {
 
 /// Options for observing a cluster before planning.
 #[derive(Clone, Copy)]
-pub struct Sight<'a> {
-    pub asking: Asking<'a>,
+pub struct ObserveOptions<'a> {
+    pub gather: GatherOptions<'a>,
     pub shell: &'a dyn Shell,
     /// Members that have recently rejected an instance.
-    pub learned: &'a Learned,
+    pub rejections: &'a Rejections,
 }
 
-impl std::fmt::Debug for Sight<'_> {
+impl std::fmt::Debug for ObserveOptions<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ObserveOptions").field("gather", &self.asking).finish_non_exhaustive()
+        f.debug_struct("ObserveOptions").field("gather", &self.gather).finish_non_exhaustive()
     }
 }
 
-impl Sight<'_> {
+impl ObserveOptions<'_> {
     /// Uses only the API, without a shell, a cache or progress messages.
-    pub const PLAIN: Self = Self { asking: Asking::QUIETLY, shell: &NoShell, learned: &Learned::new() };
+    pub const API_ONLY: Self = Self { gather: GatherOptions::QUIET, shell: &NoShell, rejections: &Rejections::new() };
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -85,42 +85,42 @@ impl Failure for PlanError {
 }
 
 /// Computes and verifies a plan for a snapshot, without contacting the cluster.
-pub fn of_snapshot(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, PlanError> {
-    has_drained(snapshot, policy)?;
+pub fn for_snapshot(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, PlanError> {
+    check_drain_names(snapshot, policy)?;
     let plan = plan(snapshot, policy).map_err(PlanError::Inconsistent)?;
-    checked(snapshot, policy, &plan)?;
+    verify(snapshot, policy, &plan)?;
     Ok(plan)
 }
 
-fn has_drained(snapshot: &Snapshot, policy: &Policy) -> Result<(), PlanError> {
+fn check_drain_names(snapshot: &Snapshot, policy: &Policy) -> Result<(), PlanError> {
     let unknown = policy.drain.iter().find(|name| !snapshot.members.iter().any(|m| m.name == **name));
     unknown.map_or(Ok(()), |name| Err(PlanError::NoMember(name.to_string())))
 }
 
-fn checked(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), PlanError> {
+fn verify(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), PlanError> {
     check(snapshot, policy, plan)
         .map_err(|faults| PlanError::Refused(faults.iter().map(ToString::to_string).collect()))
 }
 
 /// Observes the cluster, then computes and verifies a plan. Instances that the plan moves are measured if the engine
 /// did not report their size.
-pub async fn of_cluster(
+pub async fn for_cluster(
     client: &Client,
     policy: &Policy,
-    aim: &Aim,
-    sight: Sight<'_>,
-) -> Result<Planned, PlanError> {
-    let mut facts = facts::gather(client, sight.asking).await?;
-    facts.usage = usage::measure(client, &facts, policy, sight.shell, sight.asking.memory).await;
-    let kernels = Kernels::of(client, &facts.all_members(), sight.shell, &facts.needs()).await;
+    goal: &Goal,
+    options: ObserveOptions<'_>,
+) -> Result<ClusterPlan, PlanError> {
+    let mut facts = facts::gather(client, options.gather).await?;
+    facts.usage = usage::measure(client, &facts, policy, options.shell, options.gather.cache_dir).await;
+    let kernels = Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;
     facts.kernels = kernels;
-    let (mut sizes, mut images) = (Sizes::new(), Images::new());
+    let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
     let mut rounds = 0;
-    let Aimed { snapshot, policy, mut plan } = loop {
-        let snapshot = with_learned(&facts, &sizes, sight.learned);
-        has_drained(&snapshot, policy)?;
-        let aimed = aim.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
-        let unknown: Vec<_> = aimed
+    let GoalPlan { snapshot, policy, mut plan } = loop {
+        let snapshot = snapshot_with(&facts, &sizes, options.rejections);
+        check_drain_names(&snapshot, policy)?;
+        let planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
+        let unknown: Vec<_> = planned
             .plan
             .moves
             .iter()
@@ -128,23 +128,23 @@ pub async fn of_cluster(
             .map(|m| m.instance.clone())
             .collect();
         rounds += 1;
-        if unknown.is_empty() || rounds > ROUNDS {
-            break aimed;
+        if unknown.is_empty() || rounds > MAX_ROUNDS {
+            break planned;
         }
         for instance in facts.instances.iter().filter(|i| unknown.contains(&id_of(i))) {
-            let size = size::ask(client, &facts, sight.shell, &mut images, instance).await;
+            let size = size::measure(client, &facts, options.shell, &mut images, instance).await;
             sizes.insert(id_of(instance), size.map_err(|e| PlanError::Size(Box::new(e)))?);
         }
     };
-    checked(&snapshot, &policy, &plan)?;
+    verify(&snapshot, &policy, &plan)?;
     explain_ties(&mut plan, &facts);
-    Ok(Planned { fingerprint: facts.fingerprint, snapshot, plan })
+    Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan })
 }
 
 /// Adds the cause to each refusal about a pinned instance. The snapshot records only that the instance is pinned.
 fn explain_ties(plan: &mut Plan, facts: &Facts) {
     let ties: HashMap<_, _> =
-        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.ground.rules.tie(i)?))).collect();
+        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.tie(i)?))).collect();
     for refusal in &mut plan.report.refusals {
         if let Violation::Misplaced { instance, .. } = &refusal.violation
             && let Some(tie) = ties.get(instance)

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_an_evacuation_stopped_is_meant_to_run() {
+    fn instance_stopped_by_evacuation_counts_as_running() {
         let member = |status: &str| Member { status: status.into(), ..Member::default() };
         let instance = |status: &str, last: &str| Instance {
             status: status.into(),

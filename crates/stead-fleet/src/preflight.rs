@@ -4,8 +4,8 @@
 //! checked: the engines do not count a move within the cluster against them.
 
 use crate::{
-    contract::{Kernels, needs::Needs},
-    ground::{Ground, project_of},
+    contract::{Kernels, needs::Requirements},
+    ground::{ClusterResources, project_of},
     power,
     shell::{NoShell, Shell},
     size::{self, Size, volume_path},
@@ -30,7 +30,7 @@ pub enum Obstacle {
     /// A device or setting ties the instance to its member.
     Tied(Tie),
     /// The target would reject the instance.
-    Barred(Bar),
+    Rejected(Bar),
     NoPool(String),
     /// The target lacks a managed network.
     NoNetwork(String),
@@ -44,17 +44,17 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Returns whether the obstacle is specific to the target, so that replanning can choose another member.
-    pub fn is_of_the_target(&self) -> bool {
-        matches!(self, Self::Barred(_) | Self::NoPool(_) | Self::NoNetwork(_))
+    pub fn is_target_specific(&self) -> bool {
+        matches!(self, Self::Rejected(_) | Self::NoPool(_) | Self::NoNetwork(_))
     }
 }
 
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unmovable(why) => f.write_str(why),
+            Self::Unmovable(reason) => f.write_str(reason),
             Self::Tied(tie) => write!(f, "it is tied to its member: {tie}"),
-            Self::Barred(bar) => write!(f, "the target {bar}"),
+            Self::Rejected(bar) => write!(f, "the target {bar}"),
             Self::NoPool(pool) => write!(f, "the target has no pool {pool}"),
             Self::NoNetwork(network) => write!(f, "the target has no network {network}"),
             Self::NoSpace { pool, free_mib, needs_mib } => {
@@ -74,32 +74,32 @@ pub async fn obstacles(
 ) -> Result<Vec<Obstacle>, Error> {
     let full = client.instance_full(project_of(instance), &instance.name).await?;
     let to = planned.to.0.as_str();
-    let ground = Ground::gather(client, &[to], &[instance]).await?;
+    let resources = ClusterResources::gather(client, &[to], &[instance]).await?;
     let unmovable = || instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable);
     let mut found: Vec<Obstacle> =
-        ground.rules.tie(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
+        resources.rules.tie(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
     let target = members.iter().find(|m| m.server_name == to);
-    found.extend(target.and_then(|m| ground.bar(instance, m)).map(Obstacle::Barred));
-    let needs = [Needs::of(&instance.expanded_config)];
-    let kernel = Kernels::of(client, &target.into_iter().collect::<Vec<_>>(), shell, &needs).await;
-    found.extend(kernel.bars(&needs[0]).into_values().map(Obstacle::Barred));
-    let here = |locations: &[String]| locations.is_empty() || locations.iter().any(|l| l == to);
+    found.extend(target.and_then(|m| resources.constraint(instance, m)).map(Obstacle::Rejected));
+    let needs = [Requirements::parse(&instance.expanded_config)];
+    let kernel = Kernels::query(client, &target.into_iter().collect::<Vec<_>>(), shell, &needs).await;
+    found.extend(kernel.constraints(&needs[0]).into_values().map(Obstacle::Rejected));
+    let on_target = |locations: &[String]| locations.is_empty() || locations.iter().any(|l| l == to);
     for (device, pool, _) in disks(&instance.expanded_devices) {
-        if !ground.pools.iter().any(|p| p.name == pool && here(&p.locations)) {
+        if !resources.pools.iter().any(|p| p.name == pool && on_target(&p.locations)) {
             found.push(Obstacle::NoPool(pool.to_owned()));
             continue;
         }
         let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
-        if is_root && !ground.is_shared(pool) {
-            found.extend(space(client, planned, instance, pool).await?);
-            let bar = Obstacle::Barred(Bar::LeftOver(PoolName(pool.to_owned())));
+        if is_root && !resources.is_shared(pool) {
+            found.extend(check_space(client, planned, instance, pool).await?);
+            let bar = Obstacle::Rejected(Bar::LeftOver(PoolName(pool.to_owned())));
             if !found.contains(&bar) && is_on_disk(client, shell, to, pool, instance).await {
                 found.push(bar);
             }
         }
     }
     for network in instance.expanded_devices.values().filter_map(|d| d.get("network")) {
-        if !ground.networks.iter().any(|n| n.name == *network && here(&n.locations)) {
+        if !resources.networks.iter().any(|n| n.name == *network && on_target(&n.locations)) {
             found.push(Obstacle::NoNetwork(network.clone()));
         }
     }
@@ -118,11 +118,11 @@ async fn is_on_disk(
     let path = volume_path(client.dialect().facts().directory, pool, instance);
     let Some(path) = path.filter(|_| shell.reaches(member)) else { return false };
     let argv = ["test", "-e", path.as_str()].map(str::to_owned);
-    shell.run(member, &argv).await.is_ok_and(|ran| ran.code == 0)
+    shell.run(member, &argv).await.is_ok_and(|output| output.code == 0)
 }
 
 /// Returns an obstacle if the target's pool is known to be too small for the instance.
-async fn space(
+async fn check_space(
     client: &Client,
     planned: &Move,
     instance: &Instance,
@@ -133,7 +133,7 @@ async fn space(
         None if planned.at_least_mib > 0 => planned.at_least_mib,
         None => {
             let Size { mib, at_least_mib } =
-                size::of_root(client, &NoShell, &mut BTreeMap::new(), pool, instance).await?;
+                size::measure_root(client, &NoShell, &mut BTreeMap::new(), pool, instance).await?;
             mib.unwrap_or(at_least_mib)
         }
     };
@@ -145,12 +145,12 @@ async fn space(
 
 /// Returns whether the engine can move a running instance by (live migration, refresh migration). If it supports
 /// neither, the instance must be stopped.
-pub async fn ways(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
+pub async fn online_methods(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
     if !power::may_run(instance) {
         return Ok((false, false));
     }
     let refresh = instance.kind != "virtual-machine"
         && client.has(Feature::RefreshMigration).await?
-        && Ground::gather(client, &[], &[]).await?.supports_refresh(instance);
+        && ClusterResources::gather(client, &[], &[]).await?.supports_refresh(instance);
     Ok((instance.moves_live(), refresh))
 }

@@ -8,16 +8,16 @@
 //! runs them.
 
 use crate::{
-    aim::Aim,
-    facts::{self, Asking, FactsError},
+    aim::Goal,
+    facts::{self, GatherOptions, FactsError},
     journal::JournalError,
     lock::{self, Claim, LockError},
-    newcomers::{self, Asked, NewcomersError},
-    plan::{self, PlanError, Sight},
+    newcomers::{self, LaunchOptions, NewInstanceError},
+    plan::{self, PlanError, ObserveOptions},
     power,
-    rebalance::{self, Clock, Event, Limits, Outside, RebalanceError, Request},
+    rebalance::{self, Clock, Event, Limits, OutsideWindow, RebalanceError, Request},
     shell::Shell,
-    snapshot::Learned,
+    snapshot::Rejections,
 };
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -50,23 +50,23 @@ use tokio::{
 };
 
 /// Stead's directory inside an instance.
-const OURS: &str = "/var/lib/stead";
+const STATE_DIR: &str = "/var/lib/stead";
 /// Marks an instance as provisioned. It lists the SHA-256 digest of each completed script, one per line.
-pub const MEMORY: &str = "/var/lib/stead/provisioned";
+pub const MARKER_FILE: &str = "/var/lib/stead/provisioned";
 /// Path of the bootstrap script while it runs.
 const SCRIPT: &str = "/var/lib/stead/bootstrap";
 /// Directory of the SSH host keys.
 const HOST_KEYS: &str = "/etc/ssh";
 /// The directory and path of root's authorized keys.
-const AUTHORISED: (&str, &str) = ("/root/.ssh", "/root/.ssh/authorized_keys");
+const AUTHORIZED_KEYS: (&str, &str) = ("/root/.ssh", "/root/.ssh/authorized_keys");
 /// Size limit for files read from an instance.
 const MAX_BYTES: u64 = 1 << 20;
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time to wait for an IP address before running the script anyway, since the script may be what configures the
 /// network.
-const NETWORK: Duration = Duration::from_secs(30);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a no-op command in the instance.
-const ANSWER: Duration = Duration::from_secs(10);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A bootstrap script. Its contents may include secrets and are left out of `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
@@ -90,14 +90,14 @@ impl fmt::Debug for Script {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wanted {
+pub struct ProvisionOptions {
     /// The image to create the instance from if it does not exist.
     pub image: Option<String>,
     /// Never move the instance, even if it has not been provisioned before.
-    pub stays: bool,
+    pub no_move: bool,
     pub script: Option<Script>,
     /// Run the script even if it has already succeeded.
-    pub again: bool,
+    pub rerun: bool,
     /// A public key to authorize for root.
     pub key: Option<String>,
     /// Wait until the SSH server accepts connections.
@@ -108,11 +108,11 @@ pub struct Wanted {
 
 /// The current state of an existing instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct InstanceState {
     pub member: MemberName,
     pub running: bool,
     /// Digests of the completed scripts, or `None` if the instance has never been provisioned.
-    pub memory: Option<BTreeSet<String>>,
+    pub completed_scripts: Option<BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -159,9 +159,9 @@ impl fmt::Display for Step {
 }
 
 /// Returns the provisioning steps in order. `best` is the member that placement chose for the instance.
-pub fn steps(found: Option<&Found>, best: Option<&MemberName>, wanted: &Wanted) -> Vec<Step> {
+pub fn steps(found: Option<&InstanceState>, best: Option<&MemberName>, options: &ProvisionOptions) -> Vec<Step> {
     let mut steps = Vec::new();
-    match (found, &wanted.image, best) {
+    match (found, &options.image, best) {
         (None, image, member) => {
             let image = image.clone().unwrap_or_default();
             steps.push(Step::Create { image, member: member.cloned() });
@@ -174,17 +174,17 @@ pub fn steps(found: Option<&Found>, best: Option<&MemberName>, wanted: &Wanted) 
     if !found.is_some_and(|found| found.running) {
         steps.push(Step::Start);
     }
-    if let Some(script) = &wanted.script {
+    if let Some(script) = &options.script {
         let has_run = found
-            .and_then(|found| found.memory.as_ref())
+            .and_then(|found| found.completed_scripts.as_ref())
             .is_some_and(|scripts| scripts.contains(&script.digest));
-        if wanted.again || !has_run {
+        if options.rerun || !has_run {
             steps.push(Step::Bootstrap { sha256: script.digest.clone() });
         }
     }
-    steps.extend(wanted.key.is_some().then_some(Step::Authorise));
-    steps.extend(wanted.ssh.then_some(Step::AwaitSsh));
-    steps.extend(wanted.playbook.clone().map(|playbook| Step::Ansible { playbook }));
+    steps.extend(options.key.is_some().then_some(Step::Authorise));
+    steps.extend(options.ssh.then_some(Step::AwaitSsh));
+    steps.extend(options.playbook.clone().map(|playbook| Step::Ansible { playbook }));
     steps
 }
 
@@ -194,16 +194,16 @@ pub enum ProvisionError {
     NoInstance(InstanceId),
     #[error("image {0} not found in the cluster")]
     NoImage(String),
-    #[error("cannot place {instance}: {why}")]
+    #[error("cannot place {instance}: {reason}")]
     NoMember {
         instance: InstanceId,
-        why: String,
+        reason: String,
     },
     /// The instance is running but does not execute commands.
-    #[error("{instance} did not accept commands within {} s of starting", patience.as_secs())]
-    Silent {
+    #[error("{instance} did not accept commands within {} s of starting", timeout.as_secs())]
+    NotResponding {
         instance: InstanceId,
-        patience: Duration,
+        timeout: Duration,
     },
     #[error("the bootstrap script exited with status {code} in {instance}")]
     Script {
@@ -212,13 +212,13 @@ pub enum ProvisionError {
     },
     /// The instance has a temporary name because a move is in progress.
     #[error("{0} is being moved")]
-    HalfMoved(InstanceId),
+    MoveInProgress(InstanceId),
     #[error(transparent)]
     Lock(#[from] LockError),
     #[error(transparent)]
     Facts(#[from] FactsError),
     #[error(transparent)]
-    Newcomers(#[from] NewcomersError),
+    NewInstance(#[from] NewInstanceError),
     #[error(transparent)]
     Plan(#[from] PlanError),
     #[error(transparent)]
@@ -226,9 +226,9 @@ pub enum ProvisionError {
     /// The placement lock file cannot be taken.
     #[error(transparent)]
     File(#[from] PathError),
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -239,14 +239,14 @@ impl Failure for ProvisionError {
         match self {
             Self::NoInstance(_) | Self::NoImage(_) => FailureKind::BadInput,
             Self::Facts(source) => source.failure_kind(),
-            Self::Newcomers(source) => source.failure_kind(),
+            Self::NewInstance(source) => source.failure_kind(),
             Self::Plan(source) => source.failure_kind(),
             Self::Rebalance(source) => source.failure_kind(),
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
             Self::Lock(source) => source.failure_kind(),
-            Self::HalfMoved(_)
+            Self::MoveInProgress(_)
             | Self::NoMember { .. }
-            | Self::Silent { .. }
+            | Self::NotResponding { .. }
             | Self::Script { .. }
             | Self::File(_) => FailureKind::Failed,
         }
@@ -258,7 +258,7 @@ impl Failure for ProvisionError {
                 "list the cluster's images with `incus image list` or `lxc image list`, and local images \
                  with `stead image ls`".into(),
             ),
-            Self::HalfMoved(_) => {
+            Self::MoveInProgress(_) => {
                 Some("if the move was interrupted, run `stead fleet rebalance` to finish it".into())
             }
             Self::Lock(source) => source.hint(),
@@ -266,14 +266,14 @@ impl Failure for ProvisionError {
             Self::Facts(source) => source.hint(),
             Self::Plan(source) => source.hint(),
             Self::Rebalance(source) => source.hint(),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
             _ => None,
         }
     }
 }
 
-fn ask(what: &'static str) -> impl Fn(Error) -> ProvisionError {
-    move |source| ProvisionError::Ask { what, source: Box::new(source) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> ProvisionError {
+    move |source| ProvisionError::Request { action, source: Box::new(source) }
 }
 
 /// The provisioning of one instance.
@@ -282,9 +282,9 @@ pub struct Task<'a> {
     /// A client for a cluster or a standalone server.
     pub client: &'a Client,
     pub instance: &'a InstanceId,
-    pub wanted: &'a Wanted,
+    pub options: &'a ProvisionOptions,
     /// Used only if the instance has to be created.
-    pub asked: &'a Asked,
+    pub launch: &'a LaunchOptions,
     /// The image's metadata and root filesystem archives, uploaded if the cluster has no image with that name.
     pub files: Option<&'a (PathBuf, PathBuf)>,
     pub policy: &'a Policy,
@@ -294,7 +294,7 @@ pub struct Task<'a> {
     /// `user@host`, recorded in the cluster lock.
     pub by: &'a str,
     /// Time allowed for the instance to start.
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl fmt::Debug for Task<'_> {
@@ -305,24 +305,24 @@ impl fmt::Debug for Task<'_> {
 
 impl Task<'_> {
     /// Returns the steps that provisioning would take now, without changing anything.
-    pub async fn plan(&self, tell: &dyn Fn(String)) -> Result<Vec<Step>, ProvisionError> {
+    pub async fn plan(&self, emit: &dyn Fn(String)) -> Result<Vec<Step>, ProvisionError> {
         let found = self.find().await?;
         let original = rebalance::name_of_original(&self.instance.name);
         if found.is_none() && self.client.instance(&self.instance.project, &original).await.is_ok() {
-            return Err(ProvisionError::HalfMoved(self.instance.clone()));
+            return Err(ProvisionError::MoveInProgress(self.instance.clone()));
         }
-        if found.is_none() && self.wanted.image.is_none() {
+        if found.is_none() && self.options.image.is_none() {
             return Err(ProvisionError::NoInstance(self.instance.clone()));
         }
-        let best = self.best(found.as_ref(), tell).await?;
-        Ok(steps(found.as_ref(), best.as_ref(), self.wanted))
+        let best = self.best_member(found.as_ref(), emit).await?;
+        Ok(steps(found.as_ref(), best.as_ref(), self.options))
     }
 
-    async fn find(&self) -> Result<Option<Found>, ProvisionError> {
+    async fn find(&self) -> Result<Option<InstanceState>, ProvisionError> {
         let instance = match self.client.instance(&self.instance.project, &self.instance.name).await {
             Ok(instance) => instance.value,
             Err(e) if e.is_not_found() => return Ok(None),
-            Err(e) => return Err(ask("get the instance")(e)),
+            Err(e) => return Err(request_failed("get the instance")(e)),
         };
         let running = power::is_running(&instance);
         let memory = if is_virtual_machine(&instance) && !running {
@@ -330,41 +330,41 @@ impl Task<'_> {
             (!instance.last_used_at.starts_with("1970")).then(BTreeSet::new)
         } else {
             if is_virtual_machine(&instance) {
-                self.answers().await?;
+                self.wait_for_exec().await?;
             }
-            memory(self.client, self.instance).await?
+            read_marker(self.client, self.instance).await?
         };
-        Ok(Some(Found { member: MemberName(instance.location), running, memory }))
+        Ok(Some(InstanceState { member: MemberName(instance.location), running, completed_scripts: memory }))
     }
 
     /// Returns the member that placement chooses, or `None` if the instance should not be placed.
-    async fn best(
+    async fn best_member(
         &self,
-        found: Option<&Found>,
-        tell: &dyn Fn(String),
+        found: Option<&InstanceState>,
+        emit: &dyn Fn(String),
     ) -> Result<Option<MemberName>, ProvisionError> {
-        let server = self.client.server_info().await.map_err(ask("get the server's information"))?;
-        let is_settled = found.is_some_and(|found| self.wanted.stays || found.memory.is_some());
+        let server = self.client.server_info().await.map_err(request_failed("get the server's information"))?;
+        let is_settled = found.is_some_and(|found| self.options.no_move || found.completed_scripts.is_some());
         if !server.environment.server_clustered || is_settled {
             return Ok(None);
         }
-        let asking = Asking { memory: Some(self.journals), tell };
+        let gather = GatherOptions { cache_dir: Some(self.journals), on_wait: emit };
         if found.is_some() {
-            let sight = Sight { asking, shell: self.shell, learned: &Learned::new() };
-            let aim = Aim::Place(self.instance.clone());
-            let planned = plan::of_cluster(self.client, self.policy, &aim, sight).await?;
+            let observe = ObserveOptions { gather, shell: self.shell, rejections: &Rejections::new() };
+            let goal = Goal::Place(self.instance.clone());
+            let planned = plan::for_cluster(self.client, self.policy, &goal, observe).await?;
             return Ok(planned.plan.moves.into_iter().next().map(|m| m.to));
         }
-        let facts = facts::gather(self.client, asking).await?;
+        let facts = facts::gather(self.client, gather).await?;
         let names = [self.instance.name.clone()];
         let placement =
-            newcomers::place(self.client, facts, self.policy, &names, self.asked, self.journals, self.shell)
+            newcomers::place(self.client, facts, self.policy, &names, self.launch, self.journals, self.shell)
                 .await?;
         match (placement.placed.into_iter().next(), placement.refused.into_iter().next()) {
             (Some(placed), _) => Ok(Some(placed.member)),
             (None, refused) => Err(ProvisionError::NoMember {
                 instance: self.instance.clone(),
-                why: refused.map(|r| r.why).unwrap_or_default(),
+                reason: refused.map(|r| r.why).unwrap_or_default(),
             }),
         }
     }
@@ -377,46 +377,46 @@ impl Task<'_> {
         &self,
         clock: Clock<'_>,
         stop: watch::Receiver<bool>,
-        tell: &dyn Fn(Event),
+        emit: &dyn Fn(Event),
     ) -> Result<Vec<Step>, ProvisionError> {
-        let turn = self.turn().await?;
-        let mut steps = self.plan(&|who| tell(Event::Waits(who))).await?;
+        let placement_lock = self.lock_placement().await?;
+        let mut steps = self.plan(&|message| emit(Event::Waiting(message))).await?;
         match steps.first() {
             Some(Step::Create { image, member }) => self.create(image, member.as_ref()).await?,
             Some(Step::Move { .. }) => match self.lock(clock).await {
                 Ok(lock) => {
-                    let moved = self.relocate(clock, stop, tell).await;
-                    let given_back = lock.give_back(self.client).await;
-                    moved.and(given_back.map_err(Into::into))?;
+                    let moved = self.relocate(clock, stop, emit).await;
+                    let released = lock.release(self.client).await;
+                    moved.and(released.map_err(Into::into))?;
                 }
-                Err(taken @ (LockError::Held(_) | LockError::Here(_))) => {
-                    tell(Event::Waits(format!("{} stays on its member: {taken}", self.instance)));
+                Err(taken @ (LockError::Held(_) | LockError::HeldLocally(_))) => {
+                    emit(Event::Waiting(format!("{} stays on its member: {taken}", self.instance)));
                     steps.remove(0);
                 }
                 Err(e) => return Err(e.into()),
             },
             _ => {}
         }
-        drop(turn);
+        drop(placement_lock);
         if steps.contains(&Step::Start) {
             let InstanceId { project, name } = self.instance;
-            let start = self.client.set_instance_state(project, name, StateAction::Start, self.patience);
-            start.await.map_err(ask("start the instance"))?;
+            let start = self.client.set_instance_state(project, name, StateAction::Start, self.timeout);
+            start.await.map_err(request_failed("start the instance"))?;
         }
         Ok(steps)
     }
 
     async fn lock(&self, clock: Clock<'_>) -> Result<lock::Lock, LockError> {
         let (directory, now) = (self.journals, clock().timestamp());
-        lock::Lock::take(
+        lock::Lock::acquire(
             self.client,
-            Claim { directory, by: self.by, doing: "provision", now, take_over: false },
+            Claim { directory, by: self.by, operation: "provision", now, take_over: false },
         )
         .await
     }
 
-    async fn turn(&self) -> Result<Lock, ProvisionError> {
-        let server = self.client.server_info().await.map_err(ask("get the server's information"))?;
+    async fn lock_placement(&self) -> Result<Lock, ProvisionError> {
+        let server = self.client.server_info().await.map_err(request_failed("get the server's information"))?;
         let path = self.journals.join(format!("{}.placing", server.environment.certificate_fingerprint));
         let lock = path.clone();
         let take =
@@ -428,9 +428,9 @@ impl Task<'_> {
     async fn create(&self, image: &str, member: Option<&MemberName>) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
         let source = self.source(image).await?;
-        let new = newcomers::new_instance(self.client, name, source, self.asked).await?;
+        let new = newcomers::new_instance(self.client, name, source, self.launch).await?;
         let member = member.map(|member| member.0.as_str());
-        self.client.create_instance(project, member, &new).await.map_err(ask("create the instance"))
+        self.client.create_instance(project, member, &new).await.map_err(request_failed("create the instance"))
     }
 
     /// Resolves the image by alias or fingerprint. If the cluster does not have it, uploads the files under that alias.
@@ -439,15 +439,15 @@ impl Task<'_> {
         match self.client.image_alias(project, image).await {
             Ok(_) => return Ok(InstanceSource::Alias(image.to_owned())),
             Err(e) if e.is_not_found() => {}
-            Err(e) => return Err(ask("get the image")(e)),
+            Err(e) => return Err(request_failed("get the image")(e)),
         }
         if self.client.image(project, image).await.is_ok() {
             return Ok(InstanceSource::Fingerprint(image.to_owned()));
         }
         let (metadata, root) = self.files.ok_or_else(|| ProvisionError::NoImage(image.to_owned()))?;
-        let asked = ask("copy the image to the cluster");
-        let fingerprint = self.client.upload_image(project, metadata, Some(root)).await.map_err(&asked)?;
-        self.client.set_image_alias(project, image, &fingerprint).await.map_err(&asked)?;
+        let failed = request_failed("copy the image to the cluster");
+        let fingerprint = self.client.upload_image(project, metadata, Some(root)).await.map_err(&failed)?;
+        self.client.set_image_alias(project, image, &fingerprint).await.map_err(&failed)?;
         Ok(InstanceSource::Alias(image.to_owned()))
     }
 
@@ -456,19 +456,19 @@ impl Task<'_> {
         &self,
         clock: Clock<'_>,
         stop: watch::Receiver<bool>,
-        tell: &dyn Fn(Event),
+        emit: &dyn Fn(Event),
     ) -> Result<(), ProvisionError> {
         let request = Request {
             client: self.client,
             policy: self.policy,
-            aim: &Aim::Place(self.instance.clone()),
+            goal: &Goal::Place(self.instance.clone()),
             windows: &[],
-            outside: Outside::End,
+            outside_window: OutsideWindow::Exit,
             limits: &Limits::default(),
             journals: self.journals,
             shell: self.shell,
         };
-        match rebalance::rebalance(request, clock, stop, tell).await {
+        match rebalance::rebalance(request, clock, stop, emit).await {
             // A rebalance that is already running places this instance too.
             Ok(_) | Err(RebalanceError::Journal(JournalError::Busy(_))) => Ok(()),
             Err(e) => Err(e.into()),
@@ -476,103 +476,103 @@ impl Task<'_> {
     }
 
     /// Waits until the instance executes commands.
-    async fn answers(&self) -> Result<(), ProvisionError> {
+    async fn wait_for_exec(&self) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.timeout;
         let nothing = Command::new(["true"]);
         while !self
             .client
-            .exec_to_end(project, name, &nothing, b"", 1 << 10, ANSWER)
+            .exec_to_end(project, name, &nothing, b"", 1 << 10, EXEC_TIMEOUT)
             .await
             .is_ok_and(|d| d.code == 0)
         {
             if Instant::now() > deadline {
-                return Err(ProvisionError::Silent {
+                return Err(ProvisionError::NotResponding {
                     instance: self.instance.clone(),
-                    patience: self.patience,
+                    timeout: self.timeout,
                 });
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until the instance executes commands and its network is up, and marks it as provisioned.
-    pub async fn ready(&self) -> Result<(), ProvisionError> {
-        self.answers().await?;
-        if memory(self.client, self.instance).await?.is_none() {
-            remember(self.client, self.instance, &BTreeSet::new()).await?;
+    pub async fn wait_until_ready(&self) -> Result<(), ProvisionError> {
+        self.wait_for_exec().await?;
+        if read_marker(self.client, self.instance).await?.is_none() {
+            write_marker(self.client, self.instance, &BTreeSet::new()).await?;
         }
-        let deadline = Instant::now() + NETWORK.min(self.patience);
+        let deadline = Instant::now() + NETWORK_TIMEOUT.min(self.timeout);
         loop {
-            let instance = self.now().await?;
+            let instance = self.fetch().await?;
             let is_nic = |d: &stead_incus::types::Config| d.get("type").is_some_and(|kind| kind == "nic");
             let has_nic = instance.expanded_devices.values().any(is_nic);
             if !has_nic || !instance.global_addresses().is_empty() || Instant::now() > deadline {
                 return Ok(());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Fetches the instance with its state.
-    pub async fn now(&self) -> Result<Instance, ProvisionError> {
+    pub async fn fetch(&self) -> Result<Instance, ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        self.client.instance_full(project, name).await.map_err(ask("get the instance's state"))
+        self.client.instance_full(project, name).await.map_err(request_failed("get the instance's state"))
     }
 
     /// Runs the script in the instance and passes its output to `print`. The script is recorded as completed only if it
     /// succeeds.
     pub async fn bootstrap(&self, script: &Script, print: impl FnMut(Printed)) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let asked = ask("run the bootstrap script");
-        write(self.client, self.instance, SCRIPT, &script.contents, 0o700).await.map_err(&asked)?;
+        let failed = request_failed("run the bootstrap script");
+        write(self.client, self.instance, SCRIPT, &script.contents, 0o700).await.map_err(&failed)?;
         let argv: &[&str] = if script.contents.starts_with(b"#!") { &[SCRIPT] } else { &["/bin/sh", SCRIPT] };
         let running =
-            self.client.exec(project, name, &Command::new(argv.iter().copied())).await.map_err(&asked)?;
-        let code = running.run(tokio::io::empty(), print).await.map_err(&asked)?;
+            self.client.exec(project, name, &Command::new(argv.iter().copied())).await.map_err(&failed)?;
+        let code = running.run(tokio::io::empty(), print).await.map_err(&failed)?;
         // The script may have deleted itself.
         let _ = self.client.delete_file(project, name, SCRIPT).await;
         if code != 0 {
             return Err(ProvisionError::Script { instance: self.instance.clone(), code });
         }
-        let mut scripts = memory(self.client, self.instance).await?.unwrap_or_default();
+        let mut scripts = read_marker(self.client, self.instance).await?.unwrap_or_default();
         scripts.insert(script.digest.clone());
-        remember(self.client, self.instance, &scripts).await
+        write_marker(self.client, self.instance, &scripts).await
     }
 
     /// Adds a public key to root's authorized keys unless it is already there.
-    pub async fn authorise(&self, key: &str) -> Result<(), ProvisionError> {
+    pub async fn authorize(&self, key: &str) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let asked = ask("authorize the SSH key");
-        let (directory, file) = AUTHORISED;
-        let Some(known) = read(self.client, self.instance, file).await.map_err(&asked)? else {
+        let failed = request_failed("authorize the SSH key");
+        let (directory, file) = AUTHORIZED_KEYS;
+        let Some(known) = read(self.client, self.instance, file).await.map_err(&failed)? else {
             let private = Attributes { mode: Some(0o700), ..Attributes::default() };
             let made = self.client.write_file(project, name, directory, &NewFile::Directory, private).await;
-            made.map_err(&asked)?;
+            made.map_err(&failed)?;
             let line = format!("{key}\n");
-            return write(self.client, self.instance, file, line.as_bytes(), 0o600).await.map_err(&asked);
+            return write(self.client, self.instance, file, line.as_bytes(), 0o600).await.map_err(&failed);
         };
         let Some(line) = missing_line(&known, key) else { return Ok(()) };
         let line = NewFile::Append(Source::Bytes(line.into()));
-        self.client.write_file(project, name, file, &line, Attributes::default()).await.map_err(&asked)
+        self.client.write_file(project, name, file, &line, Attributes::default()).await.map_err(&failed)
     }
 
     /// Reads the instance's public SSH host keys, in the form `ssh-ed25519 AAAA…`. The list is empty until the SSH
     /// server has generated them.
     pub async fn host_keys(&self) -> Result<Vec<String>, ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let asked = ask("read the instance's SSH host keys");
+        let failed = request_failed("read the instance's SSH host keys");
         let files = match self.client.read_file(project, name, HOST_KEYS, MAX_BYTES).await {
             Ok(FileStat { kind: FileKind::Directory(files), .. }) => files,
             Ok(_) => return Ok(Vec::new()),
             Err(e) if e.is_not_found() => return Ok(Vec::new()),
-            Err(e) => return Err(asked(e)),
+            Err(e) => return Err(failed(e)),
         };
         let mut keys = Vec::new();
         for file in files.iter().filter(|f| f.starts_with("ssh_host_") && f.ends_with(".pub")) {
             let text =
-                read(self.client, self.instance, &format!("{HOST_KEYS}/{file}")).await.map_err(&asked)?;
+                read(self.client, self.instance, &format!("{HOST_KEYS}/{file}")).await.map_err(&failed)?;
             keys.extend(text.as_deref().and_then(key_of));
         }
         Ok(keys)
@@ -618,76 +618,76 @@ async fn write(
     contents: &[u8],
     mode: u32,
 ) -> Result<(), Error> {
-    if path.starts_with(OURS) {
+    if path.starts_with(STATE_DIR) {
         let private = Attributes { mode: Some(0o700), ..Attributes::default() };
-        client.write_file(&id.project, &id.name, OURS, &NewFile::Directory, private).await?;
+        client.write_file(&id.project, &id.name, STATE_DIR, &NewFile::Directory, private).await?;
     }
     let file = NewFile::File(Source::Bytes(contents.to_vec().into()));
     let attributes = Attributes { mode: Some(mode), ..Attributes::default() };
     client.write_file(&id.project, &id.name, path, &file, attributes).await
 }
 
-async fn memory(client: &Client, id: &InstanceId) -> Result<Option<BTreeSet<String>>, ProvisionError> {
-    let text = read(client, id, MEMORY).await.map_err(ask("read the instance's provisioning marker"))?;
+async fn read_marker(client: &Client, id: &InstanceId) -> Result<Option<BTreeSet<String>>, ProvisionError> {
+    let text = read(client, id, MARKER_FILE).await.map_err(request_failed("read the instance's provisioning marker"))?;
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
 
-async fn remember(
+async fn write_marker(
     client: &Client,
     id: &InstanceId,
     scripts: &BTreeSet<String>,
 ) -> Result<(), ProvisionError> {
     let text: String = scripts.iter().map(|digest| format!("{digest}\n")).collect();
-    let written = write(client, id, MEMORY, text.as_bytes(), 0o600).await;
-    written.map_err(ask("write the instance's provisioning marker"))
+    let written = write(client, id, MARKER_FILE, text.as_bytes(), 0o600).await;
+    written.map_err(request_failed("write the instance's provisioning marker"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lines(found: Option<&Found>, best: Option<&str>, wanted: &Wanted) -> Vec<String> {
+    fn lines(found: Option<&InstanceState>, best: Option<&str>, options: &ProvisionOptions) -> Vec<String> {
         let best = best.map(MemberName::from);
-        steps(found, best.as_ref(), wanted).iter().map(ToString::to_string).collect()
+        steps(found, best.as_ref(), options).iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn only_what_is_missing_is_done() {
+    fn completed_steps_are_skipped() {
         let script = Script::new(b"apt-get update\n".to_vec());
-        let wanted = Wanted {
+        let options = ProvisionOptions {
             image: Some("debian-12".into()),
             script: Some(script.clone()),
             key: Some("ssh-ed25519 AAAA me".into()),
             ssh: true,
             playbook: Some("site.yml".into()),
-            ..Wanted::default()
+            ..ProvisionOptions::default()
         };
         let always = ["authorize the SSH key", "wait for SSH", "run the playbook site.yml"];
         assert_eq!(
-            lines(None, Some("node2"), &wanted),
+            lines(None, Some("node2"), &options),
             [
                 &["create it from debian-12 on node2", "start it", "run the bootstrap script in it"][..],
                 &always
             ]
             .concat()
         );
-        let new = Found { member: "node1".into(), running: true, memory: None };
+        let new = InstanceState { member: "node1".into(), running: true, completed_scripts: None };
         assert_eq!(
-            lines(Some(&new), Some("node2"), &wanted),
+            lines(Some(&new), Some("node2"), &options),
             [&["move it from node1 to node2", "run the bootstrap script in it"][..], &always].concat()
         );
-        let done = Found { memory: Some([script.digest].into()), ..new.clone() };
-        assert_eq!(lines(Some(&done), None, &wanted), always);
-        let again = Wanted { again: true, ..wanted.clone() };
+        let done = InstanceState { completed_scripts: Some([script.digest].into()), ..new.clone() };
+        assert_eq!(lines(Some(&done), None, &options), always);
+        let again = ProvisionOptions { rerun: true, ..options.clone() };
         assert_eq!(lines(Some(&done), None, &again)[0], "run the bootstrap script in it");
         // A script with different contents runs again.
-        let changed = Wanted { script: Some(Script::new(b"apt-get upgrade\n".to_vec())), ..wanted };
+        let changed = ProvisionOptions { script: Some(Script::new(b"apt-get upgrade\n".to_vec())), ..options };
         assert_eq!(lines(Some(&done), None, &changed)[0], "run the bootstrap script in it");
-        assert_eq!(lines(Some(&Found { running: false, ..new }), None, &Wanted::default()), ["start it"]);
+        assert_eq!(lines(Some(&InstanceState { running: false, ..new }), None, &ProvisionOptions::default()), ["start it"]);
     }
 
     #[test]
-    fn a_key_is_authorised_once() {
+    fn key_is_authorized_only_once() {
         let key = "ssh-ed25519 AAAA me@here";
         assert_eq!(missing_line("", key).unwrap(), "ssh-ed25519 AAAA me@here\n");
         assert_eq!(missing_line("ssh-rsa BBBB", key).unwrap(), "\nssh-ed25519 AAAA me@here\n");

@@ -10,16 +10,16 @@ pub mod inventory;
 mod plan;
 
 pub use apply::recover;
-pub use plan::{Plan, Step, Use};
+pub use plan::{Plan, Step, RunMode};
 
 use crate::{
     backup::{self, BackupError, Manifest},
-    daemon::{Daemons, daemons},
-    health::{Api, Health},
+    daemon::{Daemons, detect_all},
+    health::{ApiState, Health},
     shell::Shell,
-    version::plan::list,
+    version::plan::join_names,
 };
-use inventory::{Fate, Inventory, Item};
+use inventory::{Disposition, Inventory, Item};
 use serde::Deserialize;
 use std::{collections::BTreeSet, path::Path};
 use stead_model::{Failure, FailureKind, text};
@@ -31,21 +31,21 @@ pub struct Observed {
     /// Each member's daemon, or the reason why it could not be detected.
     pub daemons: Daemons,
     /// Members whose API or host responds.
-    pub answering: BTreeSet<MemberName>,
+    pub reachable: BTreeSet<MemberName>,
     /// The database voters, according to the surviving members.
     pub voters: BTreeSet<MemberName>,
-    pub holds: bool,
+    pub has_quorum: bool,
 }
 
 /// The raft configuration that `cluster show` prints.
 #[derive(Deserialize)]
-struct Shown {
+struct RaftConfig {
     #[serde(default)]
-    members: Vec<ShownMember>,
+    members: Vec<RaftMember>,
 }
 
 #[derive(Deserialize)]
-struct ShownMember {
+struct RaftMember {
     #[serde(default)]
     name: String,
     #[serde(default)]
@@ -53,17 +53,17 @@ struct ShownMember {
 }
 
 /// Inspects the members' hosts. `local_name` is this host's name, which is tried as a member if no members are known.
-pub async fn observe(shell: &dyn Shell, health: &Health, here: &str) -> Observed {
+pub async fn observe(shell: &dyn Shell, health: &Health, local_name: &str) -> Observed {
     let mut names: BTreeSet<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
     if names.is_empty() {
-        names.insert(MemberName(here.to_owned()));
+        names.insert(MemberName(local_name.to_owned()));
     }
-    let mut found = daemons(shell, &names).await;
+    let mut found = detect_all(shell, &names).await;
     let mut voters = BTreeSet::new();
     for (member, daemon) in found.iter().filter_map(|(m, d)| Some((m, d.as_ref().ok()?))) {
-        let Ok(ran) = shell.run(&member.0, &daemon.show()).await else { continue };
-        let shown = text::from_yaml::<Shown>("cluster show", &ran.stdout);
-        for m in shown.into_iter().flat_map(|shown| shown.members).filter(|m| !m.name.is_empty()) {
+        let Ok(output) = shell.run(&member.0, &daemon.show_raft_config()).await else { continue };
+        let config = text::from_yaml::<RaftConfig>("cluster show", &output.stdout);
+        for m in config.into_iter().flat_map(|config| config.members).filter(|m| !m.name.is_empty()) {
             if m.role == "voter" {
                 voters.insert(MemberName(m.name.clone()));
             }
@@ -71,13 +71,13 @@ pub async fn observe(shell: &dyn Shell, health: &Health, here: &str) -> Observed
         }
     }
     let more: Vec<MemberName> = names.iter().filter(|m| !found.contains_key(m)).cloned().collect();
-    found.extend(daemons(shell, &more).await);
-    let answers = |m: &&MemberName| {
+    found.extend(detect_all(shell, &more).await);
+    let is_reachable = |m: &&MemberName| {
         let api = health.member(&m.0).and_then(|m| m.api);
-        found[*m].is_ok() || matches!(api, Some(Api::Ready | Api::Starting | Api::Down))
+        found[*m].is_ok() || matches!(api, Some(ApiState::Ready | ApiState::Starting | ApiState::Down))
     };
-    let answering = names.iter().filter(answers).cloned().collect();
-    Observed { daemons: found, answering, voters, holds: health.quorum.holds == Some(true) }
+    let reachable = names.iter().filter(is_reachable).cloned().collect();
+    Observed { daemons: found, reachable, voters, has_quorum: health.quorum.holds == Some(true) }
 }
 
 /// Reads the inventory from the running cluster or, without a quorum, from the newest database in the backup at `dir`.
@@ -86,15 +86,15 @@ pub async fn read_inventory(
     shell: &dyn Shell,
     observed: &Observed,
     copies: &Manifest,
-    folder: &Path,
+    dir: &Path,
 ) -> Result<Option<Inventory>, RecoveryError> {
     let (member, _) = plan::newest_copy(copies)?;
-    if let Some(Ok(daemon)) = observed.daemons.get(member).filter(|_| observed.holds) {
+    if let Some(Ok(daemon)) = observed.daemons.get(member).filter(|_| observed.has_quorum) {
         let inventory = Inventory::query(shell, member, daemon).await;
-        return inventory.map(Some).map_err(|why| RecoveryError::Query { member: member.clone(), why });
+        return inventory.map(Some).map_err(|reason| RecoveryError::Query { member: member.clone(), reason });
     }
-    let copy = folder.join(&copies.members[member].file);
-    let read = tokio::task::spawn_blocking(move || Inventory::from_database(&backup::database_of(&copy)?));
+    let copy = dir.join(&copies.members[member].file);
+    let read = tokio::task::spawn_blocking(move || Inventory::from_database(&backup::read_database(&copy)?));
     Ok(read.await.ok().flatten())
 }
 
@@ -102,39 +102,39 @@ pub async fn read_inventory(
 pub enum RecoveryError {
     #[error("member {0} not found in the cluster")]
     NoMember(MemberName),
-    #[error("{} {} reachable and cannot be marked as lost", list(.0), if .0.len() == 1 { "is" } else { "are" })]
+    #[error("{} {} reachable and cannot be marked as lost", join_names(.0), if .0.len() == 1 { "is" } else { "are" })]
     Alive(Vec<MemberName>),
     /// A member is unreachable but was not declared lost.
-    #[error("cannot inspect {member}: {why}")]
+    #[error("cannot inspect {member}: {reason}")]
     Unknown {
         member: MemberName,
-        why: String,
+        reason: String,
     },
-    #[error("no recovery is needed: the surviving members {} are a majority of the database voters", list(.0))]
+    #[error("no recovery is needed: the surviving members {} are a majority of the database voters", join_names(.0))]
     Majority(Vec<MemberName>),
     #[error("no surviving member has a copy of the database")]
     NoDatabase,
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("cannot list the contents of the lost members through {member}: {why}")]
+    #[error("cannot list the contents of the lost members through {member}: {reason}")]
     Query {
         member: MemberName,
-        why: String,
+        reason: String,
     },
     /// The engine failed to move an instance off a lost member.
-    #[error("no member was removed, because {} could not be moved: {why}", item.label())]
+    #[error("no member was removed, because {} could not be moved: {reason}", item.label())]
     Move {
         item: Box<Item>,
-        why: String,
+        reason: String,
     },
     /// The lost members have records that the plan does not list as deleted.
     #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
     WouldDelete(Vec<Item>),
-    #[error("{command} failed on {member}: {why}")]
+    #[error("{command} failed on {member}: {reason}")]
     Command {
         member: MemberName,
         command: String,
-        why: String,
+        reason: String,
     },
 }
 
@@ -151,7 +151,7 @@ impl Failure for RecoveryError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Alive(_) => Some("start their daemons; if that restores the quorum, no recovery is needed".into()),
-            Self::Unknown { why, .. } if why.contains("--shell") => None,
+            Self::Unknown { reason, .. } if reason.contains("--shell") => None,
             Self::Unknown { member, .. } => {
                 Some(format!("start the member, or if it is permanently gone, add --lost {member}, which deletes the \
                  records of its local instances"))
@@ -166,7 +166,7 @@ impl Failure for RecoveryError {
                  move`, then rerun the command"
                     .into(),
             ),
-            Self::WouldDelete(items) if items.iter().any(|item| item.fate == Fate::Undecided) => Some(
+            Self::WouldDelete(items) if items.iter().any(|item| item.disposition == Disposition::Undecided) => Some(
                 "the quorum is restored and the cluster works with the lost members offline; only the \
                  engine's `cluster remove --force` can remove them now, and it deletes these records even \
                  if their data is intact"
@@ -192,16 +192,16 @@ impl Observed {
         if let Some(unknown) = lost.iter().find(|m| !self.daemons.contains_key(m)) {
             return Err(RecoveryError::NoMember(unknown.clone()));
         }
-        let alive: Vec<MemberName> = lost.intersection(&self.answering).cloned().collect();
+        let alive: Vec<MemberName> = lost.intersection(&self.reachable).cloned().collect();
         if !alive.is_empty() {
             return Err(RecoveryError::Alive(alive));
         }
         let left = || self.daemons.iter().filter(|(member, _)| !lost.contains(member));
-        if let Some((member, Err(why))) = left().find(|(_, daemon)| daemon.is_err()) {
-            return Err(RecoveryError::Unknown { member: member.clone(), why: why.clone() });
+        if let Some((member, Err(reason))) = left().find(|(_, daemon)| daemon.is_err()) {
+            return Err(RecoveryError::Unknown { member: member.clone(), reason: reason.clone() });
         }
         let voters: Vec<MemberName> = self.voters.difference(lost).cloned().collect();
-        if !self.holds && voters.len() * 2 > self.voters.len() {
+        if !self.has_quorum && voters.len() * 2 > self.voters.len() {
             return Err(RecoveryError::Majority(voters));
         }
         Ok(left().map(|(member, _)| member.clone()).collect())
@@ -219,29 +219,29 @@ mod tests {
     }
 
     /// Returns a four-member cluster in which only the given members are reachable.
-    pub fn observed(there: &[&str]) -> Observed {
-        let daemon = |name: &MemberName| match there.contains(&name.0.as_str()) {
+    pub fn observed(reachable: &[&str]) -> Observed {
+        let daemon = |name: &MemberName| match reachable.contains(&name.0.as_str()) {
             true => Ok(Daemon::example(Dialect::Incus)),
             false => Err("its host is not responding".to_owned()),
         };
         Observed {
             daemons: names(&["a", "b", "c", "d"]).into_iter().map(|m| (m.clone(), daemon(&m))).collect(),
-            answering: names(there),
+            reachable: names(reachable),
             voters: names(&["a", "b", "c"]),
-            holds: false,
+            has_quorum: false,
         }
     }
 
     #[test]
-    fn nobody_is_taken_for_lost_who_is_not() {
-        let says = |there: &[&str], lost: &[&str]| match observed(there).survivors(&names(lost)) {
-            Ok(left) => list(&left),
+    fn reachable_members_cannot_be_declared_lost() {
+        let result = |reachable: &[&str], lost: &[&str]| match observed(reachable).survivors(&names(lost)) {
+            Ok(left) => join_names(&left),
             Err(e) => e.to_string(),
         };
-        assert_eq!(says(&["a"], &["b", "c", "d"]), "a");
-        assert_eq!(says(&["a", "b"], &["b", "c", "d"]), "b is reachable and cannot be marked as lost");
-        assert_eq!(says(&["a"], &["b", "c"]), "cannot inspect d: its host is not responding");
-        assert!(says(&["a", "b", "d"], &["c"]).starts_with("no recovery is needed: the surviving members a, b are a majority"));
-        assert_eq!(says(&["a"], &["b", "c", "d", "e"]), "member e not found in the cluster");
+        assert_eq!(result(&["a"], &["b", "c", "d"]), "a");
+        assert_eq!(result(&["a", "b"], &["b", "c", "d"]), "b is reachable and cannot be marked as lost");
+        assert_eq!(result(&["a"], &["b", "c"]), "cannot inspect d: its host is not responding");
+        assert!(result(&["a", "b", "d"], &["c"]).starts_with("no recovery is needed: the surviving members a, b are a majority"));
+        assert_eq!(result(&["a"], &["b", "c", "d", "e"]), "member e not found in the cluster");
     }
 }

@@ -36,7 +36,7 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before the next address is tried in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
 /// The engines' default HTTPS port.
-const PORT: u16 = 8443;
+const DEFAULT_PORT: u16 = 8443;
 
 /// The addresses and credentials of a cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ pub enum RemoteError {
     #[error("cannot generate a client certificate")]
     Certificate(#[source] rcgen::Error),
     /// No address of the cluster responded with the expected certificate.
-    #[error("cannot reach the cluster{}", besides(.others))]
+    #[error("cannot reach the cluster{}", parenthesize(.others))]
     Unreachable {
         /// The errors of the remaining addresses.
         others: Vec<String>,
@@ -92,14 +92,14 @@ pub enum RemoteError {
         #[source]
         source: Box<Error>,
     },
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
     /// This host's certificate is restricted to certain projects.
-    #[error("this host's access to {name} is restricted to {}", projects_named(.projects))]
+    #[error("this host's access to {name} is restricted to {}", describe_projects(.projects))]
     Restricted {
         name: RemoteName,
         projects: Vec<String>,
@@ -152,7 +152,7 @@ impl Failure for RemoteError {
 }
 
 /// Formats a list of projects, such as `project a` or `projects a, b`.
-pub fn projects_named(projects: &[String]) -> String {
+pub fn describe_projects(projects: &[String]) -> String {
     match projects {
         [] => "no project".to_owned(),
         [one] => format!("project {one}"),
@@ -160,12 +160,12 @@ pub fn projects_named(projects: &[String]) -> String {
     }
 }
 
-fn besides(others: &[String]) -> String {
+fn parenthesize(others: &[String]) -> String {
     others.iter().map(|o| format!(" ({o})")).collect()
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> RemoteError {
-    move |e| RemoteError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> RemoteError {
+    move |e| RemoteError::Request { action, source: Box::new(e) }
 }
 
 /// The remotes stored on this host.
@@ -196,7 +196,7 @@ impl Remotes {
     }
 
     /// Fails with [`RemoteError::Exists`] if the name is taken.
-    pub fn vacant(&self, name: &RemoteName) -> Result<(), RemoteError> {
+    pub fn check_unused(&self, name: &RemoteName) -> Result<(), RemoteError> {
         if self.path(name).exists() { Err(RemoteError::Exists(name.clone())) } else { Ok(()) }
     }
 
@@ -288,7 +288,7 @@ impl Remote {
         };
         match tokio::time::timeout(ADDRESS_TIMEOUT, Client::discover(endpoint)).await {
             Ok(Ok(client)) => Ok(client),
-            Ok(Err(e)) => Err(self.another(address).await.unwrap_or(e)),
+            Ok(Err(e)) => Err(self.fingerprint_mismatch(address).await.unwrap_or(e)),
             Err(_) => {
                 Err(Error::Connect { endpoint: address.to_owned(), source: io::ErrorKind::TimedOut.into() })
             }
@@ -297,9 +297,9 @@ impl Remote {
 
     /// Returns an error if the server at `address` presents another certificate. The TLS error alone says only that the
     /// certificate was rejected.
-    async fn another(&self, address: &str) -> Option<Error> {
-        let shown = tls::fetch_certificate(address, ADDRESS_TIMEOUT).await.ok()?;
-        let (expected, found) = (self.fingerprint.clone(), tls::fingerprint(&shown));
+    async fn fingerprint_mismatch(&self, address: &str) -> Option<Error> {
+        let certificate = tls::fetch_certificate(address, ADDRESS_TIMEOUT).await.ok()?;
+        let (expected, found) = (self.fingerprint.clone(), tls::fingerprint(&certificate));
         let endpoint = format!("https://{address}");
         (found != expected).then_some(Error::Fingerprint { endpoint, expected, found })
     }
@@ -307,26 +307,26 @@ impl Remote {
     /// Returns the SHA-256 fingerprint of this host's client certificate, by which the cluster identifies it.
     pub fn own_fingerprint(&self) -> Result<String, RemoteError> {
         let der = tls::certificate_from_pem(&self.certificate_pem)
-            .map_err(asking("read the client certificate"))?;
+            .map_err(request_failed("read the client certificate"))?;
         Ok(tls::fingerprint(&der))
     }
 
     /// Returns the projects that this host's certificate is restricted to, or `None` if it is unrestricted.
     pub async fn restriction(&self, client: &Client) -> Result<Option<Vec<String>>, RemoteError> {
         let own = client.certificate(&self.own_fingerprint()?).await;
-        let own = own.map_err(asking("get the permissions of the client certificate"))?;
+        let own = own.map_err(request_failed("get the permissions of the client certificate"))?;
         Ok(own.restricted.then_some(own.projects))
     }
 
     /// Removes this host's certificate from the cluster's trust store.
-    pub async fn renounce(&self) -> Result<(), RemoteError> {
+    pub async fn revoke(&self) -> Result<(), RemoteError> {
         let own = self.own_fingerprint()?;
         let client = self.connect().await?;
         match client.send(&requests::certificates::delete(&own)).await {
             // The certificate was already removed.
             Err(e) if e.is_not_found() => Ok(()),
             other => {
-                other.map(drop).map_err(asking("remove the client certificate from the cluster"))
+                other.map(drop).map_err(request_failed("remove the client certificate from the cluster"))
             }
         }
     }
@@ -358,15 +358,15 @@ pub async fn trust(
     client
         .add_own_certificate(&token.client_name, token_text)
         .await
-        .map_err(asking("send the token to the server"))?;
-    if client.server_info().await.map_err(asking("check whether the server trusts this client"))?.auth
+        .map_err(request_failed("send the token to the server"))?;
+    if client.server_info().await.map_err(request_failed("check whether the server trusts this client"))?.auth
         != "trusted"
     {
         return Err(RemoteError::StillUntrusted);
     }
     let restriction = remote.restriction(&client).await?;
     // Store the other members' addresses for failover.
-    for member in client.members().await.map_err(asking("list the cluster's members"))? {
+    for member in client.members().await.map_err(request_failed("list the cluster's members"))? {
         let address = with_port(member.url.trim_start_matches("https://"));
         if !remote.addresses.contains(&address) {
             remote.addresses.push(address);
@@ -378,10 +378,10 @@ pub async fn trust(
 /// Appends the default port to an address that has none.
 fn with_port(address: &str) -> String {
     if address.parse::<std::net::Ipv6Addr>().is_ok() {
-        return format!("[{address}]:{PORT}");
+        return format!("[{address}]:{DEFAULT_PORT}");
     }
     let bare = address.ends_with(']') || !address.contains(':');
-    if bare { format!("{address}:{PORT}") } else { address.to_owned() }
+    if bare { format!("{address}:{DEFAULT_PORT}") } else { address.to_owned() }
 }
 
 /// Generates a self-signed certificate and returns it with its key, both as PEM.
@@ -416,17 +416,17 @@ mod tests {
     }
 
     #[test]
-    fn remotes_are_kept_in_private() {
+    fn remotes_are_stored_privately() {
         let dir = tempfile::tempdir().unwrap();
         let remotes = Remotes::new(dir.path().join("remotes"));
         let name = RemoteName::new("lab").unwrap();
         assert_eq!(remotes.names().unwrap(), []);
         assert!(matches!(remotes.get(&name), Err(RemoteError::Unknown(_))));
-        remotes.vacant(&name).unwrap();
+        remotes.check_unused(&name).unwrap();
         let remote = remote();
         remotes.put(&name, &remote).unwrap();
         assert_eq!(remotes.get(&name).unwrap(), remote);
-        assert!(matches!(remotes.vacant(&name), Err(RemoteError::Exists(_))));
+        assert!(matches!(remotes.check_unused(&name), Err(RemoteError::Exists(_))));
         assert_eq!(remotes.names().unwrap(), std::slice::from_ref(&name));
         let later = Remotes::new(dir.path().join("later"));
         later.put(&name, &remote).unwrap();
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_token_is_said_without_showing_it() {
+    async fn invalid_token_error_does_not_leak_the_token() {
         let error = trust("c2VjcmV0", &[], SystemTime::now()).await.unwrap_err();
         assert!(matches!(error, RemoteError::Token(_)));
         assert!(!chain(&error).contains("c2VjcmV0"));

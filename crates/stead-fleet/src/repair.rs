@@ -12,8 +12,8 @@
 use crate::{
     facts::{Facts, FactsError},
     ground::project_of,
-    journal::Past,
-    shell::{Ran, Shell, typed},
+    journal::JournalState,
+    shell::{CommandOutput, Shell, format_command},
     size::{snapshots_path, volume_path},
     snapshot::id_of,
 };
@@ -27,16 +27,16 @@ use stead_placement::snapshot::{Bar, InstanceId, MemberName, PoolName};
 
 /// The error of the engine's SQL command while another member is writing. Unlike the API, the command does not retry.
 const LOCKED: &str = "database is locked";
-const LOCKED_PAUSE: Duration = Duration::from_millis(200);
+const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of attempts while the database is locked, about 30 s in total.
-const LOCKED_TRIES: u32 = 150;
+const LOCKED_MAX_ATTEMPTS: u32 = 150;
 
 /// A volume that is named after an instance on another member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct LeftOver {
+pub struct LeftoverVolume {
     pub instance: InstanceId,
     /// The member that hosts the instance.
-    pub at: MemberName,
+    pub instance_member: MemberName,
     /// The member that has the leftover volume.
     pub member: MemberName,
     pub pool: PoolName,
@@ -47,30 +47,30 @@ pub struct LeftOver {
     /// The volume's path on the member, which may not exist.
     pub path: String,
     /// The command that deletes the database record.
-    pub forget: Command,
+    pub delete_record: Command,
 }
 
-impl LeftOver {
+impl LeftoverVolume {
     /// Returns the commands that remove the volume when run on its member: first from disk, if the driver stores
     /// volumes as directories, then from the database.
-    pub fn remedy(&self) -> Vec<Command> {
-        let mut all = self.keeps().map_or_else(|_| Vec::new(), |keeps| keeps.removal(&self.path));
-        all.extend(self.recorded.then(|| self.forget.clone()));
+    pub fn removal_commands(&self) -> Vec<Command> {
+        let mut all = self.layout().map_or_else(|_| Vec::new(), |layout| layout.removal(&self.path));
+        all.extend(self.recorded.then(|| self.delete_record.clone()));
         all
     }
 
-    fn keeps(&self) -> Result<Keeps, RepairError> {
+    fn layout(&self) -> Result<VolumeLayout, RepairError> {
         match self.driver.as_str() {
-            "btrfs" => Ok(Keeps::Subvolumes),
-            "dir" => Ok(Keeps::Directories),
+            "btrfs" => Ok(VolumeLayout::Subvolumes),
+            "dir" => Ok(VolumeLayout::Directories),
             driver => Err(RepairError::Driver { pool: self.pool.clone(), driver: driver.to_owned() }),
         }
     }
 }
 
-impl fmt::Display for LeftOver {
+impl fmt::Display for LeftoverVolume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { instance, at, member, pool, recorded, .. } = self;
+        let Self { instance, instance_member: at, member, pool, recorded, .. } = self;
         let known = match recorded {
             true => "has a database record of",
             false => "rejected it and may still have",
@@ -81,12 +81,12 @@ impl fmt::Display for LeftOver {
 
 /// How a storage driver lays out volumes in the member's filesystem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Keeps {
+enum VolumeLayout {
     Subvolumes,
     Directories,
 }
 
-impl Keeps {
+impl VolumeLayout {
     /// Returns the commands that delete the volume at `path` and its snapshots.
     fn removal(self, path: &str) -> Vec<Command> {
         let snapshots = snapshots_path(path);
@@ -107,19 +107,19 @@ impl Keeps {
 
 /// A temporary transfer directory left by a daemon that was killed ([`copies`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Remnant {
+pub struct StaleTransferDir {
     pub member: MemberName,
     pub path: String,
 }
 
-impl Remnant {
+impl StaleTransferDir {
     /// Returns the commands that remove the directory when run on its member.
-    pub fn remedy(&self) -> [Command; 2] {
+    pub fn removal_commands(&self) -> [Command; 2] {
         copies::removal(&self.path).map(|argv| Command::new(&argv))
     }
 }
 
-impl fmt::Display for Remnant {
+impl fmt::Display for StaleTransferDir {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {} was left behind by an interrupted transfer", self.member, self.path)
     }
@@ -127,18 +127,18 @@ impl fmt::Display for Remnant {
 
 /// Returns the command that lists transfer directories older than the running daemon. The daemon's start time is that
 /// of its guest API socket.
-fn find_remnants(dialect: Dialect, pools: &[&str]) -> Command {
+fn find_stale_dirs_command(dialect: Dialect, pools: &[&str]) -> Command {
     let directory = dialect.facts().directory;
     let socket = match dialect {
         Dialect::Incus => "guestapi/sock",
         Dialect::Lxd => "devlxd/sock",
     };
-    let folders: Vec<String> = pools
+    let dirs: Vec<String> = pools
         .iter()
-        .flat_map(|pool| copies::PARENTS.map(|folder| format!("{directory}/storage-pools/{pool}/{folder}")))
+        .flat_map(|pool| copies::PARENTS.map(|dir| format!("{directory}/storage-pools/{pool}/{dir}")))
         .collect();
     let mut argv = vec!["find"];
-    argv.extend(folders.iter().map(String::as_str));
+    argv.extend(dirs.iter().map(String::as_str));
     let socket = format!("{directory}/{socket}");
     argv.extend(["-mindepth", "1", "-maxdepth", "1", "-type", "d", "-name", "migration.*", "!", "-newer"]);
     argv.push(&socket);
@@ -148,25 +148,25 @@ fn find_remnants(dialect: Dialect, pools: &[&str]) -> Command {
 
 /// Finds stale transfer directories on all responding members with shell access. Also returns an error for each member
 /// that could not be searched.
-pub async fn remnants(client: &Client, shell: &dyn Shell, facts: &Facts) -> (Vec<Remnant>, Vec<RepairError>) {
+pub async fn find_stale_dirs(client: &Client, shell: &dyn Shell, facts: &Facts) -> (Vec<StaleTransferDir>, Vec<RepairError>) {
     let pools: Vec<&str> =
-        facts.ground.pools.iter().filter(|p| p.driver == "btrfs").map(|p| p.name.as_str()).collect();
+        facts.resources.pools.iter().filter(|p| p.driver == "btrfs").map(|p| p.name.as_str()).collect();
     let (mut found, mut errors) = (Vec::new(), Vec::new());
-    for member in facts.members.iter().filter(|m| m.answers() && !pools.is_empty()) {
+    for member in facts.members.iter().filter(|m| m.is_responding() && !pools.is_empty()) {
         let name = MemberName(member.member.server_name.clone());
         if !shell.reaches(&name.0) {
             continue;
         }
         let listed = async {
-            let on = On::member(shell, &name, client.dialect(), &facts.fingerprint).await?;
-            on.run(&find_remnants(client.dialect(), &pools)).await
+            let host = MemberHost::connect(shell, &name, client.dialect(), &facts.fingerprint).await?;
+            host.run(&find_stale_dirs_command(client.dialect(), &pools)).await
         };
         match listed.await {
-            Ok(ran) => found.extend(
-                ran.stdout
+            Ok(output) => found.extend(
+                output.stdout
                     .lines()
                     .filter(|path| copies::is_of_a_copy(path))
-                    .map(|path| Remnant { member: name.clone(), path: path.to_owned() }),
+                    .map(|path| StaleTransferDir { member: name.clone(), path: path.to_owned() }),
             ),
             Err(error) => errors.push(error),
         }
@@ -175,22 +175,22 @@ pub async fn remnants(client: &Client, shell: &dyn Shell, facts: &Facts) -> (Vec
 }
 
 /// Removes a stale transfer directory unless something is mounted inside it.
-pub async fn sweep(
+pub async fn remove_stale_dir(
     client: &Client,
     shell: &dyn Shell,
     cluster: &str,
-    remnant: &Remnant,
+    stale: &StaleTransferDir,
 ) -> Result<(), RepairError> {
-    let on = On::member(shell, &remnant.member, client.dialect(), cluster).await?;
-    let mounted = Command { may_fail: true, ..Command::new(&["grep", "-F", &remnant.path, "/proc/mounts"]) };
-    match on.run(&mounted).await? {
-        Ran { code: 1, .. } => {}
-        Ran { stdout, stderr, .. } => {
-            return Err(on.failed(&mounted, format!("it may be mounted: {}{}", stdout.trim(), stderr.trim())));
+    let host = MemberHost::connect(shell, &stale.member, client.dialect(), cluster).await?;
+    let mounted = Command { may_fail: true, ..Command::new(&["grep", "-F", &stale.path, "/proc/mounts"]) };
+    match host.run(&mounted).await? {
+        CommandOutput { code: 1, .. } => {}
+        CommandOutput { stdout, stderr, .. } => {
+            return Err(host.failed(&mounted, format!("it may be mounted: {}{}", stdout.trim(), stderr.trim())));
         }
     }
-    for command in remnant.remedy() {
-        on.run(&command).await?;
+    for command in stale.removal_commands() {
+        host.run(&command).await?;
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ pub enum RepairError {
     #[error(transparent)]
     Facts(#[from] FactsError),
     #[error("cannot get the state of {instance}")]
-    Ask {
+    Request {
         instance: InstanceId,
         #[source]
         source: Box<Error>,
@@ -239,16 +239,16 @@ pub enum RepairError {
     NoShell(MemberName),
     /// The shell reaches a different machine than the member.
     #[error("the shell for {member} connects to {found} instead")]
-    Stranger {
+    WrongHost {
         member: MemberName,
         /// The server that responded.
         found: String,
     },
-    #[error("{command} failed on {member}: {why}")]
+    #[error("{command} failed on {member}: {reason}")]
     Command {
         member: MemberName,
         command: String,
-        why: String,
+        reason: String,
     },
 }
 
@@ -256,7 +256,7 @@ impl Failure for RepairError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Facts(source) => source.failure_kind(),
-            Self::NoShell(_) | Self::Stranger { .. } => FailureKind::BadInput,
+            Self::NoShell(_) | Self::WrongHost { .. } => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -266,7 +266,7 @@ impl Failure for RepairError {
             Self::NoShell(member) => Some(format!(
                 "pass --shell 'ssh root@{{member}}', or run the commands on {member} yourself"
             )),
-            Self::Stranger { member, .. } => {
+            Self::WrongHost { member, .. } => {
                 Some(format!("make sure that the --shell command logs in to {member} as root"))
             }
             _ => None,
@@ -275,33 +275,33 @@ impl Failure for RepairError {
 }
 
 /// Finds leftover volumes from the engine's volume list and from the rejections in the journal.
-pub fn left_overs(facts: &Facts, past: &Past, dialect: Dialect) -> Vec<LeftOver> {
+pub fn find_leftovers(facts: &Facts, state: &JournalState, dialect: Dialect) -> Vec<LeftoverVolume> {
     let mut found = Vec::new();
     let mut add = |instance: &Instance, member: &str, pool: &str, recorded: bool| {
-        let driver = facts.ground.pools.iter().find(|p| p.name == pool).map_or("", |p| p.driver.as_str());
+        let driver = facts.resources.pools.iter().find(|p| p.name == pool).map_or("", |p| p.driver.as_str());
         let Some(path) = volume_path(dialect.facts().directory, pool, instance) else { return };
-        found.push(LeftOver {
+        found.push(LeftoverVolume {
             instance: id_of(instance),
-            at: MemberName(instance.location.clone()),
+            instance_member: MemberName(instance.location.clone()),
             member: MemberName(member.to_owned()),
             pool: PoolName(pool.to_owned()),
             driver: driver.to_owned(),
             recorded,
-            forget: forget(dialect, instance, member, pool),
+            delete_record: delete_record_command(dialect, instance, member, pool),
             path,
         });
     };
-    for (pool, volume, instance) in facts.ground.left_overs(&facts.instances) {
+    for (pool, volume, instance) in facts.resources.leftover_volumes(&facts.instances) {
         add(instance, &volume.location, pool, true);
     }
     let recorded: Vec<(InstanceId, String)> = facts
-        .ground
-        .left_overs(&facts.instances)
+        .resources
+        .leftover_volumes(&facts.instances)
         .into_iter()
         .map(|(_, v, i)| (id_of(i), v.location.clone()))
         .collect();
-    for b in &past.barred {
-        let Bar::LeftOver(pool) = &b.bar else { continue };
+    for b in &state.rejections {
+        let Bar::LeftOver(pool) = &b.constraint else { continue };
         let instance = facts.instances.iter().find(|i| id_of(i) == b.instance);
         let shown = recorded.iter().any(|(id, member)| *id == b.instance && *member == b.member.0);
         if let Some(i) = instance.filter(|i| !shown && i.location != b.member.0) {
@@ -329,12 +329,12 @@ impl Command {
 /// Formats the command as it would be typed in a shell.
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&typed(&self.argv))
+        f.write_str(&format_command(&self.argv))
     }
 }
 
 /// Returns the command that deletes the database record of a volume on a member.
-fn forget(dialect: Dialect, instance: &Instance, member: &str, pool: &str) -> Command {
+fn delete_record_command(dialect: Dialect, instance: &Instance, member: &str, pool: &str) -> Command {
     let kind = if instance.kind == "virtual-machine" { 3 } else { 0 };
     let (name, project) = (sql(&instance.name), sql(project_of(instance)));
     // The statement itself checks again that the instance is not on this member.
@@ -361,15 +361,15 @@ fn sql(text: &str) -> String {
 }
 
 /// Runs commands on one verified member.
-struct On<'a> {
+struct MemberHost<'a> {
     shell: &'a dyn Shell,
     member: &'a MemberName,
 }
 
-impl<'a> On<'a> {
+impl<'a> MemberHost<'a> {
     /// Verifies that the shell reaches `member` of the cluster with the fingerprint `cluster`. A host name may resolve
     /// to another machine.
-    async fn member(
+    async fn connect(
         shell: &'a dyn Shell,
         member: &'a MemberName,
         dialect: Dialect,
@@ -378,40 +378,40 @@ impl<'a> On<'a> {
         if !shell.reaches(&member.0) {
             return Err(RepairError::NoShell(member.clone()));
         }
-        let on = Self { shell, member };
+        let host = Self { shell, member };
         let query = Command::new(&[dialect.client(), "query", "local:/1.0"]);
-        let ran = on.run(&query).await?;
+        let output = host.run(&query).await?;
         let server: Server =
-            serde_json::from_str(&ran.stdout).map_err(|e| on.failed(&query, e.to_string()))?;
+            serde_json::from_str(&output.stdout).map_err(|e| host.failed(&query, e.to_string()))?;
         let found = &server.environment;
         if found.server_name == member.0 && found.certificate_fingerprint == cluster {
-            return Ok(on);
+            return Ok(host);
         }
         let of = if found.certificate_fingerprint == cluster { "" } else { " of another cluster" };
-        Err(RepairError::Stranger { member: member.clone(), found: format!("{}{of}", found.server_name) })
+        Err(RepairError::WrongHost { member: member.clone(), found: format!("{}{of}", found.server_name) })
     }
 
-    fn failed(&self, command: &Command, why: String) -> RepairError {
-        RepairError::Command { member: self.member.clone(), command: command.to_string(), why }
+    fn failed(&self, command: &Command, reason: String) -> RepairError {
+        RepairError::Command { member: self.member.clone(), command: command.to_string(), reason }
     }
 
     /// Runs a command, retrying while the database is locked. A non-zero status is an error unless `may_fail` is set.
-    async fn run(&self, command: &Command) -> Result<Ran, RepairError> {
+    async fn run(&self, command: &Command) -> Result<CommandOutput, RepairError> {
         let mut tries = 1;
-        let ran = loop {
-            let ran = self.shell.run(&self.member.0, &command.argv).await;
-            let ran = ran.map_err(|why| self.failed(command, why))?;
-            if ran.code == 0 || tries == LOCKED_TRIES || !ran.stderr.contains(LOCKED) {
-                break ran;
+        let output = loop {
+            let output = self.shell.run(&self.member.0, &command.argv).await;
+            let output = output.map_err(|reason| self.failed(command, reason))?;
+            if output.code == 0 || tries == LOCKED_MAX_ATTEMPTS || !output.stderr.contains(LOCKED) {
+                break output;
             }
             tries += 1;
-            tokio::time::sleep(LOCKED_PAUSE).await;
+            tokio::time::sleep(LOCKED_RETRY_INTERVAL).await;
         };
-        if ran.code != 0 && !command.may_fail {
-            let said = if ran.stderr.trim().is_empty() { &ran.stdout } else { &ran.stderr };
-            return Err(self.failed(command, format!("exit code {}: {}", ran.code, said.trim())));
+        if output.code != 0 && !command.may_fail {
+            let message = if output.stderr.trim().is_empty() { &output.stdout } else { &output.stderr };
+            return Err(self.failed(command, format!("exit code {}: {}", output.code, message.trim())));
         }
-        Ok(ran)
+        Ok(output)
     }
 
     async fn exists(&self, path: &str) -> Result<bool, RepairError> {
@@ -433,9 +433,9 @@ impl<'a> On<'a> {
         Ok(())
     }
 
-    async fn delete(&self, keeps: Keeps, path: &str) -> Result<(), RepairError> {
+    async fn delete(&self, layout: VolumeLayout, path: &str) -> Result<(), RepairError> {
         if self.exists(path).await? || self.exists(&snapshots_path(path)).await? {
-            for command in keeps.removal(path) {
+            for command in layout.removal(path) {
                 self.run(&command).await?;
             }
         }
@@ -450,52 +450,52 @@ pub async fn repair(
     client: &Client,
     shell: &dyn Shell,
     cluster: &str,
-    left: &LeftOver,
+    leftover: &LeftoverVolume,
 ) -> Result<(), RepairError> {
-    let keeps = left.keeps()?;
-    let there = On::member(shell, &left.member, client.dialect(), cluster).await?;
-    let (folder, name) = left.path.rsplit_once('/').unwrap_or(("", &left.path));
-    if keeps == Keeps::Directories {
-        let home = On::member(shell, &left.at, client.dialect(), cluster).await?;
-        is_apart(&there, &home, folder, left).await?;
+    let layout = leftover.layout()?;
+    let target = MemberHost::connect(shell, &leftover.member, client.dialect(), cluster).await?;
+    let (dir, name) = leftover.path.rsplit_once('/').unwrap_or(("", &leftover.path));
+    if layout == VolumeLayout::Directories {
+        let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
+        check_not_shared(&target, &home, dir, leftover).await?;
     }
-    is_idle(client, left).await?;
+    check_idle(client, leftover).await?;
     // If the pool's directory is not visible, as with the LXD snap, only the record would be removed and the volume
     // would remain.
-    there.run(&Command::new(&["test", "-d", folder])).await?;
-    has_own_volume(client, shell, cluster, left).await?;
-    let aside = format!("{folder}/.stead-left-{name}");
+    target.run(&Command::new(&["test", "-d", dir])).await?;
+    check_has_own_volume(client, shell, cluster, leftover).await?;
+    let aside = format!("{dir}/.stead-left-{name}");
     // Clean up after an interrupted repair.
-    there.delete(keeps, &aside).await?;
-    there.rename(&left.path, &aside).await?;
+    target.delete(layout, &aside).await?;
+    target.rename(&leftover.path, &aside).await?;
     // The instance may have arrived since the last check. Any move that starts after the rename gets a new volume.
-    if let Err(moving) = is_idle(client, left).await {
-        there.rename(&aside, &left.path).await?;
+    if let Err(moving) = check_idle(client, leftover).await {
+        target.rename(&aside, &leftover.path).await?;
         return Err(moving);
     }
-    there.delete(keeps, &aside).await?;
-    if left.recorded {
-        is_idle(client, left).await?;
-        there.run(&left.forget).await?;
+    target.delete(layout, &aside).await?;
+    if leftover.recorded {
+        check_idle(client, leftover).await?;
+        target.run(&leftover.delete_record).await?;
     }
     Ok(())
 }
 
 /// Verifies that the instance does not need the leftover volume, because it is running or has a volume on its own
 /// member.
-async fn has_own_volume(
+async fn check_has_own_volume(
     client: &Client,
     shell: &dyn Shell,
     cluster: &str,
-    left: &LeftOver,
+    leftover: &LeftoverVolume,
 ) -> Result<(), RepairError> {
-    let LeftOver { instance, member, at, .. } = left.clone();
-    let ask = |source| RepairError::Ask { instance: instance.clone(), source: Box::new(source) };
-    let now = client.instance(&instance.project, &instance.name).await.map_err(ask)?.value;
+    let LeftoverVolume { instance, member, instance_member: at, .. } = leftover.clone();
+    let request_failed = |source| RepairError::Request { instance: instance.clone(), source: Box::new(source) };
+    let now = client.instance(&instance.project, &instance.name).await.map_err(request_failed)?.value;
     if crate::power::is_running(&now) {
         return Ok(());
     }
-    let home = On::member(shell, &left.at, client.dialect(), cluster).await?;
+    let home = MemberHost::connect(shell, &leftover.instance_member, client.dialect(), cluster).await?;
     match now.root_pool().and_then(|pool| volume_path(client.dialect().facts().directory, pool, &now)) {
         Some(path) if home.exists(&path).await? => Ok(()),
         _ => Err(RepairError::OnlyCopy { instance, member, at }),
@@ -504,30 +504,30 @@ async fn has_own_volume(
 
 /// Verifies that the two members do not share the pool's directory, as they would on NFS. Creates a marker on one
 /// member and looks for it on the other.
-async fn is_apart(there: &On<'_>, home: &On<'_>, folder: &str, left: &LeftOver) -> Result<(), RepairError> {
-    home.run(&Command::new(&["test", "-d", folder])).await?;
-    let made = there.run(&Command::new(&["mktemp", "-d", "-p", folder, ".stead-mark-XXXXXXXXXX"])).await?;
+async fn check_not_shared(target: &MemberHost<'_>, home: &MemberHost<'_>, dir: &str, leftover: &LeftoverVolume) -> Result<(), RepairError> {
+    home.run(&Command::new(&["test", "-d", dir])).await?;
+    let made = target.run(&Command::new(&["mktemp", "-d", "-p", dir, ".stead-mark-XXXXXXXXXX"])).await?;
     let mark = made.stdout.trim();
     let seen = home.exists(mark).await;
-    there.run(&Command::new(&["rmdir", "--", mark])).await?;
+    target.run(&Command::new(&["rmdir", "--", mark])).await?;
     match seen? {
         false => Ok(()),
         true => Err(RepairError::Shared {
-            pool: left.pool.clone(),
-            member: left.member.clone(),
-            at: left.at.clone(),
+            pool: leftover.pool.clone(),
+            member: leftover.member.clone(),
+            at: leftover.instance_member.clone(),
         }),
     }
 }
 
 /// Verifies that the instance is still on the same member and has no running operation.
-async fn is_idle(client: &Client, left: &LeftOver) -> Result<(), RepairError> {
-    let ask = |source| RepairError::Ask { instance: left.instance.clone(), source: Box::new(source) };
-    let (project, name) = (left.instance.project.as_str(), left.instance.name.as_str());
-    let busy = crate::rebalance::is_busy(client, project, name).await.map_err(ask)?;
-    let now = client.instance(project, name).await.map_err(ask)?.value;
-    match busy || now.location != left.at.0 {
-        true => Err(RepairError::Moving(left.instance.clone())),
+async fn check_idle(client: &Client, leftover: &LeftoverVolume) -> Result<(), RepairError> {
+    let request_failed = |source| RepairError::Request { instance: leftover.instance.clone(), source: Box::new(source) };
+    let (project, name) = (leftover.instance.project.as_str(), leftover.instance.name.as_str());
+    let busy = crate::rebalance::is_busy(client, project, name).await.map_err(request_failed)?;
+    let now = client.instance(project, name).await.map_err(request_failed)?.value;
+    match busy || now.location != leftover.instance_member.0 {
+        true => Err(RepairError::Moving(leftover.instance.clone())),
         false => Ok(()),
     }
 }
@@ -537,12 +537,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_copies_left_is_found_and_removed_by_commands() {
-        let find = find_remnants(Dialect::Lxd, &["one"]).to_string();
+    fn stale_transfer_dir_commands() {
+        let find = find_stale_dirs_command(Dialect::Lxd, &["one"]).to_string();
         assert!(find.starts_with("find /var/lib/lxd/storage-pools/one/containers "), "{find}");
         assert!(find.ends_with("-name 'migration.*' '!' -newer /var/lib/lxd/devlxd/sock"), "{find}");
-        let remnant = Remnant { member: MemberName("a".into()), path: "/p/migration.1".into() };
-        let remedy: Vec<String> = remnant.remedy().iter().map(ToString::to_string).collect();
+        let stale = StaleTransferDir { member: MemberName("a".into()), path: "/p/migration.1".into() };
+        let remedy: Vec<String> = stale.removal_commands().iter().map(ToString::to_string).collect();
         assert_eq!(
             remedy,
             [
@@ -553,20 +553,20 @@ mod tests {
     }
 
     #[test]
-    fn the_commands_name_one_volume_of_one_member() {
+    fn removal_commands_target_one_volume_on_one_member() {
         let instance = Instance { name: "c'1".into(), project: "web".into(), ..Instance::default() };
-        let left = |driver: &str| LeftOver {
+        let leftover = |driver: &str| LeftoverVolume {
             instance: id_of(&instance),
-            at: MemberName("node1".into()),
+            instance_member: MemberName("node1".into()),
             member: MemberName("node2".into()),
             pool: PoolName("default".into()),
             driver: driver.into(),
             recorded: true,
             path: "/pools/default/containers/web_c1".into(),
-            forget: forget(Dialect::Lxd, &instance, "node2", "default"),
+            delete_record: delete_record_command(Dialect::Lxd, &instance, "node2", "default"),
         };
         let shown =
-            |driver: &str| -> Vec<String> { left(driver).remedy().iter().map(ToString::to_string).collect() };
+            |driver: &str| -> Vec<String> { leftover(driver).removal_commands().iter().map(ToString::to_string).collect() };
         let of_btrfs = shown("btrfs");
         assert_eq!(
             of_btrfs[..3],
@@ -577,9 +577,9 @@ mod tests {
             ]
         );
         assert_eq!(shown("dir"), of_btrfs[2..]);
-        assert_eq!(LeftOver { recorded: false, ..left("dir") }.remedy().len(), 1);
+        assert_eq!(LeftoverVolume { recorded: false, ..leftover("dir") }.removal_commands().len(), 1);
         assert_eq!(shown("zfs"), of_btrfs[3..]);
-        let query = &left("zfs").forget.argv;
+        let query = &leftover("zfs").delete_record.argv;
         assert_eq!(query[..3], ["lxd", "sql", "global"]);
         assert!(query[3].contains("name='c''1'") && query[3].contains("nodes.name='node2'"), "{}", query[3]);
     }

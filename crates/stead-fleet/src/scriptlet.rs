@@ -21,12 +21,12 @@ pub enum ScriptletError {
     #[error(transparent)]
     Facts(#[from] FactsError),
     #[error("the server does not support placement scriptlets")]
-    Cannot(#[source] Box<Error>),
+    Unsupported(#[source] Box<Error>),
     #[error("the server has a placement scriptlet that was not written by Stead")]
-    Foreign,
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    Unmanaged,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -36,29 +36,29 @@ impl Failure for ScriptletError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::Facts(source) => source.failure_kind(),
-            Self::Cannot(_) | Self::Foreign => FailureKind::Failed,
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Unsupported(_) | Self::Unmanaged => FailureKind::Failed,
+            Self::Request { source, .. } => source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
             Self::Facts(source) => source.hint(),
-            Self::Cannot(_) => Some("use `stead fleet place` to choose members for new instances instead".into()),
-            Self::Foreign => Some("pass --force to replace or remove it".into()),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Unsupported(_) => Some("use `stead fleet place` to choose members for new instances instead".into()),
+            Self::Unmanaged => Some("pass --force to replace or remove it".into()),
+            Self::Request { source, .. } => source.hint(),
         }
     }
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> ScriptletError {
-    move |e| ScriptletError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> ScriptletError {
+    move |e| ScriptletError::Request { action, source: Box::new(e) }
 }
 
 /// Generates the scriptlet for a policy, with the sizes of the cluster's members embedded.
 pub async fn generate(client: &Client, policy: &Policy) -> Result<String, ScriptletError> {
-    able(client).await?;
-    let facts = facts::gather(client, facts::Asking::QUIETLY).await?;
-    let server = client.server_info().await.map_err(asking("get the server's API extensions"))?;
+    check_supported(client).await?;
+    let facts = facts::gather(client, facts::GatherOptions::QUIET).await?;
+    let server = client.server_info().await.map_err(request_failed("get the server's API extensions"))?;
     let view = match server.has(scriptlet::INSTANCES_EXTENSION) {
         true => View::Instances,
         false => View::MeasuredOnly,
@@ -78,27 +78,27 @@ pub async fn remove(client: &Client, force: bool) -> Result<bool, ScriptletError
     set(client, "", force).await
 }
 
-async fn able(client: &Client) -> Result<(), ScriptletError> {
+async fn check_supported(client: &Client) -> Result<(), ScriptletError> {
     client.require(Feature::PlacementScriptlet).await.map_err(|e| match e.is_missing_extension() {
-        true => ScriptletError::Cannot(Box::new(e)),
-        false => asking("get the server's API extensions")(e),
+        true => ScriptletError::Unsupported(Box::new(e)),
+        false => request_failed("get the server's API extensions")(e),
     })
 }
 
 async fn set(client: &Client, text: &str, force: bool) -> Result<bool, ScriptletError> {
-    able(client).await?;
-    let server = client.server().await.map_err(asking("get the server's configuration"))?.value;
-    let there = server.config.get(KEY).map_or("", String::as_str);
-    if there == text {
+    check_supported(client).await?;
+    let server = client.server().await.map_err(request_failed("get the server's configuration"))?.value;
+    let current = server.config.get(KEY).map_or("", String::as_str);
+    if current == text {
         return Ok(false);
     }
-    if !there.is_empty() && !there.starts_with(scriptlet::HEAD) && !force {
-        return Err(ScriptletError::Foreign);
+    if !current.is_empty() && !current.starts_with(scriptlet::HEAD) && !force {
+        return Err(ScriptletError::Unmanaged);
     }
     let config = Config::from([(KEY.to_owned(), text.to_owned())]);
     client
         .change_config(|_| Some(config.clone()))
         .await
-        .map_err(asking("set the server's placement scriptlet"))?;
+        .map_err(request_failed("set the server's placement scriptlet"))?;
     Ok(true)
 }

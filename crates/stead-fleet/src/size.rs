@@ -20,17 +20,17 @@ pub struct Size {
 /// `images` caches image sizes between calls.
 ///
 /// A server that cannot measure a volume is not an error.
-pub async fn ask(
+pub async fn measure(
     client: &Client,
     facts: &Facts,
     shell: &dyn Shell,
-    images: &mut Images,
+    images: &mut ImageSizes,
     instance: &Instance,
 ) -> Result<Size, Error> {
     for (device, pool, limit) in disks(&instance.expanded_devices) {
         let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
-        if is_root && !facts.ground.is_shared(pool) {
-            let size = of_root(client, shell, images, pool, instance).await?;
+        if is_root && !facts.resources.is_shared(pool) {
+            let size = measure_root(client, shell, images, pool, instance).await?;
             // Fall back to the disk's size limit, which is an upper bound.
             return Ok(Size { mib: size.mib.or((limit > 0).then_some(limit)), ..size });
         }
@@ -39,25 +39,25 @@ pub async fn ask(
 }
 
 /// Measures a root disk in `pool`, using the volume's state, then `du`, then the image size as a lower bound.
-pub async fn of_root(
+pub async fn measure_root(
     client: &Client,
     shell: &dyn Shell,
-    images: &mut Images,
+    images: &mut ImageSizes,
     pool: &str,
     instance: &Instance,
 ) -> Result<Size, Error> {
-    let measured = match of_volume(client, pool, instance).await? {
+    let measured = match volume_usage(client, pool, instance).await? {
         Some(mib) => Some(mib),
-        None => by_du(client, shell, pool, instance).await,
+        None => du_usage(client, shell, pool, instance).await,
     };
     let at_least_mib = match measured {
         Some(mib) => mib,
-        None => of_image(client, images, instance).await?,
+        None => image_size(client, images, instance).await?,
     };
     Ok(Size { mib: measured, at_least_mib })
 }
 
-async fn of_volume(client: &Client, pool: &str, instance: &Instance) -> Result<Option<u64>, Error> {
+async fn volume_usage(client: &Client, pool: &str, instance: &Instance) -> Result<Option<u64>, Error> {
     if !client.has(Feature::VolumeState).await? {
         return Ok(None);
     }
@@ -72,7 +72,7 @@ async fn of_volume(client: &Client, pool: &str, instance: &Instance) -> Result<O
 }
 
 /// Runs `du` on the member. Sparse files and shared extents can only make the result too large.
-async fn by_du(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instance) -> Option<u64> {
+async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instance) -> Option<u64> {
     if !shell.reaches(&instance.location) {
         return None;
     }
@@ -83,8 +83,8 @@ async fn by_du(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instan
         // Snapshots are copied too.
         argv.push(snapshots_path(&path));
     }
-    let ran = shell.run(&instance.location, &argv).await.ok().filter(|ran| ran.code == 0)?;
-    let kib = ran.stdout.lines().map(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    let output = shell.run(&instance.location, &argv).await.ok().filter(|output| output.code == 0)?;
+    let kib = output.stdout.lines().map(|line| line.split_whitespace().next()?.parse::<u64>().ok());
     Some(kib.sum::<Option<u64>>()?.div_ceil(1 << 10))
 }
 
@@ -114,7 +114,7 @@ pub fn snapshots_path(path: &str) -> String {
 }
 
 /// Returns the compressed size of an instance's base image, which is a lower bound for the instance.
-async fn of_image(client: &Client, images: &mut Images, instance: &Instance) -> Result<u64, Error> {
+async fn image_size(client: &Client, images: &mut ImageSizes, instance: &Instance) -> Result<u64, Error> {
     let project = project_of(instance);
     let Some(fingerprint) = instance.config.get("volatile.base_image") else { return Ok(0) };
     let key = (project.to_owned(), fingerprint.clone());
@@ -136,7 +136,7 @@ fn mib(bytes: u64) -> u64 {
 }
 
 /// Image sizes in MiB, keyed by project and fingerprint.
-pub type Images = BTreeMap<(String, String), u64>;
+pub type ImageSizes = BTreeMap<(String, String), u64>;
 
 /// Measured sizes by instance.
 pub type Sizes = BTreeMap<InstanceId, Size>;
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_where_the_engine_keeps_it() {
+    fn volume_paths_match_the_engine_layout() {
         let at = |project: &str, kind: &str, name: &str| {
             let instance = Instance {
                 name: name.into(),

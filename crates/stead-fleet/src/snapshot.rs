@@ -4,13 +4,13 @@
 
 use crate::{
     amounts,
-    contract::needs::Needs,
+    contract::needs::Requirements,
     facts::{Facts, MemberFacts},
     ground::project_of,
     power,
     rebalance::belongs_to,
     size::{Size, Sizes},
-    usage::wanted,
+    usage::demand,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
@@ -24,15 +24,15 @@ use stead_placement::snapshot::{
 pub(crate) const CLUSTER_GROUP: &str = "volatile.cluster.group";
 
 /// Members that rejected an instance for a reason that the API does not show.
-pub type Learned = BTreeMap<(InstanceId, MemberName), Bar>;
+pub type Rejections = BTreeMap<(InstanceId, MemberName), Bar>;
 
 /// Builds a snapshot from the facts alone.
 pub fn snapshot(facts: &Facts) -> Snapshot {
-    with_learned(facts, &Sizes::new(), &Learned::new())
+    snapshot_with(facts, &Sizes::new(), &Rejections::new())
 }
 
 /// Builds a snapshot that includes measured sizes and recorded rejections.
-pub fn with_learned(facts: &Facts, sizes: &Sizes, learned: &Learned) -> Snapshot {
+pub fn snapshot_with(facts: &Facts, sizes: &Sizes, rejections: &Rejections) -> Snapshot {
     let members: Vec<Member> = facts.members.iter().map(|m| member(m, facts)).collect();
     let memory: HashMap<&str, u64> = members.iter().map(|m| (m.name.0.as_str(), m.memory_mib)).collect();
     let mut instances: Vec<Instance> = facts
@@ -46,7 +46,7 @@ pub fn with_learned(facts: &Facts, sizes: &Sizes, learned: &Learned) -> Snapshot
             (i.size_mib, i.at_least_mib) = (size.mib, size.at_least_mib);
         }
     }
-    for ((id, member), bar) in learned {
+    for ((id, member), bar) in rejections {
         let found = instances.iter_mut().find(|i| i.workload.id == *id && i.member != *member);
         if let Some(i) = found {
             i.workload.barred.entry(member.clone()).or_insert_with(|| bar.clone());
@@ -61,16 +61,16 @@ pub fn id_of(instance: &EngineInstance) -> InstanceId {
 
 fn member(m: &MemberFacts, facts: &Facts) -> Member {
     let name = &m.member.server_name;
-    let here = |locations: &[String]| locations.is_empty() || locations.contains(name);
-    let pools = facts.ground.pools.iter().filter(|p| here(&p.locations)).map(|pool| {
+    let on_member = |locations: &[String]| locations.is_empty() || locations.contains(name);
+    let pools = facts.resources.pools.iter().filter(|p| on_member(&p.locations)).map(|pool| {
         let space = m.state.as_ref().and_then(|s| s.storage_pools.get(&pool.name));
         let size = space
             .map(|s| s.space.total >> 20)
-            .filter(|total| *total > 0 && !facts.ground.is_shared(&pool.name));
+            .filter(|total| *total > 0 && !facts.resources.is_shared(&pool.name));
         (PoolName(pool.name.clone()), size)
     });
     let networks =
-        facts.ground.networks.iter().filter(|n| n.managed && here(&n.locations)).map(|n| n.name.clone());
+        facts.resources.networks.iter().filter(|n| n.managed && on_member(&n.locations)).map(|n| n.name.clone());
     // `architectureSupportedPersonalities` in the engines' shared/osarch.
     let personalities: &[&str] = match m.member.architecture.as_str() {
         "x86_64" => &["i686"],
@@ -87,7 +87,7 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
         name: MemberName(name.clone()),
         architectures,
         state: match m.member.status.as_str() {
-            _ if !m.answers() => MemberState::Offline,
+            _ if !m.is_responding() => MemberState::Offline,
             "Online" => MemberState::Online,
             "Evacuated" | "Evacuating" | "Restoring" => MemberState::Evacuated,
             "Blocked" => MemberState::Blocked,
@@ -111,9 +111,9 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
 
 /// Returns a member's failure domain. Stead's setting takes precedence over the engine's, where `default` means unset.
 fn domain(member: &EngineMember) -> Option<String> {
-    let ours = member.config.get(DOMAIN).filter(|name| !name.is_empty());
+    let configured = member.config.get(DOMAIN).filter(|name| !name.is_empty());
     let engine = Some(&member.failure_domain).filter(|name| !["", "default"].contains(&name.as_str()));
-    ours.or(engine).cloned()
+    configured.or(engine).cloned()
 }
 
 fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
@@ -127,16 +127,16 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     let Size { mib: size_mib, at_least_mib } = size(i, facts);
     let mut workload =
         workload(id_of(i), kind, &i.architecture, &i.expanded_config, &i.expanded_devices, member_mib);
-    workload.barred = facts.kernels.bars(&Needs::of(&i.expanded_config));
-    workload.barred.extend(facts.ground.bars(i, &facts.all_members()));
+    workload.barred = facts.kernels.constraints(&Requirements::parse(&i.expanded_config));
+    workload.barred.extend(facts.resources.constraints(i, &facts.all_members()));
     // Ignore a cluster group that has been deleted; the engine keeps its name on the instance.
     workload.cluster_group.take_if(|group| !facts.members.iter().any(|m| m.member.groups.contains(group)));
-    let waiting = facts.usage.waiting.get(&i.location).copied().unwrap_or_default();
+    let waiting = facts.usage.pressure.get(&i.location).copied().unwrap_or_default();
     let memory = state.and_then(|s| usage(s.memory.usage));
     let cpu = facts.usage.cpu_milli.get(&workload.id);
     let measured = Amounts {
-        memory_mib: memory.map(|used| wanted(used, waiting.memory)),
-        cpu_milli: cpu.map(|used| wanted(*used, waiting.cpu)),
+        memory_mib: memory.map(|used| demand(used, waiting.memory)),
+        cpu_milli: cpu.map(|used| demand(*used, waiting.cpu)),
     };
     Instance {
         workload,
@@ -146,7 +146,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         ephemeral: i.ephemeral,
         // An unknown value pins the instance but does not request a stop.
         evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
-        pinned: facts.ground.rules.tie(i).is_some(),
+        pinned: facts.resources.rules.tie(i).is_some(),
         terraform: i.expanded_config.contains_key(TERRAFORM),
         migration: migration(i, kind, running, facts),
         size_mib,
@@ -161,7 +161,7 @@ fn size(i: &EngineInstance, facts: &Facts) -> Size {
     let mut size = Size { mib: Some(0), at_least_mib: 0 };
     for (device, pool, _) in disks(&i.expanded_devices) {
         let is_root = i.expanded_devices[device].get("path").is_some_and(|p| p == "/");
-        if is_root && !facts.ground.is_shared(pool) {
+        if is_root && !facts.resources.is_shared(pool) {
             let used = i.state.as_ref().and_then(|s| s.disk.get(device)).and_then(|d| usage(d.usage));
             size.mib = size.mib.zip(used).map(|(sum, used)| sum + used);
         }
@@ -224,7 +224,7 @@ fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Fact
     match (kind, running) {
         (_, false) => Migration::Stopped,
         (InstanceKind::VirtualMachine, true) if i.moves_live() => Migration::Live,
-        (InstanceKind::Container, true) if facts.refresh_migration && facts.ground.supports_refresh(i) => {
+        (InstanceKind::Container, true) if facts.refresh_migration && facts.resources.supports_refresh(i) => {
             Migration::Refresh
         }
         _ => Migration::Stopped,

@@ -26,15 +26,15 @@ use stead_placement::{
 };
 
 /// Minimum interval between two samples. A shorter one would mostly measure individual requests.
-const APART: Duration = Duration::from_secs(1);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a new sample is cached. The last two are kept, so the average covers at least this long.
-const KEPT: Duration = Duration::from_secs(3600);
+const CACHE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Age at which a sample is discarded, because a very long average hides recent changes.
-const STALE: Duration = Duration::from_secs(24 * 3600);
+const MAX_SAMPLE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Number of members to query in parallel.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 /// Cap on the pressure in percent, which limits estimated demand to four times the usage.
-const MOST_WAITING: f64 = 75.0;
+const MAX_PRESSURE: f64 = 75.0;
 
 /// Measured usage and pressure.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -42,17 +42,17 @@ pub struct Usage {
     /// CPU usage in millicores.
     pub cpu_milli: BTreeMap<InstanceId, u64>,
     /// Pressure by member. Members without shell access are absent.
-    pub waiting: BTreeMap<String, Waiting>,
+    pub pressure: BTreeMap<String, Pressure>,
 }
 
 /// Percentage of the last minute in which at least one task was stalled (the `some` value of Linux PSI).
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Waiting {
+pub struct Pressure {
     pub cpu: f64,
     pub memory: f64,
 }
 
-impl Waiting {
+impl Pressure {
     /// Parses the concatenated contents of /proc/pressure/cpu and /proc/pressure/memory.
     pub fn parse(text: &str) -> Option<Self> {
         let mut some = text.lines().filter_map(|line| line.strip_prefix("some ")).map(|line| {
@@ -64,8 +64,8 @@ impl Waiting {
 }
 
 /// Estimates what the usage would be without stalls.
-pub fn wanted(used: u64, waiting_percent: f64) -> u64 {
-    (used as f64 / (1.0 - waiting_percent.min(MOST_WAITING) / 100.0)) as u64
+pub fn demand(used: u64, pressure_percent: f64) -> u64 {
+    (used as f64 / (1.0 - pressure_percent.min(MAX_PRESSURE) / 100.0)) as u64
 }
 
 /// The CPU time of all running containers at one point in time.
@@ -111,7 +111,7 @@ fn key(id: &InstanceId) -> String {
 
 /// Returns whether an instance is a running container without a CPU or memory limit. Virtual machines always have a
 /// fixed size.
-fn is_open(i: &Instance) -> bool {
+fn is_unlimited(i: &Instance) -> bool {
     let limits = limits(&i.expanded_config, 1);
     power::is_running(i)
         && i.kind != "virtual-machine"
@@ -125,21 +125,21 @@ pub async fn measure(
     facts: &Facts,
     policy: &Policy,
     shell: &dyn Shell,
-    memory: Option<&Path>,
+    cache_dir: Option<&Path>,
 ) -> Usage {
-    let open: Vec<&Instance> = facts.instances.iter().filter(|i| is_open(i)).collect();
-    if open.is_empty() || policy.unlimited != Unlimited::Measured {
+    let unlimited: Vec<&Instance> = facts.instances.iter().filter(|i| is_unlimited(i)).collect();
+    if unlimited.is_empty() || policy.unlimited != Unlimited::Measured {
         return Usage::default();
     }
-    let file = memory.map(|folder| folder.join(format!("{}.usage", facts.fingerprint)));
+    let file = cache_dir.map(|dir| dir.join(format!("{}.usage", facts.fingerprint)));
     let mut now = Sample::of(&facts.instances, facts.listed_at);
     let read = file.as_deref().map_or(Ok(None), stead_files::read_json::<Plain<Vec<Sample>>>);
     // Neither use nor overwrite samples written by a newer release.
     let file = file.filter(|_| !read.as_ref().is_err_and(|e| NewerFormat::find(e).is_some()));
     let Plain(mut kept) = read.ok().flatten().unwrap_or_default();
-    kept.retain(|sample| (Duration::from_millis(1)..STALE).contains(&now.since(sample)));
-    let earlier = kept.iter().find(|sample| now.since(sample) >= APART).cloned();
-    if let Some(file) = file.filter(|_| kept.last().is_none_or(|last| now.since(last) >= KEPT)) {
+    kept.retain(|sample| (Duration::from_millis(1)..MAX_SAMPLE_AGE).contains(&now.since(sample)));
+    let earlier = kept.iter().find(|sample| now.since(sample) >= MIN_SAMPLE_INTERVAL).cloned();
+    if let Some(file) = file.filter(|_| kept.last().is_none_or(|last| now.since(last) >= CACHE_INTERVAL)) {
         kept.push(now.clone());
         let kept = Plain(kept[kept.len().saturating_sub(2)..].to_vec());
         // Best effort: the cache only improves the next measurement.
@@ -149,23 +149,23 @@ pub async fn measure(
         Some(kept) => kept,
         None => {
             let passed = facts.listed_at.elapsed().unwrap_or_default();
-            tokio::time::sleep(APART.saturating_sub(passed)).await;
+            tokio::time::sleep(MIN_SAMPLE_INTERVAL.saturating_sub(passed)).await;
             let again = client.instances().await.unwrap_or_default();
             let next = Sample::of(&again, SystemTime::now());
             std::mem::replace(&mut now, next)
         }
     };
-    let cpu = open.iter().map(|i| id_of(i)).filter_map(|id| Some((now.milli_since(&earlier, &id)?, id)));
-    let members: BTreeSet<&str> = open.iter().map(|i| i.location.as_str()).collect();
+    let cpu = unlimited.iter().map(|i| id_of(i)).filter_map(|id| Some((now.milli_since(&earlier, &id)?, id)));
+    let members: BTreeSet<&str> = unlimited.iter().map(|i| i.location.as_str()).collect();
     Usage {
         cpu_milli: cpu.map(|(milli, id)| (id, milli)).collect(),
-        waiting: stream::iter(members.into_iter().filter(|m| shell.reaches(m)))
+        pressure: stream::iter(members.into_iter().filter(|m| shell.reaches(m)))
             .map(|member| async move {
                 let argv = ["cat", "/proc/pressure/cpu", "/proc/pressure/memory"].map(str::to_owned);
-                let ran = shell.run(member, &argv).await.ok().filter(|ran| ran.code == 0)?;
-                Some((member.to_owned(), Waiting::parse(&ran.stdout)?))
+                let output = shell.run(member, &argv).await.ok().filter(|output| output.code == 0)?;
+                Some((member.to_owned(), Pressure::parse(&output.stdout)?))
             })
-            .buffer_unordered(AT_ONCE)
+            .buffer_unordered(CONCURRENCY)
             .filter_map(async |found| found)
             .collect()
             .await,
@@ -178,7 +178,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn rates_are_between_two_samples_of_the_same_start() {
+    fn rate_is_computed_between_two_samples() {
         let sample = |at_ms, c1: u64| Sample { at_ms, cpu_ns: [("default/c1".to_owned(), c1)].into() };
         let id = |name: &str| InstanceId { project: "default".into(), name: name.into() };
         let (before, after) = (sample(1_000, 5_000_000_000), sample(3_000, 8_000_000_000));
@@ -190,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn pressure_is_read_as_the_kernel_writes_it() {
+    fn parses_kernel_pressure_files() {
         let text = "some avg10=1.00 avg60=50.00 avg300=0.22 total=1\nfull avg10=0.00 avg60=0.00 avg300=0.00 total=0\n\
                     some avg10=0.00 avg60=2.50 avg300=0.00 total=9\nfull avg10=0.00 avg60=1.00 avg300=0.00 total=5\n";
-        assert_eq!(Waiting::parse(text), Some(Waiting { cpu: 50.0, memory: 2.5 }));
+        assert_eq!(Pressure::parse(text), Some(Pressure { cpu: 50.0, memory: 2.5 }));
         for bad in ["", "some avg60=1.0\n", "some avg60=x\nsome avg60=1\n", "some avg60=inf\nsome avg60=1\n"]
         {
-            assert_eq!(Waiting::parse(bad), None, "{bad}");
+            assert_eq!(Pressure::parse(bad), None, "{bad}");
         }
-        assert_eq!((wanted(1000, 0.0), wanted(1000, 50.0), wanted(1000, 100.0)), (1000, 2000, 4000));
+        assert_eq!((demand(1000, 0.0), demand(1000, 50.0), demand(1000, 100.0)), (1000, 2000, 4000));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_pressure_or_none(text in "(some |avg60=|[0-9.einfa-]|\n| ){0,40}") {
+        fn parsed_pressure_is_always_a_percentage(text in "(some |avg60=|[0-9.einfa-]|\n| ){0,40}") {
             let percent = |x: f64| (0.0..=100.0).contains(&x);
-            prop_assert!(Waiting::parse(&text).is_none_or(|w| percent(w.cpu) && percent(w.memory)));
+            prop_assert!(Pressure::parse(&text).is_none_or(|w| percent(w.cpu) && percent(w.memory)));
         }
     }
 }

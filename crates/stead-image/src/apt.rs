@@ -2,7 +2,7 @@
 //! the host's packages.
 
 use crate::{
-    debian::{self, explain},
+    debian::{self, classify_error},
     error::{ImageError, IoContext, Result},
     tools::{self, APT_CACHE, APT_GET, Tool},
 };
@@ -45,10 +45,10 @@ impl<'a> Archive<'a> {
             fs::write(&path, text).at("write", &path)
         };
         write("state/status", String::new())?;
-        write("etc/sources.list", debian::lines(debian, [])?.join("\n") + "\n")?;
+        write("etc/sources.list", debian::sources_list(debian, [])?.join("\n") + "\n")?;
         write("apt.conf", apt_config(&dir, debian.snapshot.is_some()))?;
-        let hosts = fs::read_dir(TRUSTED).into_iter().flatten().flatten().map(|entry| entry.path());
-        for key in hosts.chain([PathBuf::from(KEYRING)]).filter(|key| key.exists()) {
+        let host_keys = fs::read_dir(TRUSTED).into_iter().flatten().flatten().map(|entry| entry.path());
+        for key in host_keys.chain([PathBuf::from(KEYRING)]).filter(|key| key.exists()) {
             let link = dir.join("etc/trusted").join(key.file_name().unwrap_or_default());
             if !link.exists() {
                 symlink(&key, &link).at("link", &link)?;
@@ -61,7 +61,7 @@ impl<'a> Archive<'a> {
 
     fn run(&self, tool: Tool, args: &[&str], directory: &Path) -> Result<String> {
         let run = tool.program().args(args).env("APT_CONFIG", self.dir.join("apt.conf")).directory(directory);
-        tools::output(&run).map(|out| out.text()).map_err(|e| explain(e, self.debian))
+        tools::output(&run).map(|out| out.text()).map_err(|e| classify_error(e, self.debian))
     }
 
     /// Looks up a package. A metapackage resolves to its dependency whose name is `prefix` followed by a version.
@@ -92,15 +92,15 @@ impl<'a> Archive<'a> {
         let mut found = fs::read_dir(&to).at("list", &to)?;
         match found.next() {
             Some(entry) => Ok(entry.at("list", &to)?.path()),
-            None => Err(ImageError::Damaged { what: "apt-get download produced no file".into() }),
+            None => Err(ImageError::Corrupt { detail: "apt-get download produced no file".into() }),
         }
     }
 }
 
 /// Returns an apt.conf that confines apt to `dir` and ignores the host's configuration.
-fn apt_config(dir: &Path, old: bool) -> String {
+fn apt_config(dir: &Path, is_snapshot: bool) -> String {
     let dir = dir.display().to_string().replace('\\', "\\\\").replace('"', "\\\"");
-    let valid = if old { "Acquire::Check-Valid-Until \"false\";\n" } else { "" };
+    let valid = if is_snapshot { "Acquire::Check-Valid-Until \"false\";\n" } else { "" };
     format!(
         "Dir \"{dir}\";\nDir::State \"{dir}/state\";\nDir::State::status \"{dir}/state/status\";\n\
          Dir::Cache \"{dir}/cache\";\nDir::Etc \"{dir}/etc\";\nDir::Etc::parts \"/dev/null\";\n\
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metapackage_names_the_real_one() {
+    fn metapackage_resolves_to_versioned_package() {
         let meta = "Package: linux-image-cloud-amd64\nVersion: 6.12.1-1\nDepends: linux-base, \
             linux-image-6.12.1+deb13-cloud-amd64 (= 6.12.1-1)\n";
         assert_eq!(real_package(meta, "linux-image-").unwrap(), "linux-image-6.12.1+deb13-cloud-amd64");

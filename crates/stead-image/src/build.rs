@@ -34,7 +34,7 @@ use stead_model::{
 };
 
 /// Nice value for the steps that run concurrently with the base step.
-const GIVING_WAY: i32 = 10;
+const BACKGROUND_NICE: i32 = 10;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct BuildOutcome {
@@ -60,12 +60,12 @@ pub fn build(
     request: &BuildRequest,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<BuildOutcome> {
-    let begun = Instant::now();
-    let _shared = store.share()?;
+    let started = Instant::now();
+    let _shared = store.lock_shared()?;
     let job = Job::observe(store, request)?;
     let _once = store.lock(&format!("image-{}", job.recipe.name))?;
     let (mut steps, mut warnings) = (Vec::new(), Vec::new());
-    let mut hear = |event| {
+    let mut record = |event| {
         match &event {
             Progress::Done(report) => steps.push(report.clone()),
             Progress::Warning { text } if warnings.contains(text) => return,
@@ -74,9 +74,9 @@ pub fn build(
         }
         progress(event);
     };
-    let result = steps::run(store, request.refresh, &mut hear, |steps| {
+    let result = steps::run(store, request.refresh, &mut record, |steps| {
         steps.warn(&job.warnings);
-        let run = Run { store, steps, job: &job };
+        let run = Builder { store, steps, job: &job };
         match job.recipe.kind {
             RecipeKind::Node => run.node(),
             RecipeKind::Instance => run.instance(),
@@ -94,20 +94,20 @@ pub fn build(
         manifest,
         warnings,
         steps,
-        ms: begun.elapsed().as_millis() as u64,
+        ms: started.elapsed().as_millis() as u64,
     })
 }
 
 /// An image build in progress.
-pub(crate) struct Run<'a> {
+pub(crate) struct Builder<'a> {
     pub store: &'a Store,
     pub steps: Steps<'a>,
     pub job: &'a Job,
 }
 
-impl Run<'_> {
+impl Builder<'_> {
     fn base(&self) -> Result<BaseParts> {
-        let what = match &self.job.recipe.base {
+        let description = match &self.job.recipe.base {
             Base::Debian(d) => format!("Debian {}", d.suite),
             Base::Tar(path) => path.clone(),
             Base::Oci(oci) => format!("OCI image {}", oci.path),
@@ -115,58 +115,58 @@ impl Run<'_> {
         };
         let blobs = |b: &BaseParts| vec![b.artifact.digest.clone()];
         let base =
-            self.steps.step("base", &what, &self.job.base_key, self.steps.refresh, blobs, |scratch| {
-                self.make_base(scratch)
+            self.steps.step("base", &description, &self.job.base_key, self.steps.refresh, blobs, |scratch| {
+                self.build_base(scratch)
             })?;
         self.steps.warn(&base.warnings);
-        let renews = self.job.recipe.kind == RecipeKind::Node || base.packages.contains_key("systemd");
-        self.steps.warn(&secrets::warnings(&base.left_out, renews));
+        let regenerates = self.job.recipe.kind == RecipeKind::Node || base.packages.contains_key("systemd");
+        self.steps.warn(&secrets::warnings(&base.left_out, regenerates));
         Ok(base)
     }
 
-    fn make_base(&self, scratch: &Scratch) -> Result<BaseParts> {
+    fn build_base(&self, scratch: &Scratch) -> Result<BaseParts> {
         let node = self.job.recipe.kind == RecipeKind::Node;
         match &self.job.recipe.base {
             Base::Debian(d) => {
                 if !rustix::process::geteuid().is_root() {
                     return Err(ImageError::Privilege {
-                        what: format!("a Debian base ({})", self.job.recipe.name),
-                        why: "mmdebstrap installs the packages in a chroot".into(),
+                        target: format!("a Debian base ({})", self.job.recipe.name),
+                        reason: "mmdebstrap installs the packages in a chroot".into(),
                     });
                 }
                 space::check(self.store.dir(), debian::SPACE_NEEDED)?;
                 let run = debian::bootstrap(d, scratch.dir())?;
                 let note = |text: &str| self.steps.note("base", text);
-                let mut made = debian::Bootstrapped::default();
+                let mut bootstrapped = debian::Bootstrapped::default();
                 let artifact = if node {
                     squashfs::pack(self.store, scratch, "base", |sink| {
-                        made = debian::stream(&run, d, note, |entry, data| sink.put(entry, data))?;
+                        bootstrapped = debian::stream(&run, d, note, |entry, data| sink.put(entry, data))?;
                         Ok(())
                     })?
                 } else {
                     let path = scratch.path("base.tar.zst");
                     write_tar(&path, |out| {
-                        made = debian::stream(&run, d, note, |entry, data| out.put(entry, data))?;
+                        bootstrapped = debian::stream(&run, d, note, |entry, data| out.put(entry, data))?;
                         Ok(())
                     })?;
                     self.store.adopt(&path)?
                 };
-                let left_out = made.left_out.into_iter().collect();
+                let left_out = bootstrapped.left_out.into_iter().collect();
                 // The base of an instance is scanned for private keys later, when it is merged with the overlays.
-                let warnings = if node { made.warnings } else { Vec::new() };
-                Ok(BaseParts { artifact, packages: made.packages, left_out, warnings })
+                let warnings = if node { bootstrapped.warnings } else { Vec::new() };
+                Ok(BaseParts { artifact, packages: bootstrapped.packages, left_out, warnings })
             }
             Base::Scratch => self.merged_base(scratch, &[]),
             Base::Tar(path) => {
                 let full = existing(&self.job.dir, path, "base.tar")?;
                 let source =
-                    Source::Tar { path: full, part: None, name: path.clone(), policy: TarPolicy::BASE };
+                    Source::Tar { path: full, range: None, name: path.clone(), policy: TarPolicy::BASE };
                 self.merged_base(scratch, &[source])
             }
             Base::Oci(oci) => {
                 let full = existing(&self.job.dir, &oci.path, "base.oci")?;
                 let wanted =
-                    oci::Wanted { architecture: architecture().to_owned(), reference: oci.reference.clone() };
+                    oci::Selector { architecture: architecture().to_owned(), reference: oci.reference.clone() };
                 let sources = oci::layers(&full, &wanted)?;
                 self.merged_base(scratch, &sources)
             }
@@ -174,10 +174,10 @@ impl Run<'_> {
     }
 
     fn merged_base(&self, scratch: &Scratch, sources: &[Source]) -> Result<BaseParts> {
-        let merged = Merged::of(sources)?;
+        let merged = Merged::new(sources)?;
         space::check(self.store.dir(), merged.summary().bytes)?;
         let (mut packages, mut warnings) = (BTreeMap::new(), Vec::new());
-        let mut look = |entry: &crate::tarball::Entry,
+        let mut read_packages = |entry: &crate::tarball::Entry,
                         data: &mut dyn Read,
                         put: &mut dyn FnMut(&mut dyn Read) -> std::io::Result<()>| {
             if entry.path != b"var/lib/dpkg/status" {
@@ -192,14 +192,14 @@ impl Run<'_> {
             squashfs::pack(self.store, scratch, "base", |sink| {
                 merged.write(sources, &mut |entry, data| {
                     secrets::inspect(entry, data, &mut warnings, &mut |entry, data| {
-                        look(entry, data, &mut |d| sink.put(entry, d))
+                        read_packages(entry, data, &mut |d| sink.put(entry, d))
                     })
                 })
             })?
         } else {
             let path = scratch.path("base.tar.zst");
             write_tar(&path, |out| {
-                merged.write(sources, &mut |entry, data| look(entry, data, &mut |d| out.put(entry, d)))
+                merged.write(sources, &mut |entry, data| read_packages(entry, data, &mut |d| out.put(entry, d)))
             })?;
             self.store.adopt(&path)?
         };
@@ -211,9 +211,9 @@ impl Run<'_> {
             return Ok(None);
         };
         if let Some(build) = &self.job.kernel_build {
-            let make = |_: &Scratch| build.make(&self.steps.within("kernel"));
-            let anew = self.steps.refresh;
-            return self.steps.step("kernel", &build.named, key, anew, KernelParts::blobs, make).map(Some);
+            let make = |_: &Scratch| build.build(&self.steps.within("kernel"));
+            let refresh = self.steps.refresh;
+            return self.steps.step("kernel", &build.label, key, refresh, KernelParts::blobs, make).map(Some);
         }
         let image = spec.image.as_ref().map(ImageName::as_str);
         let what = spec.package.as_deref().or(spec.path.as_deref()).or(image).unwrap_or_default();
@@ -236,7 +236,7 @@ impl Run<'_> {
                 let path = existing(&self.job.dir, path, "kernel.path")?;
                 kernel::from_path(self.store, scratch, &path, modules.as_deref())
             }
-            _ => Err(ImageError::input("kernel", recipe::KERNELS)),
+            _ => Err(ImageError::input("kernel", recipe::KERNEL_SOURCE_ERROR)),
         };
         self.steps.step("kernel", what, key, self.steps.refresh, KernelParts::blobs, make).map(Some)
     }
@@ -248,7 +248,7 @@ impl Run<'_> {
             .map(|(source, observed)| {
                 let make = |scratch: &Scratch| {
                     let note = |text: &str| self.steps.note(&observed.step, text);
-                    let parts = observed.make(self.store, scratch, self.steps.stopper, &note)?;
+                    let parts = observed.build(self.store, scratch, self.steps.canceller, &note)?;
                     let mut again = Inputs::open(self.store, &format!("programs {}", observed.inputs));
                     if programs::observe(source, &self.job.dir, &mut again)?.inputs != observed.inputs {
                         return Err(ImageError::Io {
@@ -261,7 +261,7 @@ impl Run<'_> {
                 };
                 self.steps.step(
                     &observed.step,
-                    &observed.what,
+                    &observed.description,
                     &observed.inputs,
                     false,
                     ProgramParts::blobs,
@@ -276,7 +276,7 @@ impl Run<'_> {
         let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
         let packed = self.steps.step("programs", "all programs", &key, false, blobs, |scratch| {
             let sources = [programs::tree(self.store, &self.job.recipe.programs, parts)?];
-            let merged = Merged::of(&sources)?;
+            let merged = Merged::new(&sources)?;
             space::check(self.store.dir(), merged.summary().bytes)?;
             overlay::pack(self.store, scratch, "programs", &merged, &sources)
         })?;
@@ -293,12 +293,12 @@ impl Run<'_> {
                 .iter()
                 .map(|(options, observed)| {
                     scope.spawn(move || {
-                        let begun = Instant::now();
+                        let started = Instant::now();
                         let name = format!("overlay:{}", observed.name);
-                        let made = overlay::build_layer_unshared(self.store, options, &self.job.dir)?;
-                        self.steps.warn(&made.warnings);
-                        self.steps.done(&name, made.cached, begun);
-                        Ok(made.layer)
+                        let built = overlay::build_layer_locked(self.store, options, &self.job.dir)?;
+                        self.steps.warn(&built.warnings);
+                        self.steps.done(&name, built.cached, started);
+                        Ok(built.layer)
                     })
                 })
                 .collect();
@@ -315,14 +315,14 @@ impl Run<'_> {
         let parts = self.steps.step("files", "the recipe's files", &key, false, blobs, |scratch| {
             let recipe = secrets::with_steps(&self.job.recipe, &base.left_out);
             let sources = [files::tree(&recipe, &self.job.dir)?];
-            overlay::pack(self.store, scratch, "files", &Merged::of(&sources)?, &sources)
+            overlay::pack(self.store, scratch, "files", &Merged::new(&sources)?, &sources)
         })?;
         self.steps.warn(&parts.warnings);
         Ok((parts.artifact, key))
     }
 
     fn stead_node(&self, digest: &Digest) -> Result<Artifact> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let path = self.store.blob(digest);
         let cached = path.exists();
         let artifact = if cached {
@@ -341,7 +341,7 @@ impl Run<'_> {
         };
         // Do this for a cached blob too, in case an earlier build was interrupted before this point.
         self.store.make_executable(&artifact.digest)?;
-        self.steps.done("stead-node", cached, begun);
+        self.steps.done("stead-node", cached, started);
         Ok(artifact)
     }
 
@@ -350,7 +350,7 @@ impl Run<'_> {
             return Ok((None, None));
         };
         let extra = self.job.recipe.kernel.as_ref().map_or(&[][..], |k| &k.initrd_modules);
-        let made = self.steps.step("initrd", "stead-node and modules", &key, false, one_blob, |scratch| {
+        let initrd_blob = self.steps.step("initrd", "stead-node and modules", &key, false, one_blob, |scratch| {
             // Read the copy in the store, because the original may have been rebuilt since this build started.
             let path = self.store.blob(self.job.node_digest.as_ref().expect("the initrd key includes the stead-node digest"));
             let node = fs::read(&path).at("read", &path)?;
@@ -358,30 +358,30 @@ impl Run<'_> {
             let modules = layer.as_deref().map(|l: &Path| (l, kernel.release.as_str()));
             self.store.put(&initrd::build(scratch, &node, modules, extra)?)
         })?;
-        Ok((Some(made), Some(key)))
+        Ok((Some(initrd_blob), Some(key)))
     }
 
     fn node(&self) -> Result<(Manifest, Vec<Digest>)> {
         let job = self.job;
         let node_digest = job.node_digest.as_ref().expect("node jobs always have a stead-node digest");
         // Run the quick steps first, so that their errors are reported before the slow bootstrap.
-        Merged::of(&[files::tree(&job.recipe, &job.dir)?])?;
+        Merged::new(&[files::tree(&job.recipe, &job.dir)?])?;
         let stead_node = self.stead_node(node_digest)?;
         let (base, kernel, overlays, parts) = thread::scope(|scope| {
             // Go and curl can run for many minutes. Cancel them when another step fails, so that the error is reported
             // promptly.
-            let stop = |_: &ImageError| self.steps.stopper.stop();
+            let stop = |_: &ImageError| self.steps.canceller.cancel();
             // The base step is on the critical path, so the other steps and their child processes run at low priority.
             // On Linux the nice value is per thread.
-            let give_way = || rustix::process::setpriority_process(None, GIVING_WAY);
+            let lower_priority = || rustix::process::setpriority_process(None, BACKGROUND_NICE);
             let base = scope.spawn(move || self.base().inspect_err(stop));
             let kernel = scope.spawn(move || {
-                let _ = give_way();
+                let _ = lower_priority();
                 self.kernel().inspect_err(stop)
             });
             let parts = scope.spawn(move || {
-                let _ = give_way();
-                Ok::<_, ImageError>((self.programs()?, images::make(&self.steps, &job.images)?))
+                let _ = lower_priority();
+                Ok::<_, ImageError>((self.programs()?, images::build_all(&self.steps, &job.images)?))
             });
             let overlays = self.overlays().inspect_err(stop);
             let join = "a build thread panicked";
@@ -459,7 +459,7 @@ impl Run<'_> {
         let job = self.job;
         let mut sources = vec![Source::Tar {
             path: self.store.blob(&base.artifact.digest),
-            part: None,
+            range: None,
             name: "base".into(),
             policy: TarPolicy::BASE,
         }];
@@ -482,11 +482,11 @@ impl Run<'_> {
         let parts: InstanceParts =
             self.steps.step("rootfs", "root and metadata", &key, false, InstanceParts::blobs, |scratch| {
                 let sources = self.sources(&base, &programs, scratch)?;
-                let of = architecture();
-                instance::pack(self.store, scratch, &job.recipe, of, &sources, &programs, job.unified)
+                let arch = architecture();
+                instance::pack(self.store, scratch, &job.recipe, arch, &sources, &programs, job.unified)
             })?;
         self.steps.warn(&parts.warnings);
-        Ok((Manifest { instance: Some(parts.image), ..self.rootless(base) }, self.keys_with_root(key)))
+        Ok((Manifest { instance: Some(parts.image), ..self.flat_manifest(base) }, self.keys_with_root(key)))
     }
 
     pub(crate) fn container(&self) -> Result<(Manifest, Vec<Digest>)> {
@@ -500,11 +500,11 @@ impl Run<'_> {
                 container::pack(self.store, scratch, job, &sources, &programs)
             })?;
         self.steps.warn(&parts.warnings);
-        Ok((Manifest { container: Some(parts.image), ..self.rootless(base) }, self.keys_with_root(key)))
+        Ok((Manifest { container: Some(parts.image), ..self.flat_manifest(base) }, self.keys_with_root(key)))
     }
 
     /// Returns the manifest fields that instance and container images share. The caller adds the image itself.
-    fn rootless(&self, base: BaseParts) -> Manifest {
+    fn flat_manifest(&self, base: BaseParts) -> Manifest {
         let recipe = &self.job.recipe;
         let modules = self.job.programs.iter().flat_map(|p| p.modules.clone());
         Manifest {

@@ -14,10 +14,10 @@ pub enum BzImageError {
     Decompress(#[source] io::Error),
     #[error("the decompressed kernel is larger than {MAX_VMLINUX_BYTES} bytes")]
     TooLarge,
-    #[error("the decompressed kernel has {found} bytes, but its trailer specifies {said}")]
+    #[error("the decompressed kernel has {found} bytes, but its trailer specifies {expected}")]
     Length {
         found: u64,
-        said: u64,
+        expected: u64,
     },
     #[error("not a 64-bit little-endian ELF kernel: {0}")]
     NotElf(&'static str),
@@ -79,7 +79,7 @@ fn payload(image: &[u8]) -> Result<&[u8], BzImageError> {
 }
 
 fn decompress(payload: &[u8]) -> Result<Vec<u8>, BzImageError> {
-    let said = || payload.len().checked_sub(4).and_then(|at| u32_at(payload, at)).map(u64::from);
+    let expected = || payload.len().checked_sub(4).and_then(|at| u32_at(payload, at)).map(u64::from);
     let out = if payload.starts_with(b"\x28\xb5\x2f\xfd") {
         let mut decoder =
             zstd::stream::read::Decoder::new(payload).map_err(BzImageError::Decompress)?.single_frame();
@@ -97,8 +97,8 @@ fn decompress(payload: &[u8]) -> Result<Vec<u8>, BzImageError> {
     } else {
         return Err(BzImageError::Compression(payload.iter().take(6).copied().collect()));
     };
-    match said() {
-        Some(said) if said != out.len() as u64 => Err(BzImageError::Length { found: out.len() as u64, said }),
+    match expected() {
+        Some(expected) if expected != out.len() as u64 => Err(BzImageError::Length { found: out.len() as u64, expected }),
         _ => Ok(out),
     }
 }
@@ -109,7 +109,7 @@ const LZ4_LEGACY_MAGIC: &[u8] = b"\x02\x21\x4c\x18";
 const LZ4_LEGACY_BLOCK_BYTES: usize = 8 << 20;
 
 fn unpack_lz4(mut blocks: &[u8]) -> Result<Vec<u8>, BzImageError> {
-    let broken = |why: String| BzImageError::Decompress(io::Error::new(io::ErrorKind::InvalidData, why));
+    let broken = |reason: String| BzImageError::Decompress(io::Error::new(io::ErrorKind::InvalidData, reason));
     let mut out = Vec::new();
     let mut block = vec![0; LZ4_LEGACY_BLOCK_BYTES];
     // The four bytes at the end are the total length.
@@ -250,7 +250,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(mut bytes in proptest::collection::vec(any::<u8>(), 0..4000), header: bool) {
+        fn arbitrary_bytes_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..4000), header: bool) {
             if header && bytes.len() > 0x250 {
                 bytes[0x202..0x206].copy_from_slice(b"HdrS");
                 bytes[0x207] = 2;
@@ -261,7 +261,7 @@ mod tests {
             let _ = pvh_entry(&bytes);
         }
         #[test]
-        fn damaged_elf_is_answered(at in 0usize..200, value: u8) {
+        fn corrupt_elf_does_not_panic(at in 0usize..200, value: u8) {
             let mut elf = elf_with_note(b"Xen\0", 18);
             if at < elf.len() { elf[at] = value; }
             let _ = vmlinux(&elf);

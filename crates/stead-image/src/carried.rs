@@ -15,12 +15,12 @@ use stead_model::{Digest, ImageName, Manifest, manifest::Artifact};
 const STORE: &str = "var/lib/stead/images";
 
 #[derive(Debug)]
-pub(crate) struct Carried {
+pub(crate) struct EmbeddedImages {
     store: Store,
     images: Vec<(ImageName, Digest, Manifest)>,
 }
 
-impl Carried {
+impl EmbeddedImages {
     /// Looks up the named images in `store`. Each must be a node image.
     pub fn observe(store: Store, names: &[ImageName]) -> Result<Self> {
         let find = |name: &ImageName| {
@@ -51,9 +51,9 @@ impl Carried {
             ..Entry::directory(path.as_bytes(), mode)
         };
         let above = ["var", "var/lib", "var/lib/stead", STORE].map(|path| directory(path.to_owned()));
-        let inside = Store::FOLDERS.iter().flat_map(|folder| {
-            let parents = folder.match_indices('/').map(|(at, _)| &folder[..at]);
-            parents.chain([*folder]).map(|folder| directory(format!("{STORE}/{folder}"))).collect::<Vec<_>>()
+        let inside = Store::SUBDIRS.iter().flat_map(|dir| {
+            let parents = dir.match_indices('/').map(|(at, _)| &dir[..at]);
+            parents.chain([*dir]).map(|dir| directory(format!("{STORE}/{dir}"))).collect::<Vec<_>>()
         });
         let pointers = self.images.iter().map(|(name, digest, _)| {
             let pointer = format!("{digest}\n").into_bytes();
@@ -65,13 +65,13 @@ impl Carried {
                 artifacts(manifest).into_iter().map(|(_, Artifact { digest, size })| (digest, size.0)),
             );
             let manifest = self.store.blob(digest);
-            blobs.insert(digest.clone(), manifest.metadata().map_or(0, |about| about.len()));
+            blobs.insert(digest.clone(), manifest.metadata().map_or(0, |metadata| metadata.len()));
         }
         let blobs = blobs.into_iter().map(|(digest, size)| {
             let path = format!("{STORE}/blobs/sha256/{}", digest.hex());
             let blob = self.store.blob(&digest);
             // Keep the execute bit, because stead-node is run directly from the store.
-            let mode = blob.metadata().map_or(0o444, |about| about.mode() & 0o555);
+            let mode = blob.metadata().map_or(0o444, |metadata| metadata.mode() & 0o555);
             (file(path, size, mode), Some(blob))
         });
         vec![

@@ -14,7 +14,7 @@ pub enum Compression {
     Xz,
     Zstd,
     /// A format that is recognized but not supported, with its name.
-    Foreign(&'static str),
+    Unsupported(&'static str),
 }
 
 /// Number of bytes that [`Compression::detect`] needs.
@@ -22,7 +22,7 @@ const MAGIC_BYTES: u64 = 6;
 
 impl Compression {
     /// Detects the format from the first six bytes of a file, or fewer if the file is shorter.
-    pub fn of(magic: &[u8]) -> Self {
+    pub fn detect(magic: &[u8]) -> Self {
         // A zstd file may begin with a skippable frame: 0x184D2A50 to 0x184D2A5F, little-endian.
         let skippable = magic.len() >= 4 && magic[0] >> 4 == 5 && magic[1..4] == *b"\x2a\x4d\x18";
         if magic.starts_with(b"\x1f\x8b") {
@@ -32,15 +32,15 @@ impl Compression {
         } else if magic.starts_with(b"\x28\xb5\x2f\xfd") || skippable {
             Self::Zstd
         } else if magic.starts_with(b"BZh") {
-            Self::Foreign("bzip2")
+            Self::Unsupported("bzip2")
         } else if magic.starts_with(b"LZIP") {
-            Self::Foreign("lzip")
+            Self::Unsupported("lzip")
         } else if magic.starts_with(b"\x04\x22\x4d\x18") {
-            Self::Foreign("lz4")
+            Self::Unsupported("lz4")
         } else if magic.starts_with(b"\x1f\x9d") {
-            Self::Foreign("compress")
+            Self::Unsupported("compress")
         } else if magic.starts_with(b"\x5d\0\0") {
-            Self::Foreign("lzma")
+            Self::Unsupported("lzma")
         } else {
             Self::Plain
         }
@@ -52,7 +52,7 @@ impl Compression {
             Self::Gzip => "gzip",
             Self::Xz => "xz",
             Self::Zstd => "zstd",
-            Self::Foreign(name) => name,
+            Self::Unsupported(name) => name,
         }
     }
 }
@@ -60,34 +60,34 @@ impl Compression {
 /// The error wrapped in the [`io::Error`] that a [`decompressed`] reader returns for invalid data.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum Damage {
+pub enum DecompressError {
     /// A checksum does not match, or the stream is malformed.
-    #[error("corrupt {format} data: {why}")]
-    Broken {
+    #[error("corrupt {format} data: {reason}")]
+    Corrupt {
         format: &'static str,
         /// The decompressor's error message.
-        why: String,
+        reason: String,
     },
     #[error("unexpected end of {format} data: the file is truncated")]
-    Cut {
+    Truncated {
         format: &'static str,
     },
     #[error("unsupported compression {format}; only gzip, xz and zstd are supported")]
-    Foreign {
+    Unsupported {
         format: &'static str,
     },
 }
 
-impl Damage {
+impl DecompressError {
     /// Returns whether `error` was caused by invalid data rather than an I/O failure.
-    pub fn is_in(error: &io::Error) -> bool {
+    pub fn is_cause_of(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|e| e.is::<Self>())
     }
 }
 
-fn broken(format: Compression, why: impl Into<String>) -> io::Error {
-    let damage = Damage::Broken { format: format.name(), why: why.into() };
-    io::Error::new(io::ErrorKind::InvalidData, damage)
+fn corrupt(format: Compression, reason: impl Into<String>) -> io::Error {
+    let error = DecompressError::Corrupt { format: format.name(), reason: reason.into() };
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 /// Returns a reader that detects the compression format and decompresses the data. Concatenated members are read as one
@@ -98,35 +98,35 @@ fn broken(format: Compression, why: impl Into<String>) -> io::Error {
 pub fn decompressed(mut reader: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let mut magic = Vec::new();
     reader.by_ref().take(MAGIC_BYTES).read_to_end(&mut magic)?;
-    let format = Compression::of(&magic);
-    let whole = BufReader::with_capacity(64 << 10, io::Cursor::new(magic).chain(reader));
+    let format = Compression::detect(&magic);
+    let input = BufReader::with_capacity(64 << 10, io::Cursor::new(magic).chain(reader));
     let inner: Box<dyn Read> = match format {
-        Compression::Plain => return Ok(Box::new(whole)),
+        Compression::Plain => return Ok(Box::new(input)),
         Compression::Gzip => {
-            Box::new(Gzip { state: GzipState::Member(flate2::bufread::GzDecoder::new(whole)) })
+            Box::new(Gzip { state: GzipState::Member(flate2::bufread::GzDecoder::new(input)) })
         }
         Compression::Xz => {
             use liblzma::stream::{CONCATENATED, Stream, TELL_UNSUPPORTED_CHECK};
             // Treat a checksum type that cannot be verified as an error.
             let stream = Stream::new_stream_decoder(u64::MAX, CONCATENATED | TELL_UNSUPPORTED_CHECK)?;
-            Box::new(liblzma::bufread::XzDecoder::new_stream(whole, stream))
+            Box::new(liblzma::bufread::XzDecoder::new_stream(input, stream))
         }
-        Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(whole)?),
-        Compression::Foreign(format) => {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, Damage::Foreign { format }));
+        Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(input)?),
+        Compression::Unsupported(format) => {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, DecompressError::Unsupported { format }));
         }
     };
-    Ok(Box::new(Explained { inner, format, ended: false }))
+    Ok(Box::new(Decompressor { inner, format, ended: false }))
 }
 
 /// Adds the format name to a decompressor's errors. I/O errors from the underlying file pass through unchanged.
-struct Explained {
+struct Decompressor {
     inner: Box<dyn Read>,
     format: Compression,
     ended: bool,
 }
 
-impl Read for Explained {
+impl Read for Decompressor {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         // A decompressor may report missing input when read again after EOF. A read into an empty buffer must not count
         // as EOF.
@@ -140,11 +140,11 @@ impl Read for Explained {
             }
             Ok(n) => Ok(n),
             Err(e) if e.raw_os_error().is_some() || e.kind() == io::ErrorKind::Interrupted => Err(e),
-            Err(e) if Damage::is_in(&e) => Err(e),
+            Err(e) if DecompressError::is_cause_of(&e) => Err(e),
             Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => {
-                Err(io::Error::new(e.kind(), Damage::Cut { format: self.format.name() }))
+                Err(io::Error::new(e.kind(), DecompressError::Truncated { format: self.format.name() }))
             }
-            Err(e) => Err(broken(self.format, e.to_string())),
+            Err(e) => Err(corrupt(self.format, e.to_string())),
         }
     }
 }
@@ -188,7 +188,7 @@ impl<R: BufRead> Read for Gzip<R> {
                     let bytes = rest.fill_buf()?;
                     if bytes.iter().any(|b| *b != 0) {
                         self.state = GzipState::Ended;
-                        return Err(broken(Compression::Gzip, "trailing garbage after the last member"));
+                        return Err(corrupt(Compression::Gzip, "trailing garbage after the last member"));
                     }
                     let n = bytes.len();
                     if n == 0 {
@@ -247,9 +247,9 @@ mod tests {
     }
 
     #[stead_test(files)]
-    fn formats_are_known_by_their_first_bytes() {
+    fn formats_are_detected_by_magic_bytes() {
         for (program, bytes) in packed() {
-            assert_eq!(Compression::of(&bytes).name(), program);
+            assert_eq!(Compression::detect(&bytes).name(), program);
             assert_eq!(unpacked(bytes).unwrap(), plain());
         }
         assert_eq!(unpacked(plain()).unwrap(), plain());
@@ -270,7 +270,7 @@ mod tests {
             // Keep the magic bytes, or the data would be read as uncompressed.
             for cut in 6..bytes.len() {
                 let e = unpacked(bytes[..cut].to_vec()).expect_err(program);
-                assert!(Damage::is_in(&e) && e.to_string().contains(program), "{program} cut at {cut}: {e}");
+                assert!(DecompressError::is_cause_of(&e) && e.to_string().contains(program), "{program} cut at {cut}: {e}");
             }
             let e = unpacked(bytes[..bytes.len() - 1].to_vec()).unwrap_err();
             assert_eq!(e.to_string(), format!("unexpected end of {program} data: the file is truncated"));
@@ -280,12 +280,12 @@ mod tests {
                 match unpacked(hit) {
                     // No checksum covers the file name and timestamp in a header.
                     Ok(out) => assert!(out == plain(), "{program}: flipping a bit at offset {at} changed the output without an error"),
-                    Err(e) => assert!(Damage::is_in(&e), "{program} at {at}: {e}"),
+                    Err(e) => assert!(DecompressError::is_cause_of(&e), "{program} at {at}: {e}"),
                 }
             }
             for rest in [&b"x"[..], b"garbage", &[0x1f], b"\0\0\0\0x"] {
                 let e = unpacked([&bytes[..], rest].concat()).expect_err(program);
-                assert!(Damage::is_in(&e), "{program} and {rest:?}: {e}");
+                assert!(DecompressError::is_cause_of(&e), "{program} and {rest:?}: {e}");
             }
         }
     }

@@ -74,7 +74,7 @@ fn config(container: &ContainerConfig, diff_ids: &[Digest]) -> Value {
 }
 
 /// A file in the OCI layout.
-struct Part {
+struct LayoutFile {
     path: String,
     bytes: Contents,
 }
@@ -102,18 +102,18 @@ pub(crate) fn pack(
     programs: &[ProgramParts],
 ) -> Result<ContainerParts> {
     let recipe = &job.recipe;
-    let merged = Merged::of(sources)?;
+    let merged = Merged::new(sources)?;
     crate::space::check(store.dir(), merged.summary().bytes)?;
     let mut warnings = merged.warnings().to_vec();
     warnings.extend(programs::missing_interpreters(&recipe.programs, programs, |path| Ok(merged.has(path)))?);
-    let carried = job.carried.tree();
+    let carried = job.embedded.tree();
     let mut written = Vec::new();
     if !carried.is_empty() {
-        let merged = Merged::of(&carried)?;
+        let merged = Merged::new(&carried)?;
         crate::space::check(store.dir(), merged.summary().bytes)?;
-        written.push(write_layer(scratch.path("carried.tar"), job.plain, &merged, &carried, &mut warnings)?);
+        written.push(write_layer(scratch.path("carried.tar"), job.uncompressed, &merged, &carried, &mut warnings)?);
     }
-    written.push(write_layer(scratch.path("layer.tar"), job.plain, &merged, sources, &mut warnings)?);
+    written.push(write_layer(scratch.path("layer.tar"), job.uncompressed, &merged, sources, &mut warnings)?);
     let (diff_ids, layers): (Vec<_>, Vec<_>) = written.into_iter().unzip();
     let container = recipe.container.clone().unwrap_or_default();
     let config = serde_json::to_vec(&config(&container, &diff_ids)).expect("plain data");
@@ -128,18 +128,18 @@ pub(crate) fn pack(
 pub(crate) fn repack(
     store: &Store,
     scratch: &Scratch,
-    image: oci::Whole,
+    image: oci::Image,
     names: Vec<String>,
 ) -> Result<ContainerImage> {
     let mut layers = Vec::new();
     for (n, (layer, diff_id)) in image.layers.iter().enumerate() {
         let path = scratch.path(&format!("layer-{n}.tar"));
         let mut file = HashWriter::new(File::create(&path).at("create", &path)?);
-        io::copy(&mut layer.plain()?, &mut file).at("write", &path)?;
+        io::copy(&mut layer.decompressed()?, &mut file).at("write", &path)?;
         let (_, digest, size) = file.finish();
         if digest != *diff_id {
-            let why = format!("layer has digest {digest}, expected {diff_id}");
-            return Err(ImageError::input(names.join(" "), why));
+            let reason = format!("layer has digest {digest}, expected {diff_id}");
+            return Err(ImageError::input(names.join(" "), reason));
         }
         let artifact = Artifact { digest, size: Bytes(size) };
         layers.push(Layer { media_type: LAYER.to_owned(), artifact, path });
@@ -193,9 +193,9 @@ fn write_image(
         "Layers": layers.iter().map(|layer| blob(&layer.artifact.digest)).collect::<Vec<_>>(),
     }]))
     .expect("plain data");
-    let memory = |path: String, bytes: Vec<u8>| Part { path, bytes: Contents::Memory(bytes) };
+    let memory = |path: String, bytes: Vec<u8>| LayoutFile { path, bytes: Contents::Memory(bytes) };
     let mut blobs = vec![memory(blob(&config_digest), config), memory(blob(&manifest_digest), manifest)];
-    blobs.extend(layers.into_iter().map(|layer| Part {
+    blobs.extend(layers.into_iter().map(|layer| LayoutFile {
         path: blob(&layer.artifact.digest),
         bytes: Contents::File(layer.path, layer.artifact.size.0),
     }));
@@ -257,7 +257,7 @@ fn write_root<W: io::Write>(
     out.finish().at("write", "the root filesystem")
 }
 
-fn write_layout(store: &Store, scratch: &Scratch, parts: &[Part]) -> Result<Artifact> {
+fn write_layout(store: &Store, scratch: &Scratch, parts: &[LayoutFile]) -> Result<Artifact> {
     let path = scratch.path("container.tar");
     let file = BufWriter::with_capacity(256 << 10, File::create(&path).at("create", &path)?);
     let mut out = Writer::new(file, EPOCH, "");

@@ -66,9 +66,9 @@ impl Archive {
                 Node::CharDevice { major, minor } => (S_IFCHR, &[], (*major, *minor)),
             };
             let links = if kind == S_IFDIR { 2 } else { 1 };
-            record(&mut out, path, ino, kind | entry.mode, links, rdev, data);
+            write_entry(&mut out, path, ino, kind | entry.mode, links, rdev, data);
         }
-        record(&mut out, TRAILER, 0, 0, 1, (0, 0), &[]);
+        write_entry(&mut out, TRAILER, 0, 0, 1, (0, 0), &[]);
         out
     }
 
@@ -115,15 +115,15 @@ impl Archive {
     }
 }
 
-fn record(out: &mut Vec<u8>, path: &str, ino: u32, mode: u32, links: u32, rdev: (u32, u32), data: &[u8]) {
+fn write_entry(out: &mut Vec<u8>, path: &str, ino: u32, mode: u32, links: u32, rdev: (u32, u32), data: &[u8]) {
     let size = u32::try_from(data.len()).expect("newc files are under 4 GiB");
-    head(out, path, ino, mode, links, rdev, size);
+    write_header(out, path, ino, mode, links, rdev, size);
     out.extend_from_slice(data);
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
 /// Writes an entry's header and padded name.
-fn head(
+fn write_header(
     out: &mut Vec<u8>,
     path: &str,
     ino: u32,
@@ -147,14 +147,14 @@ fn head(
 
 /// Returns the header for a file whose contents the caller streams. The caller must pad the contents with zeros to a
 /// multiple of four bytes.
-pub fn before_file(path: &str, mode: u32, size: u32) -> Vec<u8> {
+pub fn file_header(path: &str, mode: u32, size: u32) -> Vec<u8> {
     let mut out = Vec::new();
-    head(&mut out, path, 0, S_IFREG | mode, 1, (0, 0), size);
+    write_header(&mut out, path, 0, S_IFREG | mode, 1, (0, 0), size);
     out
 }
 
 /// Returns the trailer entry that terminates an archive.
-pub fn end() -> Vec<u8> {
+pub fn trailer() -> Vec<u8> {
     Archive::default().to_bytes()
 }
 
@@ -168,10 +168,10 @@ mod tests {
     };
 
     #[test]
-    fn a_file_may_come_in_pieces() {
-        let mut pieces = before_file("layer0", 0o400, 5);
+    fn file_contents_can_be_streamed() {
+        let mut pieces = file_header("layer0", 0o400, 5);
         pieces.extend(b"bytes\0\0\0");
-        pieces.extend(end());
+        pieces.extend(trailer());
         let archive = Archive::from_bytes(&pieces).unwrap();
         assert_eq!(archive.entries()["layer0"], Entry { mode: 0o400, node: Node::File(b"bytes".to_vec()) });
     }
@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn is_read_back_the_same() {
+    fn round_trips() {
         assert_eq!(Archive::from_bytes(&sample().to_bytes()).unwrap(), sample());
     }
 
     #[test]
-    fn first_record_is_as_the_kernel_documents() {
+    fn first_entry_matches_kernel_documentation() {
         let mut a = Archive::default();
         a.put("x", 0o644, Node::File(b"hello".to_vec()));
         let bytes = a.to_bytes();
@@ -224,8 +224,8 @@ mod tests {
         let out = child.wait_with_output().unwrap();
         assert!(out.status.success());
         let listed = String::from_utf8(out.stdout).unwrap();
-        let ours: Vec<&str> = sample_paths();
-        assert_eq!(listed.lines().collect::<Vec<_>>(), ours);
+        let expected: Vec<&str> = sample_paths();
+        assert_eq!(listed.lines().collect::<Vec<_>>(), expected);
     }
 
     fn sample_paths() -> Vec<&'static str> {
@@ -234,11 +234,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
             let _ = Archive::from_bytes(&bytes);
         }
         #[test]
-        fn damaged_is_answered(at in 0usize..600, value: u8) {
+        fn corrupt_archive_does_not_panic(at in 0usize..600, value: u8) {
             let mut bytes = sample().to_bytes();
             if at < bytes.len() { bytes[at] = value; }
             let _ = Archive::from_bytes(&bytes);

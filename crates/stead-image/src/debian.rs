@@ -19,7 +19,7 @@ use stead_model::recipe::Debian;
 use stead_os::Program;
 
 /// Documentation, translations and similar files that a node does not need.
-const FOR_READERS: [&str; 6] = [
+const EXCLUDED_DIRS: [&str; 6] = [
     "usr/share/bash-completion",
     "usr/share/bug",
     "usr/share/info",
@@ -109,14 +109,14 @@ fn sources(debian: &Debian) -> Result<Vec<String>> {
     if others.is_empty() {
         return Ok(archive(debian)?.into_iter().collect());
     }
-    lines(debian, others)
+    sources_list(debian, others)
 }
 
 /// Suites that have no separate `-updates` and `-security` suites.
 const ROLLING: [&str; 3] = ["unstable", "sid", "experimental"];
 
 /// Returns sources.list lines for the recipe's suite, its updates and the `others` suites.
-pub(crate) fn lines<'a>(debian: &Debian, others: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>> {
+pub(crate) fn sources_list<'a>(debian: &Debian, others: impl IntoIterator<Item = &'a str>) -> Result<Vec<String>> {
     let archive = archive(debian)?;
     let components =
         if debian.components.is_empty() { "main".to_owned() } else { debian.components.join(" ") };
@@ -149,12 +149,12 @@ const BUILD_HOST: &str = "localhost";
 ///
 /// This moves the calling thread into a new UTS namespace, so call it from a dedicated thread.
 #[allow(unsafe_code)]
-fn spawn_nameless(run: &Program) -> Result<Child> {
+fn spawn_with_neutral_hostname(run: &Program) -> Result<Child> {
     // SAFETY: only CLONE_FILES could invalidate file descriptors owned by other threads. This call unshares only the
     // UTS namespace, which holds the hostname.
-    let own = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUTS) };
+    let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUTS) };
     // If unsharing is not permitted, the filter still drops the files that contain the hostname.
-    if own.is_ok() {
+    if unshared.is_ok() {
         rustix::system::sethostname(BUILD_HOST.as_bytes()).at("set", "the hostname for mmdebstrap")?;
     }
     tools::spawn(run, Stdio::null(), Stdio::piped(), Stdio::piped())
@@ -168,7 +168,7 @@ pub fn stream(
     mut put: impl FnMut(&Entry, &mut dyn Read) -> io::Result<()>,
 ) -> Result<Bootstrapped> {
     thread::scope(|scope| {
-        let starter = scope.spawn(|| spawn_nameless(run));
+        let starter = scope.spawn(|| spawn_with_neutral_hostname(run));
         let mut child = starter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let stdout = BufReader::with_capacity(1 << 20, child.stdout.take().expect("piped"));
         let stderr = child.stderr.take().expect("piped");
@@ -192,7 +192,7 @@ pub fn stream(
         match walked {
             Err(e @ ImageError::Archive { source: crate::tarball::TarError::Write(_), .. }) => Err(e),
             walked => {
-                tools::check(run, status, &stderr).map_err(|e| explain(e, debian))?;
+                tools::check(run, status, &stderr).map_err(|e| classify_error(e, debian))?;
                 walked.map(|()| result)
             }
         }
@@ -222,7 +222,7 @@ fn filter(
             Keep::Yes => {}
         }
         if tree.add(&entry)? {
-            return Err(crate::tarball::TarError::Refused { entry: text, why: "appears twice in the archive".into() });
+            return Err(crate::tarball::TarError::Rejected { entry: text, reason: "appears twice in the archive".into() });
         }
         if text == "var/lib/dpkg/status" {
             let mut status = Vec::new();
@@ -256,13 +256,13 @@ fn keep(path: &str, kind: &Kind) -> Keep {
         return Keep::Never(identity);
     }
     if let Some(doc) = path.strip_prefix(DOC).and_then(|rest| rest.strip_prefix('/')) {
-        let of_package = match doc.split_once('/') {
+        let is_kept = match doc.split_once('/') {
             None => true,
             Some((_, name)) => name == "copyright",
         };
-        return if of_package { Keep::Yes } else { Keep::No };
+        return if is_kept { Keep::Yes } else { Keep::No };
     }
-    if FOR_READERS.iter().any(|d| below(d)) {
+    if EXCLUDED_DIRS.iter().any(|d| below(d)) {
         return Keep::No;
     }
     let dropped_below = ["dev", "proc", "sys", "run", "tmp", "var/tmp", "var/cache/apt", "var/lib/apt/lists"];
@@ -310,7 +310,7 @@ pub fn installed(status: &str) -> BTreeMap<String, String> {
 }
 
 /// Converts a failure of mmdebstrap or apt into a specific error, based on its stderr.
-pub fn explain(error: ImageError, debian: &Debian) -> ImageError {
+pub fn classify_error(error: ImageError, debian: &Debian) -> ImageError {
     let ImageError::ToolFailed { tool, status, stderr } = error else { return error };
     let suite = match &debian.mirror {
         Some(mirror) => format!("{} on {mirror}", debian.suite),
@@ -359,7 +359,7 @@ mod tests {
     use stead_model::Failure;
 
     #[test]
-    fn a_package_of_another_suite_brings_its_source() {
+    fn package_from_another_suite_adds_its_source() {
         let mut d = debian();
         assert_eq!(sources(&d).unwrap(), Vec::<String>::new());
         d.packages.extend(["incus-base/trixie-backports".into(), "kmod/trixie".into()]);
@@ -412,14 +412,14 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_explained() {
+    fn failures_are_classified() {
         let failed = |stderr: &str| {
             let e = ImageError::ToolFailed {
                 tool: "mmdebstrap".into(),
                 status: "1".into(),
                 stderr: stderr.into(),
             };
-            explain(e, &debian())
+            classify_error(e, &debian())
         };
         let e = failed("I: installing\nE: Unable to locate package no-such-thing\nE: apt-get failed");
         assert_eq!(e.to_string(), "package no-such-thing not found in Debian trixie");

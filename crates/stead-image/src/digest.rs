@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_do_not_run_together() {
+    fn part_boundaries_affect_the_key() {
         let key = |parts: &[&str]| {
             let mut k = Key::new("t");
             for p in parts {

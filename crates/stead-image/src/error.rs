@@ -1,6 +1,6 @@
 //! Errors from building and storing images, with their hints.
 
-use crate::{bzimage::BzImageError, kernel::configure::Lost, tarball::TarError, tools::Tool};
+use crate::{bzimage::BzImageError, kernel::configure::RejectedOption, tarball::TarError, tools::Tool};
 use std::{io, path::PathBuf};
 use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
@@ -12,11 +12,11 @@ pub enum ImageError {
     #[error("cannot parse the recipe")]
     Recipe(#[source] SpecError),
     /// A path or key in the recipe or request is missing or invalid.
-    #[error("{subject}: {why}")]
+    #[error("{subject}: {reason}")]
     Input {
         /// The offending path or key.
         subject: String,
-        why: String,
+        reason: String,
     },
     /// A tar archive or OCI layer could not be processed.
     #[error("cannot use archive {archive}")]
@@ -50,18 +50,18 @@ pub enum ImageError {
         package: String,
     },
     /// Several required tools or headers are not installed.
-    #[error("{what} requires {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
+    #[error("{task} requires {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
     ToolsMissing {
         missing: Vec<Tool>,
         /// The task that requires them.
-        what: &'static str,
+        task: &'static str,
     },
     /// Kconfig dropped or changed some of the requested options.
     #[error("some kernel options could not be set{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
     KernelOptions {
-        lost: Vec<Lost>,
+        lost: Vec<RejectedOption>,
     },
-    #[error("{tool} failed ({status}){}", tail(.stderr))]
+    #[error("{tool} failed ({status}){}", detail_suffix(.stderr))]
     ToolFailed {
         /// The command line.
         tool: String,
@@ -92,7 +92,7 @@ pub enum ImageError {
     GoProxy {
         detail: String,
     },
-    #[error("cannot build Go package {package}{}", tail(.detail))]
+    #[error("cannot build Go package {package}{}", detail_suffix(.detail))]
     GoBuild {
         package: String,
         /// Go's error output for the first package that failed.
@@ -104,7 +104,7 @@ pub enum ImageError {
         /// The suite, followed by the mirror if the recipe specifies one.
         suite: String,
     },
-    #[error("Debian suite {suite} not found{}", tail(.detail))]
+    #[error("Debian suite {suite} not found{}", detail_suffix(.detail))]
     NoSuite {
         suite: String,
         detail: String,
@@ -119,10 +119,10 @@ pub enum ImageError {
         free: Bytes,
         needed: Bytes,
     },
-    #[error("building {what} requires root: {why}")]
+    #[error("building {target} requires root: {reason}")]
     Privilege {
-        what: String,
-        why: String,
+        target: String,
+        reason: String,
     },
     /// The image was built by a newer version of Stead.
     #[error("cannot read image {}", .image.short())]
@@ -133,13 +133,13 @@ pub enum ImageError {
         source: stead_model::format::NewerFormat,
     },
     /// A file in the store is missing or has the wrong contents.
-    #[error("the image store is corrupt: {what}")]
-    Damaged {
-        what: String,
+    #[error("the image store is corrupt: {detail}")]
+    Corrupt {
+        detail: String,
     },
 }
 
-fn tail(text: &str) -> String {
+fn detail_suffix(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!(": {text}") }
 }
 
@@ -148,7 +148,7 @@ pub type Result<T, E = ImageError> = std::result::Result<T, E>;
 /// Mistakes in a recipe, overlay or image name count as bad input. Everything else is a runtime failure.
 impl Failure for ImageError {
     fn failure_kind(&self) -> FailureKind {
-        if self.input_is_at_fault() { FailureKind::BadInput } else { FailureKind::Failed }
+        if self.is_caused_by_input() { FailureKind::BadInput } else { FailureKind::Failed }
     }
     fn hint(&self) -> Option<String> {
         match self {
@@ -179,7 +179,7 @@ impl Failure for ImageError {
 }
 
 impl ImageError {
-    fn input_is_at_fault(&self) -> bool {
+    fn is_caused_by_input(&self) -> bool {
         // A read error without an errno means that the archive itself is malformed.
         if let Self::Archive { source: TarError::Read(e), .. } = self {
             return e.raw_os_error().is_none();
@@ -189,7 +189,7 @@ impl ImageError {
             Self::Recipe(_)
                 | Self::Input { .. }
                 | Self::Archive {
-                    source: TarError::Refused { .. } | TarError::Broken { .. } | TarError::TooLarge { .. },
+                    source: TarError::Rejected { .. } | TarError::Malformed { .. } | TarError::TooLarge { .. },
                     ..
                 }
                 | Self::Download { missing: true, .. }
@@ -201,8 +201,8 @@ impl ImageError {
         )
     }
 
-    pub(crate) fn input(subject: impl Into<String>, why: impl Into<String>) -> Self {
-        Self::Input { subject: subject.into(), why: why.into() }
+    pub(crate) fn input(subject: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::Input { subject: subject.into(), reason: reason.into() }
     }
 }
 
@@ -215,14 +215,14 @@ impl From<CommandError> for ImageError {
             CommandError::Io { operation, program, source } => {
                 Self::Io { operation, path: program.into(), source }
             }
-            CommandError::Failed { command, status, said } => {
-                Self::ToolFailed { tool: command, status, stderr: said }
+            CommandError::Failed { command, status, output: stderr } => {
+                Self::ToolFailed { tool: command, status, stderr }
             }
-            CommandError::TimedOut { command, after, said } => {
+            CommandError::TimedOut { command, after, output: stderr } => {
                 let status = format!("timed out after {} s", after.as_secs());
-                Self::ToolFailed { tool: command, status, stderr: said }
+                Self::ToolFailed { tool: command, status, stderr }
             }
-            CommandError::TooMuch { command, limit_bytes } => {
+            CommandError::OutputTooLarge { command, limit_bytes } => {
                 let status = format!("more than {limit_bytes} bytes of output");
                 Self::ToolFailed { tool: command, status, stderr: String::new() }
             }

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// Offset and value of the tar magic number; see tar(5).
-const TAR: (usize, &[u8]) = (257, b"ustar");
+const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
 
 /// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
 pub fn archive(from: &Path, to: &Path) -> Result<()> {
@@ -48,13 +48,13 @@ fn is_replaceable(path: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let mut first = Vec::new();
-    let end = TAR.0 + TAR.1.len();
+    let end = TAR_MAGIC.0 + TAR_MAGIC.1.len();
     File::open(path)?.take(end as u64).read_to_end(&mut first)?;
-    Ok(first.is_empty() || first.get(TAR.0..end) == Some(TAR.1))
+    Ok(first.is_empty() || first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1))
 }
 
 /// Unpacks an OCI layout archive into a directory, which must be empty or not exist yet.
-pub fn folder(from: &Path, to: &Path) -> Result<()> {
+pub fn directory(from: &Path, to: &Path) -> Result<()> {
     let to = resolved(to)?;
     let shown = || to.display().to_string();
     match fs::read_dir(&to).map(|mut entries| entries.next().is_none()) {
@@ -69,15 +69,15 @@ pub fn folder(from: &Path, to: &Path) -> Result<()> {
         Err(e) => return Err(e).at("read", &to),
     }
     let parent = to.parent().unwrap_or(Path::new("/"));
-    let beside = tempfile::Builder::new()
+    let staging = tempfile::Builder::new()
         .prefix(".new-")
         .permissions(Permissions::from_mode(0o777))
         .tempdir_in(parent)
         .at("create a directory in", parent)?;
-    oci::named(from, || Layout::open(from)?.unpack(beside.path()))?;
-    fs::rename(beside.path(), &to).at("create", &to)?;
+    oci::with_path(from, || Layout::open(from)?.unpack(staging.path()))?;
+    fs::rename(staging.path(), &to).at("create", &to)?;
     // The directory has been renamed, so disable its cleanup.
-    let _ = beside.keep();
+    let _ = staging.keep();
     Ok(())
 }
 
@@ -124,15 +124,15 @@ mod tests {
     }
 
     #[test]
-    fn a_layout_gets_a_folder_of_its_own() {
+    fn layout_requires_an_empty_directory() {
         let dir = tempfile::tempdir().unwrap();
         let from = layout(dir.path());
         let to = dir.path().join("to");
         fs::create_dir(&to).unwrap();
-        folder(&from, &to).unwrap();
+        directory(&from, &to).unwrap();
         assert_eq!(fs::read(to.join("blobs/sha256/ab")).unwrap(), b"abc");
-        assert!(folder(&from, &to).unwrap_err().to_string().contains("is not empty"));
-        assert!(folder(&from, &from).unwrap_err().to_string().contains("not a directory"));
+        assert!(directory(&from, &to).unwrap_err().to_string().contains("is not empty"));
+        assert!(directory(&from, &from).unwrap_err().to_string().contains("not a directory"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
     }
 }

@@ -6,7 +6,7 @@
 //! and certificates.
 
 use crate::{
-    build::Run,
+    build::Builder,
     container::{self, ContainerParts},
     digest::Key,
     error::{ImageError, Result},
@@ -18,12 +18,12 @@ use crate::{
     steps::{Progress, Steps},
     store::{Scratch, Store},
     tarball::{Entry, Kind},
-    tools::{SKOPEO, Stopper},
+    tools::{SKOPEO, Canceller},
 };
 use std::path::{Path, PathBuf};
 use stead_model::{
     Digest,
-    images::{FOLDER, ImageSource, Reference},
+    images::{IMPORT_DIR, ImageSource, Reference},
     manifest::{ContainerImage, FlatArtifact, Layer},
     recipe::RecipeKind,
 };
@@ -37,18 +37,18 @@ pub(crate) struct Observed {
     /// Name of the step in the build plan.
     pub step: String,
     /// Human-readable description of the step.
-    pub what: String,
+    pub description: String,
     /// The command that the step runs, or empty if it runs none.
     pub argv: Vec<String>,
     /// Hash of everything the image depends on.
     pub inputs: Digest,
-    way: Way,
+    origin: Origin,
 }
 
 #[derive(Debug)]
-enum Way {
+enum Origin {
     Recipe(Box<Job>),
-    Archive { path: PathBuf, wanted: oci::Wanted, name: Option<String> },
+    Archive { path: PathBuf, selector: oci::Selector, name: Option<String> },
     Registry(Reference),
 }
 
@@ -68,31 +68,31 @@ pub(crate) fn observe(
         // Check the kind before resolving the nested recipe. Container recipes cannot have `images`, so this prevents
         // cycles.
         if nested.kind != RecipeKind::Container {
-            let why = "expected a recipe with \"kind: container\"";
-            return Err(ImageError::input(path.display().to_string(), why));
+            let reason = "expected a recipe with \"kind: container\"";
+            return Err(ImageError::input(path.display().to_string(), reason));
         }
-        let mut job = Job::of(store, &request, nested)?;
-        job.plain = true;
+        let mut job = Job::from_recipe(store, &request, nested)?;
+        job.uncompressed = true;
         key.text("recipe").text(job.recipe_digest.as_str());
         return Ok(Observed {
             step: format!("image:{}", job.recipe.name),
-            what: format!("build {recipe}"),
+            description: format!("build {recipe}"),
             argv: Vec::new(),
             inputs: key.digest(),
-            way: Way::Recipe(Box::new(job)),
+            origin: Origin::Recipe(Box::new(job)),
         });
     }
     let step = format!("image:{}", short_name(source.label()));
     if let Some(name) = &source.registry {
         let reference: Reference =
-            name.parse().map_err(|why: String| ImageError::input("images: registry", why))?;
+            name.parse().map_err(|reason: String| ImageError::input("images: registry", reason))?;
         key.text("registry").text(&reference.to_string());
         return Ok(Observed {
             step,
-            what: format!("pull {reference}"),
+            description: format!("pull {reference}"),
             argv: pull(&reference, Path::new("LAYOUT")).argv(),
             inputs: key.digest(),
-            way: Way::Registry(reference),
+            origin: Origin::Registry(reference),
         });
     }
     let Some(oci) = &source.oci else {
@@ -101,57 +101,57 @@ pub(crate) fn observe(
     let path = existing(base_dir, &oci.path, "images: oci")?;
     key.text("oci").text(inputs.file(&oci::key_file(&path)?)?.as_str());
     key.text(oci.reference.as_deref().unwrap_or_default()).text(source.name.as_deref().unwrap_or_default());
-    let wanted = oci::Wanted { architecture: architecture().to_owned(), reference: oci.reference.clone() };
+    let selector = oci::Selector { architecture: architecture().to_owned(), reference: oci.reference.clone() };
     Ok(Observed {
         step,
-        what: format!("import the image from {}", oci.path),
+        description: format!("import the image from {}", oci.path),
         argv: Vec::new(),
         inputs: key.digest(),
-        way: Way::Archive { path, wanted, name: source.name.clone() },
+        origin: Origin::Archive { path, selector, name: source.name.clone() },
     })
 }
 
 /// Returns the skopeo command that copies an image into a new OCI layout directory.
 fn pull(reference: &Reference, layout: &Path) -> Program {
     // skopeo rejects a reference with both a tag and a digest, so use the digest.
-    let asked = reference.names().pop().unwrap_or_default();
+    let name = reference.names().pop().unwrap_or_default();
     let platform = ["--override-os", "linux", "--override-arch", architecture()];
-    let copy = ["copy".to_owned(), "--quiet".to_owned(), format!("docker://{asked}")];
+    let copy = ["copy".to_owned(), "--quiet".to_owned(), format!("docker://{name}")];
     let args = platform.into_iter().map(str::to_owned).chain(copy);
     SKOPEO.program().args(args).arg(format!("oci:{}", layout.display()))
 }
 
-fn run_pull(reference: &Reference, run: &Program, stopper: &Stopper) -> Result<()> {
-    let (status, said) = stopper.run(run, |_| Ok(()), |_| ())?;
-    if status.success() { Ok(()) } else { Err(not_pulled(reference, &String::from_utf8_lossy(&said))) }
+fn run_pull(reference: &Reference, run: &Program, stopper: &Canceller) -> Result<()> {
+    let (status, stderr) = stopper.run(run, |_| Ok(()), |_| ())?;
+    if status.success() { Ok(()) } else { Err(pull_error(reference, &String::from_utf8_lossy(&stderr))) }
 }
 
 impl Observed {
     /// Returns the image if it is in the cache.
-    pub fn known(&self, store: &Store) -> Option<ContainerImage> {
-        let Way::Recipe(job) = &self.way else { return store.cached(&self.inputs) };
+    pub fn cached(&self, store: &Store) -> Option<ContainerImage> {
+        let Origin::Recipe(job) = &self.origin else { return store.cached(&self.inputs) };
         let base: BaseParts = store.cached(&job.base_key)?;
         store.cached::<ContainerParts>(&job.rootfs_key(Some(&base))?).map(|parts| parts.image)
     }
 
     /// Imports the image from an archive or pulls it from a registry.
-    fn make(&self, store: &Store, scratch: &Scratch, stopper: &Stopper) -> Result<ContainerImage> {
-        let (path, wanted, names) = match &self.way {
-            Way::Archive { path, wanted, name } => (path.clone(), wanted.clone(), full_names(name)),
-            Way::Registry(reference) => {
+    fn import(&self, store: &Store, scratch: &Scratch, stopper: &Canceller) -> Result<ContainerImage> {
+        let (path, selector, names) = match &self.origin {
+            Origin::Archive { path, selector, name } => (path.clone(), selector.clone(), full_names(name)),
+            Origin::Registry(reference) => {
                 let layout = scratch.path("pulled");
                 // skopeo stages layers in TMPDIR.
                 run_pull(reference, &pull(reference, &layout).env("TMPDIR", scratch.dir()), stopper)?;
-                let wanted = oci::Wanted { architecture: architecture().to_owned(), reference: None };
-                (layout, wanted, reference.names())
+                let selector = oci::Selector { architecture: architecture().to_owned(), reference: None };
+                (layout, selector, reference.names())
             }
-            Way::Recipe(_) => unreachable!("recipes are built, not imported"),
+            Origin::Recipe(_) => unreachable!("recipes are built, not imported"),
         };
-        let image = oci::image(&path, &wanted)?;
+        let image = oci::image(&path, &selector)?;
         let names = if names.is_empty() { full_names(&image.tags) } else { names };
         if names.is_empty() {
-            let why = "the image has no fully qualified name (registry/name:tag); set one with \"name\"";
-            return Err(ImageError::input(path.display().to_string(), why));
+            let reason = "the image has no fully qualified name (registry/name:tag); set one with \"name\"";
+            return Err(ImageError::input(path.display().to_string(), reason));
         }
         container::repack(store, scratch, image, names)
     }
@@ -163,9 +163,9 @@ fn full_names<'a>(tags: impl IntoIterator<Item = &'a String>) -> Vec<String> {
 }
 
 /// Converts skopeo's stderr into an error.
-fn not_pulled(reference: &Reference, said: &str) -> ImageError {
+fn pull_error(reference: &Reference, stderr: &str) -> ImageError {
     // `time="…" level=fatal msg="…"`
-    let line = said.lines().rfind(|l| l.contains("level=fatal")).or(said.lines().last()).unwrap_or_default();
+    let line = stderr.lines().rfind(|l| l.contains("level=fatal")).or(stderr.lines().last()).unwrap_or_default();
     let message = line.split_once("msg=").map_or(line, |(_, words)| words.trim_matches('"'));
     let missing = ["manifest unknown", "name unknown", "StatusCode: 404"].iter().any(|w| message.contains(w));
     ImageError::Download { url: reference.to_string(), detail: message.replace("\\\"", "\""), missing }
@@ -181,21 +181,21 @@ fn short_name(name: &str) -> String {
 
 /// Builds or imports the images, and returns them with their cache keys. They run sequentially, because a single Go
 /// build already uses all CPUs.
-pub(crate) fn make(steps: &Steps<'_>, observed: &[Observed]) -> Result<(Vec<ContainerImage>, Vec<Digest>)> {
+pub(crate) fn build_all(steps: &Steps<'_>, observed: &[Observed]) -> Result<(Vec<ContainerImage>, Vec<Digest>)> {
     let (mut images, mut keys) = (Vec::new(), Vec::new());
     for source in observed {
-        if let Way::Recipe(job) = &source.way {
-            let run = Run { store: steps.store, steps: steps.within(&source.step), job };
+        if let Origin::Recipe(job) = &source.origin {
+            let run = Builder { store: steps.store, steps: steps.within(&source.step), job };
             steps.warn(&job.warnings);
             let (manifest, of_it) = run.container()?;
             images.extend(manifest.container);
             keys.extend(of_it);
             continue;
         }
-        let anew = steps.refresh && matches!(source.way, Way::Registry(_));
+        let anew = steps.refresh && matches!(source.origin, Origin::Registry(_));
         let blobs = |image: &ContainerImage| vec![image.archive.digest.clone()];
-        images.push(steps.step(&source.step, &source.what, &source.inputs, anew, blobs, |scratch| {
-            source.make(steps.store, scratch, steps.stopper)
+        images.push(steps.step(&source.step, &source.description, &source.inputs, anew, blobs, |scratch| {
+            source.import(steps.store, scratch, steps.canceller)
         })?);
         keys.push(source.inputs.clone());
     }
@@ -225,13 +225,13 @@ pub(crate) fn layer(steps: &Steps<'_>, prefix: &str, images: &[ContainerImage]) 
     let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
     let packed = steps.step(LAYER, "all container images", &key, false, blobs, |scratch| {
         let entry = |(name, image): (String, &ContainerImage)| {
-            let path = format!("{}/{name}", &FOLDER[1..]);
+            let path = format!("{}/{name}", &IMPORT_DIR[1..]);
             let kind = Kind::File(image.archive.size.0);
             let entry = Entry { kind, ..Entry::directory(path.as_bytes(), 0o644) };
             (entry, Some(steps.store.blob(&image.archive.digest)))
         };
         let sources = [Source::Blobs(files(prefix, images).into_iter().zip(images).map(entry).collect())];
-        let merged = Merged::of(&sources)?;
+        let merged = Merged::new(&sources)?;
         crate::space::check(steps.store.dir(), merged.summary().bytes)?;
         overlay::pack(steps.store, scratch, LAYER, &merged, &sources)
     })?;
@@ -251,13 +251,13 @@ pub fn build_layer(
     base_dir: &Path,
     note: &(dyn Fn(&str) + Sync),
 ) -> Result<(Layer, Vec<String>)> {
-    let _shared = store.share()?;
+    let _shared = store.lock_shared()?;
     let mut inputs = Inputs::open(store, &format!("images {}", base_dir.display()));
     let observed: Vec<Observed> =
         images.iter().map(|source| observe(store, source, base_dir, &mut inputs)).collect::<Result<_>>()?;
     inputs.save();
     let warnings = std::sync::Mutex::new(Vec::new());
-    let tell = |event| match event {
+    let emit = |event| match event {
         Progress::Started { what, .. } => note(&what),
         Progress::Note { text, .. } => note(&text),
         Progress::Warning { text } => {
@@ -265,10 +265,10 @@ pub fn build_layer(
         }
         Progress::Done(_) => {}
     };
-    let stopper = Stopper::default();
-    let steps = Steps::new(store, false, &tell, &stopper);
-    let (made, _) = make(&steps, &observed)?;
-    let layer = layer(&steps, "cluster-", &made)?;
+    let stopper = Canceller::default();
+    let steps = Steps::new(store, false, &emit, &stopper);
+    let (built, _) = build_all(&steps, &observed)?;
+    let layer = layer(&steps, "cluster-", &built)?;
     let mut warnings = warnings.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
     warnings.sort();
     warnings.dedup();
@@ -349,9 +349,9 @@ mod tests {
                 .env("TMPDIR", scratch.dir())
                 .env("SSL_CERT_FILE", server.certificate.path())
                 .env("no_proxy", "*");
-            run_pull(&reference, &run, &Stopper::default())?;
-            let wanted = oci::Wanted { architecture: architecture().to_owned(), reference: None };
-            container::repack(&store, &scratch, oci::image(&layout, &wanted)?, reference.names())
+            run_pull(&reference, &run, &Canceller::default())?;
+            let selector = oci::Selector { architecture: architecture().to_owned(), reference: None };
+            container::repack(&store, &scratch, oci::image(&layout, &selector)?, reference.names())
         };
         let by_tag = get("app:1").unwrap();
         assert_eq!(by_tag.names, [format!("{host}/app:1")]);

@@ -135,24 +135,24 @@ pub(crate) fn hardware(scratch: &Scratch, layer: &Path, release: &str) -> Result
     let text =
         |name: &str| fs::read_to_string(lists.join(at(&format!("modules.{name}")))).unwrap_or_default();
     let index = ModuleIndex::parse(&text("dep"), &text("builtin"), &text("softdep"));
-    let modules = index.below(&HARDWARE);
+    let modules = index.with_prefixes(&HARDWARE);
     // With no required modules, this cannot fail.
     let order = |name| index.load_order([], [name]).unwrap_or_default();
-    let wanted: BTreeSet<String> = modules.iter().copied().flat_map(order).collect();
+    let needed: BTreeSet<String> = modules.iter().copied().flat_map(order).collect();
     let mut archive = Archive::default();
-    let mut places = BTreeMap::new();
-    if !wanted.is_empty() {
-        let files = extract(scratch, layer, "files", wanted.iter().map(|file| at(file)))?;
-        for file in wanted {
+    let mut paths = BTreeMap::new();
+    if !needed.is_empty() {
+        let files = extract(scratch, layer, "files", needed.iter().map(|file| at(file)))?;
+        for file in needed {
             let (plain, bytes) = decompress(&files.join(at(&file)), &file)?;
             let path = format!("lib/modules/{release}/{plain}");
             archive.put(&path, 0o644, Node::File(bytes));
-            places.insert(file, format!("/{path}"));
+            paths.insert(file, format!("/{path}"));
         }
     }
     let mut drivers = Drivers::default();
     for name in modules {
-        drivers.add(name, order(name).iter().filter_map(|file| places.get(file).cloned()).collect());
+        drivers.add(name, order(name).iter().filter_map(|file| paths.get(file).cloned()).collect());
     }
     drivers.add_aliases(&text("alias"));
     archive.put(Drivers::FILE, 0o644, Node::File(drivers.to_text().into_bytes()));
@@ -187,12 +187,12 @@ fn decompress(path: &Path, name: &str) -> Result<(String, Vec<u8>)> {
     let mut bytes = Vec::new();
     reader.take(MAX_MODULE_BYTES + 1).read_to_end(&mut bytes).at("decompress", path)?;
     if bytes.len() as u64 > MAX_MODULE_BYTES {
-        return Err(ImageError::Damaged {
-            what: format!("module {name} is larger than {MAX_MODULE_BYTES} bytes"),
+        return Err(ImageError::Corrupt {
+            detail: format!("module {name} is larger than {MAX_MODULE_BYTES} bytes"),
         });
     }
     if !bytes.starts_with(b"\x7fELF") {
-        return Err(ImageError::Damaged { what: format!("module {name} is not an ELF file") });
+        return Err(ImageError::Corrupt { detail: format!("module {name} is not an ELF file") });
     }
     let plain = [".xz", ".zst", ".gz"].iter().find_map(|s| name.strip_suffix(s)).unwrap_or(name);
     Ok((plain.to_owned(), bytes))

@@ -19,20 +19,20 @@ use std::{
 use stead_model::Digest;
 
 /// Longer than the timestamp granularity of any common filesystem (2 s on FAT).
-const GRAIN: Duration = Duration::from_secs(3);
+const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(3);
 
 /// The stat(2) fields that identify a version of a file. Includes ctime, which users cannot set back.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp(u64, u64, u64, i64, i64, i64, i64);
 
 impl Stamp {
-    fn of(m: &fs::Metadata) -> Self {
+    fn from_metadata(m: &fs::Metadata) -> Self {
         Self(m.dev(), m.ino(), m.size(), m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec())
     }
     fn settled(&self, now: SystemTime) -> bool {
         let newest = self.3.max(self.5);
         let then = SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(newest).unwrap_or(0));
-        now.duration_since(then).is_ok_and(|age| age > GRAIN)
+        now.duration_since(then).is_ok_and(|age| age > TIMESTAMP_GRANULARITY)
     }
 }
 
@@ -41,7 +41,7 @@ impl Stamp {
 pub struct Inputs {
     file: PathBuf,
     tmp: PathBuf,
-    known: BTreeMap<PathBuf, (Stamp, Digest)>,
+    cached: BTreeMap<PathBuf, (Stamp, Digest)>,
     seen: BTreeMap<PathBuf, (Stamp, Digest)>,
     hashed: u64,
 }
@@ -55,7 +55,7 @@ impl Inputs {
             .ok()
             .and_then(|json| serde_json::from_str(&json).ok())
             .unwrap_or_default();
-        Self { file, tmp: store.dir().join("tmp"), known, seen: BTreeMap::new(), hashed: 0 }
+        Self { file, tmp: store.dir().join("tmp"), cached: known, seen: BTreeMap::new(), hashed: 0 }
     }
 
     /// Returns the digest of a regular file's contents.
@@ -69,8 +69,8 @@ impl Inputs {
     }
 
     fn contents(&mut self, path: &Path, meta: &fs::Metadata) -> Result<Digest> {
-        let stamp = Stamp::of(meta);
-        if let Some((known, digest)) = self.known.get(path)
+        let stamp = Stamp::from_metadata(meta);
+        if let Some((known, digest)) = self.cached.get(path)
             && *known == stamp
         {
             let digest = digest.clone();
@@ -123,8 +123,8 @@ impl Inputs {
                 key.part(&value[..n]);
             }
         } else {
-            let why = "device nodes, named pipes and sockets are not allowed in an overlay";
-            return Err(ImageError::input(path.display().to_string(), why));
+            let reason = "device nodes, named pipes and sockets are not allowed in an overlay";
+            return Err(ImageError::input(path.display().to_string(), reason));
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl Inputs {
 
     /// Saves the digests. Errors are ignored, since a lost cache only costs time.
     pub fn save(self) {
-        if self.seen == self.known {
+        if self.seen == self.cached {
             return;
         }
         if let Ok(json) = serde_json::to_vec(&self.seen) {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn sees_every_kind_of_change() {
+    fn detects_every_kind_of_change() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(&dir.path().join("store")).unwrap();
         let tree = dir.path().join("t");

@@ -104,7 +104,7 @@ pub(crate) fn pack(
         metadata.put(entry, &mut &data[..]).at("pack", entry.name())?;
     }
     let metadata = store.put(&metadata.finish().at("pack", "metadata")?)?;
-    let merged = Merged::of(sources)?;
+    let merged = Merged::new(sources)?;
     crate::space::check(store.dir(), merged.summary().bytes)?;
     let LayerParts { artifact: rootfs, mut warnings } =
         overlay::pack(store, scratch, "rootfs", &merged, sources)?;
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_is_yaml_with_what_engines_need() {
+    fn metadata_has_the_fields_that_engines_require() {
         let yaml = "name: d12\nkind: instance\ndescription: \"a: b\"\nbase: {debian: {suite: bookworm}}\n";
         let recipe = Recipe::from_yaml("x.yaml", yaml).unwrap();
         let text = metadata_yaml(&recipe, "amd64");

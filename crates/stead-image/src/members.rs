@@ -4,7 +4,7 @@
 //! This module handles only the file format; [`crate::tarball`] decides which members an image may contain. Constructs
 //! that tar implementations interpret differently are rejected.
 
-use crate::tarball::{TarError, refused};
+use crate::tarball::{TarError, rejected};
 use std::{
     collections::VecDeque,
     io::{self, Read},
@@ -38,16 +38,16 @@ pub struct Member {
     /// Offset of the contents in the archive. `None` for sparse files.
     pub offset: Option<u64>,
     /// The data extents as (offset, length), in order. The gaps are holes.
-    pieces: VecDeque<(u64, u64)>,
+    extents: VecDeque<(u64, u64)>,
 }
 
 /// A streaming reader of tar members.
 pub struct Members<R> {
     reader: R,
     /// Number of bytes read so far.
-    at: u64,
+    position: u64,
     /// Unread bytes of the current member.
-    left: u64,
+    remaining: u64,
     /// Padding between the current member and the next block.
     padding: u64,
     /// Name of the last member read, for error messages.
@@ -60,11 +60,11 @@ pub struct Members<R> {
 /// The records of pax headers, in order.
 type Records = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn broken(what: impl Into<String>) -> TarError {
-    TarError::Broken { what: what.into() }
+fn malformed(what: impl Into<String>) -> TarError {
+    TarError::Malformed { detail: what.into() }
 }
 
-fn shown(name: &[u8]) -> String {
+fn quoted(name: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&name[..name.len().min(300)]))
 }
 
@@ -83,7 +83,7 @@ fn decimal(bytes: &[u8]) -> Option<u64> {
 impl<R: Read> Members<R> {
     /// Creates a reader for an uncompressed archive.
     pub fn new(reader: R) -> Self {
-        Self { reader, at: 0, left: 0, padding: 0, last: None, global: Vec::new(), ended: false }
+        Self { reader, position: 0, remaining: 0, padding: 0, last: None, global: Vec::new(), ended: false }
     }
 
     /// Returns the next member, or `None` at the end-of-archive marker or at EOF. Call [`Members::finish`] afterwards
@@ -92,29 +92,29 @@ impl<R: Read> Members<R> {
         let mut local: Option<Records> = None;
         let (mut long_name, mut long_link) = (None, None);
         loop {
-            self.skip(self.left.saturating_add(self.padding))?;
-            (self.left, self.padding) = (0, 0);
+            self.skip(self.remaining.saturating_add(self.padding))?;
+            (self.remaining, self.padding) = (0, 0);
             let Some(header) = self.header()? else {
                 if local.is_some() || long_name.is_some() || long_link.is_some() {
-                    return Err(broken(format!("the archive ends in an extended header{}", self.after())));
+                    return Err(malformed(format!("the archive ends in an extended header{}", self.after())));
                 }
                 return Ok(None);
             };
             let name = header.path_bytes().into_owned();
             let kind = header.entry_type();
-            let size = header.entry_size().map_err(|e| refused(&name, format!("has an invalid size: {e}")))?;
+            let size = header.entry_size().map_err(|e| rejected(&name, format!("has an invalid size: {e}")))?;
             match kind {
                 EntryType::XGlobalHeader => {
                     let records = self.extension(&name, size)?;
                     self.global.extend(parse_records(&name, &records)?);
                     if self.global.len() as u64 > MAX_EXTENSION_BYTES / BLOCK_BYTES {
-                        return Err(refused(&name, "exceeds the limit on global pax records"));
+                        return Err(rejected(&name, "exceeds the limit on global pax records"));
                     }
                 }
                 EntryType::XHeader => {
                     let records = self.extension(&name, size)?;
                     if local.replace(parse_records(&name, &records)?).is_some() {
-                        return Err(refused(&name, "is a second extended header for the same member"));
+                        return Err(rejected(&name, "is a second extended header for the same member"));
                     }
                 }
                 EntryType::GNULongName | EntryType::GNULongLink => {
@@ -124,7 +124,7 @@ impl<R: Read> Members<R> {
                     }
                     let slot = if kind == EntryType::GNULongName { &mut long_name } else { &mut long_link };
                     if slot.replace(text).is_some() {
-                        return Err(refused(&name, "is a second long name for the same member"));
+                        return Err(rejected(&name, "is a second long name for the same member"));
                     }
                 }
                 _ => return self.member(&header, local.unwrap_or_default(), long_name, long_link).map(Some),
@@ -134,7 +134,7 @@ impl<R: Read> Members<R> {
 
     /// Returns a reader for the contents of the member that [`Members::advance`] returned last. Holes read as zeros.
     pub fn contents<'a>(&'a mut self, member: &'a Member) -> Contents<'a, R> {
-        Contents { members: self, size: member.size, at: 0, pieces: member.pieces.iter(), piece: None }
+        Contents { members: self, size: member.size, at: 0, pieces: member.extents.iter(), piece: None }
     }
 
     /// Checks the end of the archive: the end marker must be present, followed only by zeros and by at most
@@ -144,7 +144,7 @@ impl<R: Read> Members<R> {
     /// are accepted.
     pub fn finish(&mut self, sealed: bool, max_bytes: u64) -> Result<(), TarError> {
         if !self.ended && !sealed {
-            return Err(broken(if self.at == 0 {
+            return Err(malformed(if self.position == 0 {
                 "the archive is empty".to_owned()
             } else {
                 format!("the archive has no end marker and is truncated{}", self.after())
@@ -158,13 +158,13 @@ impl<R: Read> Members<R> {
                 return Ok(());
             }
             if !sealed && buf[..n].iter().any(|b| *b != 0) {
-                return Err(broken(
+                return Err(malformed(
                     "unexpected data after the end marker; join archives with tar --concatenate, not with cat",
                 ));
             }
             seen += n as u64;
             if seen > max_bytes {
-                return Err(TarError::TooLarge { what: "bytes after the end marker", limit: max_bytes });
+                return Err(TarError::TooLarge { unit: "bytes after the end marker", limit: max_bytes });
             }
         }
     }
@@ -175,7 +175,7 @@ impl<R: Read> Members<R> {
     }
 
     fn after(&self) -> String {
-        self.last.as_ref().map_or(String::new(), |name| format!(" after entry {}", shown(name)))
+        self.last.as_ref().map_or(String::new(), |name| format!(" after entry {}", quoted(name)))
     }
 
     /// Reads the next header block. Returns `None` at the end of the archive.
@@ -183,9 +183,9 @@ impl<R: Read> Members<R> {
         if self.ended {
             return Ok(None);
         }
-        if self.at > MAX_ARCHIVE_BYTES {
+        if self.position > MAX_ARCHIVE_BYTES {
             return Err(TarError::TooLarge {
-                what: "bytes, including headers and padding",
+                unit: "bytes, including headers and padding",
                 limit: MAX_ARCHIVE_BYTES,
             });
         }
@@ -196,7 +196,7 @@ impl<R: Read> Members<R> {
         }
         let bytes = header.as_bytes();
         if n < bytes.len() {
-            return Err(broken(if self.last.is_none() && self.at < BLOCK_BYTES {
+            return Err(malformed(if self.last.is_none() && self.position < BLOCK_BYTES {
                 "not a tar archive".to_owned()
             } else {
                 format!("the archive is truncated{}", self.after())
@@ -212,12 +212,12 @@ impl<R: Read> Members<R> {
         let sum = rest.clone().map(u32::from).sum::<u32>() + blanks;
         // Some old tar implementations sum signed bytes.
         let signed = rest.map(|b| i64::from(b.cast_signed())).sum::<i64>() + i64::from(blanks);
-        let said = header.cksum().ok();
-        if said != Some(sum) && said.map(i64::from) != Some(signed) {
-            return Err(broken(match &self.last {
-                None if self.at == BLOCK_BYTES => "not a tar archive".to_owned(),
+        let checksum = header.cksum().ok();
+        if checksum != Some(sum) && checksum.map(i64::from) != Some(signed) {
+            return Err(malformed(match &self.last {
+                None if self.position == BLOCK_BYTES => "not a tar archive".to_owned(),
                 None => "the first header is corrupt".to_owned(),
-                Some(name) => format!("the header after entry {} is corrupt", shown(name)),
+                Some(name) => format!("the header after entry {} is corrupt", quoted(name)),
             }));
         }
         Ok(Some(header))
@@ -234,42 +234,42 @@ impl<R: Read> Members<R> {
                 Err(e) => return Err(TarError::Read(e)),
             }
         }
-        self.at += n as u64;
+        self.position += n as u64;
         Ok(n)
     }
 
     fn skip(&mut self, bytes: u64) -> Result<(), TarError> {
         let n = io::copy(&mut self.reader.by_ref().take(bytes), &mut io::sink()).map_err(TarError::Read)?;
-        self.at += n;
-        if n < bytes { Err(self.cut()) } else { Ok(()) }
+        self.position += n;
+        if n < bytes { Err(self.truncated()) } else { Ok(()) }
     }
 
-    fn cut(&self) -> TarError {
+    fn truncated(&self) -> TarError {
         match &self.last {
-            Some(name) => broken(format!("the archive is truncated within entry {}", shown(name))),
-            None => broken("the archive is truncated within its first header"),
+            Some(name) => malformed(format!("the archive is truncated within entry {}", quoted(name))),
+            None => malformed("the archive is truncated within its first header"),
         }
     }
 
     /// Records that `size` bytes of member data follow.
-    fn stored(&mut self, name: &[u8], size: u64) -> Result<(), TarError> {
-        let whole = size
+    fn begin_data(&mut self, name: &[u8], size: u64) -> Result<(), TarError> {
+        let padded = size
             .checked_next_multiple_of(BLOCK_BYTES)
-            .ok_or_else(|| refused(name, format!("has an impossible size of {size} bytes")))?;
-        (self.left, self.padding) = (size, whole - size);
+            .ok_or_else(|| rejected(name, format!("has an impossible size of {size} bytes")))?;
+        (self.remaining, self.padding) = (size, padded - size);
         Ok(())
     }
 
     /// Reads the data of an extended header or long name.
     fn extension(&mut self, name: &[u8], size: u64) -> Result<Vec<u8>, TarError> {
         if size > MAX_EXTENSION_BYTES {
-            return Err(refused(name, format!("is an extended header of {size} bytes, which exceeds the limit")));
+            return Err(rejected(name, format!("is an extended header of {size} bytes, which exceeds the limit")));
         }
-        self.stored(name, size)?;
+        self.begin_data(name, size)?;
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(0)];
         let n = self.fill(&mut bytes)?;
-        self.left -= n as u64;
-        if n < bytes.len() { Err(self.cut()) } else { Ok(bytes) }
+        self.remaining -= n as u64;
+        if n < bytes.len() { Err(self.truncated()) } else { Ok(bytes) }
     }
 
     fn member(
@@ -280,32 +280,32 @@ impl<R: Read> Members<R> {
         long_link: Option<Vec<u8>>,
     ) -> Result<Member, TarError> {
         let old_name = header.path_bytes().into_owned();
-        let said = |key: &str| value(&local, key).or_else(|| value(&self.global, key)).map(<[u8]>::to_vec);
+        let pax_value = |key: &str| value(&local, key).or_else(|| value(&self.global, key)).map(<[u8]>::to_vec);
         // Reject a GNU long name that conflicts with a pax name, because tar implementations disagree on which one
         // wins.
         let one = |long: Option<Vec<u8>>, pax: Option<Vec<u8>>, what: &str| match (long, pax) {
             (Some(long), Some(pax)) if long != pax => {
-                Err(refused(&pax, format!("has conflicting {what}: the other is {}", shown(&long))))
+                Err(rejected(&pax, format!("has conflicting {what}: the other is {}", quoted(&long))))
             }
             (long, pax) => Ok(pax.or(long)),
         };
-        let mut name = one(long_name, said("path"), "names")?.unwrap_or(old_name);
+        let mut name = one(long_name, pax_value("path"), "names")?.unwrap_or(old_name);
         if let Some(real) = value(&local, "GNU.sparse.name") {
             name = real.to_vec();
         }
-        let link = match one(long_link, said("linkpath"), "targets")? {
+        let link = match one(long_link, pax_value("linkpath"), "targets")? {
             Some(link) => link,
             None => header.link_name_bytes().map(|l| l.into_owned()).unwrap_or_default(),
         };
-        let number = |key: &str, field: io::Result<u64>| match said(key) {
+        let number = |key: &str, field: io::Result<u64>| match pax_value(key) {
             Some(text) => {
-                decimal(&text).ok_or_else(|| refused(&name, format!("has an invalid {key}: {}", shown(&text))))
+                decimal(&text).ok_or_else(|| rejected(&name, format!("has an invalid {key}: {}", quoted(&text))))
             }
-            None => field.map_err(|e| refused(&name, format!("has an invalid {key}: {e}"))),
+            None => field.map_err(|e| rejected(&name, format!("has an invalid {key}: {e}"))),
         };
         let kind = header.entry_type();
         // Links, devices, directories and pipes have no contents, regardless of the size in the header.
-        let bare = matches!(
+        let has_no_data = matches!(
             kind,
             EntryType::Link
                 | EntryType::Symlink
@@ -314,9 +314,9 @@ impl<R: Read> Members<R> {
                 | EntryType::Directory
                 | EntryType::Fifo
         );
-        let size = if bare { 0 } else { number("size", header.entry_size())? };
+        let size = if has_no_data { 0 } else { number("size", header.entry_size())? };
         let (uid, gid) = (number("uid", header.uid())?, number("gid", header.gid())?);
-        let mode = header.mode().map_err(|e| refused(&name, format!("has an invalid mode: {e}")))?;
+        let mode = header.mode().map_err(|e| rejected(&name, format!("has an invalid mode: {e}")))?;
         let xattrs = self
             .global
             .iter()
@@ -327,7 +327,7 @@ impl<R: Read> Members<R> {
             })
             .collect();
         self.last = Some(name.clone());
-        self.stored(&name, size)?;
+        self.begin_data(&name, size)?;
         let mut member = Member {
             name,
             link,
@@ -337,8 +337,8 @@ impl<R: Read> Members<R> {
             uid,
             gid,
             xattrs,
-            offset: Some(self.at),
-            pieces: VecDeque::from([(0, size)]),
+            offset: Some(self.position),
+            extents: VecDeque::from([(0, size)]),
         };
         self.sparse(header, &local, &mut member)?;
         Ok(member)
@@ -346,14 +346,14 @@ impl<R: Read> Members<R> {
 
     /// Reads the real size and the extents of a sparse member.
     fn sparse(&mut self, header: &Header, local: &Records, member: &mut Member) -> Result<(), TarError> {
-        let bad = |why: String| refused(&member.name, format!("is a sparse file {why}"));
+        let bad = |reason: String| rejected(&member.name, format!("is a sparse file {reason}"));
         for key in ["SCHILY.realsize", "SUN.holesdata", "SCHILY.filetype"] {
             if value(local, key).is_some() {
                 return Err(bad(format!("in an unsupported format ({key})")));
             }
         }
         let pax = local.iter().any(|(key, _)| key.starts_with(b"GNU.sparse."));
-        let (real, pieces) = if member.kind == EntryType::GNUSparse {
+        let (real, extents) = if member.kind == EntryType::GNUSparse {
             if pax {
                 return Err(bad("with both GNU and pax sparse headers".into()));
             }
@@ -369,7 +369,7 @@ impl<R: Read> Members<R> {
             let number = |key: &str| match value(local, key) {
                 None => Ok(None),
                 Some(text) => {
-                    decimal(text).map(Some).ok_or_else(|| bad(format!("with an invalid {key}: {}", shown(text))))
+                    decimal(text).map(Some).ok_or_else(|| bad(format!("with an invalid {key}: {}", quoted(text))))
                 }
             };
             let version = (number("GNU.sparse.major")?, number("GNU.sparse.minor")?);
@@ -400,7 +400,7 @@ impl<R: Read> Members<R> {
         };
         let mut end = 0u64;
         let mut stored = 0u64;
-        for (number, (offset, length)) in pieces.iter().enumerate() {
+        for (number, (offset, length)) in extents.iter().enumerate() {
             if *offset < end {
                 return Err(bad(format!("whose extents overlap at offset {offset}")));
             }
@@ -412,15 +412,15 @@ impl<R: Read> Members<R> {
             end = offset.checked_add(*length).ok_or_else(|| bad("with an impossible size".into()))?;
             stored = stored.saturating_add(*length);
         }
-        if end > real || stored != self.left {
+        if end > real || stored != self.remaining {
             return Err(bad(format!(
                 "with an inconsistent map: the file has {real} bytes, the extents total {stored} bytes and \
                  end at offset {end}, and the archive stores {} bytes",
-                self.left
+                self.remaining
             )));
         }
         (member.size, member.offset) = (real, None);
-        member.pieces = pieces.into_iter().filter(|(_, length)| *length > 0).collect();
+        member.extents = extents.into_iter().filter(|(_, length)| *length > 0).collect();
         Ok(())
     }
 
@@ -432,7 +432,7 @@ impl<R: Read> Members<R> {
         name: &[u8],
     ) -> Result<Vec<(u64, u64)>, TarError> {
         let piece = |p: &GnuSparseHeader| -> Result<(u64, u64), TarError> {
-            let bad = |e| refused(name, format!("is a sparse file with an invalid map: {e}"));
+            let bad = |e| rejected(name, format!("is a sparse file with an invalid map: {e}"));
             Ok((p.offset().map_err(bad)?, p.length().map_err(bad)?))
         };
         let mut map = first.filter(|p| !p.is_empty()).map(piece).collect::<Result<Vec<_>, _>>()?;
@@ -440,11 +440,11 @@ impl<R: Read> Members<R> {
         while more {
             blocks += 1;
             if blocks * BLOCK_BYTES > MAX_EXTENSION_BYTES {
-                return Err(refused(name, "is a sparse file with too many extents"));
+                return Err(rejected(name, "is a sparse file with too many extents"));
             }
             let mut block = GnuExtSparseHeader::new();
             if (self.fill(block.as_mut_bytes())? as u64) < BLOCK_BYTES {
-                return Err(self.cut());
+                return Err(self.truncated());
             }
             for p in block.sparse().iter().filter(|p| !p.is_empty()) {
                 map.push(piece(p)?);
@@ -456,32 +456,32 @@ impl<R: Read> Members<R> {
 
     /// Reads a pax 1.0 sparse map: one decimal number per line before the contents, padded to a block boundary.
     fn new_map(&mut self, name: &[u8]) -> Result<Vec<(u64, u64)>, TarError> {
-        let bad = || refused(name, "is a sparse file with an invalid map");
+        let bad = || rejected(name, "is a sparse file with an invalid map");
         let mut text = Vec::new();
         let mut from = 0;
         let mut numbers = Vec::new();
         // The first number is the extent count. Each extent then takes two numbers.
-        let mut wanted = 1u64;
-        while (numbers.len() as u64) < wanted {
+        let mut expected = 1u64;
+        while (numbers.len() as u64) < expected {
             let Some(length) = text[from..].iter().position(|b| *b == b'\n') else {
                 if text.len() as u64 >= MAX_EXTENSION_BYTES {
-                    return Err(refused(name, "is a sparse file with too many extents"));
+                    return Err(rejected(name, "is a sparse file with too many extents"));
                 }
                 let mut block = [0; BLOCK_BYTES as usize];
-                if self.left < BLOCK_BYTES {
+                if self.remaining < BLOCK_BYTES {
                     return Err(bad());
                 }
                 if (self.fill(&mut block)? as u64) < BLOCK_BYTES {
-                    return Err(self.cut());
+                    return Err(self.truncated());
                 }
-                self.left -= BLOCK_BYTES;
+                self.remaining -= BLOCK_BYTES;
                 text.extend_from_slice(&block);
                 continue;
             };
             let number = decimal(&text[from..from + length]).ok_or_else(bad)?;
             from += length + 1;
             if numbers.is_empty() {
-                wanted = number.checked_mul(2).and_then(|n| n.checked_add(1)).ok_or_else(bad)?;
+                expected = number.checked_mul(2).and_then(|n| n.checked_add(1)).ok_or_else(bad)?;
             }
             numbers.push(number);
         }
@@ -514,7 +514,7 @@ fn header_map(local: &Records) -> Option<Vec<(u64, u64)>> {
 
 /// Parses pax records of the form `LENGTH KEY=VALUE\n`, where the length covers the entire record.
 fn parse_records(name: &[u8], mut bytes: &[u8]) -> Result<Records, TarError> {
-    let bad = || refused(name, "is a malformed extended header");
+    let bad = || rejected(name, "is a malformed extended header");
     let mut records = Vec::new();
     while !bytes.is_empty() {
         // Some tar implementations pad with zeros.
@@ -563,10 +563,10 @@ impl<R: Read> Read for Contents<'_, R> {
                 let most = fit(offset + length - self.at);
                 let n = self.members.reader.read(&mut buf[..most])?;
                 if n == 0 {
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, self.members.cut().to_string()));
+                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, self.members.truncated().to_string()));
                 }
-                self.members.at += n as u64;
-                self.members.left -= n as u64;
+                self.members.position += n as u64;
+                self.members.remaining -= n as u64;
                 n
             }
             hole => {
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_sizes_of_pax_headers_count() {
+    fn pax_headers_override_names_and_sizes() {
         let long = "x/".repeat(200) + "f";
         let archive = pax(&[("path", &long), ("size", "3"), ("uid", "70000"), ("comment", "a=b")], b"abc");
         assert_eq!(files(&archive).unwrap(), [(long, b"abc".to_vec())]);
@@ -783,19 +783,19 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_archive_is_seen() {
+    fn bad_archive_endings_are_reported() {
         let one = block("a", b'0', b"abc");
         let end = vec![0; 1024];
         assert_eq!(files(&[&one[..], &end].concat()).unwrap().len(), 1);
-        let says = |bytes: &[u8]| files(bytes).unwrap_err().to_string();
-        assert_eq!(says(&[]), "the archive is empty");
-        assert_eq!(says(b"hello"), "not a tar archive");
-        assert_eq!(says(&[b'x'; 600]), "not a tar archive");
-        assert_eq!(says(&one), "the archive has no end marker and is truncated after entry \"a\"");
-        assert_eq!(says(&one[..700]), "the archive is truncated within entry \"a\"");
-        assert_eq!(says(&[&one[..], &one[..100]].concat()), "the archive is truncated after entry \"a\"");
-        assert_eq!(says(&[&one[..], &[7; 512]].concat()), "the header after entry \"a\" is corrupt");
-        assert!(says(&[&one[..], &end, &one].concat()).starts_with("unexpected data after the end marker"));
-        assert!(says(&block("x", b'x', b"")).contains("ends in an extended header"));
+        let error = |bytes: &[u8]| files(bytes).unwrap_err().to_string();
+        assert_eq!(error(&[]), "the archive is empty");
+        assert_eq!(error(b"hello"), "not a tar archive");
+        assert_eq!(error(&[b'x'; 600]), "not a tar archive");
+        assert_eq!(error(&one), "the archive has no end marker and is truncated after entry \"a\"");
+        assert_eq!(error(&one[..700]), "the archive is truncated within entry \"a\"");
+        assert_eq!(error(&[&one[..], &one[..100]].concat()), "the archive is truncated after entry \"a\"");
+        assert_eq!(error(&[&one[..], &[7; 512]].concat()), "the header after entry \"a\" is corrupt");
+        assert!(error(&[&one[..], &end, &one].concat()).starts_with("unexpected data after the end marker"));
+        assert!(error(&block("x", b'x', b"")).contains("ends in an extended header"));
     }
 }

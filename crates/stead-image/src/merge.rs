@@ -6,7 +6,7 @@
 use crate::{
     compression::decompressed,
     error::{ImageError, IoContext, Result},
-    source::{self, Each},
+    source::{self, Visitor},
     tarball::{self, Entry, Kind, TarError, TarPolicy, Tree},
 };
 use std::{
@@ -28,7 +28,7 @@ pub enum Source {
     Tar {
         path: PathBuf,
         /// Offset and length of the archive within the file, or `None` for the entire file.
-        part: Option<(u64, u64)>,
+        range: Option<(u64, u64)>,
         /// The name to show in error messages.
         name: String,
         policy: TarPolicy,
@@ -41,7 +41,7 @@ pub enum Source {
 
 impl Source {
     /// Calls `each` for every entry. Entries are validated individually, not against each other.
-    pub fn each(&self, each: &mut Each<'_>) -> Result<()> {
+    pub fn for_each(&self, each: &mut Visitor<'_>) -> Result<()> {
         match self {
             Self::Directory { path, keep_owners } => {
                 source::walk_dir(path, *keep_owners, &mut |mut entry, data| {
@@ -50,7 +50,7 @@ impl Source {
                     each(entry, data)
                 })
             }
-            Self::Tar { path, part, name, policy } => {
+            Self::Tar { path, range: part, name, policy } => {
                 let mut file = File::open(path).at("open", path)?;
                 let (offset, len) = part.unwrap_or((0, u64::MAX));
                 if offset > 0 {
@@ -131,7 +131,7 @@ struct Layer {
     /// The source's name for messages, if it is an overlay.
     overlay: Option<String>,
     /// Paths that this source added.
-    own: BTreeSet<Vec<u8>>,
+    added: BTreeSet<Vec<u8>>,
     /// Files that have no visible path but can still be hard link targets: those hidden by this source's whiteouts, and
     /// AUFS pseudo-links.
     hidden: BTreeMap<Vec<u8>, usize>,
@@ -193,15 +193,15 @@ fn parents(path: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 impl Merged {
     /// Runs the first pass over `sources`, lowest first.
-    pub fn of(sources: &[Source]) -> Result<Self> {
+    pub fn new(sources: &[Source]) -> Result<Self> {
         let mut merged = Self::default();
         for (number, source) in sources.iter().enumerate() {
             let refused = |e| ImageError::Archive { archive: source.name(), source: e };
-            let mut tree = if number == 0 { Tree::default() } else { Tree::over_others() };
+            let mut tree = if number == 0 { Tree::default() } else { Tree::with_lower_layers() };
             let mut layer = Layer { number, overlay: source.overlay(), ..Layer::default() };
             let mut ordinal = 0;
             let mut entries = Vec::new();
-            source.each(&mut |entry, _| {
+            source.for_each(&mut |entry, _| {
                 tree.add(&entry).map_err(refused)?;
                 if matches!(entry.kind, Kind::Whiteout | Kind::Opaque) {
                     merged.hide(&mut layer, &entry).map_err(refused)?;
@@ -214,7 +214,7 @@ impl Merged {
             // All whiteouts have been applied by now. They affect only lower sources, so symlinks from this source must
             // not redirect them.
             for (at, entry) in entries {
-                merged.take(&mut layer, at, entry).map_err(refused)?;
+                merged.add(&mut layer, at, entry).map_err(refused)?;
             }
         }
         Ok(merged)
@@ -231,23 +231,23 @@ impl Merged {
         Ok(())
     }
 
-    fn take(&mut self, layer: &mut Layer, ordinal: u64, mut entry: Entry) -> Result<(), TarError> {
+    fn add(&mut self, layer: &mut Layer, ordinal: u64, mut entry: Entry) -> Result<(), TarError> {
         entry.path = self.resolve(&entry.path)?;
         if entry.path.is_empty() {
             return Ok(());
         }
-        if tarball::is_of_aufs(&entry.path) {
+        if tarball::is_aufs_internal(&entry.path) {
             layer.hidden.insert(entry.path.clone(), self.inodes.len());
             self.inodes.push(Inode { source: layer.number, ordinal, entry });
             return Ok(());
         }
         let path = entry.path.clone();
         if entry.kind == Kind::Directory && layer.overlay.is_some() {
-            entry.path = self.directory(&path)?;
+            entry.path = self.resolve_dir(&path)?;
         }
         let path = entry.path.clone();
         if let (Kind::Directory, Some(overlay)) = (&entry.kind, &layer.overlay) {
-            self.warnings.extend(self.narrowed(&entry, overlay));
+            self.warnings.extend(self.restrictive_mode_warning(&entry, overlay));
         }
         let inode = if let Kind::Hardlink(target) = &entry.kind {
             let target = self.resolve(target)?;
@@ -269,14 +269,14 @@ impl Merged {
                 _ => self.imply(parent),
             }
         }
-        layer.own.insert(path.clone());
+        layer.added.insert(path.clone());
         self.names.insert(path, inode);
         Ok(())
     }
 
     /// Returns a warning if an overlay makes a directory less accessible. The mode from the topmost layer is the one
     /// that applies.
-    fn narrowed(&self, entry: &Entry, overlay: &str) -> Option<String> {
+    fn restrictive_mode_warning(&self, entry: &Entry, overlay: &str) -> Option<String> {
         let lower = self.names.get(&entry.path).map(|i| &self.inodes[*i].entry);
         let before = match lower {
             Some(Entry { kind: Kind::Directory, mode, .. }) => *mode,
@@ -301,7 +301,7 @@ impl Merged {
             .range(below.clone()..)
             .take_while(|(p, _)| p.starts_with(&below))
             .map(|(p, _)| p.clone())
-            .filter(|p| !layer.own.contains(p))
+            .filter(|p| !layer.added.contains(p))
             .collect();
         gone.into_iter().filter_map(|path| self.names.remove_entry(&path)).collect()
     }
@@ -321,9 +321,9 @@ impl Merged {
                 None => return Ok(path),
             }
         }
-        Err(TarError::Refused {
+        Err(TarError::Rejected {
             entry: String::from_utf8_lossy(&path).into_owned(),
-            why: "is behind a symlink loop".into(),
+            reason: "is behind a symlink loop".into(),
         })
     }
 
@@ -331,7 +331,7 @@ impl Merged {
     ///
     /// An overlay's directory merges into the symlink's target. In contrast, a directory in an image layer replaces the
     /// symlink.
-    fn directory(&self, path: &[u8]) -> Result<Vec<u8>, TarError> {
+    fn resolve_dir(&self, path: &[u8]) -> Result<Vec<u8>, TarError> {
         let mut inside = self.resolve(&[path, b"/_"].concat())?;
         inside.truncate(inside.len().saturating_sub(2));
         Ok(inside)
@@ -387,7 +387,7 @@ impl Merged {
         }
         for (number, source) in sources.iter().enumerate() {
             let mut ordinal = 0;
-            source.each(&mut |entry, data| {
+            source.for_each(&mut |entry, data| {
                 let chosen = others.remove(&(number, ordinal));
                 ordinal += 1;
                 match chosen {
@@ -458,7 +458,7 @@ mod tests {
     }
     fn written(sources: &[Source]) -> Vec<String> {
         let mut out = Vec::new();
-        Merged::of(sources)
+        Merged::new(sources)
             .unwrap()
             .write(sources, &mut |entry, data| {
                 let mut text = String::new();
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overlays_directory_leaves_a_link_to_one() {
+    fn overlay_directory_preserves_a_lower_symlink() {
         let base = || Source::Memory(vec![link("srv", "data/srv"), file("data/srv/old", "o")]);
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("srv")).unwrap();
@@ -518,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn whiteouts_remove_what_is_below_only() {
+    fn whiteouts_affect_only_lower_sources() {
         let base = Source::Memory(vec![
             file("a/one", "1"),
             file("a/two", "2"),
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn whiteouts_are_not_led_elsewhere_by_links_of_their_own_layer() {
+    fn whiteouts_ignore_symlinks_from_their_own_layer() {
         let base = || Source::Memory(vec![file("bin/sh", "old"), file("usr/bin/sh", "kept")]);
         let moved = [link("bin", "usr/bin"), special("bin/sh", Kind::Whiteout)];
         for entries in [moved.to_vec(), moved.iter().rev().cloned().collect()] {
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_aufs_kept_for_hard_links_have_no_name_of_their_own() {
+    fn aufs_pseudo_links_are_not_listed() {
         let hard = |path: &str| special(path, Kind::Hardlink(b".wh..wh.plnk/1.2".to_vec()));
         let layer = vec![file(".wh..wh.plnk/1.2", "x"), hard("a"), hard("b")];
         assert_eq!(written(&[Source::Memory(layer)]), ["a: x", "b = a"]);
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn hard_links_are_bound_to_what_they_named() {
+    fn hard_links_keep_their_original_inode() {
         let hard = |path: &str, target: &str| special(path, Kind::Hardlink(target.as_bytes().to_vec()));
         let base = || Source::Memory(vec![file("a", "old"), hard("b", "a"), hard("c", "b")]);
         let over = |entries| Source::Memory(entries);
@@ -607,14 +607,14 @@ mod tests {
             if what == "what is replaced" {
                 entries.insert(0, file("d", "f"));
             }
-            let e = Merged::of(&[below, over(entries)]).unwrap_err();
+            let e = Merged::new(&[below, over(entries)]).unwrap_err();
             let why = std::error::Error::source(&e).unwrap().to_string();
             assert!(e.is_bad_input() && why.starts_with("entry \"y\" is a hard link to"), "{what}: {why}");
         }
     }
 
     #[test]
-    fn an_overlay_that_narrows_a_directory_gives_a_warning() {
+    fn restrictive_overlay_directory_gives_a_warning() {
         let dir = tempfile::tempdir().unwrap();
         for (name, mode) in
             [("etc", 0o700), ("etc/app", 0o700), ("root", 0o700), ("usr", 0o755), ("srv", 0o711)]
@@ -625,32 +625,32 @@ mod tests {
         }
         let over = Source::Directory { path: dir.path().to_owned(), keep_owners: false };
         let name = dir.path().display();
-        let warnings = |sources: &[Source]| Merged::of(sources).unwrap().warnings().to_vec();
-        let says = |path: &str, mode: &str| {
+        let warnings = |sources: &[Source]| Merged::new(sources).unwrap().warnings().to_vec();
+        let warning = |path: &str, mode: &str| {
             format!(
                 "{name} restricts the mode of /{path} from 0755 to {mode}, which affects every user of the image"
             )
         };
-        assert_eq!(warnings(std::slice::from_ref(&over)), [says("etc", "0700"), says("srv", "0711")]);
+        assert_eq!(warnings(std::slice::from_ref(&over)), [warning("etc", "0700"), warning("srv", "0711")]);
         // If the base is known, compare against its modes.
         let base = Source::Memory(vec![
             (Entry::directory(b"etc", 0o700), Vec::new()),
             (Entry::directory(b"etc/app", 0o755), Vec::new()),
         ]);
-        assert_eq!(warnings(&[base, over]), [says("etc/app", "0700"), says("srv", "0711")]);
+        assert_eq!(warnings(&[base, over]), [warning("etc/app", "0700"), warning("srv", "0711")]);
     }
 
     #[test]
     fn a_file_over_a_directory_of_its_own_archive_is_refused() {
-        let e = Merged::of(&[Source::Memory(vec![file("d/x", "1"), file("d", "f")])]).unwrap_err();
+        let e = Merged::new(&[Source::Memory(vec![file("d/x", "1"), file("d", "f")])]).unwrap_err();
         assert_eq!(std::error::Error::source(&e).unwrap().to_string(), "entry \"d\" replaces a directory");
     }
 
     #[test]
-    fn loops_of_links_are_refused() {
+    fn symlink_loops_are_refused() {
         let base = Source::Memory(vec![link("a", "b"), link("b", "a")]);
         let over = Source::Memory(vec![file("a/x", "1")]);
-        let e = Merged::of(&[base, over]).unwrap_err();
+        let e = Merged::new(&[base, over]).unwrap_err();
         assert!(e.is_bad_input() && matches!(e, ImageError::Archive { .. }));
     }
 }

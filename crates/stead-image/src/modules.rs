@@ -8,7 +8,7 @@ pub struct ModuleIndex {
     /// Maps a module name to its file, relative to the modules directory.
     files: BTreeMap<String, String>,
     /// Maps a module file to its dependencies, in load order.
-    needs: BTreeMap<String, Vec<String>>,
+    dependencies: BTreeMap<String, Vec<String>>,
     /// Names of modules built into the kernel.
     builtin: BTreeSet<String>,
     /// Maps a module name to its soft `pre:` dependencies.
@@ -36,7 +36,7 @@ impl ModuleIndex {
             // depmod lists direct dependencies first, so the module that must be loaded first comes last.
             let needs: Vec<String> = needs.split_whitespace().rev().map(str::to_owned).collect();
             index.files.insert(name_of(file), file.to_owned());
-            index.needs.insert(file.to_owned(), needs);
+            index.dependencies.insert(file.to_owned(), needs);
         }
         index.builtin = builtin.lines().filter(|l| !l.trim().is_empty()).map(name_of).collect();
         for line in softdep.lines() {
@@ -76,8 +76,8 @@ impl ModuleIndex {
     }
 
     /// Returns the names of the modules whose paths start with one of `prefixes`.
-    pub fn below(&self, folders: &[&str]) -> Vec<&str> {
-        let is_below = |file: &String| folders.iter().any(|folder| file.starts_with(folder));
+    pub fn with_prefixes(&self, prefixes: &[&str]) -> Vec<&str> {
+        let is_below = |file: &String| prefixes.iter().any(|prefix| file.starts_with(prefix));
         self.files.iter().filter(|(_, file)| is_below(file)).map(|(name, _)| name.as_str()).collect()
     }
 
@@ -91,7 +91,7 @@ impl ModuleIndex {
         for soft in self.soft.get(name).into_iter().flatten() {
             self.add(soft, order, depth + 1);
         }
-        for need in self.needs.get(file).into_iter().flatten() {
+        for need in self.dependencies.get(file).into_iter().flatten() {
             self.add(&name_of(need), order, depth + 1);
         }
         if !order.contains(file) {
@@ -127,12 +127,12 @@ mod tests {
             ]
         );
         assert_eq!(index.load_order(["no_such"], []).unwrap_err(), NoModule("no_such".into()));
-        assert_eq!(index.below(&["kernel/fs/ext4/", "kernel/drivers/virtio"]), ["ext4", "virtio_blk"]);
+        assert_eq!(index.with_prefixes(&["kernel/fs/ext4/", "kernel/drivers/virtio"]), ["ext4", "virtio_blk"]);
     }
 
     proptest! {
         #[test]
-        fn every_need_comes_before(edges in proptest::collection::vec((1usize..12, 0usize..12), 0..30)) {
+        fn dependencies_always_come_first(edges in proptest::collection::vec((1usize..12, 0usize..12), 0..30)) {
             // Dependencies point only to lower numbers, because hard dependencies have no cycles.
             let file = |i: usize| format!("kernel/m{i}.ko");
             let needs = |i: usize| edges.iter().filter(move |(a, b)| *a == i && b < a).map(|(_, b)| *b);
@@ -152,7 +152,7 @@ mod tests {
             prop_assert_eq!(unique.len(), order.len());
         }
         #[test]
-        fn any_text_is_answered(a in "(?s).{0,100}", b in "(?s).{0,100}", c in "(?s).{0,100}") {
+        fn arbitrary_text_does_not_panic(a in "(?s).{0,100}", b in "(?s).{0,100}", c in "(?s).{0,100}") {
             let _ = ModuleIndex::parse(&a, &b, &c).load_order([], [a.as_str()]);
         }
     }

@@ -35,7 +35,7 @@ const MAX_MANIFESTS: u32 = 1000;
 /// Maximum number of files in a layout archive.
 const MAX_ARCHIVE_FILES: usize = 100_000;
 /// Maximum number of images to list in an error message.
-const SHOWN: usize = 12;
+const MAX_LISTED: usize = 12;
 
 /// An OCI content descriptor, which references an index, manifest, configuration or layer.
 #[derive(Debug, Clone, Deserialize)]
@@ -69,18 +69,18 @@ pub struct Platform {
 
 impl Platform {
     /// Converts the names to Go's and drops the default variant.
-    fn normal(&self) -> Self {
+    fn normalized(&self) -> Self {
         let architecture = match self.architecture.to_ascii_lowercase().as_str() {
             "x86_64" | "x86-64" => "amd64".to_owned(),
             "aarch64" => "arm64".to_owned(),
             other => other.to_owned(),
         };
-        let usual =
+        let is_default =
             matches!((architecture.as_str(), self.variant.as_str()), ("amd64", "v1") | ("arm64", "v8"));
-        let variant = if usual { String::new() } else { self.variant.clone() };
+        let variant = if is_default { String::new() } else { self.variant.clone() };
         Self { os: self.os.to_ascii_lowercase(), architecture, variant }
     }
-    fn says_nothing(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.os.is_empty() && self.architecture.is_empty()
     }
 }
@@ -127,7 +127,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(value: D
 
 /// An image found in a layout.
 #[derive(Debug)]
-struct Offer {
+struct Candidate {
     /// Digest of the manifest, or of the configuration in a Docker archive.
     digest: String,
     /// Every reference that selects this image: its tags, its digest, and the digests of enclosing indexes.
@@ -136,42 +136,42 @@ struct Offer {
     /// The platform according to the index.
     indexed: Option<Platform>,
     config: Config,
-    config_part: Part,
-    layers: Vec<Part>,
+    config_part: BlobRef,
+    layers: Vec<BlobRef>,
 }
 
 /// The image that [`choose`] selected.
 #[derive(Debug)]
-pub struct Chosen {
+pub struct Selected {
     /// Digest of the manifest, or of the configuration in a Docker archive.
     pub digest: String,
     /// Bare tags or fully qualified references.
     pub tags: BTreeSet<String>,
-    pub config: Part,
+    pub config: BlobRef,
     /// Digests of the uncompressed layers, from the configuration. Empty if it lists none.
     pub diff_ids: Vec<String>,
     /// The layers, lowest first.
-    pub layers: Vec<Part>,
+    pub layers: Vec<BlobRef>,
 }
 
 /// The location of a configuration or layer within a layout.
 #[derive(Debug, Clone)]
-pub enum Part {
+pub enum BlobRef {
     /// A blob in an OCI layout.
     Blob(Descriptor),
     /// A file name in a Docker archive, and the digest of the file's uncompressed contents.
     File(String, String),
 }
 
-impl Offer {
+impl Candidate {
     /// Returns the image's platform, or a description of the problem if it is missing or the index and configuration
     /// disagree.
     fn platform(&self) -> Result<Platform, String> {
-        let config = self.config.platform.normal();
-        let Some(indexed) = self.indexed.as_ref().map(Platform::normal).filter(|p| !p.says_nothing()) else {
-            return if config.says_nothing() { Err("no platform specified".into()) } else { Ok(config) };
+        let config = self.config.platform.normalized();
+        let Some(indexed) = self.indexed.as_ref().map(Platform::normalized).filter(|p| !p.is_empty()) else {
+            return if config.is_empty() { Err("no platform specified".into()) } else { Ok(config) };
         };
-        if config.says_nothing() {
+        if config.is_empty() {
             return Ok(indexed);
         }
         let differ = |a: &str, b: &str| !a.is_empty() && !b.is_empty() && a != b;
@@ -189,8 +189,8 @@ impl Offer {
         })
     }
 
-    fn shown(&self) -> String {
-        let platform = self.platform().map_or_else(|why| why, |p| p.to_string());
+    fn describe(&self) -> String {
+        let platform = self.platform().map_or_else(|reason| reason, |p| p.to_string());
         let tags: Vec<String> = self.tags.iter().map(|t| format!("{t:?}")).collect();
         if tags.is_empty() {
             // Show the full digest, because it is the only way to select this image.
@@ -201,17 +201,17 @@ impl Offer {
     }
 }
 
-fn list(offers: &[Offer]) -> String {
-    let mut shown: Vec<String> = offers.iter().take(SHOWN).map(Offer::shown).collect();
-    if offers.len() > SHOWN {
-        shown.push(format!("and {} more", offers.len() - SHOWN));
+fn list(candidates: &[Candidate]) -> String {
+    let mut shown: Vec<String> = candidates.iter().take(MAX_LISTED).map(Candidate::describe).collect();
+    if candidates.len() > MAX_LISTED {
+        shown.push(format!("and {} more", candidates.len() - MAX_LISTED));
     }
     if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
 }
 
 /// Criteria for selecting one image from a layout.
 #[derive(Debug, Clone)]
-pub struct Wanted {
+pub struct Selector {
     /// The architecture in Go's naming. The operating system is always Linux.
     pub architecture: String,
     /// A tag, or the digest of a manifest or index.
@@ -225,43 +225,43 @@ type ReadBlob<'a> = dyn Fn(&Descriptor) -> Result<Option<Vec<u8>>> + 'a;
 ///
 /// # Errors
 /// Fails if a document is malformed, or unless exactly one image matches. The error does not include the layout's path.
-pub fn choose(index: &[u8], wanted: &Wanted, read: &ReadBlob<'_>) -> Result<Chosen, ImageError> {
-    let mut offers = Vec::new();
-    let mut walk = Walk { read, left: Cell::new(MAX_MANIFESTS), absent: Vec::new() };
+pub fn choose(index: &[u8], selector: &Selector, read: &ReadBlob<'_>) -> Result<Selected, ImageError> {
+    let mut candidates = Vec::new();
+    let mut walk = Walk { read, remaining: Cell::new(MAX_MANIFESTS), absent: Vec::new() };
     let document: Document = parse(index, "the index")?;
-    let manifests = document.manifests.ok_or_else(|| bad("index.json lists no manifests"))?;
-    walk.index(&manifests, &Found::default(), &mut offers)?;
-    pick(offers, wanted).map_err(|e| match e {
-        ImageError::Input { subject, why } if !walk.absent.is_empty() => ImageError::input(
+    let manifests = document.manifests.ok_or_else(|| invalid("index.json lists no manifests"))?;
+    walk.index(&manifests, &Ancestry::default(), &mut candidates)?;
+    pick(candidates, selector).map_err(|e| match e {
+        ImageError::Input { subject, reason } if !walk.absent.is_empty() => ImageError::input(
             subject,
-            format!("{why}; listed in the index but missing from the layout: {}", walk.absent.join(", ")),
+            format!("{reason}; listed in the index but missing from the layout: {}", walk.absent.join(", ")),
         ),
         other => other,
     })
 }
 
-fn bad(why: impl Into<String>) -> ImageError {
-    ImageError::input("layout", why)
+fn invalid(reason: impl Into<String>) -> ImageError {
+    ImageError::input("layout", reason)
 }
 
 fn missing(blob: &Descriptor) -> ImageError {
-    bad(format!("blob {:?} is missing", blob.digest))
+    invalid(format!("blob {:?} is missing", blob.digest))
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8], what: &str) -> Result<T> {
-    serde_json::from_slice(json).map_err(|e| bad(format!("cannot parse {what}: {e}")))
+    serde_json::from_slice(json).map_err(|e| invalid(format!("cannot parse {what}: {e}")))
 }
 
 struct Walk<'a> {
     read: &'a ReadBlob<'a>,
-    left: Cell<u32>,
+    remaining: Cell<u32>,
     /// Manifests that an index lists but the layout lacks. A single-platform export omits the other platforms.
     absent: Vec<String>,
 }
 
 /// The names and nesting depth that a manifest inherits from the indexes above it.
 #[derive(Debug, Clone, Default)]
-struct Found {
+struct Ancestry {
     names: BTreeSet<String>,
     tags: BTreeSet<String>,
     depth: u32,
@@ -275,18 +275,18 @@ const CONFIG_TYPES: [&str; 2] =
     ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
 
 impl Walk<'_> {
-    fn index(&mut self, manifests: &[Descriptor], above: &Found, offers: &mut Vec<Offer>) -> Result<()> {
+    fn index(&mut self, manifests: &[Descriptor], above: &Ancestry, candidates: &mut Vec<Candidate>) -> Result<()> {
         if above.depth >= MAX_NESTING {
-            return Err(bad(format!("indexes are nested deeper than {MAX_NESTING}")));
+            return Err(invalid(format!("indexes are nested deeper than {MAX_NESTING}")));
         }
         for descriptor in manifests {
             if is_attachment(descriptor) {
                 continue;
             }
-            let left = self.left.get();
-            self.left.set(
+            let left = self.remaining.get();
+            self.remaining.set(
                 left.checked_sub(1)
-                    .ok_or_else(|| bad(format!("the layout lists more than {MAX_MANIFESTS} manifests")))?,
+                    .ok_or_else(|| invalid(format!("the layout lists more than {MAX_MANIFESTS} manifests")))?,
             );
             let mut found = above.clone();
             found.depth += 1;
@@ -298,12 +298,12 @@ impl Walk<'_> {
                 }
                 found.names.extend(found.tags.iter().cloned());
             }
-            self.manifest(descriptor, found, offers)?;
+            self.manifest(descriptor, found, candidates)?;
         }
         Ok(())
     }
 
-    fn manifest(&mut self, descriptor: &Descriptor, found: Found, offers: &mut Vec<Offer>) -> Result<()> {
+    fn manifest(&mut self, descriptor: &Descriptor, found: Ancestry, candidates: &mut Vec<Candidate>) -> Result<()> {
         let what = format!("manifest {}", descriptor.digest);
         let Some(json) = (self.read)(descriptor)? else {
             let platform = descriptor.platform.as_ref().map(|p| format!(" ({p})")).unwrap_or_default();
@@ -319,13 +319,13 @@ impl Walk<'_> {
             || document.manifests.is_some() && is(&MANIFEST_TYPES)
             || document.layers.is_some() && is(&INDEX_TYPES)
         {
-            return Err(bad(format!("{what} is both an index and a manifest")));
+            return Err(invalid(format!("{what} is both an index and a manifest")));
         }
         if let Some(manifests) = &document.manifests {
-            return self.index(manifests, &found, offers);
+            return self.index(manifests, &found, candidates);
         }
         let (Some(layers), Some(config)) = (document.layers, document.config) else {
-            return Err(bad(format!("{what} has no layers or no configuration")));
+            return Err(invalid(format!("{what} has no layers or no configuration")));
         };
         // Signatures, attestations and Helm charts use the manifest format but are not images.
         let no_image = is_other_artifact(document.artifact_type.as_deref())
@@ -337,14 +337,14 @@ impl Walk<'_> {
         }
         let json = (self.read)(&config)?.ok_or_else(|| missing(&config))?;
         let parsed: Config = parse(&json, &format!("configuration {}", config.digest))?;
-        offers.push(Offer {
+        candidates.push(Candidate {
             digest: descriptor.digest.clone(),
             names: found.names,
             tags: found.tags,
             indexed: descriptor.platform.clone(),
             config: parsed,
-            config_part: Part::Blob(config),
-            layers: layers.into_iter().map(Part::Blob).collect(),
+            config_part: BlobRef::Blob(config),
+            layers: layers.into_iter().map(BlobRef::Blob).collect(),
         });
         Ok(())
     }
@@ -365,44 +365,44 @@ fn is_attachment(descriptor: &Descriptor) -> bool {
 }
 
 /// Returns the single candidate that matches the selector.
-fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
+fn pick(mut candidates: Vec<Candidate>, selector: &Selector) -> Result<Selected> {
     // Merge entries that are different names for the same image.
-    let mut seen: Vec<Offer> = Vec::new();
-    for offer in offers.drain(..) {
-        let same = |o: &&mut Offer| o.digest == offer.digest && o.indexed == offer.indexed;
+    let mut seen: Vec<Candidate> = Vec::new();
+    for candidate in candidates.drain(..) {
+        let same = |o: &&mut Candidate| o.digest == candidate.digest && o.indexed == candidate.indexed;
         match seen.iter_mut().find(same) {
             Some(other) => {
-                other.names.extend(offer.names);
-                other.tags.extend(offer.tags);
+                other.names.extend(candidate.names);
+                other.tags.extend(candidate.tags);
             }
-            None => seen.push(offer),
+            None => seen.push(candidate),
         }
     }
     let everything = list(&seen);
     let platform =
-        Platform { os: "linux".into(), architecture: wanted.architecture.clone(), variant: String::new() };
-    if let Some(reference) = &wanted.reference {
+        Platform { os: "linux".into(), architecture: selector.architecture.clone(), variant: String::new() };
+    if let Some(reference) = &selector.reference {
         seen.retain(|o| o.names.contains(reference));
         if seen.is_empty() {
-            return Err(bad(format!("image {reference:?} not found; available images: {everything}")));
+            return Err(invalid(format!("image {reference:?} not found; available images: {everything}")));
         }
     }
     let named = list(&seen);
-    seen.retain(|offer| {
+    seen.retain(|candidate| {
         // A non-default CPU variant, such as amd64/v3, matches only when selected by digest.
-        let by_digest = wanted.reference.as_ref() == Some(&offer.digest);
-        offer.platform().is_ok_and(|p| {
+        let by_digest = selector.reference.as_ref() == Some(&candidate.digest);
+        candidate.platform().is_ok_and(|p| {
             let p = if by_digest { Platform { variant: String::new(), ..p } } else { p };
             p == platform
         })
     });
     let chosen = match (seen.pop(), seen.is_empty()) {
         (Some(only), true) => only,
-        (None, _) => return Err(bad(format!("no image for {platform}; available images: {named}"))),
+        (None, _) => return Err(invalid(format!("no image for {platform}; available images: {named}"))),
         (Some(last), false) => {
             seen.push(last);
             let count = seen.len();
-            return Err(bad(format!(
+            return Err(invalid(format!(
                 "found {count} images for {platform}; set \"ref\" to the tag or digest of one of them: {}",
                 list(&seen)
             )));
@@ -410,15 +410,15 @@ fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
     };
     let (layers, ids) = (chosen.layers.len(), chosen.config.rootfs.diff_ids.len());
     if layers == 0 || layers > MAX_LAYERS {
-        return Err(bad(format!("image {} has {layers} layers, expected 1 to {MAX_LAYERS}", chosen.shown())));
+        return Err(invalid(format!("image {} has {layers} layers, expected 1 to {MAX_LAYERS}", chosen.describe())));
     }
     if ids != 0 && ids != layers {
-        return Err(bad(format!(
+        return Err(invalid(format!(
             "image {} has {layers} layers in its manifest but {ids} in its configuration",
-            chosen.shown()
+            chosen.describe()
         )));
     }
-    Ok(Chosen {
+    Ok(Selected {
         digest: chosen.digest,
         tags: chosen.tags,
         config: chosen.config_part,
@@ -430,7 +430,7 @@ fn pick(mut offers: Vec<Offer>, wanted: &Wanted) -> Result<Chosen> {
 /// An entry in the `manifest.json` of a `docker save` archive.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Saved {
+struct DockerManifest {
     config: String,
     #[serde(default, deserialize_with = "or_default")]
     repo_tags: Vec<String>,
@@ -439,16 +439,16 @@ struct Saved {
 }
 
 /// Like [`choose`], for the `manifest.json` of a `docker save` archive.
-pub fn choose_saved(
+pub fn choose_docker(
     manifest: &[u8],
-    wanted: &Wanted,
+    selector: &Selector,
     read: &dyn Fn(&str) -> Result<Vec<u8>>,
-) -> Result<Chosen> {
-    let saved: Vec<Saved> = parse(manifest, "manifest.json")?;
+) -> Result<Selected> {
+    let saved: Vec<DockerManifest> = parse(manifest, "manifest.json")?;
     if saved.len() > MAX_MANIFESTS as usize {
-        return Err(bad(format!("manifest.json lists more than {MAX_MANIFESTS} images")));
+        return Err(invalid(format!("manifest.json lists more than {MAX_MANIFESTS} images")));
     }
-    let mut offers = Vec::new();
+    let mut candidates = Vec::new();
     for image in saved {
         let json = read(&image.config)?;
         let config: Config = parse(&json, &image.config)?;
@@ -456,14 +456,14 @@ pub fn choose_saved(
         // The diff IDs are the only digests that a Docker archive has for its layers.
         if ids.len() != image.layers.len() {
             let counts = format!("{} layers in manifest.json but {} in the configuration", image.layers.len(), ids.len());
-            return Err(bad(format!("{}: {counts}", image.config)));
+            return Err(invalid(format!("{}: {counts}", image.config)));
         }
         let tags: BTreeSet<String> = image.repo_tags.into_iter().collect();
         let digest = digest::of_bytes(&json).to_string();
-        offers.push(Offer {
+        candidates.push(Candidate {
             names: tags.iter().cloned().chain([digest.clone()]).collect(),
             tags,
-            config_part: Part::File(image.config, digest.clone()),
+            config_part: BlobRef::File(image.config, digest.clone()),
             digest,
             indexed: None,
             layers: image
@@ -471,17 +471,17 @@ pub fn choose_saved(
                 .iter()
                 .cloned()
                 .zip(ids.iter().cloned())
-                .map(|(f, d)| Part::File(f, d))
+                .map(|(f, d)| BlobRef::File(f, d))
                 .collect(),
             config,
         });
     }
-    pick(offers, wanted)
+    pick(candidates, selector)
 }
 
 /// An image layout: a directory, or an archive indexed by the offset and length of each file.
 pub(crate) enum Layout {
-    Folder(PathBuf),
+    Directory(PathBuf),
     Archive { path: PathBuf, files: BTreeMap<String, (u64, u64)>, links: BTreeMap<String, String> },
 }
 
@@ -493,8 +493,8 @@ pub fn key_file(path: &Path) -> Result<PathBuf> {
     }
     let found = ["index.json", "manifest.json"].map(|name| path.join(name)).into_iter().find(|f| f.exists());
     found.ok_or_else(|| {
-        let why = "not an OCI image layout: found neither index.json nor manifest.json";
-        ImageError::input(path.display().to_string(), why)
+        let reason = "not an OCI image layout: found neither index.json nor manifest.json";
+        ImageError::input(path.display().to_string(), reason)
     })
 }
 
@@ -502,19 +502,19 @@ pub fn key_file(path: &Path) -> Result<PathBuf> {
 ///
 /// # Errors
 /// Fails if a file is missing, malformed or does not match its digest, or unless exactly one image matches.
-pub fn layers(path: &Path, wanted: &Wanted) -> Result<Vec<Source>> {
-    named(path, || {
+pub fn layers(path: &Path, selector: &Selector) -> Result<Vec<Source>> {
+    with_path(path, || {
         let layout = Layout::open(path)?;
-        let layers = layout.choose(wanted)?.layers;
+        let layers = layout.choose(selector)?.layers;
         layers.iter().map(|layer| Ok(layout.layer(layer)?.source())).collect()
     })
 }
 
 /// Returns the runtime configuration of the matching image. `names` is left empty.
-pub fn config(path: &Path, wanted: &Wanted) -> Result<ContainerConfig> {
-    named(path, || {
+pub fn config(path: &Path, selector: &Selector) -> Result<ContainerConfig> {
+    with_path(path, || {
         let layout = Layout::open(path)?;
-        let chosen = layout.choose(wanted)?;
+        let chosen = layout.choose(selector)?;
         let Runtime { config } = parse(&layout.config(&chosen)?, "the image configuration")?;
         let set = |text: String| Some(text).filter(|text| !text.is_empty());
         let pair =
@@ -556,7 +556,7 @@ struct RuntimeConfig {
 }
 
 /// An image's configuration and verified layers.
-pub(crate) struct Whole {
+pub(crate) struct Image {
     /// Bare tags or fully qualified references.
     pub tags: BTreeSet<String>,
     /// The configuration, byte for byte.
@@ -569,39 +569,39 @@ pub(crate) struct Whole {
 pub(crate) struct LayerFile {
     name: String,
     path: PathBuf,
-    part: (u64, u64),
+    range: (u64, u64),
 }
 
 impl LayerFile {
     fn source(self) -> Source {
-        Source::Tar { path: self.path, part: Some(self.part), name: self.name, policy: TarPolicy::OCI }
+        Source::Tar { path: self.path, range: Some(self.range), name: self.name, policy: TarPolicy::OCI }
     }
 
     /// Returns a reader for the uncompressed tar.
-    pub fn plain(&self) -> Result<Box<dyn Read>> {
-        let broken = |e| bad(format!("cannot read {}: {e}", self.name));
-        decompressed(part(&self.path, self.part.0, self.part.1)?).map_err(broken)
+    pub fn decompressed(&self) -> Result<Box<dyn Read>> {
+        let broken = |e| invalid(format!("cannot read {}: {e}", self.name));
+        decompressed(open_range(&self.path, self.range.0, self.range.1)?).map_err(broken)
     }
 }
 
 /// Returns the matching image after verifying its digests. Fails if its configuration does not list the diff IDs.
-pub(crate) fn image(path: &Path, wanted: &Wanted) -> Result<Whole> {
-    named(path, || {
+pub(crate) fn image(path: &Path, selector: &Selector) -> Result<Image> {
+    with_path(path, || {
         let layout = Layout::open(path)?;
-        let chosen = layout.choose(wanted)?;
+        let chosen = layout.choose(selector)?;
         let config = layout.config(&chosen)?;
         if chosen.diff_ids.len() != chosen.layers.len() {
-            return Err(bad("the image configuration does not list the layers' diff IDs"));
+            return Err(invalid("the image configuration does not list the layers' diff IDs"));
         }
-        let layer = |(layer, id): (&Part, &String)| Ok((layout.layer(layer)?, id.parse().map_err(bad)?));
+        let layer = |(layer, id): (&BlobRef, &String)| Ok((layout.layer(layer)?, id.parse().map_err(invalid)?));
         let layers = chosen.layers.iter().zip(&chosen.diff_ids).map(layer).collect::<Result<_>>()?;
-        Ok(Whole { tags: chosen.tags, config, layers })
+        Ok(Image { tags: chosen.tags, config, layers })
     })
 }
 
 /// An image's manifest and blobs exactly as stored, for pushing to a registry.
 #[derive(Debug)]
-pub struct Packed {
+pub struct RawImage {
     pub manifest: Vec<u8>,
     /// The media type of the manifest.
     pub media_type: String,
@@ -623,38 +623,38 @@ pub struct Blob {
 }
 
 /// Returns the matching image exactly as stored. Fails for legacy `docker save` archives, which have no OCI layout.
-pub fn packed(path: &Path, wanted: &Wanted) -> Result<Packed> {
-    named(path, || {
+pub fn raw_image(path: &Path, selector: &Selector) -> Result<RawImage> {
+    with_path(path, || {
         let layout = Layout::open(path)?;
         if layout.read("index.json")?.is_none() && layout.read("manifest.json")?.is_some() {
-            return Err(bad(
+            return Err(invalid(
                 "this is a legacy `docker save` archive without an OCI layout; push it with `skopeo copy \
                  docker-archive:FILE docker://…`",
             ));
         }
-        let digest: Digest = layout.choose(wanted)?.digest.parse().map_err(bad)?;
+        let digest: Digest = layout.choose(selector)?.digest.parse().map_err(invalid)?;
         let name = format!("blobs/sha256/{}", digest.hex());
-        let manifest = layout.read(&name)?.ok_or_else(|| bad(format!("{name} is missing")))?;
+        let manifest = layout.read(&name)?.ok_or_else(|| invalid(format!("{name} is missing")))?;
         let document: Document = parse(&manifest, "the manifest")?;
         let mut blobs: Vec<Blob> = Vec::new();
         for part in document.config.iter().chain(document.layers.iter().flatten()) {
-            let (digest, path, offset, size) = layout.located(part)?.ok_or_else(|| missing(part))?;
+            let (digest, path, offset, size) = layout.locate(part)?.ok_or_else(|| missing(part))?;
             // Some builders repeat an empty layer.
             if !blobs.iter().any(|blob| blob.digest == digest) {
                 blobs.push(Blob { digest, size, path, offset });
             }
         }
-        let usual = || MANIFEST_TYPES[0].to_owned();
-        let media_type = Some(document.media_type).filter(|kind| !kind.is_empty()).unwrap_or_else(usual);
-        Ok(Packed { manifest, media_type, digest, blobs })
+        let default = || MANIFEST_TYPES[0].to_owned();
+        let media_type = Some(document.media_type).filter(|kind| !kind.is_empty()).unwrap_or_else(default);
+        Ok(RawImage { manifest, media_type, digest, blobs })
     })
 }
 
 /// Runs `read` and adds the layout's path to its errors.
-pub(crate) fn named<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn with_path<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
     read().map_err(|e| match e {
-        ImageError::Input { subject, why } if subject == "layout" => {
-            ImageError::input(path.display().to_string(), why)
+        ImageError::Input { subject, reason } if subject == "layout" => {
+            ImageError::input(path.display().to_string(), reason)
         }
         other => other,
     })
@@ -662,23 +662,23 @@ pub(crate) fn named<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<
 
 impl Layout {
     /// Returns an image's configuration, byte for byte.
-    fn config(&self, image: &Chosen) -> Result<Vec<u8>> {
+    fn config(&self, image: &Selected) -> Result<Vec<u8>> {
         match &image.config {
-            Part::Blob(descriptor) => self.blob(descriptor)?.ok_or_else(|| missing(descriptor)),
-            Part::File(name, _) => self.file(name),
+            BlobRef::Blob(descriptor) => self.blob(descriptor)?.ok_or_else(|| missing(descriptor)),
+            BlobRef::File(name, _) => self.file(name),
         }
     }
 
     /// Opens a layout directory, or indexes a layout archive.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         if path.is_dir() {
-            return Ok(Self::Folder(path.to_owned()));
+            return Ok(Self::Directory(path.to_owned()));
         }
         let shown = path.display().to_string();
         let mut file = File::open(path).at("open", path)?;
         let mut magic = [0; 6];
         let n = file.read(&mut magic).at("read", path)?;
-        if Compression::of(&magic[..n]) != Compression::Plain {
+        if Compression::detect(&magic[..n]) != Compression::Plain {
             return Err(ImageError::input(shown, "the archive is compressed; decompress it first"));
         }
         file.seek(SeekFrom::Start(0)).at("read", path)?;
@@ -694,7 +694,7 @@ impl Layout {
                 let target = String::from_utf8_lossy(&member.link);
                 // A hard link's target is relative to the archive root, and a symlink's to its own directory.
                 let from = if member.kind.is_hard_link() { "" } else { &name };
-                links.insert(name.clone(), beside(from, &target));
+                links.insert(name.clone(), resolve_link(from, &target));
             }
             if files.len() + links.len() > MAX_ARCHIVE_FILES {
                 return Err(ImageError::input(shown, format!("the archive has more than {MAX_ARCHIVE_FILES} files")));
@@ -707,15 +707,15 @@ impl Layout {
     /// Extracts a layout archive into a directory.
     pub(crate) fn unpack(&self, to: &Path) -> Result<()> {
         let Self::Archive { path: archive, files, .. } = self else {
-            return Err(bad("the layout is already a directory"));
+            return Err(invalid("the layout is already a directory"));
         };
         for (name, (offset, len)) in files {
-            harmless(name)?;
+            check_path(name)?;
             let path = to.join(name);
-            let folder = path.parent().unwrap_or(to);
-            fs::create_dir_all(folder).at("create", folder)?;
+            let dir = path.parent().unwrap_or(to);
+            fs::create_dir_all(dir).at("create", dir)?;
             let mut file = File::create(&path).at("create", &path)?;
-            std::io::copy(&mut part(archive, *offset, *len)?, &mut file).at("write", &path)?;
+            std::io::copy(&mut open_range(archive, *offset, *len)?, &mut file).at("write", &path)?;
         }
         Ok(())
     }
@@ -723,7 +723,7 @@ impl Layout {
     /// Returns the (path, offset, length) of a file in the layout.
     fn find(&self, name: &str) -> Result<Option<(PathBuf, u64, u64)>> {
         match self {
-            Self::Folder(dir) => {
+            Self::Directory(dir) => {
                 let path = dir.join(name);
                 match fs::metadata(&path) {
                     Ok(meta) if meta.is_file() => Ok(Some((path, 0, meta.len()))),
@@ -743,35 +743,35 @@ impl Layout {
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let Some((path, offset, len)) = self.find(name)? else { return Ok(None) };
         if len > MAX_JSON_BYTES {
-            return Err(bad(format!("{name} has {len} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
+            return Err(invalid(format!("{name} has {len} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
         }
         let mut bytes = Vec::new();
-        part(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
+        open_range(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
         Ok(Some(bytes))
     }
 
-    fn choose(&self, wanted: &Wanted) -> Result<Chosen> {
+    fn choose(&self, selector: &Selector) -> Result<Selected> {
         if let Some(index) = self.read("index.json")? {
-            choose(&index, wanted, &|descriptor| self.blob(descriptor))
+            choose(&index, selector, &|descriptor| self.blob(descriptor))
         } else if let Some(manifest) = self.read("manifest.json")? {
-            choose_saved(&manifest, wanted, &|name| self.file(name))
+            choose_docker(&manifest, selector, &|name| self.file(name))
         } else {
-            Err(bad("not an OCI image layout: index.json is missing"))
+            Err(invalid("not an OCI image layout: index.json is missing"))
         }
     }
 
     /// Reads a JSON document from a Docker archive.
     fn file(&self, name: &str) -> Result<Vec<u8>> {
-        harmless(name)?;
-        self.read(name)?.ok_or_else(|| bad(format!("{name} is missing")))
+        check_path(name)?;
+        self.read(name)?.ok_or_else(|| invalid(format!("{name} is missing")))
     }
 
     /// Locates a blob and checks its size. Returns `None` if it is missing.
-    fn located(&self, descriptor: &Descriptor) -> Result<Option<(Digest, PathBuf, u64, u64)>> {
-        let digest: Digest = descriptor.digest.parse().map_err(bad)?;
+    fn locate(&self, descriptor: &Descriptor) -> Result<Option<(Digest, PathBuf, u64, u64)>> {
+        let digest: Digest = descriptor.digest.parse().map_err(invalid)?;
         match self.find(&format!("blobs/sha256/{}", digest.hex()))? {
             Some((_, _, len)) if len != descriptor.size => {
-                Err(bad(format!("blob {:?} has {len} bytes, expected {}", descriptor.digest, descriptor.size)))
+                Err(invalid(format!("blob {:?} has {len} bytes, expected {}", descriptor.digest, descriptor.size)))
             }
             found => Ok(found.map(|(path, offset, len)| (digest, path, offset, len))),
         }
@@ -781,64 +781,64 @@ impl Layout {
     fn blob(&self, descriptor: &Descriptor) -> Result<Option<Vec<u8>>> {
         if descriptor.size > MAX_JSON_BYTES {
             let (size, digest) = (descriptor.size, &descriptor.digest);
-            return Err(bad(format!("blob {digest:?} has {size} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
+            return Err(invalid(format!("blob {digest:?} has {size} bytes, which exceeds the limit of {MAX_JSON_BYTES}")));
         }
-        let Some((digest, path, offset, len)) = self.located(descriptor)? else { return Ok(None) };
+        let Some((digest, path, offset, len)) = self.locate(descriptor)? else { return Ok(None) };
         let mut bytes = Vec::new();
-        part(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
+        open_range(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
         let found = digest::of_bytes(&bytes);
-        if found == digest { Ok(Some(bytes)) } else { Err(bad(format!("blob {digest} is corrupt: its contents have digest {found}"))) }
+        if found == digest { Ok(Some(bytes)) } else { Err(invalid(format!("blob {digest} is corrupt: its contents have digest {found}"))) }
     }
 
-    fn layer(&self, layer: &Part) -> Result<LayerFile> {
+    fn layer(&self, layer: &BlobRef) -> Result<LayerFile> {
         let (name, path, part) = match layer {
-            Part::Blob(descriptor) => {
+            BlobRef::Blob(descriptor) => {
                 let (digest, media) = (&descriptor.digest, &descriptor.media_type);
                 if media.contains("encrypted") || !media.contains("tar") {
-                    return Err(bad(format!("layer {digest} has unsupported media type {media:?}; expected an unencrypted tar")));
+                    return Err(invalid(format!("layer {digest} has unsupported media type {media:?}; expected an unencrypted tar")));
                 }
                 let (digest, path, offset, len) =
-                    self.located(descriptor)?.ok_or_else(|| missing(descriptor))?;
-                let found = digest::of_reader(part(&path, offset, len)?).at("read", &path)?.0;
+                    self.locate(descriptor)?.ok_or_else(|| missing(descriptor))?;
+                let found = digest::of_reader(open_range(&path, offset, len)?).at("read", &path)?.0;
                 if found != digest {
-                    return Err(bad(format!("layer {digest} is corrupt: its contents have digest {found}")));
+                    return Err(invalid(format!("layer {digest} is corrupt: its contents have digest {found}")));
                 }
                 (format!("layer {digest}"), path, (offset, len))
             }
-            Part::File(name, said) => {
-                harmless(name)?;
+            BlobRef::File(name, expected) => {
+                check_path(name)?;
                 let (path, offset, len) =
-                    self.find(name)?.ok_or_else(|| bad(format!("layer {name} is missing")))?;
-                let broken = |e| bad(format!("cannot read layer {name}: {e}"));
-                let plain = decompressed(part(&path, offset, len)?).map_err(broken)?;
+                    self.find(name)?.ok_or_else(|| invalid(format!("layer {name} is missing")))?;
+                let broken = |e| invalid(format!("cannot read layer {name}: {e}"));
+                let plain = decompressed(open_range(&path, offset, len)?).map_err(broken)?;
                 let found = digest::of_reader(plain).map_err(broken)?.0;
-                if found.as_str() != said {
-                    return Err(bad(format!("layer {name} has digest {found}, expected {said}")));
+                if found.as_str() != expected {
+                    return Err(invalid(format!("layer {name} has digest {found}, expected {expected}")));
                 }
                 (format!("layer {name}"), path, (offset, len))
             }
         };
-        Ok(LayerFile { name, path, part })
+        Ok(LayerFile { name, path, range: part })
     }
 }
 
 /// Opens a byte range of a file.
-fn part(path: &Path, offset: u64, len: u64) -> Result<std::io::Take<File>> {
+fn open_range(path: &Path, offset: u64, len: u64) -> Result<std::io::Take<File>> {
     let mut file = File::open(path).at("open", path)?;
     file.seek(SeekFrom::Start(offset)).at("read", path)?;
     Ok(file.take(len))
 }
 
 /// Rejects file names that would escape the layout.
-fn harmless(name: &str) -> Result<()> {
+fn check_path(name: &str) -> Result<()> {
     if name.is_empty() || name.starts_with('/') || name.split('/').any(|p| p == "..") || name.contains('\0') {
-        return Err(bad(format!("{name:?} is outside the layout")));
+        return Err(invalid(format!("{name:?} is outside the layout")));
     }
     Ok(())
 }
 
 /// Resolves a symlink at `name` with the given `target` to a path within the archive.
-fn beside(name: &str, target: &str) -> String {
+fn resolve_link(name: &str, target: &str) -> String {
     let mut parts: Vec<&str> = name.split('/').collect();
     parts.pop();
     for part in target.split('/') {
@@ -886,12 +886,12 @@ mod tests {
             self.put(INDEX, &json!({ "schemaVersion": 2, "manifests": manifests }))
         }
         fn choose(&self, manifests: &[Value], reference: Option<&str>) -> Result<String, String> {
-            let wanted = Wanted { architecture: "amd64".into(), reference: reference.map(str::to_owned) };
+            let selector = Selector { architecture: "amd64".into(), reference: reference.map(str::to_owned) };
             let index = json!({ "schemaVersion": 2, "manifests": manifests }).to_string();
             let read = |d: &Descriptor| Ok(self.0.borrow().get(&d.digest).cloned());
-            match choose(index.as_bytes(), &wanted, &read) {
+            match choose(index.as_bytes(), &selector, &read) {
                 Ok(chosen) => match &chosen.layers[..] {
-                    [Part::Blob(d)] => Ok(d.digest.clone()),
+                    [BlobRef::Blob(d)] => Ok(d.digest.clone()),
                     other => panic!("{other:?}"),
                 },
                 Err(e) => Err(e.to_string()),
@@ -910,7 +910,7 @@ mod tests {
     }
 
     #[test]
-    fn the_image_for_this_platform_is_chosen_wherever_it_stands() {
+    fn host_platform_is_chosen_at_any_position() {
         let b = Blobs::default();
         let (amd, arm) = (b.image("linux/amd64", "amd"), b.image("linux/arm64", "arm"));
         let windows = b.image("windows/amd64", "win");
@@ -1034,10 +1034,10 @@ mod tests {
     }
 
     #[test]
-    fn links_of_an_archive_lead_within_it() {
-        assert_eq!(beside("abc/layer.tar", "../def/layer.tar"), "def/layer.tar");
-        assert_eq!(beside("abc/layer.tar", "../../../x"), "x");
-        assert!(harmless("../x").is_err() && harmless("/x").is_err() && harmless("a/b").is_ok());
+    fn archive_links_resolve_within_the_archive() {
+        assert_eq!(resolve_link("abc/layer.tar", "../def/layer.tar"), "def/layer.tar");
+        assert_eq!(resolve_link("abc/layer.tar", "../../../x"), "x");
+        assert!(check_path("../x").is_err() && check_path("/x").is_err() && check_path("a/b").is_ok());
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("saved.tar");
         let mut archive = tar::Builder::new(File::create(&path).unwrap());
@@ -1064,7 +1064,7 @@ mod tests {
             assert_eq!(layout.read(name).unwrap().unwrap(), b"data", "{name}");
         }
         // Go encodes empty lists as null.
-        let saved: Vec<Saved> = parse(br#"[{"Config":"c.json","RepoTags":null,"Layers":null}]"#, "").unwrap();
+        let saved: Vec<DockerManifest> = parse(br#"[{"Config":"c.json","RepoTags":null,"Layers":null}]"#, "").unwrap();
         assert!(saved[0].layers.is_empty() && saved[0].repo_tags.is_empty());
     }
 }

@@ -60,7 +60,7 @@ pub struct Observed {
 
 impl Observed {
     /// Returns whether the script needs the xcluster environment.
-    fn is_of_xcluster(&self) -> bool {
+    fn uses_xcluster(&self) -> bool {
         !self.search.is_empty() || !self.programs.is_empty()
     }
 }
@@ -103,9 +103,9 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         && options.search.is_empty()
         && options.programs.is_empty();
     if kind != OverlayKind::Script && !is_plain {
-        let why = "\"environment\", \"inputs\", \"search\" and \"programs\" require an executable \"tar\" script, \
+        let reason = "\"environment\", \"inputs\", \"search\" and \"programs\" require an executable \"tar\" script, \
          but this overlay has none";
-        return Err(ImageError::input(shown(), why));
+        return Err(ImageError::input(shown(), reason));
     }
     let mut inputs = Inputs::open(store, &path.to_string_lossy());
     let mut key = Key::new("overlay-2");
@@ -137,12 +137,12 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         key.text(inputs.any(&at, false)?.as_str());
     }
     let mut search = Vec::new();
-    for folder in &options.search {
-        let at = base_dir.join(folder);
-        let folder = fs::canonicalize(&at)
+    for dir in &options.search {
+        let at = base_dir.join(dir);
+        let dir = fs::canonicalize(&at)
             .map_err(|e| ImageError::input(format!("search {}", at.display()), e.to_string()))?;
-        key.text(&folder.to_string_lossy());
-        search.push(folder);
+        key.text(&dir.to_string_lossy());
+        search.push(dir);
     }
     let programs = overlay_programs::observe(&options.programs, &shown(), base_dir, &mut inputs)?;
     if !programs.is_empty() {
@@ -155,9 +155,9 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
         let mut key = Key::new("overlay-ovls-1");
         key.text(declared.as_str());
         for name in found {
-            let there = search.iter().map(|folder| folder.join(&name)).find(|ovl| ovl.is_dir());
+            let ovl_dir = search.iter().map(|dir| dir.join(&name)).find(|ovl| ovl.is_dir());
             key.text(&name);
-            if let Some(ovl) = there {
+            if let Some(ovl) = ovl_dir {
                 key.text(inputs.any(&ovl, false)?.as_str());
             }
         }
@@ -172,21 +172,21 @@ pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Resu
 ///
 /// `options.path` and the inputs are relative to `base_dir`. Concurrent calls are safe, even for the same overlay.
 pub fn build_layer(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<(Layer, Vec<String>)> {
-    let _shared = store.share()?;
-    build_layer_unshared(store, options, base_dir).map(|made| (made.layer, made.warnings))
+    let _shared = store.lock_shared()?;
+    build_layer_locked(store, options, base_dir).map(|built| (built.layer, built.warnings))
 }
 
 /// An overlay's layer, and whether it came from the cache.
-pub(crate) struct Made {
+pub(crate) struct BuiltLayer {
     pub layer: Layer,
     pub warnings: Vec<String>,
     pub cached: bool,
 }
 
 /// Like [`build_layer`], for callers that already hold the store's shared lock.
-pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Made> {
+pub(crate) fn build_layer_locked(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<BuiltLayer> {
     let observed = observe(store, options, base_dir)?;
-    let made = |parts: LayerParts, cached| Made {
+    let built = |parts: LayerParts, cached| BuiltLayer {
         layer: Layer {
             name: format!("overlay:{}", observed.name),
             artifact: FlatArtifact { digest: parts.artifact.digest, size: parts.artifact.size },
@@ -196,16 +196,16 @@ pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base
         cached,
     };
     if let Some(parts) = store.cached(&observed.inputs) {
-        return Ok(made(parts, true));
+        return Ok(built(parts, true));
     }
     let _once = store.lock(observed.inputs.hex())?;
     if let Some(parts) = store.cached(&observed.inputs) {
-        return Ok(made(parts, true));
+        return Ok(built(parts, true));
     }
     let scratch = store.scratch()?;
     let source = source(store, &observed, options, &scratch)?;
     let sources = [source];
-    let merged = Merged::of(&sources)?;
+    let merged = Merged::new(&sources)?;
     crate::space::check(store.dir(), merged.summary().bytes)?;
     let parts = pack(store, &scratch, &observed.name, &merged, &sources)?;
     // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
@@ -218,8 +218,8 @@ pub(crate) fn build_layer_unshared(store: &Store, options: &OverlayOptions, base
         });
     }
     // `again` also covers the other overlays that the script read.
-    store.remember(&again.inputs, vec![parts.artifact.digest.clone()], &parts)?;
-    Ok(made(parts, false))
+    store.put_cached(&again.inputs, vec![parts.artifact.digest.clone()], &parts)?;
+    Ok(built(parts, false))
 }
 
 /// Packs merged sources into a squashfs and scans them for private keys.
@@ -252,13 +252,13 @@ pub(crate) fn source(
             Source::Directory { path: observed.path.clone(), keep_owners: options.keep_owners }
         }
         OverlayKind::Tar => {
-            Source::Tar { path: observed.path.clone(), part: None, name, policy: TarPolicy::OVERLAY }
+            Source::Tar { path: observed.path.clone(), range: None, name, policy: TarPolicy::OVERLAY }
         }
         OverlayKind::Script => {
             let path = run_script(store, observed, options, scratch)?;
             Source::Tar {
                 path,
-                part: None,
+                range: None,
                 name: format!("output of {name}/tar"),
                 policy: TarPolicy::OVERLAY,
             }
@@ -284,8 +284,8 @@ fn run_script(
     let mut command = program.command()?;
     command.env_remove("LC_ALL");
     let read = scratch.path(&format!("{}.ovls", observed.inputs.short()));
-    if observed.is_of_xcluster() {
-        command.envs(xcluster(observed, &home, &read)?);
+    if observed.uses_xcluster() {
+        command.envs(xcluster_environment(observed, &home, &read)?);
         overlay_programs::provide(
             store,
             &options.programs,
@@ -301,7 +301,7 @@ fn run_script(
     let status = child.wait().at("wait for", &script)?;
     if let Err(e) = tools::check(&program, status, &stderr) {
         let uses_xcluster = || fs::read_to_string(&script).is_ok_and(|text| text.contains("$XCLUSTER"));
-        let help = match !observed.is_of_xcluster() {
+        let help = match !observed.uses_xcluster() {
             true if !uses_xcluster() => return Err(e),
             true => "scripts that use $XCLUSTER require `search`, the directories that contain other overlays",
             false => {
@@ -317,7 +317,7 @@ fn run_script(
     if !observed.search.is_empty() {
         let names = fs::read_to_string(&read).unwrap_or_default();
         let names: BTreeSet<&str> = names.lines().collect();
-        store.remember(&observed.declared, Vec::new(), &names)?;
+        store.put_cached(&observed.declared, Vec::new(), &names)?;
     }
     Ok(out)
 }
@@ -327,21 +327,21 @@ const BIN: &str = "go/bin";
 const ARCHIVE: &str = "Downloads";
 
 /// Sets up the environment that xcluster scripts expect: an `xcluster` command and empty working directories.
-fn xcluster(observed: &Observed, home: &Path, read: &Path) -> Result<BTreeMap<&'static str, OsString>> {
+fn xcluster_environment(observed: &Observed, home: &Path, read: &Path) -> Result<BTreeMap<&'static str, OsString>> {
     let workspace = home.join("workspace");
     let (program, temporary) = (home.join("xcluster"), home.join("tmp"));
     let (bin, archive) = (home.join(BIN), home.join(ARCHIVE));
-    for folder in [&workspace, &temporary, &bin, &archive] {
-        fs::create_dir_all(folder).at("create", folder)?;
+    for dir in [&workspace, &temporary, &bin, &archive] {
+        fs::create_dir_all(dir).at("create", dir)?;
     }
     symlink(&bin, workspace.join("bin")).at("link", &workspace)?;
     let path = [bin.as_os_str(), OsStr::new(stead_os::command::PATH)].join(OsStr::new(":"));
     fs::write(&program, include_str!("xcluster.sh")).at("write", &program)?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).at("write", &program)?;
-    let folders: Vec<&OsStr> = observed.search.iter().map(|folder| folder.as_os_str()).collect();
+    let dirs: Vec<&OsStr> = observed.search.iter().map(|dir| dir.as_os_str()).collect();
     Ok(BTreeMap::from([
         ("XCLUSTER", program.into()),
-        ("XCLUSTER_OVLPATH", folders.join(OsStr::new(":"))),
+        ("XCLUSTER_OVLPATH", dirs.join(OsStr::new(":"))),
         ("XCLUSTER_HOME", workspace.clone().into()),
         ("XCLUSTER_WORKSPACE", workspace.into()),
         ("XCLUSTER_TMP", temporary.into()),

@@ -7,7 +7,7 @@ use crate::{
     inputs::Inputs,
     programs::{self, Observed, ProgramParts},
     store::Store,
-    tools::{self, Stopper, TAR, Tool},
+    tools::{self, Canceller, TAR, Tool},
 };
 use std::{
     collections::BTreeMap,
@@ -43,14 +43,14 @@ pub(crate) fn observe(
     base_dir: &Path,
     inputs: &mut Inputs,
 ) -> Result<Vec<Observed>> {
-    let wrong =
-        |n: usize, key: &str, why: String| ImageError::input(overlay, format!("programs[{n}].{key}: {why}"));
-    check_all(all, &BTreeMap::new()).map_err(|(n, key, why)| wrong(n, &key, why))?;
+    let invalid =
+        |n: usize, key: &str, reason: String| ImageError::input(overlay, format!("programs[{n}].{key}: {reason}"));
+    check_all(all, &BTreeMap::new()).map_err(|(n, key, reason)| invalid(n, &key, reason))?;
     for (n, (archive, _)) in all.iter().enumerate().filter_map(|(n, one)| Some((n, archive_of(one)?))) {
         if single(archive).is_none() && !TARS.iter().any(|end| archive.ends_with(end)) {
-            let why = "must name an archive in $ARCHIVE: /NAME.tgz, /NAME.tar.gz/DIR, /NAME.gz or /NAME.xz; omit it \
+            let reason = "must name an archive in $ARCHIVE: /NAME.tgz, /NAME.tar.gz/DIR, /NAME.gz or /NAME.xz; omit it \
              to install into $GOPATH/bin";
-            return Err(wrong(n, "to", why.to_owned()));
+            return Err(invalid(n, "to", reason.to_owned()));
         }
     }
     all.iter().map(|one| programs::observe(one, base_dir, inputs)).collect()
@@ -68,27 +68,27 @@ pub(crate) fn provide(
     let scratch = store.scratch()?;
     let mut packed: BTreeMap<&str, Vec<PathBuf>> = BTreeMap::new();
     for (source, observed) in all.iter().zip(observed) {
-        let parts = [made(store, observed)?];
+        let parts = [build_cached(store, observed)?];
         for (path, program, links) in programs::layout(std::slice::from_ref(source), &parts) {
             let name_of = |path: &str| PathBuf::from(Path::new(path).file_name().unwrap_or_default());
             let (name, links): (_, Vec<_>) =
                 (name_of(&path), links.iter().map(|link| name_of(link)).collect());
-            let folder = match archive_of(source) {
+            let dir = match archive_of(source) {
                 None => bin.to_owned(),
-                Some((archive, folder)) => {
-                    let members = links.iter().chain([&name]).map(|name| Path::new(folder).join(name));
+                Some((archive, dir)) => {
+                    let members = links.iter().chain([&name]).map(|name| Path::new(dir).join(name));
                     packed.entry(archive).or_default().extend(members);
-                    scratch.path(archive).join(folder).components().collect()
+                    scratch.path(archive).join(dir).components().collect()
                 }
             };
-            let file = folder.join(&name);
-            let copied = fs::create_dir_all(&folder)
+            let file = dir.join(&name);
+            let copied = fs::create_dir_all(&dir)
                 .and_then(|()| fs::copy(store.blob(&program.artifact.digest), &file));
             copied
                 .and_then(|_| fs::set_permissions(&file, Permissions::from_mode(0o755)))
                 .at("write", &file)?;
             // Use copies instead of symlinks in an archive, because scripts extract individual files.
-            for link in links.iter().map(|link| folder.join(link)) {
+            for link in links.iter().map(|link| dir.join(link)) {
                 let linked = if source.to.is_some() {
                     fs::copy(&file, &link).map(drop)
                 } else {
@@ -116,12 +116,12 @@ pub(crate) fn provide(
     Ok(())
 }
 
-fn made(store: &Store, observed: &Observed) -> Result<ProgramParts> {
+fn build_cached(store: &Store, observed: &Observed) -> Result<ProgramParts> {
     let _once = store.lock(observed.inputs.hex())?;
     if let Some(parts) = store.cached(&observed.inputs) {
         return Ok(parts);
     }
-    let parts = observed.make(store, &store.scratch()?, &Stopper::default(), &|_| ())?;
-    store.remember(&observed.inputs, parts.blobs(), &parts)?;
+    let parts = observed.build(store, &store.scratch()?, &Canceller::default(), &|_| ())?;
+    store.put_cached(&observed.inputs, parts.blobs(), &parts)?;
     Ok(parts)
 }

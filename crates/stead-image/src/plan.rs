@@ -1,7 +1,7 @@
 //! Resolves a recipe into a build plan. `--dry-run` prints the plan, and `build` executes it.
 
 use crate::{
-    carried::Carried,
+    carried::EmbeddedImages,
     debian,
     digest::Key,
     error::{ImageError, IoContext, Result},
@@ -140,7 +140,7 @@ pub(crate) struct Job {
     pub stead_node: PathBuf,
     pub unified: bool,
     /// Whether to leave a container image's layers uncompressed, because a node unpacks them on first boot.
-    pub plain: bool,
+    pub uncompressed: bool,
     pub recipe_digest: Digest,
     pub base_key: Digest,
     pub kernel_key: Option<Digest>,
@@ -154,7 +154,7 @@ pub(crate) struct Job {
     pub overlays: Vec<(OverlayOptions, Observed)>,
     pub images: Vec<images::Observed>,
     /// Node images to embed in a container image.
-    pub carried: Carried,
+    pub embedded: EmbeddedImages,
     /// Warnings about unused keys and skipped files.
     pub warnings: Vec<String>,
 }
@@ -171,11 +171,11 @@ pub fn architecture() -> &'static str {
 impl Job {
     /// Reads the recipe and resolves all its inputs.
     pub fn observe(store: &Store, request: &BuildRequest) -> Result<Self> {
-        Self::of(store, request, request.recipe()?)
+        Self::from_recipe(store, request, request.recipe()?)
     }
 
     /// Resolves all inputs of an already parsed recipe.
-    pub fn of(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
+    pub fn from_recipe(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
         if request.unified && recipe.kind != RecipeKind::Instance {
             return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
         }
@@ -195,7 +195,7 @@ impl Job {
             }
             None => None,
         };
-        let carried = Carried::observe(named()?, &recipe.carries)?;
+        let embedded = EmbeddedImages::observe(named()?, &recipe.carries)?;
         let kernel_build = kernel_build(&recipe, &dir)?;
         let kernel_key = match &recipe.kernel {
             Some(_) if node && kernel_build.is_some() => kernel_build.as_ref().map(kernel::build::Job::key),
@@ -245,7 +245,7 @@ impl Job {
         for image in &images {
             recipe_key.text(image.inputs.as_str());
         }
-        for digest in carried.digests() {
+        for digest in embedded.digests() {
             recipe_key.text(digest.as_str());
         }
         let mut warnings: Vec<String> = recipe.unused_keys().iter().map(ToString::to_string).collect();
@@ -256,7 +256,7 @@ impl Job {
             dir,
             stead_node: request.stead_node.clone(),
             unified: request.unified,
-            plain: false,
+            uncompressed: false,
             recipe_digest: recipe_key.digest(),
             base_key,
             kernel_key,
@@ -267,7 +267,7 @@ impl Job {
             programs,
             overlays,
             images,
-            carried,
+            embedded,
         })
     }
 
@@ -314,9 +314,9 @@ impl Job {
             key.text(programs.as_str());
         }
         if self.recipe.kind == RecipeKind::Container {
-            key.text(if self.plain { "container-plain-1" } else { "container-1" });
+            key.text(if self.uncompressed { "container-plain-1" } else { "container-1" });
             key.text(&json(&self.recipe.container));
-            for digest in self.carried.digests() {
+            for digest in self.embedded.digests() {
                 key.text(digest.as_str());
             }
         }
@@ -355,7 +355,7 @@ impl Job {
             kernel = store.cached(key).filter(|_| !refresh);
             let what = match (&spec.package, &spec.image, &spec.path) {
                 _ if spec.build.is_some() => {
-                    let named = self.kernel_build.as_ref().map_or("", |build| &build.named);
+                    let named = self.kernel_build.as_ref().map_or("", |build| &build.label);
                     format!("build the kernel {named} from Debian's source")
                 }
                 (Some(package), ..) => format!("extract the kernel and modules from {package}"),
@@ -366,19 +366,19 @@ impl Job {
         }
         for p in &self.programs {
             let cached = store.cached::<ProgramParts>(&p.inputs).is_some();
-            step(&p.step, p.what.clone(), Some(p.inputs.clone()), cached, p.argv.clone());
+            step(&p.step, p.description.clone(), Some(p.inputs.clone()), cached, p.argv.clone());
         }
         if let Some(key) = self.programs_key().filter(|_| self.recipe.kind == RecipeKind::Node) {
             let cached = store.cached::<overlay::LayerParts>(&key).is_some();
             step("programs", "pack the programs".into(), Some(key), cached, Vec::new());
         }
         for image in &self.images {
-            let cached = image.known(store).is_some();
-            step(&image.step, image.what.clone(), Some(image.inputs.clone()), cached, image.argv.clone());
+            let cached = image.cached(store).is_some();
+            step(&image.step, image.description.clone(), Some(image.inputs.clone()), cached, image.argv.clone());
         }
         if !self.images.is_empty() {
-            let made: Option<Vec<_>> = self.images.iter().map(|image| image.known(store)).collect();
-            let key = made.map(|made| images::layer_key("", &made));
+            let built: Option<Vec<_>> = self.images.iter().map(|image| image.cached(store)).collect();
+            let key = built.map(|built| images::layer_key("", &built));
             let cached = key.as_ref().is_some_and(|k| store.cached::<overlay::LayerParts>(k).is_some());
             step(images::LAYER, "pack the container images".into(), key, cached, Vec::new());
         }
@@ -403,8 +403,8 @@ impl Job {
                 key.as_ref().is_some_and(|k| store.cached::<crate::container::ContainerParts>(k).is_some());
             let mut what = "merge the base, files and overlays, and pack an OCI layout".to_owned();
             if !self.recipe.carries.is_empty() {
-                let carried: Vec<&str> = self.recipe.carries.iter().map(ImageName::as_str).collect();
-                what.push_str(&format!(" with {}", carried.join(" and ")));
+                let embedded: Vec<&str> = self.recipe.carries.iter().map(ImageName::as_str).collect();
+                what.push_str(&format!(" with {}", embedded.join(" and ")));
             }
             step("rootfs", what, key, cached, Vec::new());
         } else if self.recipe.kind == RecipeKind::Instance {
@@ -491,11 +491,11 @@ fn kernel_build(recipe: &Recipe, dir: &Path) -> Result<Option<kernel::build::Job
         return Ok(None);
     };
     let Base::Debian(debian) = &recipe.base else {
-        let why = "requires a Debian base, because the source is downloaded from the base's suite";
-        return Err(ImageError::input("kernel.build", why));
+        let reason = "requires a Debian base, because the source is downloaded from the base's suite";
+        return Err(ImageError::input("kernel.build", reason));
     };
     kernel::build::Job::observe(&KernelRequest {
-        parts: parts.0.clone(),
+        fragments: parts.0.clone(),
         dir: dir.to_owned(),
         debian: debian.clone(),
         refresh: false,
@@ -514,14 +514,14 @@ fn kernel_key(
     let mut key = Key::new("kernel-1");
     key.text(architecture());
     if let Some(image) = image {
-        for blob in KernelParts::of_image(image)?.blobs() {
+        for blob in KernelParts::from_manifest(image)?.blobs() {
             key.text(blob.as_str());
         }
     }
     if let Some(package) = &kernel.package {
         let Base::Debian(debian) = &recipe.base else {
-            let why = "requires a Debian base, because the package is downloaded from the base's suite; otherwise set \"path\"";
-            return Err(ImageError::input("kernel.package", why));
+            let reason = "requires a Debian base, because the package is downloaded from the base's suite; otherwise set \"path\"";
+            return Err(ImageError::input("kernel.package", reason));
         };
         let valid = |b: u8| b.is_ascii_alphanumeric() || b"+-.~".contains(&b);
         if package.starts_with('-') || !package.bytes().all(valid) {
@@ -560,7 +560,7 @@ fn check_stead_node(path: &Path, inputs: &mut Inputs) -> Result<Digest> {
     }
     let digest = inputs.file(path)?;
     let bytes = fs::read(path).at("read", path)?;
-    if !matches!(programs::elf::program(&bytes), programs::elf::Program::Elf { interpreter: None, .. }) {
+    if !matches!(programs::elf::identify(&bytes), programs::elf::Executable::Elf { interpreter: None, .. }) {
         return Err(ImageError::input(shown, "not a statically linked executable"));
     }
     Ok(digest)

@@ -24,26 +24,26 @@ fn first_line(script: &Path) -> io::Result<Vec<u8>> {
 
 /// Rejects a script that was saved in a Windows format.
 pub(crate) fn check(script: &Path) -> Result<()> {
-    let why = match first_line(script).at("read", script)?[..] {
+    let reason = match first_line(script).at("read", script)?[..] {
         [b'#', b'!', .., b'\r'] => "the script has Windows (CRLF) line endings; convert it with dos2unix",
         [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
             "the script begins with a byte order mark; convert it with dos2unix"
         }
         _ => return Ok(()),
     };
-    Err(ImageError::input(script.display().to_string(), why))
+    Err(ImageError::input(script.display().to_string(), reason))
 }
 
 /// Converts a failure to start the script into a more specific error.
 pub(crate) fn start_error(script: &Path, source: io::Error) -> ImageError {
     let line = String::from_utf8_lossy(&first_line(script).unwrap_or_default()).into_owned();
     let interpreter = line.strip_prefix("#!").and_then(|rest| rest.split_whitespace().next());
-    let why = match (Errno::from_io_error(&source), interpreter) {
+    let reason = match (Errno::from_io_error(&source), interpreter) {
         (Some(Errno::NOENT), Some(interpreter)) => format!("the script's interpreter {interpreter} is not installed"),
         (Some(Errno::NOEXEC), None) => "the script has no interpreter line such as #!/bin/sh".to_owned(),
         _ => return ImageError::Io { operation: "start", path: script.to_owned(), source },
     };
-    ImageError::input(script.display().to_string(), why)
+    ImageError::input(script.display().to_string(), reason)
 }
 
 /// Returns a warning if a directory overlay has a `tar` script that is not executable.

@@ -9,11 +9,11 @@ use stead_model::{Recipe, recipe::Onboot};
 
 /// How a removed identity is regenerated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
+pub enum Regeneration {
     /// This command runs at boot. It does nothing if the files exist.
     AtBoot(&'static [&'static str]),
     /// The owning software generates the files when they are missing.
-    ByItself,
+    Automatic,
     /// The user must provide the files.
     Never,
 }
@@ -25,7 +25,7 @@ pub struct Identity {
     pub name: &'static str,
     /// Path patterns. `*` matches within one path component.
     pub files: &'static [&'static str],
-    pub renewal: Renewal,
+    pub regeneration: Regeneration,
 }
 
 /// The identities that Debian packages generate at install time.
@@ -36,52 +36,52 @@ pub const IDENTITIES: &[Identity] = &[
     Identity {
         name: "ssh-host-keys",
         files: &["etc/ssh/ssh_host_*_key", "etc/ssh/ssh_host_*_key.pub"],
-        renewal: Renewal::AtBoot(&["/usr/bin/ssh-keygen", "-A"]),
+        regeneration: Regeneration::AtBoot(&["/usr/bin/ssh-keygen", "-A"]),
     },
     Identity {
         name: "snakeoil-certificate",
         files: &["etc/ssl/private/ssl-cert-snakeoil.key", "etc/ssl/certs/ssl-cert-snakeoil.pem"],
-        renewal: Renewal::AtBoot(&["/usr/sbin/make-ssl-cert", "generate-default-snakeoil"]),
+        regeneration: Regeneration::AtBoot(&["/usr/sbin/make-ssl-cert", "generate-default-snakeoil"]),
     },
     Identity {
         name: "dropbear-host-keys",
         files: &["etc/dropbear/dropbear_*_host_key"],
-        renewal: Renewal::Never,
+        regeneration: Regeneration::Never,
     },
-    Identity { name: "tinyssh-host-keys", files: &["etc/tinyssh/sshkeydir/*"], renewal: Renewal::Never },
-    Identity { name: "rndc-key", files: &["etc/bind/rndc.key"], renewal: Renewal::Never },
+    Identity { name: "tinyssh-host-keys", files: &["etc/tinyssh/sshkeydir/*"], regeneration: Regeneration::Never },
+    Identity { name: "rndc-key", files: &["etc/bind/rndc.key"], regeneration: Regeneration::Never },
     Identity {
         name: "unbound-control-keys",
         files: &["etc/unbound/unbound_control.*", "etc/unbound/unbound_server.*"],
-        renewal: Renewal::Never,
+        regeneration: Regeneration::Never,
     },
     Identity {
         name: "nsd-control-keys",
         files: &["etc/nsd/nsd_control.*", "etc/nsd/nsd_server.*"],
-        renewal: Renewal::Never,
+        regeneration: Regeneration::Never,
     },
-    Identity { name: "munge-key", files: &["etc/munge/munge.key"], renewal: Renewal::Never },
+    Identity { name: "munge-key", files: &["etc/munge/munge.key"], regeneration: Regeneration::Never },
     Identity {
         name: "erlang-cookie",
         files: &["var/lib/rabbitmq/.erlang.cookie"],
-        renewal: Renewal::ByItself,
+        regeneration: Regeneration::Automatic,
     },
     Identity {
         name: "nvme-host",
         files: &["etc/nvme/hostid", "etc/nvme/hostnqn"],
-        renewal: Renewal::ByItself,
+        regeneration: Regeneration::Automatic,
     },
     Identity {
         name: "systemd-credential-secret",
         files: &["var/lib/systemd/credential.secret"],
-        renewal: Renewal::ByItself,
+        regeneration: Regeneration::Automatic,
     },
     Identity {
         name: "random-seed",
         files: &["var/lib/systemd/random-seed", "var/lib/urandom/random-seed", "boot/loader/random-seed"],
-        renewal: Renewal::ByItself,
+        regeneration: Regeneration::Automatic,
     },
-    Identity { name: "dbus-machine-id", files: &["var/lib/dbus/machine-id"], renewal: Renewal::ByItself },
+    Identity { name: "dbus-machine-id", files: &["var/lib/dbus/machine-id"], regeneration: Regeneration::Automatic },
 ];
 
 /// Returns the identity that an entry belongs to, if any.
@@ -96,10 +96,10 @@ pub fn identity(path: &str, kind: &Kind) -> Option<&'static Identity> {
     {
         return IDENTITIES.iter().find(|i| i.name == "snakeoil-certificate");
     }
-    IDENTITIES.iter().find(|i| i.files.iter().any(|f| fits(path, f)))
+    IDENTITIES.iter().find(|i| i.files.iter().any(|f| matches_pattern(path, f)))
 }
 
-fn fits(path: &str, pattern: &str) -> bool {
+fn matches_pattern(path: &str, pattern: &str) -> bool {
     match pattern.split_once('*') {
         None => path == pattern,
         Some((head, tail)) => path
@@ -116,18 +116,18 @@ pub fn named(names: &[String]) -> impl Iterator<Item = &'static Identity> {
 
 /// Returns a warning for each removed identity that will not be regenerated. `regenerates` is true if the image runs
 /// boot steps: a node, or an instance with systemd.
-pub fn warnings(left_out: &[String], renews: bool) -> Vec<String> {
+pub fn warnings(left_out: &[String], regenerates: bool) -> Vec<String> {
     named(left_out)
         .filter_map(|identity| {
-            let why = match identity.renewal {
-                Renewal::ByItself => return None,
-                Renewal::AtBoot(_) if renews => return None,
-                Renewal::AtBoot(command) => {
+            let reason = match identity.regeneration {
+                Regeneration::Automatic => return None,
+                Regeneration::AtBoot(_) if regenerates => return None,
+                Regeneration::AtBoot(command) => {
                     format!("the image has no systemd to run {} at boot", command.join(" "))
                 }
-                Renewal::Never => "it is not regenerated at boot".to_owned(),
+                Regeneration::Never => "it is not regenerated at boot".to_owned(),
             };
-            Some(format!("removed /{} because it must be unique to each machine; {why}", identity.files[0]))
+            Some(format!("removed /{} because it must be unique to each machine; {reason}", identity.files[0]))
         })
         .collect()
 }
@@ -138,7 +138,7 @@ pub fn with_steps(recipe: &Recipe, left_out: &[String]) -> Recipe {
     let mut recipe = recipe.clone();
     let own = std::mem::take(&mut recipe.system.onboot);
     for identity in named(left_out) {
-        if let Renewal::AtBoot(command) = identity.renewal
+        if let Regeneration::AtBoot(command) = identity.regeneration
             && !own.iter().any(|o| o.name == identity.name)
         {
             recipe.system.onboot.push(Onboot {
@@ -158,7 +158,7 @@ pub fn units(left_out: &[String]) -> Vec<(Entry, Vec<u8>)> {
     const UNITS: &str = "usr/lib/systemd/system";
     let mut entries = Vec::new();
     for identity in named(left_out) {
-        let Renewal::AtBoot(command) = identity.renewal else { continue };
+        let Regeneration::AtBoot(command) = identity.regeneration else { continue };
         let unit = format!("stead-{}.service", identity.name);
         let text = format!(
             "[Unit]\nDescription=Make {} of this machine\nDefaultDependencies=no\n\
@@ -305,7 +305,7 @@ mod tests {
     const LINE: &str = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj";
 
     #[test]
-    fn identities_are_known_by_their_paths() {
+    fn identities_are_matched_by_path() {
         let name = |path: &str| identity(path, &Kind::File(1)).map(|i| i.name);
         assert_eq!(name("etc/ssh/ssh_host_ed25519_key"), Some("ssh-host-keys"));
         assert_eq!(name("etc/ssh/ssh_host_ed25519_key.pub"), Some("ssh-host-keys"));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_is_regenerated_at_boot() {
+    fn removed_identities_are_regenerated_at_boot() {
         let yaml = "name: x\nbase: {debian: {suite: trixie}}\nonboot: [{name: mine, command: [/bin/x]}]\n";
         let recipe = Recipe::from_yaml("x.yaml", yaml).unwrap();
         let left_out =
@@ -336,9 +336,9 @@ mod tests {
         let text = String::from_utf8(units[0].1.clone()).unwrap();
         assert!(text.contains("ConditionPathExistsGlob=!/etc/ssh/ssh_host_*_key\n"), "{text}");
         assert!(text.contains("ExecStart=/usr/bin/ssh-keygen -A\n"), "{text}");
-        let said = warnings(&left_out, true);
+        let messages = warnings(&left_out, true);
         assert_eq!(
-            said,
+            messages,
             ["removed /etc/munge/munge.key because it must be unique to each machine; it is not regenerated at boot"]
         );
         assert_eq!(warnings(&left_out, false).len(), 3);
@@ -380,9 +380,9 @@ mod tests {
     fn private_keys_of_real_programs_are_found() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
-        let made =
+        let output =
             Command::new("openssl").args(["genpkey", "-algorithm", "ed25519", "-out"]).arg(&path).output();
-        if !made.is_ok_and(|out| out.status.success()) {
+        if !output.is_ok_and(|out| out.status.success()) {
             skip(Skip::MissingProgram("openssl".into()));
         }
         let bytes = std::fs::read(path).unwrap();

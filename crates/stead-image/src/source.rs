@@ -12,7 +12,7 @@ use std::{
 };
 
 /// A callback that receives an entry and its contents.
-pub type Each<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
+pub type Visitor<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
 
 /// Walks a directory depth-first, with names in byte order. The root comes first, with an empty path.
 ///
@@ -21,16 +21,16 @@ pub type Each<'a> = dyn FnMut(Entry, &mut dyn Read) -> Result<()> + 'a;
 ///
 /// # Errors
 /// Fails on a device node, named pipe or socket, and on a symlink that escapes the tree.
-pub fn walk_dir(root: &Path, keep_owners: bool, each: &mut Each<'_>) -> Result<()> {
+pub fn walk_dir(root: &Path, keep_owners: bool, each: &mut Visitor<'_>) -> Result<()> {
     descend(root, Path::new(""), keep_owners, each)
 }
 
-fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Each<'_>) -> Result<()> {
+fn descend(root: &Path, relative: &Path, keep_owners: bool, each: &mut Visitor<'_>) -> Result<()> {
     let path = root.join(relative);
     let meta =
         if relative.as_os_str().is_empty() { fs::metadata(&path) } else { fs::symlink_metadata(&path) }
             .at("stat", &path)?;
-    let refuse = |why: &str| Err(ImageError::input(path.display().to_string(), why));
+    let refuse = |reason: &str| Err(ImageError::input(path.display().to_string(), reason));
     let kind = meta.file_type();
     let (uid, gid) = if keep_owners { (meta.uid().into(), meta.gid().into()) } else { (0, 0) };
     let mut entry = Entry {

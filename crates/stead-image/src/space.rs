@@ -26,7 +26,7 @@ mod tests {
     use stead_model::Failure;
 
     #[test]
-    fn asks_the_file_system() {
+    fn checks_free_space() {
         let dir = std::env::temp_dir();
         check(&dir, 0).unwrap();
         let e = check(&dir, 1 << 60).unwrap_err();

@@ -27,17 +27,17 @@ const ZSTD_LEVEL: &str = "3";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packing {
     /// zstd, for the layers of a root filesystem.
-    Small,
+    Zstd,
     /// No compression, for files that are already compressed. GRUB can read this, but not zstd.
-    Plain,
+    Uncompressed,
 }
 
 impl Packing {
     fn arguments(self) -> &'static [&'static str] {
         match self {
-            Self::Small => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
+            Self::Zstd => &["-comp", "zstd", "-Xcompression-level", ZSTD_LEVEL],
             // Nothing is compressed, but the superblock must still name a compressor that GRUB supports.
-            Self::Plain => {
+            Self::Uncompressed => {
                 &["-comp", "gzip", "-noI", "-noId", "-noD", "-noF", "-noX", "-no-fragments", "-b", "1M"]
             }
         }
@@ -76,7 +76,7 @@ pub(crate) fn pack(
     name: &str,
     fill: impl FnOnce(&mut Sink) -> Result<()>,
 ) -> Result<Artifact> {
-    pack_as(Packing::Small, store, scratch, name, fill)
+    pack_as(Packing::Zstd, store, scratch, name, fill)
 }
 
 /// Like [`pack`], with a choice of compression.

@@ -3,7 +3,7 @@
 use crate::{
     error::Result,
     store::{Scratch, Store},
-    tools::Stopper,
+    tools::Canceller,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use std::{sync::mpsc, thread, time::Instant};
@@ -50,8 +50,8 @@ pub(crate) struct Steps<'a> {
     /// Whether steps that download from a server should ignore the cache.
     pub refresh: bool,
     /// Cancels long-running child processes, such as Go builds and downloads.
-    pub stopper: &'a Stopper,
-    tell: &'a (dyn Fn(Progress) + Sync),
+    pub canceller: &'a Canceller,
+    emit: &'a (dyn Fn(Progress) + Sync),
     /// Prefix for the names of nested steps.
     prefix: String,
 }
@@ -69,8 +69,8 @@ pub(crate) fn run<T: Send>(
             // Move the sender into the worker, so that the channel closes when the worker returns. Sending fails only
             // during teardown.
             let sender = sender;
-            let tell = |event| drop(sender.send(event));
-            work(Steps::new(store, refresh, &tell, &Stopper::default()))
+            let emit = |event| drop(sender.send(event));
+            work(Steps::new(store, refresh, &emit, &Canceller::default()))
         });
         receiver.into_iter().for_each(progress);
         worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -81,10 +81,10 @@ impl<'a> Steps<'a> {
     pub fn new(
         store: &'a Store,
         refresh: bool,
-        tell: &'a (dyn Fn(Progress) + Sync),
-        stopper: &'a Stopper,
+        emit: &'a (dyn Fn(Progress) + Sync),
+        canceller: &'a Canceller,
     ) -> Self {
-        Self { store, refresh, stopper, tell, prefix: String::new() }
+        Self { store, refresh, canceller, emit, prefix: String::new() }
     }
 
     /// Returns a context for steps nested under the step `name`.
@@ -97,18 +97,18 @@ impl<'a> Steps<'a> {
     }
 
     pub fn warn(&self, warnings: &[String]) {
-        warnings.iter().for_each(|text| (self.tell)(Progress::Warning { text: text.clone() }));
+        warnings.iter().for_each(|text| (self.emit)(Progress::Warning { text: text.clone() }));
     }
 
     /// Reports that a step has finished.
-    pub fn done(&self, step: &str, cached: bool, begun: Instant) {
-        let ms = begun.elapsed().as_millis() as u64;
-        (self.tell)(Progress::Done(StepReport { step: self.name(step), cached, ms }));
+    pub fn done(&self, step: &str, cached: bool, started: Instant) {
+        let ms = started.elapsed().as_millis() as u64;
+        (self.emit)(Progress::Done(StepReport { step: self.name(step), cached, ms }));
     }
 
     /// Reports a status update for a step.
     pub fn note(&self, step: &str, text: &str) {
-        (self.tell)(Progress::Note { step: self.name(step), text: text.to_owned() });
+        (self.emit)(Progress::Note { step: self.name(step), text: text.to_owned() });
     }
 
     /// Returns a step's cached result, or runs `make` and caches what it returns. If concurrent builds need the same
@@ -118,26 +118,26 @@ impl<'a> Steps<'a> {
         name: &str,
         what: &str,
         key: &Digest,
-        anew: bool,
+        refresh: bool,
         blobs: impl Fn(&T) -> Vec<Digest>,
         make: impl FnOnce(&Scratch) -> Result<T>,
     ) -> Result<T> {
-        let begun = Instant::now();
-        let known = || if anew { None } else { self.store.cached::<T>(key) };
-        if let Some(result) = known() {
-            self.done(name, true, begun);
+        let started = Instant::now();
+        let cached = || if refresh { None } else { self.store.cached::<T>(key) };
+        if let Some(result) = cached() {
+            self.done(name, true, started);
             return Ok(result);
         }
-        (self.tell)(Progress::Started { step: self.name(name), what: what.to_owned() });
+        (self.emit)(Progress::Started { step: self.name(name), what: what.to_owned() });
         let _once = self.store.lock(key.hex())?;
-        if let Some(result) = known() {
-            self.done(name, true, begun);
+        if let Some(result) = cached() {
+            self.done(name, true, started);
             return Ok(result);
         }
         let scratch = self.store.scratch()?;
         let result = make(&scratch)?;
-        self.store.remember(key, blobs(&result), &result)?;
-        self.done(name, false, begun);
+        self.store.put_cached(key, blobs(&result), &result)?;
+        self.done(name, false, started);
         Ok(result)
     }
 }

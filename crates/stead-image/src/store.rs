@@ -81,7 +81,7 @@ pub struct VerifyReport {
 
 impl Store {
     /// The store's subdirectories.
-    pub(crate) const FOLDERS: [&str; 7] =
+    pub(crate) const SUBDIRS: [&str; 7] =
         ["blobs/sha256", "images", "roots", "cache", "stat", "tmp", "locks"];
 
     /// Opens the store in `dir`, creating it if necessary. Also removes scratch directories left by killed builds.
@@ -89,7 +89,7 @@ impl Store {
         let dir = std::path::absolute(dir).at("resolve", dir)?;
         // `locks` is created last, so all subdirectories exist if it does.
         if !dir.join("locks").is_dir() {
-            for sub in Self::FOLDERS {
+            for sub in Self::SUBDIRS {
                 let path = dir.join(sub);
                 fs::DirBuilder::new().recursive(true).mode(0o755).create(&path).at("create", &path)?;
             }
@@ -125,8 +125,8 @@ impl Store {
             }
             other => other?,
         };
-        let digest: Digest = text.trim().parse().map_err(|why| ImageError::Damaged {
-            what: format!("{}: {why}; build the image again", path.display()),
+        let digest: Digest = text.trim().parse().map_err(|reason| ImageError::Corrupt {
+            detail: format!("{}: {reason}; build the image again", path.display()),
         })?;
         let manifest = self.manifest_of(&digest)?;
         Ok((digest, manifest))
@@ -136,29 +136,29 @@ impl Store {
     /// [`Store::gc`] removes it.
     pub fn manifest_of(&self, digest: &Digest) -> Result<Manifest> {
         let json = read_small(&self.blob(digest))?;
-        let damaged = |why: &str| ImageError::Damaged { what: format!("manifest {} {why}", digest.short()) };
+        let corrupt = |reason: &str| ImageError::Corrupt { detail: format!("manifest {} {reason}", digest.short()) };
         if digest::of_bytes(json.as_bytes()) != *digest {
-            return Err(damaged("does not match its digest"));
+            return Err(corrupt("does not match its digest"));
         }
         format::decode(&json).map_err(|error| match error {
             FormatError::Newer(source) => ImageError::Newer { image: digest.clone(), source },
-            FormatError::Invalid { detail, .. } => damaged(&format!("cannot be parsed: {detail}")),
+            FormatError::Invalid { detail, .. } => corrupt(&format!("cannot be parsed: {detail}")),
         })
     }
 
     /// Copies an image from another store, given its manifest digest. Blobs that this store already has are skipped.
-    pub fn take(&self, from: &Self, image: &Digest) -> Result<()> {
-        let _shared = self.share()?;
+    pub fn import_from(&self, from: &Self, image: &Digest) -> Result<()> {
+        let _shared = self.lock_shared()?;
         let scratch = self.scratch()?;
-        let bring = |digest: &Digest| match self.blob(digest).exists() {
+        let copy = |digest: &Digest| match self.blob(digest).exists() {
             true => Ok(()),
             false => self.copy_in(&from.blob(digest), &scratch).map(drop),
         };
         let manifest = self.manifest_of(image).or_else(|_| from.manifest_of(image))?;
-        artifacts(&manifest).iter().try_for_each(|(_, artifact)| bring(&artifact.digest))?;
+        artifacts(&manifest).iter().try_for_each(|(_, artifact)| copy(&artifact.digest))?;
         manifest.boot.iter().try_for_each(|boot| self.make_executable(&boot.stead_node.digest))?;
         // Copy the manifest last, so that its presence implies that all blobs are present.
-        bring(image)
+        copy(image)
     }
 
     /// Sets the execute bit on a blob. Only `stead-node` is run from the store.
@@ -168,7 +168,7 @@ impl Store {
     }
 
     /// Points `name` at an image in this store, replacing any previous target.
-    pub fn name(&self, name: &ImageName, image: &Digest) -> Result<()> {
+    pub fn tag(&self, name: &ImageName, image: &Digest) -> Result<()> {
         self.manifest_of(image)?;
         let pointer = format!("{image}\n");
         let path = self.dir.join("images").join(name.as_str());
@@ -254,7 +254,7 @@ impl Store {
     /// Fails with [`ImageError::Newer`] before removing anything if a newer Stead built one of the images, because its
     /// blobs cannot be determined.
     pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
-        let _alone = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
+        let _exclusive = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
         if let Some((_, error)) = self.newer_images()?.pop() {
             return Err(error);
         }
@@ -320,15 +320,15 @@ impl Store {
     pub fn verify(&self, name: &ImageName) -> Result<VerifyReport> {
         let (digest, manifest) = self.manifest(name)?;
         let mut report = VerifyReport { digest, good: 0, bad: Vec::new() };
-        for (what, artifact) in artifacts(&manifest) {
+        for (label, artifact) in artifacts(&manifest) {
             match digest::of_file(&self.blob(&artifact.digest)) {
                 Ok((found, _)) if found == artifact.digest => report.good += 1,
                 Ok((found, len)) => report.bad.push(format!(
-                    "{what}: found {len} bytes with digest {found}, expected {} bytes with digest {}",
+                    "{label}: found {len} bytes with digest {found}, expected {} bytes with digest {}",
                     artifact.size.0, artifact.digest
                 )),
                 Err(ImageError::Io { source, .. }) => {
-                    report.bad.push(format!("{what}: {} {source}", artifact.digest))
+                    report.bad.push(format!("{label}: {} {source}", artifact.digest))
                 }
                 Err(e) => return Err(e),
             }
@@ -338,7 +338,7 @@ impl Store {
 
 
     /// Takes the shared store lock, which blocks garbage collection until the returned file is dropped.
-    pub(crate) fn share(&self) -> Result<File> {
+    pub(crate) fn lock_shared(&self) -> Result<File> {
         self.lock_file(&self.dir.join("lock"), FlockOperation::LockShared)
     }
 
@@ -468,7 +468,7 @@ impl Store {
     }
 
     /// Caches the result of a step, along with the blobs that it references.
-    pub(crate) fn remember<T: Serialize>(&self, key: &Digest, blobs: Vec<Digest>, result: &T) -> Result<()> {
+    pub(crate) fn put_cached<T: Serialize>(&self, key: &Digest, blobs: Vec<Digest>, result: &T) -> Result<()> {
         let result = serde_json::to_value(result).expect("results are plain data");
         let json = serde_json::to_vec(&CacheFile { blobs, result }).expect("plain data");
         write_atomically(&self.dir.join("tmp"), &self.cache_path(key), &json, 0o644)
@@ -559,20 +559,20 @@ fn remove_tree(dir: &Path) -> Result<()> {
         rustix::mount::unmount(&mount, rustix::mount::UnmountFlags::DETACH).at("unmount", &mount)?;
     }
     let device = fs::symlink_metadata(dir).at("stat", dir)?.dev();
-    refuse_other_devices(dir, device)?;
+    ensure_no_mounts(dir, device)?;
     fs::remove_dir_all(dir).at("remove", dir)
 }
 
 /// Returns the total size of the files under a directory.
 fn tree_bytes(dir: &Path) -> u64 {
-    let of = |entry: fs::DirEntry| match entry.metadata() {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(meta) if meta.is_dir() => tree_bytes(&entry.path()),
         meta => meta.map_or(0, |meta| meta.len()),
     };
-    fs::read_dir(dir).into_iter().flatten().flatten().map(of).sum()
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
 }
 
-fn refuse_other_devices(dir: &Path, device: u64) -> Result<()> {
+fn ensure_no_mounts(dir: &Path, device: u64) -> Result<()> {
     for entry in fs::read_dir(dir).at("list", dir)? {
         let entry = entry.at("list", dir)?;
         let meta = entry.metadata().at("stat", entry.path())?;
@@ -581,7 +581,7 @@ fn refuse_other_devices(dir: &Path, device: u64) -> Result<()> {
                 let source = io::Error::other("another filesystem is mounted there");
                 return Err(ImageError::Io { operation: "remove", path: entry.path(), source });
             }
-            refuse_other_devices(&entry.path(), device)?;
+            ensure_no_mounts(&entry.path(), device)?;
         }
     }
     Ok(())
@@ -602,6 +602,6 @@ fn write_if_changed(tmp: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
 }
 
 pub(crate) fn write_atomically(tmp: &Path, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
-    stead_files::write_by_way_of(tmp, path, bytes, mode, stead_files::Durability::Durable)
+    stead_files::write_via(tmp, path, bytes, mode, stead_files::Durability::Durable)
         .at("write", path)
 }

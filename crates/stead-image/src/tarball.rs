@@ -4,7 +4,7 @@
 //! never extracted to a filesystem. [`crate::members`] parses the tar format.
 
 use crate::{
-    compression::Damage,
+    compression::DecompressError,
     members::{Member, Members},
 };
 use std::{
@@ -17,24 +17,24 @@ use std::{
 #[non_exhaustive]
 pub enum TarError {
     /// An entry violates the policy.
-    #[error("entry {entry:?} {why}")]
-    Refused {
+    #[error("entry {entry:?} {reason}")]
+    Rejected {
         /// The entry's name as stored in the archive.
         entry: String,
         /// A phrase that follows the name, such as "is a device node".
-        why: String,
+        reason: String,
     },
     /// The archive exceeds a size limit.
-    #[error("the archive has more than {limit} {what}")]
+    #[error("the archive has more than {limit} {unit}")]
     TooLarge {
         /// The unit of the limit, such as `entries` or `bytes`.
-        what: &'static str,
+        unit: &'static str,
         limit: u64,
     },
     /// The archive is not a well-formed tar.
-    #[error("{what}")]
-    Broken {
-        what: String,
+    #[error("{detail}")]
+    Malformed {
+        detail: String,
     },
     /// Reading or decompressing the archive failed.
     #[error("cannot read the archive")]
@@ -135,9 +135,9 @@ const MAX_PATH_BYTES: usize = 4095;
 /// Maximum path depth. Only a malicious archive nests deeper.
 const MAX_DEPTH: usize = 100;
 
-pub(crate) fn refused(entry: &[u8], why: impl Into<String>) -> TarError {
+pub(crate) fn rejected(entry: &[u8], reason: impl Into<String>) -> TarError {
     let shown: Vec<u8> = entry.iter().copied().take(300).collect();
-    TarError::Refused { entry: String::from_utf8_lossy(&shown).into_owned(), why: why.into() }
+    TarError::Rejected { entry: String::from_utf8_lossy(&shown).into_owned(), reason: reason.into() }
 }
 
 /// Reads an archive to its end and calls `each` with every entry and its contents.
@@ -152,9 +152,9 @@ pub fn walk(
     let walked = walk_members(&mut members, policy, each);
     // Corrupt compressed data can look like a malformed tar before the checksum is reached. Read on, and report the
     // corruption if there is any.
-    if let Err(TarError::Refused { .. } | TarError::Broken { .. }) = &walked
+    if let Err(TarError::Rejected { .. } | TarError::Malformed { .. }) = &walked
         && let Err(e) = members.drain(policy.max_bytes)
-        && Damage::is_in(&e)
+        && DecompressError::is_cause_of(&e)
     {
         return Err(TarError::Read(e));
     }
@@ -170,13 +170,13 @@ fn walk_members<R: Read>(
     while let Some(member) = members.advance()? {
         entries += 1;
         if entries > policy.max_entries {
-            return Err(TarError::TooLarge { what: "entries", limit: policy.max_entries });
+            return Err(TarError::TooLarge { unit: "entries", limit: policy.max_entries });
         }
         let Some(checked) = check(&member, policy)? else { continue };
         if let Kind::File(len) = checked.kind {
             bytes = bytes.saturating_add(len);
             if bytes > policy.max_bytes {
-                return Err(TarError::TooLarge { what: "bytes", limit: policy.max_bytes });
+                return Err(TarError::TooLarge { unit: "bytes", limit: policy.max_bytes });
             }
         }
         each(checked, &mut members.contents(&member))?;
@@ -191,7 +191,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
     let clean = |path: &[u8]| clean(if policy.oci { relative(path) } else { path });
     let mut path = clean(name)?;
     let need_link = || match &member.link[..] {
-        b"" => Err(refused(name, "is a link with an empty target")),
+        b"" => Err(rejected(name, "is a link with an empty target")),
         link => Ok(link),
     };
     let directory = member.kind == T::Directory || (member.kind.is_file() && name.ends_with(b"/"));
@@ -209,7 +209,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
         T::Link => {
             let target = need_link()?;
             let mut target =
-                clean(target).map_err(|_| refused(name, "is a hard link that escapes the root"))?;
+                clean(target).map_err(|_| rejected(name, "is a hard link that escapes the root"))?;
             if policy.merge_usr {
                 target = merge_usr(target, false);
             }
@@ -220,20 +220,20 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
             return match policy.devices {
                 // overlayfs represents whiteouts as devices, but OCI layers use `.wh.` files instead.
                 Devices::DropBelowDev if path.starts_with(b"dev/") => Ok(None),
-                _ => Err(refused(name, "is a device node")),
+                _ => Err(rejected(name, "is a device node")),
             };
         }
-        other => return Err(refused(name, format!("has unknown type {:?}", other.as_byte() as char))),
+        other => return Err(rejected(name, format!("has unknown type {:?}", other.as_byte() as char))),
     };
     if path.is_empty() && kind != Kind::Directory {
-        return Err(refused(name, "replaces the root"));
+        return Err(rejected(name, "replaces the root"));
     }
     let (mode, uid, gid) = (member.mode & 0o7777, member.uid, member.gid);
     if u32::try_from(uid).is_err() || u32::try_from(gid).is_err() {
-        return Err(refused(name, "has a uid or gid that is out of range"));
+        return Err(rejected(name, "has a uid or gid that is out of range"));
     }
     if policy.oci {
-        if is_of_aufs(&path) {
+        if is_aufs_internal(&path) {
             // AUFS stored hard-linked files in this directory, and other entries link to them.
             let linked = path.starts_with(b".wh..wh.plnk/") && matches!(kind, Kind::File(_));
             return Ok(linked.then_some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }));
@@ -243,7 +243,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
             let (path, kind) = if hidden == b".wh..opq" {
                 (path[..at.saturating_sub(1)].to_vec(), Kind::Opaque)
             } else if hidden.is_empty() || hidden == b"." || hidden == b".." {
-                return Err(refused(name, "is a whiteout without a valid name"));
+                return Err(rejected(name, "is a whiteout without a valid name"));
             } else {
                 ([&path[..at], hidden].concat(), Kind::Whiteout)
             };
@@ -254,7 +254,7 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
 }
 
 /// Returns whether a path is internal to AUFS, a storage driver that older Docker versions used.
-pub(crate) fn is_of_aufs(path: &[u8]) -> bool {
+pub(crate) fn is_aufs_internal(path: &[u8]) -> bool {
     path.split(|b| *b == b'/').any(|part| part.starts_with(b".wh..wh.") && part != b".wh..wh..opq")
 }
 
@@ -280,36 +280,36 @@ fn kept_xattr(name: &str) -> bool {
 /// Validates a path and normalizes it to components joined by single slashes.
 fn clean(name: &[u8]) -> Result<Vec<u8>, TarError> {
     if name.starts_with(b"/") {
-        return Err(refused(name, "is an absolute path"));
+        return Err(rejected(name, "is an absolute path"));
     }
     if name.contains(&0) {
-        return Err(refused(name, "has a NUL byte in its name"));
+        return Err(rejected(name, "has a NUL byte in its name"));
     }
     let mut out: Vec<u8> = Vec::with_capacity(name.len());
     let mut depth = 0;
     for part in name.split(|b| *b == b'/') {
         match part {
             b"" | b"." => continue,
-            b".." => return Err(refused(name, "has \"..\" in its path")),
+            b".." => return Err(rejected(name, "has \"..\" in its path")),
             _ => {}
         }
         depth += 1;
         if part.len() > MAX_NAME_BYTES || depth > MAX_DEPTH {
-            return Err(refused(name, "has a path that is too long or too deeply nested"));
+            return Err(rejected(name, "has a path that is too long or too deeply nested"));
         }
         if !out.is_empty() {
             out.push(b'/');
         }
         out.extend_from_slice(part);
     }
-    if out.len() > MAX_PATH_BYTES { Err(refused(name, "has a path that is too long or too deeply nested")) } else { Ok(out) }
+    if out.len() > MAX_PATH_BYTES { Err(rejected(name, "has a path that is too long or too deeply nested")) } else { Ok(out) }
 }
 
 /// Validates a symlink target. An absolute target is relative to the image's root. A target may go above the root only
 /// if `may_climb` is set.
 fn check_symlink(name: &[u8], path: &[u8], target: &[u8], may_climb: bool) -> Result<(), TarError> {
     if target.contains(&0) || target.len() > MAX_PATH_BYTES {
-        return Err(refused(name, "has an invalid link target"));
+        return Err(rejected(name, "has an invalid link target"));
     }
     if may_climb {
         return Ok(());
@@ -321,7 +321,7 @@ fn check_symlink(name: &[u8], path: &[u8], target: &[u8], may_climb: bool) -> Re
             b".." => {
                 depth = depth
                     .checked_sub(1)
-                    .ok_or_else(|| refused(name, "is a symlink that escapes the root"))?;
+                    .ok_or_else(|| rejected(name, "is a symlink that escapes the root"))?;
             }
             _ => depth += 1,
         }
@@ -365,7 +365,7 @@ pub fn merge_usr(path: Vec<u8>, directory: bool) -> Vec<u8> {
 pub struct Tree {
     seen: BTreeMap<Vec<u8>, State>,
     /// Whether the archive is stacked on lower layers, whose files its hard links may target.
-    over: bool,
+    has_lower_layers: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -378,8 +378,8 @@ enum State {
 
 impl Tree {
     /// Creates a checker that allows hard links to files in lower layers. The caller must check that those files exist.
-    pub fn over_others() -> Self {
-        Self { over: true, ..Self::default() }
+    pub fn with_lower_layers() -> Self {
+        Self { has_lower_layers: true, ..Self::default() }
     }
 
     /// Adds an entry, and returns whether it replaces an earlier one.
@@ -395,13 +395,13 @@ impl Tree {
         for (at, _) in path.iter().enumerate().filter(|(_, b)| **b == b'/') {
             if self.seen.get(&path[..at]) == Some(&State::Other) {
                 let above = String::from_utf8_lossy(&path[..at]).into_owned();
-                return Err(refused(path, format!("is below {above:?}, which is not a directory")));
+                return Err(rejected(path, format!("is below {above:?}, which is not a directory")));
             }
         }
         let state = if entry.kind == Kind::Directory { State::Directory } else { State::Other };
         if let Kind::Hardlink(target) = &entry.kind {
             if target == path {
-                return Err(refused(path, "is a hard link to itself"));
+                return Err(rejected(path, "is a hard link to itself"));
             }
             let above = target.iter().enumerate().filter(|(_, b)| **b == b'/').map(|(at, _)| &target[..at]);
             if above.into_iter().any(|dir| self.seen.get(dir) == Some(&State::Other)) {
@@ -409,13 +409,13 @@ impl Tree {
             }
             match self.seen.get(target) {
                 Some(State::Directory | State::Implied) => return Err(no_target(path, target)),
-                None if !self.over => return Err(no_target(path, target)),
+                None if !self.has_lower_layers => return Err(no_target(path, target)),
                 _ => {}
             }
         }
         let before = self.seen.get(path).copied();
         if matches!(before, Some(State::Directory | State::Implied)) && state != State::Directory {
-            return Err(refused(path, "replaces a directory"));
+            return Err(rejected(path, "replaces a directory"));
         }
         for (at, _) in path.iter().enumerate().filter(|(_, b)| **b == b'/') {
             if !self.seen.contains_key(&path[..at]) {
@@ -430,7 +430,7 @@ impl Tree {
 /// Returns the error for a hard link whose target is missing.
 pub(crate) fn no_target(path: &[u8], target: &[u8]) -> TarError {
     let target = String::from_utf8_lossy(target);
-    refused(
+    rejected(
         path,
         format!(
             "is a hard link to {target:?}, which is not an earlier file in the archive or in a lower layer"
@@ -518,7 +518,7 @@ impl<W: io::Write> Writer<W> {
             Kind::File(len) => {
                 header.set_entry_type(tar::EntryType::Regular);
                 header.set_size(*len);
-                let mut limited = Exactly { inner: data, left: *len };
+                let mut limited = Exactly { inner: data, remaining: *len };
                 self.builder.append_data(&mut header, os(&name), &mut limited)
             }
             Kind::Symlink(target) => {
@@ -547,14 +547,14 @@ impl<W: io::Write> Writer<W> {
 /// would corrupt the rest of the archive.
 struct Exactly<'a> {
     inner: &'a mut dyn Read,
-    left: u64,
+    remaining: u64,
 }
 impl Read for Exactly<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.left == 0 || buf.is_empty() {
+        if self.remaining == 0 || buf.is_empty() {
             return Ok(0);
         }
-        let most = buf.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        let most = buf.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         let n = self.inner.read(&mut buf[..most])?;
         if n == 0 {
             return Err(io::Error::new(
@@ -562,7 +562,7 @@ impl Read for Exactly<'_> {
                 "the file was truncated while it was being read",
             ));
         }
-        self.left -= n as u64;
+        self.remaining -= n as u64;
         Ok(n)
     }
 }
@@ -707,7 +707,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_that_overlayfs_would_obey_are_left_out() {
+    fn overlayfs_attributes_are_dropped() {
         let keys =
             ["trusted.overlay.redirect", "user.overlay.opaque", "user.note", "system.posix_acl_access"];
         let file = Entry {
@@ -727,7 +727,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn round_trips() {
         let file = Entry {
             kind: Kind::File(3),
             xattrs: vec![("security.capability".into(), vec![1, 0, 2])],
@@ -776,12 +776,12 @@ mod tests {
             }
         }
         #[test]
-        fn any_bytes_are_answered(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
             let _ = check_entries(&bytes[..], &TarPolicy::OVERLAY);
             let _ = check_entries(&bytes[..], &TarPolicy::OCI);
         }
         #[test]
-        fn damaged_archives_are_answered(at in 0usize..2000, value: u8) {
+        fn corrupt_archives_do_not_panic(at in 0usize..2000, value: u8) {
             let mut bytes = archive(&[raw("d", b'5', "", b""), raw("d/f", b'0', "", b"abc"), raw("l", b'2', "d", b"")]);
             if at < bytes.len() { bytes[at] = value; }
             let _ = check_entries(&bytes[..], &TarPolicy::OVERLAY);

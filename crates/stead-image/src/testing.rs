@@ -11,7 +11,7 @@ use std::{
 };
 
 /// Maps a path to the response head, the body, and whether to repeat the body forever.
-pub type Answers = BTreeMap<String, (String, Vec<u8>, bool)>;
+pub type Responses = BTreeMap<String, (String, Vec<u8>, bool)>;
 
 /// An HTTPS server on loopback with a self-signed certificate. It runs until the test exits.
 pub struct Server {
@@ -23,36 +23,36 @@ pub struct Server {
 
 impl Server {
     /// Starts the server. `HERE` in a response head is replaced by the server's address.
-    pub fn start(mut answers: Answers) -> Self {
-        let made = rcgen::generate_simple_self_signed(vec!["localhost".into()]).unwrap();
+    pub fn start(mut responses: Responses) -> Self {
+        let generated = rcgen::generate_simple_self_signed(vec!["localhost".into()]).unwrap();
         let certificate = tempfile::NamedTempFile::new().unwrap();
-        fs::write(certificate.path(), made.cert.pem()).unwrap();
-        let key = PrivateKeyDer::try_from(made.signing_key.serialize_der()).unwrap();
+        fs::write(certificate.path(), generated.cert.pem()).unwrap();
+        let key = PrivateKeyDer::try_from(generated.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
-            .with_single_cert(vec![made.cert.der().clone()], key)
+            .with_single_cert(vec![generated.cert.der().clone()], key)
             .unwrap();
         let config = Arc::new(config);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("https://localhost:{}", listener.local_addr().unwrap().port());
-        for (head, ..) in answers.values_mut() {
+        for (head, ..) in responses.values_mut() {
             *head = head.replace("HERE", &address);
         }
         thread::spawn(move || {
             for stream in listener.incoming() {
-                let (config, answers) = (config.clone(), answers.clone());
+                let (config, responses) = (config.clone(), responses.clone());
                 // Ignore errors, because clients often disconnect early in these tests.
-                thread::spawn(move || answer(config, stream.ok()?, &answers).ok());
+                thread::spawn(move || respond(config, stream.ok()?, &responses).ok());
             }
         });
         Self { address, certificate }
     }
 }
 
-fn answer(config: Arc<ServerConfig>, stream: std::net::TcpStream, answers: &Answers) -> io::Result<()> {
+fn respond(config: Arc<ServerConfig>, stream: std::net::TcpStream, responses: &Responses) -> io::Result<()> {
     let mut tls = StreamOwned::new(ServerConnection::new(config).map_err(io::Error::other)?, stream);
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
@@ -63,10 +63,10 @@ fn answer(config: Arc<ServerConfig>, stream: std::net::TcpStream, answers: &Answ
     let request = String::from_utf8_lossy(&request).into_owned();
     let path = request.split_whitespace().nth(1).unwrap_or_default();
     let not_found = ("404 Not Found".to_owned(), Vec::new(), false);
-    let (head, body, for_ever) = answers.get(path).unwrap_or(&not_found);
+    let (head, body, endless) = responses.get(path).unwrap_or(&not_found);
     write!(tls, "HTTP/1.1 {head}\r\nConnection: close\r\n\r\n")?;
     tls.write_all(body)?;
-    if *for_ever {
+    if *endless {
         loop {
             tls.write_all(body)?;
         }

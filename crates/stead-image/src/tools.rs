@@ -46,31 +46,31 @@ pub const SKOPEO: Tool = Tool { name: "skopeo", package: "skopeo" };
 /// Number of trailing stderr bytes to keep for an error message.
 const STDERR_KEPT_BYTES: usize = 64 << 10;
 /// Timeout for a tool. Downloading a kernel from a slow mirror can take this long.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3600);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl Tool {
     /// Returns a command for this tool. It inherits the caller's environment, including proxy settings and TMPDIR.
     pub fn program(self) -> Program {
-        surroundings(Program::new(self.name)).package(self.package)
+        with_build_environment(Program::new(self.name)).package(self.package)
     }
 }
 
 /// Applies the environment and timeout that all build tools share.
-pub fn surroundings(program: Program) -> Program {
+pub fn with_build_environment(program: Program) -> Program {
     // mksquashfs rejects its timestamp options if SOURCE_DATE_EPOCH is set. Tools that need the variable set it
     // explicitly.
-    program.inherit_env().env_remove("SOURCE_DATE_EPOCH").env("LC_ALL", "C.UTF-8").timeout(PATIENCE)
+    program.inherit_env().env_remove("SOURCE_DATE_EPOCH").env("LC_ALL", "C.UTF-8").timeout(TIMEOUT)
 }
 
 /// Runs a program to completion and returns its output. The program is interrupted if this process dies.
 pub fn output(program: &Program) -> Result<Output> {
-    Ok(program.run_with(tie)?)
+    Ok(program.run_with(interrupt_on_parent_death)?)
 }
 
 /// Starts a program with the given stdio.
 pub fn spawn(program: &Program, stdin: Stdio, stdout: Stdio, stderr: Stdio) -> Result<Child> {
     let mut command = program.command()?;
-    Ok(command.stdin(stdin).stdout(stdout).stderr(stderr).spawn().map_err(|e| program.not_run("start", e))?)
+    Ok(command.stdin(stdin).stdout(stdout).stderr(stderr).spawn().map_err(|e| program.io_error("start", e))?)
 }
 
 /// Converts a non-zero exit status into an error that includes the end of stderr.
@@ -81,37 +81,37 @@ pub fn check(program: &Program, status: ExitStatus, stderr: &[u8]) -> Result<()>
 /// Tracks the child processes of one build, so that they can be interrupted when another step fails. Also deduplicates
 /// work within the build.
 #[derive(Debug, Default)]
-pub struct Stopper {
+pub struct Canceller {
     running: Mutex<Running>,
     done: Mutex<HashSet<Digest>>,
 }
 
 #[derive(Debug, Default)]
 struct Running {
-    stopped: bool,
+    cancelled: bool,
     pids: HashSet<Pid>,
 }
 
-impl Stopper {
+impl Canceller {
     fn running(&self) -> std::sync::MutexGuard<'_, Running> {
         self.running.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Interrupts all running programs and their descendants, and any program that is started later.
-    pub fn stop(&self) {
+    pub fn cancel(&self) {
         let mut running = self.running();
-        running.stopped = true;
+        running.cancelled = true;
         for pid in &running.pids {
             interrupt(*pid);
         }
     }
 
     /// Runs `act` unless it has already succeeded for the same key in this build.
-    pub fn once(&self, what: &Digest, act: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub fn once(&self, key: &Digest, act: impl FnOnce() -> Result<()>) -> Result<()> {
         let mut done = self.done.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if !done.contains(what) {
+        if !done.contains(key) {
             act()?;
-            done.insert(what.clone());
+            done.insert(key.clone());
         }
         Ok(())
     }
@@ -126,12 +126,12 @@ impl Stopper {
         read: impl FnOnce(ChildStdout) -> Result<()>,
         each: impl FnMut(&str) + Send,
     ) -> Result<(ExitStatus, Vec<u8>)> {
-        self.run_until(Signal::INT, program, read, each)
+        self.run_with_death_signal(Signal::INT, program, read, each)
     }
 
     /// Like [`Canceller::run`], but sends `end` to the program if this process dies. make forwards only SIGTERM to its
     /// children.
-    pub fn run_until(
+    pub fn run_with_death_signal(
         &self,
         end: Signal,
         program: &Program,
@@ -139,32 +139,32 @@ impl Stopper {
         each: impl FnMut(&str) + Send,
     ) -> Result<(ExitStatus, Vec<u8>)> {
         let mut command = program.command()?;
-        tie_by(end, &mut command);
+        signal_on_parent_death(end, &mut command);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|e| program.not_run("start", e))?;
+        let mut child = command.spawn().map_err(|e| program.io_error("start", e))?;
         let pid = Pid::from_child(&child);
         {
             let mut running = self.running();
             running.pids.insert(pid);
-            if running.stopped {
+            if running.cancelled {
                 interrupt(pid);
             }
         }
         let stdout = child.stdout.take().expect("piped");
         let stderr = child.stderr.take().expect("piped");
-        let (read, said) = thread::scope(|scope| {
-            let said = scope.spawn(move || drain_lines(stderr, each));
+        let (read, stderr_tail) = thread::scope(|scope| {
+            let stderr_tail = scope.spawn(move || drain_lines(stderr, each));
             let read = read(stdout);
             if read.is_err() {
                 interrupt(pid);
             }
-            (read, said.join().unwrap_or_default())
+            (read, stderr_tail.join().unwrap_or_default())
         });
         // Remove the pid before `wait`, after which it may be reused.
         self.running().pids.remove(&pid);
-        let status = child.wait().map_err(|e| program.not_run("wait for", e))?;
+        let status = child.wait().map_err(|e| program.io_error("wait for", e))?;
         read?;
-        Ok((status, said))
+        Ok((status, stderr_tail))
     }
 }
 
@@ -182,13 +182,13 @@ fn interrupt(pid: Pid) {
 }
 
 /// Sends SIGINT to the program if the thread that started it exits first, for example when this process dies.
-fn tie(command: &mut Command) {
-    tie_by(Signal::INT, command);
+fn interrupt_on_parent_death(command: &mut Command) {
+    signal_on_parent_death(Signal::INT, command);
 }
 
 /// Sets the signal that the program receives when the thread that started it exits.
 #[allow(unsafe_code)]
-fn tie_by(signal: Signal, command: &mut Command) {
+fn signal_on_parent_death(signal: Signal, command: &mut Command) {
     let act = move || set_parent_process_death_signal(Some(signal)).map_err(io::Error::from);
     // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes one direct system call;
     // it does not allocate, lock or touch libc state.
@@ -244,18 +244,18 @@ mod tests {
     }
 
     #[test]
-    fn a_stopped_build_interrupts_what_runs_and_what_starts() {
+    fn cancel_interrupts_running_and_later_programs() {
         let sleeps = sh("echo up >&2; exec sleep 600");
-        let stopper = Stopper::default();
-        let (status, said) = stopper.run(&sleeps, |_| Ok(()), |_| stopper.stop()).unwrap();
-        assert_eq!((status.signal(), &said[..]), (Some(Signal::INT.as_raw()), &b"up\n"[..]));
-        let (status, _) = stopper.run(&sleeps, |_| Ok(()), |_| ()).unwrap();
+        let canceller = Canceller::default();
+        let (status, stderr_tail) = canceller.run(&sleeps, |_| Ok(()), |_| canceller.cancel()).unwrap();
+        assert_eq!((status.signal(), &stderr_tail[..]), (Some(Signal::INT.as_raw()), &b"up\n"[..]));
+        let (status, _) = canceller.run(&sleeps, |_| Ok(()), |_| ()).unwrap();
         assert_eq!(status.signal(), Some(Signal::INT.as_raw()));
 
         // This program waits for its children, as Go does for its compilers.
         let waits = sh("trap : INT; sh -c 'echo up >&2; exec sleep 600'; exit 3");
-        let stopper = Stopper::default();
-        let (status, _) = stopper.run(&waits, |_| Ok(()), |_| stopper.stop()).unwrap();
+        let canceller = Canceller::default();
+        let (status, _) = canceller.run(&waits, |_| Ok(()), |_| canceller.cancel()).unwrap();
         assert_eq!(status.code(), Some(3));
     }
 

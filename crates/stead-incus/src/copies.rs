@@ -27,8 +27,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_folders_of_copies_go() {
-        for (path, is) in [
+    fn matches_only_migration_directories() {
+        for (path, expected) in [
             ("/pools/default/containers/migration.1234567", true),
             ("/pools/default/containers/migration.", false),
             ("/pools/default/containers/migration.1_web", false),
@@ -36,7 +36,7 @@ mod tests {
             ("/pools/default/containers/migration.x", false),
             ("/pools/migration.1/containers/web", false),
         ] {
-            assert_eq!(is_of_a_copy(path), is, "{path}");
+            assert_eq!(is_of_a_copy(path), expected, "{path}");
         }
     }
 }

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dialect_and_its_row_name_each_other() {
+    fn dialect_and_engine_facts_agree() {
         for facts in EngineFacts::all() {
             if let Some(dialect) = Dialect::of(facts.kind) {
                 assert_eq!(dialect.facts(), facts);

@@ -72,7 +72,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn opens_the_three_kinds() {
+    fn parses_sync_async_and_error_responses() {
         assert_eq!(
             parse(br#"{"type":"sync","status":"Success","status_code":200,"operation":"","error_code":0,"error":"","metadata":["/1.0"]}"#)
                 .unwrap(),
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_none() {
+    fn rejects_invalid_envelopes() {
         assert!(matches!(parse(b"<html>"), Err(EnvelopeError::Json(_))));
         assert!(matches!(parse(br#"{"type":"other"}"#), Err(EnvelopeError::Type(_))));
         assert!(matches!(parse(br#"{"type":"async"}"#), Err(EnvelopeError::NoOperation)));
@@ -98,6 +98,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes: Vec<u8>) { let _ = parse(&bytes); }
+        fn parsing_never_panics(bytes: Vec<u8>) { let _ = parse(&bytes); }
     }
 }

@@ -202,7 +202,7 @@ pub enum Error {
 }
 
 /// Engine error messages that indicate a transient condition.
-const PASSING: [&str; 9] = [
+const TRANSIENT_MESSAGES: [&str; 9] = [
     "database is locked",
     "cannot start a transaction within a transaction",
     "bad connection",
@@ -215,7 +215,7 @@ const PASSING: [&str; 9] = [
 ];
 
 /// Engine error messages that indicate that the cluster database is unavailable.
-const UNREADY: [&str; 5] = [
+const NOT_READY_MESSAGES: [&str; 5] = [
     "isn't ready yet",
     "is starting up",
     "leader server found",
@@ -264,25 +264,25 @@ impl Error {
     /// The engines return 400 for some invalid options and 500 for others. Every error response therefore counts as
     /// permanent unless it is known to be transient.
     pub fn is_refusal(&self) -> bool {
-        self.code().is_some() && !self.is_passing()
+        self.code().is_some() && !self.is_transient()
     }
     /// Returns whether the error is transient: the engine is starting, stopping or busy, or its database is busy. Both
     /// engines also retry database errors internally (internal/server/db/query/retry.go).
-    fn is_passing(&self) -> bool {
+    fn is_transient(&self) -> bool {
         let (Self::Api { code, message, .. } | Self::Operation { code, message, .. }) = self else {
             return false;
         };
         self.is_busy()
             || self.is_offline()
             || matches!(code, 408 | 429 | 502..=504)
-            || PASSING.iter().any(|sign| message.contains(sign))
+            || TRANSIENT_MESSAGES.iter().any(|text| message.contains(text))
     }
     /// Returns whether the engine is starting or its cluster has lost quorum. Neither engine has an error code for
     /// this.
     pub fn is_unready(&self) -> bool {
         match self {
             Self::Api { code, message, .. } => {
-                *code == 503 || UNREADY.iter().any(|words| message.contains(words))
+                *code == 503 || NOT_READY_MESSAGES.iter().any(|text| message.contains(text))
             }
             Self::Timeout { .. } => true,
             _ => false,
@@ -291,7 +291,7 @@ impl Error {
     /// Returns whether an evacuation or restore failed because the member is already in that state.
     pub fn is_done_already(&self) -> bool {
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. }
-            if ["is already evacuated", "is already restored"].iter().any(|words| message.ends_with(words)))
+            if ["is already evacuated", "is already restored"].iter().any(|text| message.ends_with(text)))
     }
     /// Returns whether the server was unreachable: the connection failed, was lost or timed out.
     pub fn is_silence(&self) -> bool {
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_passes_when_a_majority_is_back_is_told_from_what_does_not() {
+    fn detects_errors_caused_by_lost_quorum() {
         let refused =
             |code, message: &str| Error::Api { request: "GET".into(), code, message: message.into() };
         assert!(refused(500, "Server isn't ready yet").is_unready());
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_is_no_refusal() {
+    fn transient_errors_are_not_permanent() {
         let api =
             |code, message: &str| Error::Api { request: "POST /1.0".into(), code, message: message.into() };
         let failed = |message: &str| Error::Operation {
@@ -324,22 +324,22 @@ mod tests {
             code: 400,
             message: message.into(),
         };
-        for refusal in [
+        for permanent in [
             api(400, "Config key \"sourc\" is not valid"),
             api(500, "Invalid option for volume \"x\" option \"y\""),
             api(500, "Failed to create storage pool: Unknown driver"),
             failed("Invalid value for network \"br0\" option \"ipv4.address\""),
         ] {
-            assert!(refusal.is_refusal(), "{refusal}");
+            assert!(permanent.is_refusal(), "{permanent}");
         }
-        for passing in [
+        for transient in [
             api(503, "Server isn't ready yet"),
             api(500, "Failed to begin transaction: database is locked"),
             api(500, "failed to create dqlite connection: no available dqlite leader server found"),
             failed("Instance is busy running a \"stop\" operation"),
             Error::Timeout { request: "GET /1.0".into(), after: Duration::from_secs(1) },
         ] {
-            assert!(!passing.is_refusal(), "{passing}");
+            assert!(!transient.is_refusal(), "{transient}");
         }
     }
 }

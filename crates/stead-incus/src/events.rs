@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_tungstenite::tungstenite::Message;
 
 /// Servers send a ping every ten seconds. After three missed pings, the connection is considered dead.
-const SILENCE: Duration = Duration::from_secs(35);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Delay before retrying an unreachable server, which may be starting.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// Selects the events to subscribe to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub type Told = Delivery;
 pub struct Events {
     client: Client,
     request: Request,
-    patience: Duration,
+    reconnect_timeout: Duration,
     socket: Option<WebSocket>,
 }
 
@@ -92,7 +92,7 @@ impl Client {
     pub async fn events(&self, filter: EventFilter) -> Result<Events, Error> {
         let request = filter.request();
         let socket = self.websocket(&request, "events").await?;
-        Ok(Events { client: self.clone(), request, patience: filter.patience, socket: Some(socket) })
+        Ok(Events { client: self.clone(), request, reconnect_timeout: filter.patience, socket: Some(socket) })
     }
 }
 
@@ -108,7 +108,7 @@ impl Events {
                 self.reconnect().await?;
                 return Ok(Delivery::Reconnected);
             };
-            match timeout(SILENCE, socket.next()).await {
+            match timeout(IDLE_TIMEOUT, socket.next()).await {
                 Ok(Some(Ok(Message::Text(text)))) => return self.read(text.as_bytes()),
                 Ok(Some(Ok(Message::Binary(bytes)))) => return self.read(&bytes),
                 Ok(Some(Ok(Message::Close(_)) | Err(_)) | None) | Err(_) => self.socket = None,
@@ -125,14 +125,14 @@ impl Events {
     }
 
     async fn reconnect(&mut self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.reconnect_timeout;
         loop {
             match self.client.websocket(&self.request, "events").await {
                 Ok(socket) => {
                     self.socket = Some(socket);
                     return Ok(());
                 }
-                Err(e) if Instant::now() < deadline && may_pass(&e) => sleep(RECONNECT_PAUSE).await,
+                Err(e) if Instant::now() < deadline && is_retryable(&e) => sleep(RECONNECT_DELAY).await,
                 Err(e) => return Err(e),
             }
         }
@@ -140,7 +140,7 @@ impl Events {
 }
 
 /// Returns whether the error may be caused by a server that is stopping or starting.
-fn may_pass(error: &Error) -> bool {
+fn is_retryable(error: &Error) -> bool {
     error.is_silence()
         || matches!(error, Error::WebSocket { .. })
         || error.code().is_some_and(|code| code >= 500)
@@ -157,7 +157,7 @@ mod tests {
     use crate::types::Outcome;
 
     #[test]
-    fn requests() {
+    fn builds_subscription_requests() {
         assert_eq!(
             EventFilter::of([EventKind::Lifecycle, EventKind::Operation]).request().path(),
             "/1.0/events?all-projects=true&type=lifecycle%2Coperation"
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_every_kind_are_read() {
+    fn parses_every_event_type() {
         let event = parse(
             br#"{"type":"operation","timestamp":"2026-01-01T00:00:00Z","metadata":{"id":"u","class":"task","status_code":103},"location":"node1","project":"default"}"#,
         )

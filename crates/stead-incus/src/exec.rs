@@ -25,7 +25,7 @@ use tokio_tungstenite::tungstenite::{self, Message};
 /// Chunk size for standard input, in bytes.
 const CHUNK: usize = 32 * 1024;
 /// How long to wait for the exit code after the control connection closes.
-const LAST_WORD: Duration = Duration::from_secs(60);
+const EXIT_CODE_TIMEOUT: Duration = Duration::from_secs(60);
 /// An effectively infinite timeout: ten years.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -101,7 +101,7 @@ pub struct ExecDone {
 impl Client {
     /// Starts a command in an instance and connects to its streams.
     pub async fn exec(&self, project: &str, instance: &str, command: &Command) -> Result<Exec, Error> {
-        let (operation, status) = self.begin_operation(&exec::begin(project, instance, command)).await?;
+        let (operation, status) = self.start_operation(&exec::begin(project, instance, command)).await?;
         let request: Arc<str> = operation.request.as_str().into();
         let secrets = status.secrets();
         // Connect the control socket first. Otherwise, old servers assume that the client has disconnected.
@@ -156,9 +156,9 @@ impl Client {
         let Exec { mut stdin, mut stdout, stderr, control, exit } =
             self.exec(project, instance, command).await?;
         let write = async {
-            for piece in input.chunks(CHUNK) {
+            for chunk in input.chunks(CHUNK) {
                 // A command may close its standard input before it has read everything.
-                if stdin.write(Bytes::copy_from_slice(piece)).await.is_err() {
+                if stdin.write(Bytes::copy_from_slice(chunk)).await.is_err() {
                     return Ok(());
                 }
             }
@@ -197,10 +197,10 @@ impl Exec {
         let Self { mut stdin, mut stdout, mut stderr, mut control, exit } = self;
         let request = exit.operation.request.clone();
         let feed = async {
-            let mut piece = vec![0; CHUNK];
-            while let Ok(n @ 1..) = input.read(&mut piece).await {
+            let mut chunk = vec![0; CHUNK];
+            while let Ok(n @ 1..) = input.read(&mut chunk).await {
                 // A command may close its standard input before it has read everything.
-                if stdin.write(Bytes::copy_from_slice(&piece[..n])).await.is_err() {
+                if stdin.write(Bytes::copy_from_slice(&chunk[..n])).await.is_err() {
                     break;
                 }
             }
@@ -208,16 +208,16 @@ impl Exec {
             pending::<Infallible>().await
         };
         let follow = async {
-            let (mut prints, mut complains) = (true, stderr.is_some());
-            while prints || complains {
+            let (mut stdout_open, mut stderr_open) = (true, stderr.is_some());
+            while stdout_open || stderr_open {
                 tokio::select! {
-                    piece = stdout.next(), if prints => match piece? {
+                    chunk = stdout.next(), if stdout_open => match chunk? {
                         Some(bytes) => print(Printed::Stdout(bytes)),
-                        None => prints = false,
+                        None => stdout_open = false,
                     },
-                    piece = next(&mut stderr), if complains => match piece? {
+                    chunk = next(&mut stderr), if stderr_open => match chunk? {
                         Some(bytes) => print(Printed::Stderr(bytes)),
-                        None => complains = false,
+                        None => stderr_open = false,
                     },
                 }
             }
@@ -226,11 +226,11 @@ impl Exec {
         // The control socket stays open while the command runs. If the server dies, no exit code will arrive.
         let lease = async {
             while let Some(Ok(_)) = control.socket.next().await {}
-            tokio::time::sleep(LAST_WORD).await;
+            tokio::time::sleep(EXIT_CODE_TIMEOUT).await;
         };
         tokio::select! {
             ended = async { tokio::try_join!(exit.wait(FOREVER), follow) } => Ok(ended?.0),
-            () = lease => Err(Error::Timeout { request, after: LAST_WORD }),
+            () = lease => Err(Error::Timeout { request, after: EXIT_CODE_TIMEOUT }),
             never = feed => match never {},
         }
     }
@@ -243,7 +243,7 @@ async fn next(output: &mut Option<ExecOutput>) -> Result<Option<Bytes>, Error> {
     }
 }
 
-fn broke(request: &Arc<str>) -> impl FnOnce(tungstenite::Error) -> Error + '_ {
+fn websocket_error(request: &Arc<str>) -> impl FnOnce(tungstenite::Error) -> Error + '_ {
     move |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) }
 }
 
@@ -253,12 +253,12 @@ impl ExecInput {
     /// # Errors
     /// Returns [`Error::WebSocket`] if the connection is lost.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), Error> {
-        self.sink.lock().await.send(Message::Binary(bytes)).await.map_err(broke(&self.request))
+        self.sink.lock().await.send(Message::Binary(bytes)).await.map_err(websocket_error(&self.request))
     }
     /// Closes standard input. With a terminal, this causes a hangup.
     pub async fn close(&mut self) -> Result<(), Error> {
         // Both engines mark the end of a stream with a text message.
-        self.sink.lock().await.send(Message::text("")).await.map_err(broke(&self.request))
+        self.sink.lock().await.send(Message::text("")).await.map_err(websocket_error(&self.request))
     }
 }
 
@@ -281,7 +281,7 @@ impl ExecOutput {
                 Some(Err(tungstenite::Error::Protocol(
                     tungstenite::error::ProtocolError::ResetWithoutClosingHandshake,
                 ))) => self.ended = true,
-                Some(Err(source)) => return Err(broke(&self.request)(source)),
+                Some(Err(source)) => return Err(websocket_error(&self.request)(source)),
             }
         }
         if let Some(sink) = &self.hang_up {
@@ -293,14 +293,14 @@ impl ExecOutput {
     }
     async fn read_to_end(&mut self, limit_bytes: usize) -> Result<Vec<u8>, Error> {
         let mut all = Vec::new();
-        while let Some(piece) = self.next().await? {
-            if all.len() + piece.len() > limit_bytes {
+        while let Some(chunk) = self.next().await? {
+            if all.len() + chunk.len() > limit_bytes {
                 return Err(Error::TooLong {
                     request: self.request.to_string(),
                     limit_bytes: limit_bytes as u64,
                 });
             }
-            all.extend_from_slice(&piece);
+            all.extend_from_slice(&chunk);
         }
         Ok(all)
     }
@@ -317,7 +317,7 @@ impl ExecControl {
         self.send(json!({ "command": "signal", "signal": number })).await
     }
     async fn send(&mut self, message: serde_json::Value) -> Result<(), Error> {
-        self.socket.send(Message::text(message.to_string())).await.map_err(broke(&self.request))
+        self.socket.send(Message::text(message.to_string())).await.map_err(websocket_error(&self.request))
     }
 }
 
@@ -347,14 +347,14 @@ mod tests {
 
     /// Stead's servers call the client from tasks on a multi-threaded runtime.
     #[test]
-    fn futures_can_be_sent() {
-        fn sent<T: Send>(_: &T) {}
+    fn futures_are_send() {
+        fn assert_send<T: Send>(_: &T) {}
         let client =
             Client::new(crate::Dialect::Incus, crate::Endpoint::Unix("/nowhere/unix.socket".into())).unwrap();
         let command = Command::new(["true"]);
-        sent(&client.exec_to_end("p", "c", &command, b"", 1, Duration::from_secs(1)));
-        sent(&client.wait(&Operation::known("r", "p"), Duration::from_secs(1)));
-        sent(&client.events(crate::EventFilter::lifecycle()));
-        sent(&client.members());
+        assert_send(&client.exec_to_end("p", "c", &command, b"", 1, Duration::from_secs(1)));
+        assert_send(&client.wait(&Operation::known("r", "p"), Duration::from_secs(1)));
+        assert_send(&client.events(crate::EventFilter::lifecycle()));
+        assert_send(&client.members());
     }
 }

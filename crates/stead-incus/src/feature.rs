@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ_where_the_engines_do() {
+    fn extension_names_depend_on_the_engine() {
         assert_eq!(Feature::RefreshMigration.extension(Dialect::Incus), Some("instance_refresh_migration"));
         assert_eq!(Feature::RefreshMigration.extension(Dialect::Lxd), None);
         assert!(Feature::ALL.iter().all(|f| f.extension(Dialect::Incus).is_some()));

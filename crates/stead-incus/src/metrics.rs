@@ -106,7 +106,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn samples_are_read() {
+    fn parses_samples() {
         let text = "# HELP incus_x Something.\n# TYPE incus_x gauge\n\
             incus_x{cpu=\"0\",name=\"c\\\"1\",project=\"default\"} 1.5\nincus_up_total 12\n# EOF\n";
         let samples = parse(text.as_bytes()).unwrap();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_bad_line() {
+    fn errors_name_the_line() {
         let line = |text: &str| match parse(text.as_bytes()) {
             Err(MetricsError::Line { line, why }) => (line, why),
             other => panic!("{other:?}"),
@@ -132,6 +132,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in "[a-z{}=\"\\\\, 0-9\n.]{0,200}") { let _ = parse(text.as_bytes()); }
+        fn parsing_never_panics(text in "[a-z{}=\"\\\\, 0-9\n.]{0,200}") { let _ = parse(text.as_bytes()); }
     }
 }

@@ -209,24 +209,24 @@ impl MoveRules {
     pub fn tie(&self, instance: &Instance) -> Option<Tie> {
         let forward = || {
             let forward =
-                self.forwards.iter().find(|f| !is_told_to_migrate(instance) && f.targets(instance))?;
+                self.forwards.iter().find(|f| !forces_migration(instance) && f.targets(instance))?;
             Some(Tie::Forward {
                 network: forward.network.clone(),
                 listen_address: forward.listen_address.clone(),
             })
         };
-        self.setting_tie(instance).or_else(|| self.device_ties(instance).next()).or_else(forward)
+        self.config_blocker(instance).or_else(|| self.device_blockers(instance).next()).or_else(forward)
     }
 
     /// Returns whether the engine's default evacuation is certain to leave the instance on its member.
     pub fn engine_leaves(&self, instance: &Instance) -> bool {
         let unmanaged = |d: &Config| value(d, "type") == "nic" && self.network(network_of(d)).is_none();
-        let lacks_pool = |d: &Config| value(d, "type") == "disk" && value(d, "pool").is_empty();
+        let is_host_disk = |d: &Config| value(d, "type") == "disk" && value(d, "pool").is_empty();
         match instance.setting(EVACUATE).unwrap_or("auto") {
             // On LXD 5.0.2, `CanMigrate` crashes the daemon for a disk that has no pool.
-            "auto" if self.is_old_lxd && instance.expanded_devices.values().any(lacks_pool) => false,
+            "auto" if self.is_old_lxd && instance.expanded_devices.values().any(is_host_disk) => false,
             "auto" => {
-                instance.expanded_devices.iter().any(|(name, device)| match self.device_tie(name, device) {
+                instance.expanded_devices.iter().any(|(name, device)| match self.device_blocker(name, device) {
                     Some(Tie::UnknownDevice { .. }) => false,
                     // Newer Incus versions can move NICs on physical networks.
                     _ if value(device, "type") == "nic" => {
@@ -239,7 +239,7 @@ impl MoveRules {
         }
     }
 
-    fn setting_tie(&self, instance: &Instance) -> Option<Tie> {
+    fn config_blocker(&self, instance: &Instance) -> Option<Tie> {
         let unknown = |key: &'static str, is_known: fn(&str) -> bool| {
             let value = instance.setting(key).filter(|value| !value.is_empty() && !is_known(value))?;
             Some(Tie::UnknownValue { key, value: value.to_owned() })
@@ -265,31 +265,31 @@ impl MoveRules {
     }
 
     /// Returns the blockers from an instance's devices, except those that its configuration overrides.
-    pub(crate) fn device_ties<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = Tie> + 'a {
+    pub(crate) fn device_blockers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = Tie> + 'a {
         instance.expanded_devices.iter().filter_map(move |(name, device)| {
             let mut portable = instance.setting(PORTABLE_DEVICES).unwrap_or("").split(',');
             // A dependent volume moves together with its instance.
             let follows = |tie: &Tie| matches!(tie, Tie::HostNetwork { .. }) || is_dependent(device);
-            let tie = self.device_tie(name, device)?;
+            let tie = self.device_blocker(name, device)?;
             let overridden =
-                portable.any(|listed| listed.trim() == name) || is_told_to_migrate(instance) && follows(&tie);
+                portable.any(|listed| listed.trim() == name) || forces_migration(instance) && follows(&tie);
             (!overridden).then_some(tie)
         })
     }
 
-    fn device_tie(&self, name: &str, config: &Config) -> Option<Tie> {
+    fn device_blocker(&self, name: &str, config: &Config) -> Option<Tie> {
         let device = name.to_owned();
         match value(config, "type") {
             "none" | "tpm" => None,
-            "disk" => self.disk_tie(device, config),
-            "nic" => self.nic_tie(device, config),
+            "disk" => self.disk_blocker(device, config),
+            "nic" => self.nic_blocker(device, config),
             kind @ "proxy" => Some(Tie::HostNetwork { device, kind: kind.into() }),
             kind if HOST_DEVICES.contains(&kind) => Some(Tie::Hardware { device, kind: kind.into() }),
             kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
         }
     }
 
-    fn disk_tie(&self, device: String, config: &Config) -> Option<Tie> {
+    fn disk_blocker(&self, device: String, config: &Config) -> Option<Tie> {
         match (value(config, "pool"), value(config, "source")) {
             _ if value(config, "path") == "/" => None,
             ("", source) if GENERATED_DISKS.contains(&source) => None,
@@ -299,7 +299,7 @@ impl MoveRules {
         }
     }
 
-    fn nic_tie(&self, device: String, config: &Config) -> Option<Tie> {
+    fn nic_blocker(&self, device: String, config: &Config) -> Option<Tie> {
         if let Some(network) = config.get("network").filter(|name| !name.is_empty()) {
             // Networks in different projects can share a name. A missing network is detected later, when the target is
             // checked.
@@ -330,7 +330,7 @@ pub fn is_dependent(disk: &Config) -> bool {
 }
 
 /// Returns whether `cluster.evacuate` forces a move, in which case the engines skip their device checks.
-fn is_told_to_migrate(instance: &Instance) -> bool {
+fn forces_migration(instance: &Instance) -> bool {
     matches!(instance.setting(EVACUATE), Some("migrate" | "live-migrate" | "refresh-migrate"))
 }
 

@@ -13,18 +13,18 @@ use stead_model::{Failure, FailureKind};
 use tokio::time::{Instant, sleep};
 
 /// How long a database request may take before the members are probed. Adding [`PROBE_TIMEOUT`] gives less than 3 s.
-const SILENCE: Duration = Duration::from_millis(750);
+const FIRST_PROBE_DELAY: Duration = Duration::from_millis(750);
 
 /// Upper limit of the backoff between probes. A request can legitimately take minutes.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Timeout for an unauthenticated `GET /1.0`. This normally takes milliseconds, unless the host's CPUs are overloaded.
-const PROBE: Duration = Duration::from_millis(2000);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(2000);
 
 /// A longer probe timeout, for callers that must not mistake a busy member for a dead one.
-const PATIENT_PROBE: Duration = Duration::from_secs(10);
+const SLOW_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const AT_ONCE: usize = 32;
+const MAX_CONCURRENT_PROBES: usize = 32;
 
 /// A cached entry from the cluster's member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -90,28 +90,28 @@ impl Known {
 
     /// Checks which members are reachable, with a timeout of 2 s.
     pub async fn probe(&self) -> Probed {
-        self.probe_for(PROBE).await
+        self.probe_with_timeout(PROBE_TIMEOUT).await
     }
 
     /// Like [`Self::probe`], but retries with a longer timeout if quorum appears to be lost. On an overloaded host, a
     /// healthy member can take many seconds to respond. A stopped daemon is still detected immediately.
     pub async fn probe_patiently(&self) -> Probed {
         let found = self.probe().await;
-        if found.is_lost() { self.probe_for(PATIENT_PROBE).await } else { found }
+        if found.is_lost() { self.probe_with_timeout(SLOW_PROBE_TIMEOUT).await } else { found }
     }
 
-    async fn probe_for(&self, patience: Duration) -> Probed {
-        self.greet_for(patience).await.as_slice().into()
+    async fn probe_with_timeout(&self, timeout: Duration) -> Probed {
+        self.contact_all(timeout).await.as_slice().into()
     }
 
     /// Probes every member like [`Self::probe_patiently`], and returns the detailed result for each.
     pub async fn greet(&self) -> Vec<(KnownMember, Contact)> {
-        let greeted = self.greet_for(PROBE).await;
-        let is_lost = Probed::from(greeted.as_slice()).is_lost();
-        if is_lost { self.greet_for(PATIENT_PROBE).await } else { greeted }
+        let results = self.contact_all(PROBE_TIMEOUT).await;
+        let is_lost = Probed::from(results.as_slice()).is_lost();
+        if is_lost { self.contact_all(SLOW_PROBE_TIMEOUT).await } else { results }
     }
 
-    async fn greet_for(&self, patience: Duration) -> Vec<(KnownMember, Contact)> {
+    async fn contact_all(&self, timeout: Duration) -> Vec<(KnownMember, Contact)> {
         stream::iter(self.members.clone())
             .map(|member| async move {
                 let endpoint = Endpoint::Https {
@@ -120,11 +120,11 @@ impl Known {
                     identity: None,
                 };
                 // This request is the same for both engines, so the dialect does not matter.
-                let answers = async { Client::new(Dialect::Incus, endpoint)?.greet(None).await };
-                let answered = tokio::time::timeout(patience, answers).await;
-                (member, answered.map_or(Contact::Silent, Contact::from))
+                let request = async { Client::new(Dialect::Incus, endpoint)?.greet(None).await };
+                let result = tokio::time::timeout(timeout, request).await;
+                (member, result.map_or(Contact::Silent, Contact::from))
             })
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT_PROBES)
             .collect()
             .await
     }
@@ -145,8 +145,8 @@ pub enum Contact {
 }
 
 impl From<Result<Greeting, Error>> for Contact {
-    fn from(answered: Result<Greeting, Error>) -> Self {
-        match answered {
+    fn from(result: Result<Greeting, Error>) -> Self {
+        match result {
             Ok(greeting) => Self::Ready(Box::new(greeting)),
             Err(Error::Api { code: 503, .. }) => Self::Starting,
             Err(Error::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => {
@@ -158,9 +158,9 @@ impl From<Result<Greeting, Error>> for Contact {
 }
 
 impl From<&[(KnownMember, Contact)]> for Probed {
-    fn from(greeted: &[(KnownMember, Contact)]) -> Self {
+    fn from(results: &[(KnownMember, Contact)]) -> Self {
         let is_up = |contact: &Contact| matches!(contact, Contact::Ready(_));
-        Self { members: greeted.iter().map(|(member, contact)| (member.clone(), is_up(contact))).collect() }
+        Self { members: results.iter().map(|(member, contact)| (member.clone(), is_up(contact))).collect() }
     }
 }
 
@@ -172,8 +172,8 @@ pub struct Probed {
 }
 
 impl Probed {
-    fn count(&self, fits: impl Fn(&(KnownMember, bool)) -> bool) -> usize {
-        self.members.iter().filter(|m| fits(m)).count()
+    fn count(&self, predicate: impl Fn(&(KnownMember, bool)) -> bool) -> usize {
+        self.members.iter().filter(|m| predicate(m)).count()
     }
 
     /// Returns whether quorum is lost, meaning that at most half of the voters are reachable. If the voters are
@@ -182,9 +182,9 @@ impl Probed {
     /// Returns false if no member is reachable, because the problem may be this host's network.
     pub fn is_lost(&self) -> bool {
         let unknown = self.count(|(m, _)| m.votes) == 0;
-        let (voters, answer) =
+        let (voters, reachable) =
             (self.count(|(m, _)| m.votes || unknown), self.count(|(m, up)| (m.votes || unknown) && *up));
-        answer * 2 <= voters && self.count(|(_, up)| *up) > 0
+        reachable * 2 <= voters && self.count(|(_, up)| *up) > 0
     }
 }
 
@@ -197,25 +197,25 @@ impl Probed {
 /// The outer error is [`NoQuorum`]. The inner result is the request's own.
 pub async fn by_majority<T, E>(
     probe: impl AsyncFn() -> Probed,
-    answer: impl Future<Output = Result<T, E>>,
+    request: impl Future<Output = Result<T, E>>,
 ) -> Result<Result<T, E>, NoQuorum> {
-    let began = Instant::now();
+    let started = Instant::now();
     let lost = async {
-        let mut pause = SILENCE;
+        let mut delay = FIRST_PROBE_DELAY;
         loop {
-            sleep(pause).await;
+            sleep(delay).await;
             let found = probe().await;
             if found.is_lost() {
                 return found;
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            delay = (delay * 2).min(MAX_PROBE_INTERVAL);
         }
     };
     let error = tokio::select! {
-        answered = answer => match answered {
-            Ok(answered) => return Ok(Ok(answered)),
+        result = request => match result {
+            Ok(result) => return Ok(Ok(result)),
             // A fast failure cannot be caused by lost quorum.
-            Err(error) if began.elapsed() < SILENCE => return Ok(Err(error)),
+            Err(error) if started.elapsed() < FIRST_PROBE_DELAY => return Ok(Err(error)),
             Err(error) => error,
         },
         lost = lost => return Err(lost.into()),
@@ -239,11 +239,11 @@ pub struct NoQuorum {
 impl NoQuorum {
     fn votes(&self) -> String {
         let Self { voters, answering, .. } = self;
-        let answer = if *answering == 1 { "is" } else { "are" };
+        let verb = if *answering == 1 { "is" } else { "are" };
         match voters {
             0 => String::new(),
             _ => format!(
-                "{answering} of {voters} database voters {answer} reachable, but {} are required; ",
+                "{answering} of {voters} database voters {verb} reachable, but {} are required; ",
                 voters / 2 + 1
             ),
         }
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_voters_is_needed() {
+    fn quorum_needs_a_majority_of_voters() {
         assert!(probed(&[("a", true, true), ("b", true, false), ("c", true, false)]).is_lost());
         assert!(!probed(&[("a", true, true), ("b", true, true), ("c", true, false)]).is_lost());
         // Non-voters do not count.
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_offline_members_and_the_majority_are_named() {
+    fn error_names_offline_members_and_required_votes() {
         let lost = NoQuorum::from(probed(&[("a", true, true), ("b", true, false), ("c", true, false)]));
         assert_eq!(
             lost.to_string(),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn without_knowing_who_votes_half_of_all_must_be_away() {
+    fn all_members_count_when_voters_are_unknown() {
         let of_four = |up: usize| probed(&[0, 1, 2, 3].map(|i| (["a", "b", "c", "d"][i], false, i < up)));
         assert!(!of_four(3).is_lost() && of_four(2).is_lost() && !of_four(0).is_lost());
         let lost = NoQuorum::from(of_four(2));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_remembered() {
+    fn member_list_is_cached() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fleet/f00.members");
         let member = Member {
@@ -337,11 +337,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_answered_late_is_not_given_up_while_a_majority_is_there() {
+    async fn slow_request_is_aborted_only_without_quorum() {
         let answer = |up: bool| async move {
             let probe = async || probed(&[("a", true, true), ("b", true, up), ("c", true, false)]);
             let late = async {
-                sleep(SILENCE * 3).await;
+                sleep(FIRST_PROBE_DELAY * 3).await;
                 Ok::<_, ()>(7)
             };
             by_majority(probe, late).await

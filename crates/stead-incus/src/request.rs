@@ -173,8 +173,8 @@ impl Request {
     }
     /// Calls [`Self::needs`] if `condition` is true.
     #[must_use]
-    pub(crate) fn needs_if(self, wanted: bool, feature: Feature) -> Self {
-        if wanted { self.needs(feature) } else { self }
+    pub(crate) fn needs_if(self, condition: bool, feature: Feature) -> Self {
+        if condition { self.needs(feature) } else { self }
     }
     /// Appends `key=value` to the query string, percent-encoding the value.
     #[must_use]
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn bodies_stay_out_of_debug() {
+    fn debug_output_omits_the_body() {
         let r = Request::post("/1.0/x", &serde_json::json!({"cluster_token": "SECRET"}));
         assert!(!format!("{r:?}").contains("SECRET"));
     }

@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn names_for_sni() {
+    fn derives_sni_names_from_addresses() {
         assert!(matches!(server_name("[fd00::1]:8443"), ServerName::IpAddress(_)));
         assert!(matches!(server_name("10.0.0.1:8443"), ServerName::IpAddress(_)));
         assert!(matches!(server_name("node1.demo:8443"), ServerName::DnsName(_)));

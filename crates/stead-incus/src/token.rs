@@ -105,14 +105,14 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_wrong_without_the_text() {
+    fn distinguishes_base64_and_json_errors() {
         assert!(matches!(JoinToken::decode("!"), Err(TokenError::Base64(_))));
         assert!(matches!(JoinToken::decode("e30="), Err(TokenError::Json(_))));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(s in ".{0,80}") {
+        fn decoding_never_panics(s in ".{0,80}") {
             let _ = JoinToken::decode(&s);
             let _ = TrustToken::decode(&s);
         }

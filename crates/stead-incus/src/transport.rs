@@ -40,7 +40,7 @@ use tokio_tungstenite::{
 const MAX_IDLE: usize = 4;
 /// Maximum idle time before a connection is discarded. The engines close idle connections after tens of seconds, and a
 /// stalled runtime may not have noticed yet.
-const FRESH: Duration = Duration::from_secs(10);
+const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
 /// Chunk size for reading files, in bytes.
 const CHUNK: usize = 128 * 1024;
 /// Boundary for multipart bodies. It is long enough not to occur in an image, and fixed so that identical requests
@@ -51,10 +51,10 @@ const BOUNDARY: &str = "stead-8f1b6f0a7d3c4e52b9c1-4d0e9a6b3f7c2e58a1d4";
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// Maximum size of an error response, which normally contains one or two sentences.
-const MAX_REFUSAL_BYTES: u64 = 64 << 10;
+const MAX_ERROR_BYTES: u64 = 64 << 10;
 
 /// A WebSocket over either a Unix socket or TLS.
-pub(crate) type WebSocket = WebSocketStream<ReadsOn<Box<dyn Stream>>>;
+pub(crate) type WebSocket = WebSocketStream<DrainingStream<Box<dyn Stream>>>;
 
 /// The byte stream underlying a connection.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
@@ -65,40 +65,40 @@ impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for S {}
 /// The WebSocket library replies to pings while reading. If the engine sends a ping and its last output and then
 /// closes, the failed reply would otherwise cause that output to be lost.
 #[derive(Debug)]
-pub(crate) struct ReadsOn<S> {
+pub(crate) struct DrainingStream<S> {
     inner: S,
     /// Whether this is a Unix socket, where a reset arrives after all data and can be treated as EOF. A TCP reset
     /// discards unread data, so it remains an error.
-    local: bool,
+    is_unix: bool,
     hung_up: bool,
 }
 
-impl<S> ReadsOn<S> {
+impl<S> DrainingStream<S> {
     fn new(inner: S, local: bool) -> Self {
-        Self { inner, local, hung_up: false }
+        Self { inner, is_unix: local, hung_up: false }
     }
 
     /// Converts a write error caused by a closed peer into a success with the value `fallback`.
-    fn dropped<T>(&mut self, result: Poll<io::Result<T>>, instead: T) -> Poll<io::Result<T>> {
+    fn ignore_hangup<T>(&mut self, result: Poll<io::Result<T>>, fallback: T) -> Poll<io::Result<T>> {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, NotConnected};
         match result {
             Poll::Ready(Err(e)) if matches!(e.kind(), BrokenPipe | ConnectionReset | NotConnected) => {
                 self.hung_up = true;
-                Poll::Ready(Ok(instead))
+                Poll::Ready(Ok(fallback))
             }
             other => other,
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for ReadsOn<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for DrainingStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut task::Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match Pin::new(&mut self.inner).poll_read(cx, buffer) {
-            Poll::Ready(Err(e)) if self.local && e.kind() == io::ErrorKind::ConnectionReset => {
+            Poll::Ready(Err(e)) if self.is_unix && e.kind() == io::ErrorKind::ConnectionReset => {
                 Poll::Ready(Ok(()))
             }
             other => other,
@@ -106,7 +106,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ReadsOn<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for ReadsOn<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for DrainingStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut task::Context<'_>,
@@ -116,7 +116,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadsOn<S> {
             return Poll::Ready(Ok(bytes.len()));
         }
         let written = Pin::new(&mut self.inner).poll_write(cx, bytes);
-        self.dropped(written, bytes.len())
+        self.ignore_hangup(written, bytes.len())
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<io::Result<()>> {
@@ -124,7 +124,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadsOn<S> {
             return Poll::Ready(Ok(()));
         }
         let flushed = Pin::new(&mut self.inner).poll_flush(cx);
-        self.dropped(flushed, ())
+        self.ignore_hangup(flushed, ())
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<io::Result<()>> {
@@ -132,7 +132,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReadsOn<S> {
             return Poll::Ready(Ok(()));
         }
         let shut = Pin::new(&mut self.inner).poll_shutdown(cx);
-        self.dropped(shut, ())
+        self.ignore_hangup(shut, ())
     }
 }
 
@@ -242,7 +242,7 @@ impl Transport {
     /// # Errors
     /// Returns [`Error::Timeout`] or [`Error::TooLong`] if the request's limits are exceeded, or a connection error.
     pub async fn send(&self, request: &Request) -> Result<Answer, Error> {
-        self.in_time(request, self.exchange(request, None)).await
+        self.with_timeout(request, self.exchange(request, None)).await
     }
 
     /// Sends a request and atomically writes the body of a successful response to a file. For an error response, the
@@ -251,68 +251,68 @@ impl Transport {
     /// # Errors
     /// Returns the errors of [`Self::send`], and [`Error::Write`] if the file cannot be written.
     pub async fn download(&self, request: &Request, to: &Path) -> Result<Answer, Error> {
-        let mut beside = to.as_os_str().to_owned();
-        beside.push(".part");
-        let beside = PathBuf::from(beside);
+        let mut partial = to.as_os_str().to_owned();
+        partial.push(".part");
+        let partial = PathBuf::from(partial);
         let failed = |source| Error::Write { path: to.display().to_string(), source };
-        let answer = self.in_time(request, self.exchange(request, Some(&beside))).await;
-        match answer {
-            Ok(answer) if answer.status.is_success() => {
-                tokio::fs::rename(&beside, to).await.map_err(failed)?;
-                Ok(answer)
+        let response = self.with_timeout(request, self.exchange(request, Some(&partial))).await;
+        match response {
+            Ok(response) if response.status.is_success() => {
+                tokio::fs::rename(&partial, to).await.map_err(failed)?;
+                Ok(response)
             }
             other => {
                 // Ignore the error, because the file may not have been created yet.
-                let _ = tokio::fs::remove_file(&beside).await;
+                let _ = tokio::fs::remove_file(&partial).await;
                 other
             }
         }
     }
 
     async fn exchange(&self, request: &Request, to: Option<&Path>) -> Result<Answer, Error> {
-        let (connection, response) = self.begin(request).await?;
+        let (connection, response) = self.send_head(request).await?;
         let (status, headers) = (response.status(), response.headers().clone());
         let mut body = response.into_body();
-        let answer = match to {
+        let response_body = match to {
             Some(path) if status.is_success() => {
                 let failed = |source| Error::Write { path: path.display().to_string(), source };
                 let mut file = tokio::fs::File::create(path).await.map_err(failed)?;
                 let mut left = request.limit_bytes();
-                while let Some(piece) = self.piece(request, &mut body, &mut left).await? {
-                    file.write_all(&piece).await.map_err(failed)?;
+                while let Some(chunk) = self.next_chunk(request, &mut body, &mut left).await? {
+                    file.write_all(&chunk).await.map_err(failed)?;
                 }
                 file.sync_all().await.map_err(failed)?;
                 Bytes::new()
             }
             _ => {
-                let mut whole = Vec::new();
+                let mut buffer = Vec::new();
                 // Read an error response even if it exceeds the request's size limit.
                 let mut left = match status.is_success() {
                     true => request.limit_bytes(),
-                    false => request.limit_bytes().max(MAX_REFUSAL_BYTES),
+                    false => request.limit_bytes().max(MAX_ERROR_BYTES),
                 };
-                while let Some(piece) = self.piece(request, &mut body, &mut left).await? {
-                    whole.extend_from_slice(&piece);
+                while let Some(chunk) = self.next_chunk(request, &mut body, &mut left).await? {
+                    buffer.extend_from_slice(&chunk);
                 }
-                whole.into()
+                buffer.into()
             }
         };
-        self.keep(connection);
-        Ok(Answer { status, headers, body: answer })
+        self.return_idle(connection);
+        Ok(Answer { status, headers, body: response_body })
     }
 
     /// Opens a WebSocket. If the server rejects the upgrade, the inner error is its response.
     pub(crate) async fn websocket(&self, request: &Request) -> Result<Result<WebSocket, Answer>, Error> {
-        self.in_time(request, async {
-            let stream = self.connect().await.inspect_err(|_| self.lost())?;
-            let broke = |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) };
+        self.with_timeout(request, async {
+            let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
+            let websocket_error = |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) };
             // The scheme only affects the handshake. The underlying stream already uses TLS where required.
             let http =
-                format!("ws://{}{}", self.host(), request.path()).into_client_request().map_err(broke)?;
+                format!("ws://{}{}", self.host(), request.path()).into_client_request().map_err(websocket_error)?;
             let config = WebSocketConfig::default()
                 .max_message_size(Some(MAX_MESSAGE_BYTES))
                 .max_frame_size(Some(MAX_MESSAGE_BYTES));
-            let stream = ReadsOn::new(stream, matches!(self.endpoint, Endpoint::Unix(_)));
+            let stream = DrainingStream::new(stream, matches!(self.endpoint, Endpoint::Unix(_)));
             match tokio_tungstenite::client_async_with_config(http, stream, Some(config)).await {
                 Ok((socket, _)) => Ok(Ok(socket)),
                 Err(tungstenite::Error::Http(response)) => {
@@ -324,8 +324,8 @@ impl Transport {
                     }))
                 }
                 Err(source) => {
-                    self.lost();
-                    Err(broke(source))
+                    self.record_loss();
+                    Err(websocket_error(source))
                 }
             }
         })
@@ -348,7 +348,7 @@ impl Transport {
         }
     }
 
-    async fn in_time<T>(
+    async fn with_timeout<T>(
         &self,
         request: &Request,
         work: impl Future<Output = Result<T, Error>>,
@@ -356,7 +356,7 @@ impl Transport {
         match tokio::time::timeout(request.timeout(), work).await {
             Ok(done) => done,
             Err(_) => {
-                self.lost();
+                self.record_loss();
                 Err(Error::Timeout { request: request.to_string(), after: request.timeout() })
             }
         }
@@ -366,15 +366,15 @@ impl Transport {
     ///
     /// If the server has just closed a reused connection, the request is retried on a new one. This happens only for a
     /// `GET`, or if the server cannot have received the request.
-    async fn begin(
+    async fn send_head(
         &self,
         request: &Request,
     ) -> Result<(SendRequest<OutBody>, http::Response<hyper::body::Incoming>), Error> {
         let broken = |source| {
-            self.lost();
+            self.record_loss();
             Error::Http { request: request.to_string(), source }
         };
-        while let Some(mut connection) = self.kept().await {
+        while let Some(mut connection) = self.take_idle().await {
             match connection.try_send_request(self.to_http(request).await?).await {
                 Ok(response) => return Ok((connection, response)),
                 Err(mut e) => {
@@ -382,13 +382,13 @@ impl Transport {
                     if !unsent && request.method() != http::Method::GET {
                         return Err(broken(e.into_error()));
                     }
-                    self.lost();
+                    self.record_loss();
                 }
             }
         }
-        let stream = self.connect().await.inspect_err(|_| self.lost())?;
-        let mut connection = shake_hands(stream).await.map_err(|source| {
-            self.lost();
+        let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
+        let mut connection = http_handshake(stream).await.map_err(|source| {
+            self.record_loss();
             Error::Connect { endpoint: self.endpoint.to_string(), source }
         })?;
         let http = self.to_http(request).await?;
@@ -397,7 +397,7 @@ impl Transport {
     }
 
     /// Reads the next chunk of a response body. Fails if it exceeds the remaining size limit, `left`.
-    async fn piece(
+    async fn next_chunk(
         &self,
         request: &Request,
         body: &mut hyper::body::Incoming,
@@ -405,36 +405,36 @@ impl Transport {
     ) -> Result<Option<Bytes>, Error> {
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|source| {
-                self.lost();
+                self.record_loss();
                 Error::Http { request: request.to_string(), source }
             })?;
-            let Ok(piece) = frame.into_data() else { continue };
-            *left = left.checked_sub(piece.len() as u64).ok_or_else(|| Error::TooLong {
+            let Ok(chunk) = frame.into_data() else { continue };
+            *left = left.checked_sub(chunk.len() as u64).ok_or_else(|| Error::TooLong {
                 request: request.to_string(),
                 limit_bytes: request.limit_bytes(),
             })?;
-            return Ok(Some(piece));
+            return Ok(Some(chunk));
         }
         Ok(None)
     }
 
     /// Takes a usable idle connection from the pool.
-    async fn kept(&self) -> Option<SendRequest<OutBody>> {
+    async fn take_idle(&self) -> Option<SendRequest<OutBody>> {
         loop {
             let (since, mut connection) = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
-            if since.elapsed() < FRESH && connection.ready().await.is_ok() {
+            if since.elapsed() < MAX_IDLE_TIME && connection.ready().await.is_ok() {
                 return Some(connection);
             }
-            self.lost();
+            self.record_loss();
         }
     }
-    fn keep(&self, connection: SendRequest<OutBody>) {
+    fn return_idle(&self, connection: SendRequest<OutBody>) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < MAX_IDLE {
             idle.push((Instant::now(), connection));
         }
     }
-    fn lost(&self) {
+    fn record_loss(&self) {
         self.losses.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -486,7 +486,7 @@ impl Transport {
     }
 }
 
-async fn shake_hands<S>(stream: S) -> io::Result<SendRequest<OutBody>>
+async fn http_handshake<S>(stream: S) -> io::Result<SendRequest<OutBody>>
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
@@ -580,15 +580,15 @@ mod tests {
     #[tokio::test]
     async fn output_after_a_ping_survives_a_hang_up() {
         use tokio_tungstenite::tungstenite::{Message, protocol::Role};
-        for reads_the_answer in [false, true] {
+        for reads_before_close in [false, true] {
             let (ours, theirs) = UnixStream::pair().unwrap();
             let ours: Box<dyn Stream> = Box::new(ours);
-            let mut client = WebSocket::from_raw_socket(ReadsOn::new(ours, true), Role::Client, None).await;
+            let mut client = WebSocket::from_raw_socket(DrainingStream::new(ours, true), Role::Client, None).await;
             let mut server = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
             let ping = || Message::Ping(Bytes::from_static(b"still there?"));
             server.send(ping()).await.unwrap();
             server.send(Message::Binary(Bytes::from_static(b"first"))).await.unwrap();
-            if reads_the_answer {
+            if reads_before_close {
                 assert_eq!(client.next().await.unwrap().unwrap(), ping());
                 assert_eq!(client.next().await.unwrap().unwrap(), Message::Binary("first".into()));
             }
@@ -606,7 +606,7 @@ mod tests {
                     other => panic!("{other:?}"),
                 }
             }
-            let expected: &[u8] = if reads_the_answer { b"last" } else { b"firstlast" };
+            let expected: &[u8] = if reads_before_close { b"last" } else { b"firstlast" };
             assert_eq!(output, expected);
             // Further writes are discarded.
             client.send(Message::Binary(Bytes::from_static(b"input"))).await.ok();
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_socket_is_named() {
+    async fn error_names_the_missing_socket() {
         let t = Transport::new(Endpoint::Unix("/nowhere/unix.socket".into())).unwrap();
         let e = t.send(&Request::get("/1.0")).await.unwrap_err();
         assert_eq!(e.to_string(), "cannot connect to /nowhere/unix.socket");
@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_used_again_while_it_is_fresh() {
+    async fn connection_is_reused_until_it_has_been_idle_too_long() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("unix.socket");
         let connections = server(&socket);
@@ -681,7 +681,7 @@ mod tests {
         }
         assert_eq!((connections.load(Ordering::Relaxed), t.losses()), (1, 0));
         for (since, _) in t.idle.lock().unwrap().iter_mut() {
-            *since -= FRESH;
+            *since -= MAX_IDLE_TIME;
         }
         t.send(&Request::get("/1.0")).await.unwrap();
         // An expired connection counts as lost, because the server may have restarted.
@@ -689,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn identities_hide_their_key() {
+    fn debug_output_omits_the_key() {
         let i = Identity { certificate_pem: "C".into(), key_pem: "SECRET".into() };
         assert!(!format!("{i:?}").contains("SECRET"));
     }

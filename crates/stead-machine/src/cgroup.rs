@@ -16,8 +16,8 @@ use stead_model::{Bytes, ClusterName, NodeName};
 use stead_os::{
     PathError,
     cgroup::{
-        Entrance, Hierarchy, Version, hand_down, hierarchies, own, processes, signal_below, subtree,
-        thaw_below, vacate,
+        CgroupHandles, Hierarchy, Version, enable_controllers, hierarchies, container_root, processes, signal_below, subtree,
+        thaw_below, move_processes_to_leaf,
     },
     mountinfo,
 };
@@ -33,7 +33,7 @@ pub enum CgroupError {
     #[error("no writable cgroup hierarchy is mounted")]
     None,
     #[error("cannot create cgroup {}", .path.display())]
-    Make {
+    Create {
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -62,17 +62,17 @@ pub enum CgroupError {
 /// The CPU quota period in microseconds. This is the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
 /// The maximum number of attempts to create a cgroup whose parent is being removed concurrently.
-const MAKE_TRIES: u32 = 100;
+const MAX_CREATE_ATTEMPTS: u32 = 100;
 /// How long killed processes may take to leave a cgroup.
-const EMPTYING_PATIENCE: Duration = Duration::from_secs(10);
+const EMPTY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the writable cgroup hierarchies.
-fn here() -> Result<Vec<Hierarchy>, CgroupError> {
+fn writable_hierarchies() -> Result<Vec<Hierarchy>, CgroupError> {
     let mounts = mountinfo::read().map_err(CgroupError::Hierarchies)?;
     let mut found: Vec<Hierarchy> = hierarchies(&mounts).into_iter().filter(|h| !h.read_only).collect();
     // Container runtimes mount v1 hierarchies at the container's own cgroup, so only v2 needs adjusting.
     if let Some(unified) = found.iter_mut().find(|h| h.version == Version::V2) {
-        let own = unified.root.join(own(&fs::read_to_string("/proc/1/cgroup").unwrap_or_default()));
+        let own = unified.root.join(container_root(&fs::read_to_string("/proc/1/cgroup").unwrap_or_default()));
         if own.is_dir() {
             unified.root = own;
         }
@@ -81,27 +81,27 @@ fn here() -> Result<Vec<Hierarchy>, CgroupError> {
 }
 
 /// Returns the paths of the `stead`, cluster and node cgroups, relative to a hierarchy's root.
-fn below(cluster: &ClusterName, node: &NodeName) -> [PathBuf; 3] {
+fn node_paths(cluster: &ClusterName, node: &NodeName) -> [PathBuf; 3] {
     let stead = PathBuf::from("stead");
-    let of_cluster = stead.join(cluster.as_str());
-    let of_node = of_cluster.join(node.as_str());
-    [stead, of_cluster, of_node]
+    let cluster_path = stead.join(cluster.as_str());
+    let node_path = cluster_path.join(node.as_str());
+    [stead, cluster_path, node_path]
 }
 
 /// Like [`node_paths`], but for a standalone machine.
-fn below_alone(name: &str, dir: &Path) -> [PathBuf; 3] {
+fn standalone_paths(name: &str, dir: &Path) -> [PathBuf; 3] {
     // `-alone` is not a valid cluster name, so it cannot collide with one.
-    let (stead, alone) = (PathBuf::from("stead"), PathBuf::from("stead/-alone"));
+    let (stead, standalone) = (PathBuf::from("stead"), PathBuf::from("stead/-alone"));
     // Add a hash of the directory, because another state directory may have a machine with the same name.
     let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
     let own =
-        alone.join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
-    [stead, alone, own]
+        standalone.join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
+    [stead, standalone, own]
 }
 
 impl CgroupError {
     fn is_missing(&self) -> bool {
-        matches!(self, Self::Make { source, .. } | Self::Set { source, .. } if source.kind() == io::ErrorKind::NotFound)
+        matches!(self, Self::Create { source, .. } | Self::Set { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
 
@@ -116,24 +116,24 @@ pub(crate) struct Cgroups {
 impl Cgroups {
     /// Creates the cgroups and sets their limits. Processes from an earlier machine remain until [`Self::empty`] is
     /// called.
-    pub(crate) fn make(
+    pub(crate) fn create(
         cluster: &ClusterName,
         node: &NodeName,
         cpus: Option<u32>,
         memory: Option<Bytes>,
     ) -> Result<Self, CgroupError> {
-        Self::make_at(&below(cluster, node), cpus, memory)
+        Self::create_at(&node_paths(cluster, node), cpus, memory)
     }
 
     /// Like [`Self::create`], but for the standalone machine in `dir`.
-    pub(crate) fn make_alone(name: &str, dir: &Path, cpus: u32, memory: Bytes) -> Result<Self, CgroupError> {
-        Self::make_at(&below_alone(name, dir), Some(cpus), Some(memory))
+    pub(crate) fn create_standalone(name: &str, dir: &Path, cpus: u32, memory: Bytes) -> Result<Self, CgroupError> {
+        Self::create_at(&standalone_paths(name, dir), Some(cpus), Some(memory))
     }
 
     /// Returns the existing cgroups of a standalone machine, which may be none.
-    pub(crate) fn of_alone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
-        let [.., own] = below_alone(name, dir);
-        let leaves = here()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
+    pub(crate) fn find_standalone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
+        let [.., own] = standalone_paths(name, dir);
+        let leaves = writable_hierarchies()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
         Ok(Self { leaves, fresh: false })
     }
 
@@ -142,30 +142,30 @@ impl Cgroups {
         self.thaw();
         let mut failures = Failures::default();
         for leaf in &self.leaves {
-            failures.note(clear(leaf, true));
+            failures.record(clear(leaf, true));
             // Removing the parents fails harmlessly while other machines use them.
             let _ = leaf.ancestors().skip(1).take(2).try_for_each(fs::remove_dir);
         }
         failures.into_result()
     }
 
-    fn make_at(below: &[PathBuf; 3], cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
+    fn create_at(below: &[PathBuf; 3], cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
         let mut tries = 0;
         loop {
-            match Self::make_once(below, cpus, memory) {
+            match Self::try_create(below, cpus, memory) {
                 // The cluster's last other machine just exited and removed the parent cgroup.
-                Err(e) if tries < MAKE_TRIES && e.is_missing() => tries += 1,
+                Err(e) if tries < MAX_CREATE_ATTEMPTS && e.is_missing() => tries += 1,
                 other => return other,
             }
         }
     }
 
-    fn make_once(
-        [stead, of_cluster, of_node]: &[PathBuf; 3],
+    fn try_create(
+        [stead, cluster_path, node_path]: &[PathBuf; 3],
         cpus: Option<u32>,
         memory: Option<Bytes>,
     ) -> Result<Self, CgroupError> {
-        let hierarchies = here()?;
+        let hierarchies = writable_hierarchies()?;
         if hierarchies.is_empty() {
             return Err(CgroupError::None);
         }
@@ -178,13 +178,13 @@ impl Cgroups {
                 && h.root.join("cgroup.type").exists()
                 && !processes(&h.root).is_empty()
             {
-                vacate(&h.root).map_err(CgroupError::Vacate)?;
+                move_processes_to_leaf(&h.root).map_err(CgroupError::Vacate)?;
             }
-            let levels = [h.root.clone(), h.root.join(stead), h.root.join(of_cluster), h.root.join(of_node)];
+            let levels = [h.root.clone(), h.root.join(stead), h.root.join(cluster_path), h.root.join(node_path)];
             let leaf = &levels[3];
             for pair in levels.windows(2) {
-                let made = make_level(h, &pair[0], &pair[1])?;
-                fresh &= made || pair[1] != *leaf;
+                let created = create_level(h, &pair[0], &pair[1])?;
+                fresh &= created || pair[1] != *leaf;
             }
             if let Some(memory) = memory {
                 limited_memory |= limit_memory(h, leaf, memory)?;
@@ -204,8 +204,8 @@ impl Cgroups {
     }
 
     /// Opens the cgroups so that a child process can join them.
-    pub(crate) fn entrance(&self) -> Result<Entrance, PathError> {
-        Entrance::open(&self.leaves)
+    pub(crate) fn entrance(&self) -> Result<CgroupHandles, PathError> {
+        CgroupHandles::open(&self.leaves)
     }
 
     /// Thaws any frozen processes in the cgroups, which could not be killed otherwise.
@@ -221,22 +221,22 @@ impl Cgroups {
         self.thaw();
         let mut failures = Failures::default();
         for leaf in &self.leaves {
-            failures.note(clear(leaf, false));
+            failures.record(clear(leaf, false));
         }
         failures.into_result()
     }
 }
 
 /// Creates one child cgroup. Returns `false` if it already existed.
-fn make_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupError> {
+fn create_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupError> {
     if h.version == Version::V2 {
         // Ignore failures here. Setting a limit reports a missing controller later.
-        hand_down(parent, |controller| ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller));
+        enable_controllers(parent, |controller| ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller));
     }
-    let made = match fs::create_dir(path) {
+    let created = match fs::create_dir(path) {
         Ok(()) => true,
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => false,
-        Err(source) => return Err(CgroupError::Make { path: path.to_owned(), source }),
+        Err(source) => return Err(CgroupError::Create { path: path.to_owned(), source }),
     };
     if h.has_v1("cpuset") {
         // A cpuset accepts no processes until it has CPUs and memory nodes, so copy them from the parent.
@@ -248,7 +248,7 @@ fn make_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupE
         }
         set(&path.join("cgroup.clone_children"), "1")?;
     }
-    Ok(made)
+    Ok(created)
 }
 
 fn limit_memory(h: &Hierarchy, leaf: &Path, memory: Bytes) -> Result<bool, CgroupError> {
@@ -257,16 +257,16 @@ fn limit_memory(h: &Hierarchy, leaf: &Path, memory: Bytes) -> Result<bool, Cgrou
         Version::V1(_) if h.has_v1("memory") => "memory.limit_in_bytes",
         Version::V1(_) => return Ok(false),
     };
-    set_if_there(&leaf.join(file), &memory.0.to_string())
+    set_if_exists(&leaf.join(file), &memory.0.to_string())
 }
 
 fn limit_cpus(h: &Hierarchy, leaf: &Path, cpus: u32) -> Result<bool, CgroupError> {
     let quota = u64::from(cpus) * CPU_PERIOD_US;
     match h.version {
-        Version::V2 => set_if_there(&leaf.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}")),
+        Version::V2 => set_if_exists(&leaf.join("cpu.max"), &format!("{quota} {CPU_PERIOD_US}")),
         Version::V1(_) if h.has_v1("cpu") => {
-            set_if_there(&leaf.join("cpu.cfs_period_us"), &CPU_PERIOD_US.to_string())?;
-            set_if_there(&leaf.join("cpu.cfs_quota_us"), &quota.to_string())
+            set_if_exists(&leaf.join("cpu.cfs_period_us"), &CPU_PERIOD_US.to_string())?;
+            set_if_exists(&leaf.join("cpu.cfs_quota_us"), &quota.to_string())
         }
         Version::V1(_) => Ok(false),
     }
@@ -280,7 +280,7 @@ fn set(path: &Path, value: &str) -> Result<(), CgroupError> {
     })
 }
 
-fn set_if_there(path: &Path, value: &str) -> Result<bool, CgroupError> {
+fn set_if_exists(path: &Path, value: &str) -> Result<bool, CgroupError> {
     if !path.exists() {
         return Ok(false);
     }
@@ -290,26 +290,26 @@ fn set_if_there(path: &Path, value: &str) -> Result<bool, CgroupError> {
 /// Kills the processes in the machines' cgroups and removes the cgroups, along with any empty parents. Idempotent.
 pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    let hierarchies = match here() {
+    let hierarchies = match writable_hierarchies() {
         Ok(h) => h,
         Err(e) => {
-            failures.note(Err(e));
+            failures.record(Err(e));
             return failures.into_result();
         }
     };
-    let groups = machines.iter().map(|m| below(&m.cluster, &m.name));
-    let leaves = groups.flat_map(|[_, _, of_node]| hierarchies.iter().map(move |h| h.root.join(&of_node)));
+    let groups = machines.iter().map(|m| node_paths(&m.cluster, &m.name));
+    let leaves = groups.flat_map(|[_, _, node_path]| hierarchies.iter().map(move |h| h.root.join(&node_path)));
     // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
         leaves.filter(|leaf| fs::remove_dir(leaf).is_err() && leaf.exists()).collect();
     // Thaw every hierarchy before clearing any, because they all contain the same processes.
     occupied.iter().for_each(|leaf| thaw_below(leaf));
-    occupied.iter().for_each(|leaf| failures.note(clear(leaf, true)));
+    occupied.iter().for_each(|leaf| failures.record(clear(leaf, true)));
     if let Some(machine) = machines.first() {
-        let [stead, of_cluster, _] = below(&machine.cluster, &machine.name);
+        let [stead, cluster_path, _] = node_paths(&machine.cluster, &machine.name);
         for h in &hierarchies {
             // This fails harmlessly while other machines or clusters exist.
-            let _ = fs::remove_dir(h.root.join(&of_cluster));
+            let _ = fs::remove_dir(h.root.join(&cluster_path));
             let _ = fs::remove_dir(h.root.join(&stead));
         }
     }
@@ -317,12 +317,12 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
 }
 
 /// Kills all processes in a cgroup's subtree and removes its descendants. Also removes `top` if `including_top` is set.
-fn clear(top: &Path, itself: bool) -> Result<(), CgroupError> {
-    let deadline = Instant::now() + EMPTYING_PATIENCE;
+fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
+    let deadline = Instant::now() + EMPTY_TIMEOUT;
     loop {
         let mut all = subtree(top);
         signal_below(top, Signal::KILL);
-        if !itself {
+        if !including_top {
             all.retain(|p| p != top);
         }
         // Deepest first.
@@ -330,7 +330,7 @@ fn clear(top: &Path, itself: bool) -> Result<(), CgroupError> {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Some((path.clone(), e)),
             _ => None,
         });
-        let occupied = !itself && !processes(top).is_empty();
+        let occupied = !including_top && !processes(top).is_empty();
         match left.collect::<Vec<_>>().pop() {
             None if !occupied => return Ok(()),
             Some((path, source)) if Instant::now() > deadline => {

@@ -21,7 +21,7 @@ const MAX_BYTES: u64 = 16 << 20;
 const TAIL_BYTES: u64 = 1000;
 
 /// How many bytes of recent console output are searched for a kernel panic.
-const LATELY_BYTES: u64 = 32 << 10;
+const PANIC_SEARCH_BYTES: u64 = 32 << 10;
 
 /// The interactive console's socket, in the machine's directory.
 pub(crate) const SOCKET: &str = "console.sock";
@@ -61,7 +61,7 @@ const PANIC: &[u8] = b"Kernel panic - not syncing";
 
 /// Returns whether the recent console log of a background machine contains a kernel panic.
 pub fn has_panicked(dir: &Path) -> bool {
-    files::tail(&path(dir), LATELY_BYTES).contains(&*String::from_utf8_lossy(PANIC))
+    files::tail(&path(dir), PANIC_SEARCH_BYTES).contains(&*String::from_utf8_lossy(PANIC))
 }
 
 /// The serial console of a foreground machine. It stays connected across reboots.
@@ -69,22 +69,22 @@ pub fn has_panicked(dir: &Path) -> bool {
 pub struct Terminal {
     /// The machine's end of the socket pair. Each boot gets a duplicate.
     machine: OwnedFd,
-    ours: UnixStream,
+    host: UnixStream,
     /// The lock is held from before each read until its bytes are scanned, so [`Self::saw_panic`] cannot miss any.
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<PanicScanner>>,
     reader: JoinHandle<()>,
 }
 
 /// Scans console output for a kernel panic.
 #[derive(Debug, Default)]
-struct Seen {
+struct PanicScanner {
     /// The last bytes of output, kept to match a [`PANIC`] message that spans two reads.
     end: Vec<u8>,
     panicked: bool,
 }
 
-impl Seen {
-    fn take(&mut self, bytes: &[u8]) {
+impl PanicScanner {
+    fn scan(&mut self, bytes: &[u8]) {
         self.end.extend_from_slice(bytes);
         self.panicked |= self.end.windows(PANIC.len()).any(|w| w == PANIC);
         self.end.drain(..self.end.len().saturating_sub(PANIC.len() - 1));
@@ -95,9 +95,9 @@ impl Terminal {
     /// Creates a console that copies its output to `output`. If writing fails, further output is discarded and the
     /// machine keeps running.
     pub fn new(mut output: impl Write + Send + 'static) -> io::Result<Self> {
-        let (ours, machine) = UnixStream::pair()?;
-        let seen = Arc::new(Mutex::new(Seen::default()));
-        let (mut from, to) = (ours.try_clone()?, Arc::clone(&seen));
+        let (host, machine) = UnixStream::pair()?;
+        let seen = Arc::new(Mutex::new(PanicScanner::default()));
+        let (mut from, to) = (host.try_clone()?, Arc::clone(&seen));
         let read = move || {
             let mut buffer = [0; 8192];
             let mut lost = false;
@@ -109,7 +109,7 @@ impl Terminal {
                     match from.read(&mut buffer) {
                         Ok(0) => return,
                         Ok(n) => {
-                            seen.take(&buffer[..n]);
+                            seen.scan(&buffer[..n]);
                             n
                         }
                         Err(e) if e.kind() == io::ErrorKind::Interrupted => continue,
@@ -120,16 +120,16 @@ impl Terminal {
             }
         };
         let reader = thread::Builder::new().name("console".to_owned()).spawn(read)?;
-        Ok(Self { machine: machine.into(), ours, seen, reader })
+        Ok(Self { machine: machine.into(), host, seen, reader })
     }
 
     /// Returns a writer for console input.
     pub fn keyboard(&self) -> io::Result<impl Write + Send + use<>> {
-        self.ours.try_clone()
+        self.host.try_clone()
     }
 
     /// Returns the machine's end of the console, for one boot.
-    pub(crate) fn plug(&self) -> io::Result<OwnedFd> {
+    pub(crate) fn machine_end(&self) -> io::Result<OwnedFd> {
         self.machine.try_clone()
     }
 
@@ -137,7 +137,7 @@ impl Terminal {
     pub(crate) fn saw_panic(&self) -> bool {
         loop {
             let seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-            if seen.panicked || rustix::io::ioctl_fionread(&self.ours).is_ok_and(|unread| unread == 0) {
+            if seen.panicked || rustix::io::ioctl_fionread(&self.host).is_ok_and(|unread| unread == 0) {
                 return seen.panicked;
             }
             drop(seen);
@@ -157,11 +157,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_panic_is_seen_however_it_arrives() {
+    fn panic_is_detected_across_reads() {
         for pieces in [&["a Kernel panic - not syncing: b"][..], &["Kernel pan", "ic - not sync", "ing"]] {
             let shown = Arc::new(Mutex::new(Vec::new()));
             let terminal = Terminal::new(Shared(Arc::clone(&shown))).unwrap();
-            let mut machine = UnixStream::from(terminal.plug().unwrap());
+            let mut machine = UnixStream::from(terminal.machine_end().unwrap());
             machine.write_all(b"Kernel panic - syncing").unwrap();
             assert!(!terminal.saw_panic());
             for piece in pieces {

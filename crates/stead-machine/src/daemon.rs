@@ -25,24 +25,24 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How many bytes of the log an error includes.
 const TAIL_BYTES: u64 = 2000;
 /// A killed process that still holds its lock after this long is stuck in the kernel.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the PID of the command that started the supervisor.
 const STARTER: &str = "STEAD_STARTER";
 /// A marker file next to the lock that records a pending stop. It is ignored while the lock is free.
 const ENDING: &str = "ending";
-const GLANCE: Duration = Duration::from_millis(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// How to stop a supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum StopMode {
     /// Shut down gracefully.
     Stop,
     /// Stop immediately.
     Kill,
 }
 
-impl End {
-    fn word(self) -> &'static str {
+impl StopMode {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Stop => "stop",
             Self::Kill => "kill",
@@ -68,14 +68,14 @@ pub enum DaemonError {
     },
     /// The supervisor exited before it was ready.
     #[error("the supervisor in {} exited during startup ({status}): {log}", .path.display())]
-    EndedEarly {
+    ExitedEarly {
         path: PathBuf,
         status: String,
         /// The end of the supervisor's log.
         log: String,
     },
     #[error("the supervisor in {} did not start within {seconds} s: {log}", .path.display())]
-    NotUp {
+    StartTimeout {
         path: PathBuf,
         seconds: u64,
         /// The end of the supervisor's log.
@@ -90,7 +90,7 @@ pub enum DaemonError {
     },
     /// The supervisor survived SIGKILL.
     #[error("supervisor {pid} in {} did not exit after SIGKILL", .path.display())]
-    DoesNotEnd {
+    Unkillable {
         path: PathBuf,
         pid: i32,
     },
@@ -108,7 +108,7 @@ pub(crate) fn start(
     exe: &Path,
     args: &[&OsStr],
     dir: &Path,
-    patience: Duration,
+    timeout: Duration,
     is_up: impl Fn(i32) -> bool,
 ) -> Result<i32, DaemonError> {
     let prepare = |source| DaemonError::Prepare { path: dir.to_owned(), source };
@@ -117,9 +117,9 @@ pub(crate) fn start(
         _ => {}
     }
     let log_path = dir.join("supervisor.log");
-    RotatingLog::open(log_path.clone(), MAX_LOG_BYTES).and_then(|mut l| l.turn_if_full()).map_err(prepare)?;
+    RotatingLog::open(log_path.clone(), MAX_LOG_BYTES).and_then(|mut l| l.rotate_if_full()).map_err(prepare)?;
     let log = File::options().append(true).create(true).open(&log_path).map_err(prepare)?;
-    let said_before = log.metadata().map_err(prepare)?.len();
+    let log_start = log.metadata().map_err(prepare)?.len();
     let mut command = Command::new(exe);
     command
         .args(args)
@@ -130,13 +130,13 @@ pub(crate) fn start(
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(prepare)?)
         .stderr(log);
-    sys::keep_inherited_descriptors();
+    sys::close_inherited_on_exec();
     let mut child = command.spawn().map_err(|source| DaemonError::Run { exe: exe.to_owned(), source })?;
     let pid = child.id() as i32;
-    let deadline = Instant::now() + patience;
-    let said = || {
+    let deadline = Instant::now() + timeout;
+    let log_tail = || {
         let len = log_path.metadata().map_or(0, |m| m.len());
-        files::tail(&log_path, len.saturating_sub(said_before).min(TAIL_BYTES))
+        files::tail(&log_path, len.saturating_sub(log_start).min(TAIL_BYTES))
     };
     loop {
         if is_up(pid) {
@@ -144,15 +144,15 @@ pub(crate) fn start(
         }
         if let Ok(Some(status)) = child.try_wait() {
             let (path, status) = (dir.to_owned(), status.to_string());
-            return Err(DaemonError::EndedEarly { path, status, log: said() });
+            return Err(DaemonError::ExitedEarly { path, status, log: log_tail() });
         }
         if Instant::now() > deadline {
-            let error = DaemonError::NotUp { path: dir.to_owned(), seconds: patience.as_secs(), log: said() };
+            let error = DaemonError::StartTimeout { path: dir.to_owned(), seconds: timeout.as_secs(), log: log_tail() };
             let _ = child.kill();
             let _ = child.wait();
             return Err(error);
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     // Reap the child in the background, because the caller may keep running.
     let reap = move || drop(child.wait());
@@ -177,7 +177,7 @@ pub(crate) fn hold(dir: &Path, tied: bool) -> io::Result<Option<Lock>> {
             return Err(io::Error::other("the command that started this process has exited"));
         }
     }
-    let lock = Lock::take(&dir.join("lock"), files::LOCK_PATIENCE)?;
+    let lock = Lock::take(&dir.join("lock"), files::LOCK_TIMEOUT)?;
     if lock.is_some() {
         set_parent_process_death_signal(tied.then_some(Signal::TERM))?;
         if tied && getppid() != starter {
@@ -198,26 +198,26 @@ pub(crate) fn has_starter() -> bool {
 
 /// Records that the holder of `<dir>/lock` is about to be stopped. If the command is killed before the stop completes,
 /// the next command sees the marker and does not rely on that supervisor.
-pub(crate) fn announce_end(dir: &Path, how: End) -> io::Result<()> {
+pub(crate) fn mark_stopping(dir: &Path, how: StopMode) -> io::Result<()> {
     if !files::is_supervised(dir) {
         return Ok(());
     }
-    files::write(&dir.join(ENDING), how.word().as_bytes(), Durability::Volatile)
+    files::write(&dir.join(ENDING), how.as_str().as_bytes(), Durability::Volatile)
 }
 
 /// Returns the pending stop of the holder of `<dir>/lock`, if any.
-pub(crate) fn announced_end(dir: &Path) -> Option<End> {
-    let said = fs::read(dir.join(ENDING)).ok()?;
-    Some(if said == End::Kill.word().as_bytes() { End::Kill } else { End::Stop })
+pub(crate) fn pending_stop(dir: &Path) -> Option<StopMode> {
+    let content = fs::read(dir.join(ENDING)).ok()?;
+    Some(if content == StopMode::Kill.as_str().as_bytes() { StopMode::Kill } else { StopMode::Stop })
 }
 
 /// Sends each signal in turn to the holder of `<dir>/lock`, waiting its timeout for the lock to be released. Sends
 /// SIGKILL last.
-pub(crate) fn end(dir: &Path, how: End, signals: &[(Signal, Duration)]) -> Result<(), DaemonError> {
+pub(crate) fn stop(dir: &Path, how: StopMode, signals: &[(Signal, Duration)]) -> Result<(), DaemonError> {
     Lock::is_held(&dir.join("lock")).map_err(|source| DaemonError::Lock { path: dir.to_owned(), source })?;
     // Stopping must work even when the disk is full.
-    let _ = announce_end(dir, how);
-    for (signal, patience) in signals.iter().copied().chain([(Signal::KILL, KILL_PATIENCE)]) {
+    let _ = mark_stopping(dir, how);
+    for (signal, patience) in signals.iter().copied().chain([(Signal::KILL, KILL_TIMEOUT)]) {
         let deadline = Instant::now() + patience;
         let mut told = None;
         while Instant::now() < deadline {
@@ -230,10 +230,10 @@ pub(crate) fn end(dir: &Path, how: End, signals: &[(Signal, Duration)]) -> Resul
                 }
                 told = Some(pid);
             }
-            thread::sleep(GLANCE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
-    Err(DaemonError::DoesNotEnd { path: dir.to_owned(), pid: files::supervisor(dir).unwrap_or_default() })
+    Err(DaemonError::Unkillable { path: dir.to_owned(), pid: files::supervisor(dir).unwrap_or_default() })
 }
 
 /// Kills the supervisors of all these directories concurrently and waits until their locks are released.
@@ -247,24 +247,24 @@ pub(crate) fn kill_all(dirs: &[&Path]) -> Vec<Result<(), DaemonError>> {
         let is_held = held(dir);
         if matches!(is_held, Ok(true)) {
             // Stopping must work even when the disk is full.
-            let _ = announce_end(dir, End::Kill);
+            let _ = mark_stopping(dir, StopMode::Kill);
             left.push(i);
         }
         results.push(is_held.map(drop));
     }
-    let deadline = Instant::now() + KILL_PATIENCE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     while !left.is_empty() {
         let holders = Holders::now();
         for pid in left.iter().filter_map(|i| Pid::from_raw(holders.of(dirs[*i])?)) {
             let _ = kill_process(pid, Signal::KILL);
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
         left.retain(|i| files::is_supervised(dirs[*i]));
         if Instant::now() > deadline {
             let holders = Holders::now();
             for i in left.drain(..) {
                 let pid = holders.of(dirs[i]).unwrap_or_default();
-                results[i] = Err(DaemonError::DoesNotEnd { path: dirs[i].to_owned(), pid });
+                results[i] = Err(DaemonError::Unkillable { path: dirs[i].to_owned(), pid });
             }
         }
     }
@@ -306,23 +306,23 @@ pub(crate) fn directories_of(cluster: &str) -> Vec<PathBuf> {
 /// versions) or `network run FILE`.
 fn supervised_by(arguments: &[u8]) -> Option<PathBuf> {
     let mut words = arguments.split(|b| *b == 0).skip(1);
-    let of_ours =
+    let is_supervisor =
         matches!((words.next()?, words.next()?), (b"machine", b"supervise" | b"run") | (b"network", b"run"));
-    of_ours.then(|| words.next()).flatten().map(|file| PathBuf::from(OsStr::from_bytes(file)))
+    is_supervisor.then(|| words.next()).flatten().map(|file| PathBuf::from(OsStr::from_bytes(file)))
 }
 
 /// Stops orphaned supervisors, which tear down what they supervise. Returns the PIDs that survive both `timeout` and
 /// SIGKILL.
-pub(crate) fn end_orphans(top: &Path, patience: Duration) -> Vec<i32> {
+pub(crate) fn stop_orphans(top: &Path, patience: Duration) -> Vec<i32> {
     // On SIGQUIT, a machine's supervisor kills its machine and a network's supervisor exits.
-    for (signal, patience) in [(Signal::QUIT, patience), (Signal::KILL, KILL_PATIENCE)] {
+    for (signal, patience) in [(Signal::QUIT, patience), (Signal::KILL, KILL_TIMEOUT)] {
         let found = orphans(top);
         for pid in found.iter().filter_map(|pid| Pid::from_raw(*pid)) {
             let _ = kill_process(pid, signal);
         }
         let deadline = Instant::now() + patience;
         while !orphans(top).is_empty() && Instant::now() < deadline {
-            thread::sleep(GLANCE * 10);
+            thread::sleep(POLL_INTERVAL * 10);
         }
     }
     orphans(top)
@@ -333,10 +333,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn supervisors_are_known_by_their_arguments() {
+    fn supervisors_are_recognised_by_their_arguments() {
         let file = |arguments: &str| supervised_by(arguments.replace(' ', "\0").as_bytes());
-        for verb in ["supervise", "run"] {
-            let supervisor = format!("stead machine {verb} /x/machine.json ");
+        for command in ["supervise", "run"] {
+            let supervisor = format!("stead machine {command} /x/machine.json ");
             assert_eq!(file(&supervisor), Some("/x/machine.json".into()));
         }
         assert_eq!(file("/bin/stead network run /x/network.json "), Some("/x/network.json".into()));

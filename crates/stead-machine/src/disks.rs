@@ -21,7 +21,7 @@ use stead_os::{
 use tempfile::NamedTempFile;
 
 /// How long the kernel may take to detach a loop device after its machine has exited.
-const LETTING_GO: Duration = Duration::from_secs(1);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The offset of the ext4 superblock, and its magic number (`s_magic` in fs/ext4/ext4.h).
 const SUPERBLOCK: u64 = 1024;
@@ -29,7 +29,7 @@ const EXT4_MAGIC: [u8; 2] = [0x53, 0xef];
 
 /// Creates a sparse disk file if it is missing. An existing file keeps its content and size.
 pub fn ensure_file(path: &Path, size: Bytes) -> Result<(), PathError> {
-    let make = || -> io::Result<()> {
+    let create = || -> io::Result<()> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
         // An empty file is either new or left by an interrupted creation.
@@ -38,7 +38,7 @@ pub fn ensure_file(path: &Path, size: Bytes) -> Result<(), PathError> {
         }
         Ok(())
     };
-    make().at("create disk", path)
+    create().at("create disk", path)
 }
 
 /// Returns the UUID (`s_uuid`) of the ext4 filesystem in a file, or `None` if the file has no such filesystem.
@@ -55,7 +55,7 @@ pub fn may_keep(path: &Path, label: &str) -> bool {
         Err(e) => return e.kind() == io::ErrorKind::NotFound && path.symlink_metadata().is_err(),
         Ok(file) => file,
     };
-    if !file.metadata().is_ok_and(|about| about.is_file()) {
+    if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
         return false;
     }
     if matches!(rustix::fs::seek(&file, SeekFrom::Data(0)), Err(Errno::NXIO)) {
@@ -74,7 +74,7 @@ pub fn may_keep(path: &Path, label: &str) -> bool {
 ///
 /// If `mkfs.ext4` fails on the host, the file stays blank and the machine formats it.
 pub fn ensure_filesystem(path: &Path, size: Bytes, label: &str, id: [u8; 16]) -> Result<(), PathError> {
-    let has_content = |path: &Path| path.metadata().is_ok_and(|about| about.len() > 0);
+    let has_content = |path: &Path| path.metadata().is_ok_and(|metadata| metadata.len() > 0);
     if has_content(path) {
         return Ok(());
     }
@@ -138,13 +138,13 @@ fn lock_drive(path: &Path) -> io::Result<File> {
 /// Returns the loop device that `file` is attached to, if any. Waits briefly first, because a machine that just exited
 /// may still be detaching it.
 pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
-    let until = Instant::now() + LETTING_GO;
+    let until = Instant::now() + DETACH_TIMEOUT;
     loop {
         let found = loops::find(file).ok()?.into_iter().next()?;
         if Instant::now() > until {
             return Some(found.device);
         }
-        thread::sleep(LETTING_GO / 50);
+        thread::sleep(DETACH_TIMEOUT / 50);
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_made_once_and_kept() {
+    fn existing_disk_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("d.img");
         ensure_file(&disk, Bytes::mib(1)).unwrap();

@@ -8,7 +8,7 @@ use crate::{
 };
 use serde::Serialize;
 use std::{borrow::Cow, path::Path};
-use stead_model::{Bytes, GoVersion, cluster::Backend, go::SHIPPED_RECIPES_NEED};
+use stead_model::{Bytes, GoVersion, cluster::Backend, go::MIN_FOR_BUILT_IN_RECIPES};
 
 /// The result of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -33,10 +33,10 @@ pub struct Check {
 }
 
 /// A program that Stead runs on the host.
-struct Wanted {
+struct ToolRequirement {
     tool: Tool,
     /// The consequence of not having the program.
-    without: Cow<'static, str>,
+    impact: Cow<'static, str>,
     /// The verdict if the program is missing.
     verdict: Verdict,
 }
@@ -54,20 +54,20 @@ const TOOLS: [(&str, &str, &str, Verdict); 8] = [
 ];
 
 /// Returns all required programs, including those of the backends.
-fn tools() -> impl Iterator<Item = Wanted> {
-    let own = TOOLS.iter().map(|&(name, package, without, verdict)| Wanted {
+fn tools() -> impl Iterator<Item = ToolRequirement> {
+    let own = TOOLS.iter().map(|&(name, package, impact, verdict)| ToolRequirement {
         tool: Tool { name, package: Some(package) },
-        without: without.into(),
+        impact: impact.into(),
         verdict,
     });
-    let of_backends = ALL.iter().flat_map(|b| {
-        backend::tools(*b).iter().map(move |tool| Wanted {
+    let backends = ALL.iter().flat_map(|b| {
+        backend::tools(*b).iter().map(move |tool| ToolRequirement {
             tool: *tool,
-            without: format!("backend {b} does not work").into(),
+            impact: format!("backend {b} does not work").into(),
             verdict: Verdict::Warn,
         })
     });
-    own.chain(of_backends)
+    own.chain(backends)
 }
 
 /// Collects all host facts, including the slow ones. Free disk space is measured at `state_dir`.
@@ -87,9 +87,9 @@ const ENOUGH_MEMORY: Bytes = Bytes::gib(1);
 pub fn checks(facts: &HostFacts) -> Vec<Check> {
     let mut all = vec![root(facts), auto(facts)];
     // Omit opt-in backends that are not installed, so that users are not prompted to install them.
-    let concerns = |b: &&Backend| backend::concerns(**b, facts);
-    all.extend(ALL.iter().filter(concerns).map(|b| backend_check(facts, *b)));
-    all.extend(tools().filter_map(|wanted| tool_check(facts, &wanted)));
+    let is_relevant = |b: &&Backend| backend::is_relevant(**b, facts);
+    all.extend(ALL.iter().filter(is_relevant).map(|b| backend_check(facts, *b)));
+    all.extend(tools().filter_map(|required| tool_check(facts, &required)));
     all.extend([go(facts), kvm(facts), tun(facts), namespaces(facts), cgroups(facts), loops(facts)]);
     all.extend(filesystems(facts));
     all.extend([subids(facts), containers(facts.containers), disk(facts), memory(facts)]);
@@ -115,18 +115,18 @@ fn root(facts: &HostFacts) -> Check {
 
 fn auto(facts: &HostFacts) -> Check {
     let choice = backend::choose(facts);
-    let works = backend::obstacles(choice.backend, facts).is_empty();
-    let verdict = if works { Verdict::Ok } else { Verdict::Fail };
-    let detail = format!("auto selects {}: {}", choice.backend, choice.why);
+    let is_usable = backend::unmet_requirements(choice.backend, facts).is_empty();
+    let verdict = if is_usable { Verdict::Ok } else { Verdict::Fail };
+    let detail = format!("auto selects {}: {}", choice.backend, choice.reason);
     check("backend", verdict, detail, Some("meet the requirements of one of the backends below"))
 }
 
 fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
     let name = format!("backend {backend}");
-    let obstacles = backend::obstacles(backend, facts);
-    if !obstacles.is_empty() {
+    let unmet = backend::unmet_requirements(backend, facts);
+    if !unmet.is_empty() {
         let fix = "see the checks below for how to fix these";
-        return check(&name, Verdict::Warn, obstacles.join(", "), Some(fix));
+        return check(&name, Verdict::Warn, unmet.join(", "), Some(fix));
     }
     let detail = match backend::accelerator(backend, facts) {
         None => "works, using the host's kernel",
@@ -137,14 +137,14 @@ fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
 }
 
 /// Returns `None` for a program that has no Debian package. Its backend's check reports it instead.
-fn tool_check(facts: &HostFacts, wanted: &Wanted) -> Option<Check> {
-    let Tool { name, package } = wanted.tool;
+fn tool_check(facts: &HostFacts, required: &ToolRequirement) -> Option<Check> {
+    let Tool { name, package } = required.tool;
     let package = package?;
     Some(match facts.tools.get(name).and_then(Option::as_ref) {
         Some(path) => match facts.probed.get(name) {
-            Some(Probed { lacks, .. }) if !lacks.is_empty() => {
-                let fix = format!("install a newer or more complete build; {}", wanted.tool.source());
-                check(name, wanted.verdict, lacks.join(", "), Some(&fix))
+            Some(Probed { problems: lacks, .. }) if !lacks.is_empty() => {
+                let fix = format!("install a newer or more complete build; {}", required.tool.install_hint());
+                check(name, required.verdict, lacks.join(", "), Some(&fix))
             }
             Some(Probed { version, .. }) => {
                 check(name, Verdict::Ok, format!("{}, version {version}", path.display()), None)
@@ -153,8 +153,8 @@ fn tool_check(facts: &HostFacts, wanted: &Wanted) -> Option<Check> {
         },
         None => check(
             name,
-            wanted.verdict,
-            format!("not installed: {}", wanted.without),
+            required.verdict,
+            format!("not installed: {}", required.impact),
             Some(&format!("apt-get install {package}")),
         ),
     })
@@ -162,7 +162,7 @@ fn tool_check(facts: &HostFacts, wanted: &Wanted) -> Option<Check> {
 
 /// Checks Go, which is needed only for recipes that build programs from Go modules.
 fn go(facts: &HostFacts) -> Check {
-    let needed = SHIPPED_RECIPES_NEED;
+    let needed = MIN_FOR_BUILT_IN_RECIPES;
     let fix = format!(
         "install Go {needed} or newer and put it first in PATH (apt-get install golang-go, if your release \
          has that version)"
@@ -183,17 +183,17 @@ fn go(facts: &HostFacts) -> Check {
 
 fn kvm(facts: &HostFacts) -> Check {
     let (verdict, detail, fix) = match (facts.kvm, &facts.cpu_virtualisation) {
-        (Device::Opens, Some(flag)) => {
+        (Device::Accessible, Some(flag)) => {
             (Verdict::Ok, format!("/dev/kvm is accessible and the CPU supports {flag}"), None)
         }
-        (Device::Opens, None) => (
+        (Device::Accessible, None) => (
             Verdict::Warn,
             "/dev/kvm is accessible, but the CPU supports neither vmx nor svm, so KVM guests would never \
              run; qemu will use emulation"
                 .to_owned(),
             Some("if this host is a VM, enable nested virtualisation on its hypervisor"),
         ),
-        (Device::Refused, _) => {
+        (Device::Inaccessible, _) => {
             (Verdict::Warn, "cannot open /dev/kvm".to_owned(), Some("run stead as root, or add your user to the kvm group"))
         }
         (Device::Missing, Some(flag)) => (
@@ -212,8 +212,8 @@ fn kvm(facts: &HostFacts) -> Check {
 
 fn tun(facts: &HostFacts) -> Check {
     match facts.tun {
-        Device::Opens => check("tun", Verdict::Ok, "/dev/net/tun is accessible", None),
-        Device::Refused => check(
+        Device::Accessible => check("tun", Verdict::Ok, "/dev/net/tun is accessible", None),
+        Device::Inaccessible => check(
             "tun",
             Verdict::Warn,
             "cannot open /dev/net/tun: qemu machines will have no network",
@@ -271,7 +271,7 @@ fn cgroups(facts: &HostFacts) -> Check {
 
 fn loops(facts: &HostFacts) -> Check {
     match facts.loop_control {
-        Device::Opens => check("loop devices", Verdict::Ok, "/dev/loop-control is accessible", None),
+        Device::Accessible => check("loop devices", Verdict::Ok, "/dev/loop-control is accessible", None),
         _ => check(
             "loop devices",
             Verdict::Warn,
@@ -289,12 +289,12 @@ fn filesystems(facts: &HostFacts) -> Vec<Check> {
         ("btrfs", "engines in namespace machines cannot create a btrfs pool on their storage disk"),
     ]
     .into_iter()
-    .map(|(name, without)| match facts.filesystems.contains(name) {
+    .map(|(name, impact)| match facts.filesystems.contains(name) {
         true => check(name, Verdict::Ok, format!("supported by kernel {}", facts.kernel), None),
         false => check(
             name,
             Verdict::Warn,
-            format!("not supported by kernel {}: {without}", facts.kernel),
+            format!("not supported by kernel {}: {impact}", facts.kernel),
             Some(&format!("modprobe {name}, or boot a kernel that supports it")),
         ),
     })
@@ -318,10 +318,10 @@ fn subids(facts: &HostFacts) -> Check {
 }
 
 /// Evaluates [`HostFacts::containers`].
-pub fn containers(room: u64) -> Check {
+pub fn containers(capacity: u64) -> Check {
     let detail =
-        format!("the kernel's per-user limits allow about {room} more system containers");
-    let verdict = if room >= ENOUGH_CONTAINERS { Verdict::Ok } else { Verdict::Warn };
+        format!("the kernel's per-user limits allow about {capacity} more system containers");
+    let verdict = if capacity >= ENOUGH_CONTAINERS { Verdict::Ok } else { Verdict::Warn };
     check(
         "containers",
         verdict,
@@ -362,10 +362,10 @@ fn memory(facts: &HostFacts) -> Check {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::tests::well as well_for_backends;
+    use crate::backend::tests::healthy_host as well_for_backends;
 
     /// Returns the facts of a host that passes every check.
-    fn well() -> HostFacts {
+    fn healthy_host() -> HostFacts {
         let mut facts = well_for_backends();
         facts.tools = tools().map(|t| (t.tool.name.to_owned(), Some("/bin/x".into()))).collect();
         facts
@@ -376,14 +376,14 @@ mod tests {
     }
 
     #[test]
-    fn a_good_host_has_nothing_to_fix() {
-        for c in checks(&well()) {
+    fn healthy_host_needs_no_fixes() {
+        for c in checks(&healthy_host()) {
             assert_eq!((c.ok, &c.fix), (Verdict::Ok, &None), "{c:?}");
         }
     }
 
     #[test]
-    fn a_bare_host_gets_every_fix() {
+    fn empty_host_gets_a_fix_for_every_check() {
         let all = checks(&HostFacts::default());
         for c in &all {
             assert!(c.ok != Verdict::Ok && c.fix.is_some(), "{c:?}");
@@ -392,9 +392,9 @@ mod tests {
     }
 
     #[test]
-    fn a_go_that_is_missing_or_too_old_is_named() {
+    fn missing_or_outdated_go_is_reported() {
         let of = |go: Option<&str>| {
-            let all = checks(&HostFacts { go: go.map(str::to_owned), ..well() });
+            let all = checks(&HostFacts { go: go.map(str::to_owned), ..healthy_host() });
             let Check { ok, detail, fix, .. } = find(&all, "go").clone();
             (ok, detail, fix.is_some())
         };
@@ -405,16 +405,16 @@ mod tests {
     }
 
     #[test]
-    fn what_a_program_lacks_is_named() {
-        let old = Probed { version: "6.2.0".into(), lacks: vec!["too old".into()] };
-        let all = checks(&HostFacts { probed: [("qemu-system-x86_64", old)].into(), ..well() });
+    fn missing_program_features_are_reported() {
+        let old = Probed { version: "6.2.0".into(), problems: vec!["too old".into()] };
+        let all = checks(&HostFacts { probed: [("qemu-system-x86_64", old)].into(), ..healthy_host() });
         let Check { ok, detail, .. } = find(&all, "qemu-system-x86_64");
         assert_eq!((*ok, detail.as_str()), (Verdict::Warn, "too old"));
     }
 
     #[test]
-    fn little_room_for_containers_is_a_warning() {
-        let all = checks(&HostFacts { containers: 8, ..well() });
+    fn low_container_capacity_is_a_warning() {
+        let all = checks(&HostFacts { containers: 8, ..healthy_host() });
         let Check { ok, detail, fix, .. } = find(&all, "containers");
         assert!(*ok == Verdict::Warn && detail.contains("about 8 more system containers"), "{detail}");
         assert!(
@@ -423,8 +423,8 @@ mod tests {
     }
 
     #[test]
-    fn a_kvm_device_alone_proves_nothing() {
-        let facts = HostFacts { cpu_virtualisation: None, ..well() };
+    fn kvm_device_without_cpu_support_is_a_warning() {
+        let facts = HostFacts { cpu_virtualisation: None, ..healthy_host() };
         assert!(!facts.kvm_works());
         let all = checks(&facts);
         assert_eq!(find(&all, "kvm").ok, Verdict::Warn);

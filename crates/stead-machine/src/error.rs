@@ -8,7 +8,7 @@ use stead_os::PathError;
 impl Failure for MachineError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Spec { .. } | Self::Unable { .. } => FailureKind::BadInput,
+            Self::Spec { .. } | Self::Unsupported { .. } => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }
     }
@@ -19,7 +19,7 @@ impl Failure for MachineError {
 pub enum MachineError {
     /// Another supervisor holds the lock.
     #[error("the machine in {} is already running", .0.display())]
-    AlreadyRuns(PathBuf),
+    AlreadyRunning(PathBuf),
     #[error(transparent)]
     Path(#[from] PathError),
     #[error(transparent)]
@@ -81,30 +81,30 @@ pub enum MachineError {
         source: io::Error,
     },
     /// The spec lacks a setting that the backend requires, or uses one that it does not support.
-    #[error("cannot run machine {name} on the {backend} backend: {why}")]
+    #[error("cannot run machine {name} on the {backend} backend: {reason}")]
     Spec {
         name: String,
         backend: Backend,
-        why: String,
+        reason: String,
     },
     /// The backend does not support the requested operation.
-    #[error("the {backend} backend cannot {what}")]
-    Unable {
+    #[error("the {backend} backend cannot {operation}")]
+    Unsupported {
         backend: Backend,
         /// The operation, as a verb phrase.
-        what: &'static str,
+        operation: &'static str,
     },
-    #[error("{} is not installed; {}", .0.name, .0.source())]
+    #[error("{} is not installed; {}", .0.name, .0.install_hint())]
     Missing(Tool),
     #[error("the kernel of machine {name} panicked")]
     Panicked {
         name: String,
     },
     /// The machine exited without powering off or rebooting.
-    #[error("machine {name} crashed: {why}; last console output: {console}")]
+    #[error("machine {name} crashed: {reason}; last console output: {console}")]
     Crashed {
         name: String,
-        why: String,
+        reason: String,
         /// The end of the console log.
         console: String,
     },

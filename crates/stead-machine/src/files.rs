@@ -14,7 +14,7 @@ pub(crate) use stead_files::{Durability, Lock, private_dir, write, write_json};
 use stead_model::format::Stored;
 
 /// How long a supervisor tries to take its lock. A process that merely tests the lock holds it for microseconds.
-pub(crate) const LOCK_PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether a supervisor holds `<dir>/lock`. An unreadable lock counts as held, so that a machine that may be
 /// running is never started twice or treated as stopped.
@@ -47,8 +47,8 @@ impl Holders {
                 // Every version of the file has this key.
                 let state: serde_json::Value =
                     serde_json::from_slice(&fs::read(dir.join("state.json")).ok()?).ok()?;
-                let said = state.get("supervisor_pid")?.as_i64()? as i32;
-                several.iter().copied().find(|pid| *pid == said)
+                let recorded = state.get("supervisor_pid")?.as_i64()? as i32;
+                several.iter().copied().find(|pid| *pid == recorded)
             }
         }
     }
@@ -100,7 +100,7 @@ impl RotatingLog {
         Ok(Self { path, file, written, max })
     }
 
-    pub(crate) fn turn_if_full(&mut self) -> io::Result<()> {
+    pub(crate) fn rotate_if_full(&mut self) -> io::Result<()> {
         if self.written < self.max {
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl RotatingLog {
 
 impl Write for RotatingLog {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        self.turn_if_full()?;
+        self.rotate_if_full()?;
         let n = self.file.write(buf)?;
         self.written += n as u64;
         Ok(n)
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_supervisor_is_known_by_its_lock() {
+    fn supervisor_is_identified_by_its_lock() {
         let dir = tempfile::tempdir().unwrap();
         assert!(!is_supervised(dir.path()) && supervisor(dir.path()).is_none());
         let held = Lock::take(&dir.path().join("lock"), Duration::ZERO).unwrap().unwrap();

@@ -23,7 +23,7 @@ pub(crate) trait Guest {
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit>;
     /// Requests a graceful shutdown. This is called only once, so implementations must repeat the request if the guest
     /// could miss it.
-    fn ask_to_end(&self);
+    fn request_shutdown(&self);
     /// Stops the guest immediately.
     fn kill(&self);
     /// Returns a channel that reports why the guest is temporarily unavailable. Local guests run until they exit, so

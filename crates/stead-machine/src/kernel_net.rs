@@ -19,9 +19,9 @@ use stead_model::MacAddress;
 use stead_os::{CommandError, PathContext, PathError, Program};
 
 /// The machine's egress tap. It uses the same addresses as passt's network.
-pub const WAY: &str = "node-way";
+pub const EGRESS_TAP: &str = "node-way";
 /// The machine's tap on the LAN.
-pub const LAN: &str = "node-lan";
+pub const LAN_TAP: &str = "node-lan";
 const BRIDGE: &str = "lan";
 /// The VXLAN device that connects the LAN to its peers.
 const TUNNELS: &str = "lan-peers";
@@ -51,38 +51,38 @@ pub enum KernelNetError {
     Path(#[from] PathError),
 }
 
-const FORWARDS: &str = "/proc/sys/net/ipv4/ip_forward";
+const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Describes each requirement of kernel networking that this network namespace does not meet. Blocks.
-pub fn obstacles() -> Vec<String> {
-    let mut obstacles = Vec::new();
-    if !forwards() && rustix::fs::access(FORWARDS, rustix::fs::Access::WRITE_OK).is_err() {
-        obstacles.push(
+pub fn unmet_requirements() -> Vec<String> {
+    let mut unmet = Vec::new();
+    if !is_forwarding() && rustix::fs::access(IP_FORWARD, rustix::fs::Access::WRITE_OK).is_err() {
+        unmet.push(
             "IP forwarding is disabled: set the sysctl net.ipv4.ip_forward in the pod's securityContext"
                 .to_owned(),
         );
     }
     if stead_os::command::find("nft").is_none() {
-        obstacles.push("nft is not installed in the image".to_owned());
+        unmet.push("nft is not installed in the image".to_owned());
     }
-    obstacles
+    unmet
 }
 
-fn forwards() -> bool {
-    fs::read_to_string(FORWARDS).is_ok_and(|text| text.trim() == "1")
+fn is_forwarding() -> bool {
+    fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
 }
 
 /// Creates the machine's taps, bridge, VXLAN device and NAT rules, replacing any left by an earlier container of the
 /// pod. Returns the LAN's MTU. Blocks.
 ///
 /// `port` is the UDP port for VXLAN, and `published` lists the ports to forward to the machine.
-pub fn make(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
+pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
     // Install the filter first, so that no unknown host can send frames in the meantime.
     nft(&peer_rules(port, &BTreeSet::new()))?;
     nft(&rules(published, resolver()))?;
-    for name in [WAY, LAN] {
+    for name in [EGRESS_TAP, LAN_TAP] {
         links::open_tap(name)
-            .and_then(|tap| sys::keep_tap(&tap))
+            .and_then(|tap| sys::persist_tap(&tap))
             .map_err(|source| KernelNetError::Tap { name, source })?;
     }
     let gateway = Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1);
@@ -92,21 +92,21 @@ pub fn make(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
         });
         let routed = links.default_route_mtu().await?.and_then(|mtu| u16::try_from(mtu).ok());
         let mtu = outer.chain(routed).min().unwrap_or(MTU).saturating_sub(OVERHEAD);
-        links.add_address_to(WAY, gateway.into()).await?;
-        links.up(WAY).await?;
+        links.add_address_to(EGRESS_TAP, gateway.into()).await?;
+        links.up(EGRESS_TAP).await?;
         links.ensure_bridge(BRIDGE, MacAddress([2, 0, 0, 0, 0, 1]), mtu, &[]).await?;
-        links.attach(LAN, BRIDGE, mtu).await?;
+        links.attach(LAN_TAP, BRIDGE, mtu).await?;
         links.add_vxlan(TUNNELS, VNI, port, mtu, BRIDGE).await?;
         Ok(mtu)
     })?;
-    if !forwards() {
-        fs::write(FORWARDS, "1").at("write", Path::new(FORWARDS))?;
+    if !is_forwarding() {
+        fs::write(IP_FORWARD, "1").at("write", Path::new(IP_FORWARD))?;
     }
     Ok(mtu)
 }
 
 /// Returns the MTU of the egress tap for a LAN with MTU `lan`, or `None` if the standard MTU works.
-pub fn way_mtu(lan: u16) -> Option<u16> {
+pub fn egress_mtu(lan: u16) -> Option<u16> {
     Some(lan.saturating_add(OVERHEAD)).filter(|mtu| *mtu < MTU)
 }
 
@@ -142,36 +142,36 @@ fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
     let ports: Vec<String> = published.iter().map(u16::to_string).collect();
     let ports = ports.join(", ");
     let names = resolver.map_or(String::new(), |resolver| {
-        let asked = uplink::RESOLVER;
+        let virtual_resolver = uplink::RESOLVER;
         format!(
-            "iifname \"{WAY}\" ip daddr {asked} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}; "
+            "iifname \"{EGRESS_TAP}\" ip daddr {virtual_resolver} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}; "
         )
     });
     format!(
         "table inet node {{ }}; delete table inet node; table inet node {{ \
          chain in {{ type nat hook prerouting priority dstnat; \
-         {names}iifname != \"{WAY}\" fib daddr type local tcp dport {{ {ports} }} dnat ip to {machine}; }}; \
-         chain out {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{WAY}\" masquerade; }}; \
+         {names}iifname != \"{EGRESS_TAP}\" fib daddr type local tcp dport {{ {ports} }} dnat ip to {machine}; }}; \
+         chain out {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{EGRESS_TAP}\" masquerade; }}; \
          chain through {{ type filter hook forward priority filter; \
-         oifname \"{WAY}\" ct state new ct status & dnat == 0 drop; }}; }}"
+         oifname \"{EGRESS_TAP}\" ct state new ct status & dnat == 0 drop; }}; }}"
     )
 }
 
 /// Returns nftables rules that accept VXLAN packets only from `peers`.
 fn peer_rules(port: u16, peers: &BTreeSet<IpAddr>) -> String {
-    let of = |is_v4: bool, word: &str| {
+    let accept = |is_v4: bool, family: &str| {
         let all: Vec<String> =
             peers.iter().filter(|peer| peer.is_ipv4() == is_v4).map(IpAddr::to_string).collect();
         match all.is_empty() {
             true => String::new(),
-            false => format!("udp dport {port} {word} saddr {{ {} }} accept; ", all.join(", ")),
+            false => format!("udp dport {port} {family} saddr {{ {} }} accept; ", all.join(", ")),
         }
     };
     format!(
         "table inet peers {{ }}; delete table inet peers; table inet peers {{ \
          chain in {{ type filter hook input priority filter; {}{}udp dport {port} drop; }}; }}",
-        of(true, "ip"),
-        of(false, "ip6")
+        accept(true, "ip"),
+        accept(false, "ip6")
     )
 }
 
@@ -180,9 +180,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strangers_are_dropped() {
-        let nobody = peer_rules(8485, &BTreeSet::new());
-        assert!(!nobody.contains("accept") && nobody.contains("udp dport 8485 drop"), "{nobody}");
+    fn unknown_peers_are_dropped() {
+        let no_peers = peer_rules(8485, &BTreeSet::new());
+        assert!(!no_peers.contains("accept") && no_peers.contains("udp dport 8485 drop"), "{no_peers}");
         let peers = ["10.0.0.1", "10.0.0.2", "fd00::1"].map(|peer| peer.parse().unwrap()).into();
         let rules = peer_rules(8485, &peers);
         assert!(rules.contains("ip saddr { 10.0.0.1, 10.0.0.2 } accept"), "{rules}");

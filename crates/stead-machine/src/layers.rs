@@ -123,7 +123,7 @@ pub fn unmount_all(dir: &Path) -> Result<(), TeardownError> {
     unmount(dir, |_| true)
 }
 
-fn unmount(dir: &Path, goes: impl Fn(&str) -> bool) -> Result<(), TeardownError> {
+fn unmount(dir: &Path, selected: impl Fn(&str) -> bool) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     let Ok(dir) = dir.canonicalize() else { return Ok(()) };
     let directory = |source| LayerError::Directory { path: dir.clone(), source };
@@ -133,19 +133,19 @@ fn unmount(dir: &Path, goes: impl Fn(&str) -> bool) -> Result<(), TeardownError>
         Ok((_lock, mounts)) => {
             let points: Vec<PathBuf> =
                 mounts.into_iter().rev().map(|m| m.at).filter(|at| at.parent() == Some(&*dir)).collect();
-            for at in points.iter().filter(|at| goes(&name(at))) {
-                failures.note(detach(at).map_err(|source| LayerError::Unmount { at: at.clone(), source }));
+            for at in points.iter().filter(|at| selected(&name(at))) {
+                failures.record(detach(at).map_err(|source| LayerError::Unmount { at: at.clone(), source }));
             }
         }
-        Err(e) => failures.note(Err(e)),
+        Err(e) => failures.record(Err(e)),
     }
     match fs::read_dir(&dir) {
         Ok(entries) => {
-            for at in entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.is_dir() && goes(&name(p))) {
-                failures.note(fs::remove_dir(&at).map_err(|source| LayerError::Unmount { at, source }));
+            for at in entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.is_dir() && selected(&name(p))) {
+                failures.record(fs::remove_dir(&at).map_err(|source| LayerError::Unmount { at, source }));
             }
         }
-        Err(e) => failures.note(Err(directory(e))),
+        Err(e) => failures.record(Err(directory(e))),
     }
     failures.into_result()
 }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_layer_is_named() {
+    fn error_names_the_missing_layer() {
         let dir = tempfile::tempdir().unwrap();
         let error = mount_all(dir.path(), &[dir.path().join("gone")]).unwrap_err();
         assert!(error.to_string().starts_with("cannot read layer") && error.to_string().ends_with("gone"));

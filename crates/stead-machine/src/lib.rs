@@ -39,7 +39,7 @@ mod wire;
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
     pub use crate::{
-        backend::firecracker::client::refusal as firecracker_refusal,
+        backend::firecracker::client::error_message as firecracker_refusal,
         metadata::http::Service as MetadataService,
     };
 }

@@ -16,7 +16,7 @@ use std::{
 use stead_model::NodeName;
 
 /// The maximum number of attempts to open a busy tap. Its previous owner may just have been killed.
-const TAP_TRIES: u32 = 100;
+const MAX_TAP_ATTEMPTS: u32 = 100;
 
 /// The kind of device on the host side of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +87,7 @@ pub(crate) fn open_idle_tap() -> io::Result<OwnedFd> {
 }
 
 /// Creates a persistent tap on a bridge in a cluster's namespace, for a program that opens it by name.
-pub(crate) fn keep_bridged_tap(
+pub(crate) fn create_persistent_tap(
     machine: &str,
     tap: &str,
     bridge: &str,
@@ -95,7 +95,7 @@ pub(crate) fn keep_bridged_tap(
     netns: &str,
 ) -> Result<(), MachineError> {
     let open = open_bridged_tap(machine, tap, bridge, mtu, netns)?;
-    sys::keep_tap(&open).map_err(MachineError::start(machine))
+    sys::persist_tap(&open).map_err(MachineError::start(machine))
 }
 
 /// Opens a tap by name, retrying while it is busy.
@@ -103,7 +103,7 @@ pub(crate) fn open_tap(name: &str) -> io::Result<OwnedFd> {
     let mut tries = 0;
     loop {
         match sys::open_tap(name) {
-            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && tries < TAP_TRIES => {
+            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && tries < MAX_TAP_ATTEMPTS => {
                 tries += 1;
                 std::thread::sleep(Duration::from_millis(10));
             }

@@ -25,7 +25,7 @@ use std::{
 use stead_model::MacAddress;
 
 /// The all-zeros MAC address, which marks a VXLAN device's default (flood) destinations.
-const EVERYBODY: [u8; 6] = [0; 6];
+const FLOOD_MAC: [u8; 6] = [0; 6];
 
 /// A failed netlink request.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +70,7 @@ pub(crate) fn with<T: Send>(
     ns: Option<BorrowedFd<'_>>,
     work: impl AsyncFnOnce(Links) -> Result<T> + Send,
 ) -> Result<T> {
-    let answer = netns::on_thread(|| {
+    let result = netns::on_thread(|| {
         if let Some(ns) = ns {
             netns::enter(ns)?;
         }
@@ -78,12 +78,12 @@ pub(crate) fn with<T: Send>(
         runtime.block_on(async {
             let (connection, handle, _) = rtnetlink::new_connection()?;
             let connection = tokio::spawn(connection);
-            let answer = work(Links(handle)).await;
+            let result = work(Links(handle)).await;
             connection.abort();
-            Ok(answer)
+            Ok(result)
         })
     });
-    answer.map_err(no_socket)?
+    result.map_err(no_socket)?
 }
 
 impl Links {
@@ -211,7 +211,7 @@ impl Links {
     pub(crate) async fn ensure_neighbours(
         &self,
         link: &str,
-        mut wanted: BTreeMap<IpAddr, MacAddress>,
+        mut desired: BTreeMap<IpAddr, MacAddress>,
     ) -> Result<()> {
         let index = self.index(link).await?;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
@@ -224,20 +224,20 @@ impl Links {
                 .try_collect()
                 .await
                 .map_err(failed("list", "neighbours"))?;
-            let ours = |m: &NeighbourMessage| {
+            let is_permanent = |m: &NeighbourMessage| {
                 m.header.ifindex == index && m.header.state == NeighbourState::Permanent
             };
-            for neighbour in found.into_iter().filter(ours) {
+            for neighbour in found.into_iter().filter(is_permanent) {
                 let Some((address, mac)) = neighbour_of(&neighbour) else { continue };
-                if wanted.get(&address).is_some_and(|w| w.0[..] == mac) {
-                    wanted.remove(&address);
+                if desired.get(&address).is_some_and(|w| w.0[..] == mac) {
+                    desired.remove(&address);
                 } else {
                     let removed = self.0.neighbours().del(neighbour).execute().await;
                     removed.map_err(failed("remove neighbour", address))?;
                 }
             }
         }
-        for (address, mac) in wanted {
+        for (address, mac) in desired {
             let request = self.0.neighbours().add(index, address).link_layer_address(&mac.0);
             request.replace().execute().await.map_err(failed("add neighbour", address))?;
         }
@@ -281,25 +281,25 @@ impl Links {
         mtu: u16,
         peer: VethPeer<'_>,
     ) -> Result<()> {
-        let mut there =
+        let mut peer_link =
             LinkUnspec::new_with_name(peer.name).mtu(u32::from(mtu)).setns_by_fd(peer.netns.as_raw_fd());
         if let Some(mac) = peer.mac {
-            there = there.address(mac.0.to_vec());
+            peer_link = peer_link.address(mac.0.to_vec());
         }
-        let mut here = LinkVeth::new(name, peer.name)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(there.build())))
+        let mut local_link = LinkVeth::new(name, peer.name)
+            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer_link.build())))
             .mtu(u32::from(mtu))
             .up();
         if let Some(bridge) = bridge {
-            here = here.controller(self.index(bridge).await?);
+            local_link = local_link.controller(self.index(bridge).await?);
         }
-        let pair = here.build();
-        let mut made = self.0.link().add(pair.clone()).execute().await;
-        if made.as_ref().is_err_and(|e| is(e, rustix::io::Errno::EXIST)) {
+        let pair = local_link.build();
+        let mut created = self.0.link().add(pair.clone()).execute().await;
+        if created.as_ref().is_err_and(|e| is(e, rustix::io::Errno::EXIST)) {
             self.delete(name).await?;
-            made = self.0.link().add(pair).execute().await;
+            created = self.0.link().add(pair).execute().await;
         }
-        made.map_err(failed("create veth", name))?;
+        created.map_err(failed("create veth", name))?;
         if let Some(mac) = peer.mac.filter(|_| bridge.is_some()) {
             // Add a static FDB entry. Until the bridge learns the address, it would flood the machine's traffic to all
             // ports.
@@ -338,7 +338,7 @@ impl Links {
             request.execute().try_collect().await.map_err(failed("list peers of", name))?;
         for entry in found.into_iter().filter(|entry| entry.header.ifindex == index) {
             // Learned entries expire on their own.
-            let Some((peer, _)) = neighbour_of(&entry).filter(|(_, mac)| mac[..] == EVERYBODY) else {
+            let Some((peer, _)) = neighbour_of(&entry).filter(|(_, mac)| mac[..] == FLOOD_MAC) else {
                 continue;
             };
             if !peers.remove(&peer) {
@@ -347,14 +347,14 @@ impl Links {
             }
         }
         for peer in peers {
-            let mut entry = self.0.neighbours().add_bridge(index, &EVERYBODY).destination(peer);
+            let mut entry = self.0.neighbours().add_bridge(index, &FLOOD_MAC).destination(peer);
             entry.message_mut().header.flags = NeighbourFlags::Own;
             let mut message =
                 NetlinkMessage::from(RouteNetlinkMessage::NewNeighbour(entry.message_mut().clone()));
             // Append, because the flood address has one entry per peer.
             message.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND;
-            let mut answers = self.0.clone().request(message).map_err(failed("connect", peer))?;
-            while let Some(answer) = answers.next().await {
+            let mut responses = self.0.clone().request(message).map_err(failed("connect", peer))?;
+            while let Some(answer) = responses.next().await {
                 if let NetlinkPayload::Error(e) = answer.payload {
                     return Err(failed("connect", peer)(e.to_io()));
                 }
@@ -380,7 +380,7 @@ impl Links {
     }
 
     /// Disables ARP on a link, so that this namespace does not reply there for its other addresses.
-    pub(crate) async fn without_arp(&self, name: &str) -> Result<()> {
+    pub(crate) async fn disable_arp(&self, name: &str) -> Result<()> {
         let message = LinkUnspec::new_with_index(self.index(name).await?).arp(false).build();
         self.0.link().change(message).execute().await.map_err(failed("disable ARP on", name))
     }
@@ -456,9 +456,9 @@ impl Links {
         let mut all = Vec::new();
         let v4 = RouteMessageBuilder::<Ipv4Addr>::new().build();
         let v6 = RouteMessageBuilder::<Ipv6Addr>::new().build();
-        for wanted in [v4, v6] {
+        for query in [v4, v6] {
             let found: Vec<RouteMessage> =
-                self.0.route().get(wanted).execute().try_collect().await.map_err(failed("list", "routes"))?;
+                self.0.route().get(query).execute().try_collect().await.map_err(failed("list", "routes"))?;
             all.extend(found);
         }
         Ok(all)

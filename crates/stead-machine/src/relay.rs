@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-const WAITING: i32 = 128;
+const BACKLOG: i32 = 128;
 /// The delay after a failed accept, for example when descriptors run out.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -28,13 +28,13 @@ const LINGER: Duration = Duration::from_secs(10);
 ///
 /// # Errors
 /// Fails if the port is in use, or if `only_v6` is set and the kernel has no IPv6.
-pub async fn relay(port: u16, only_v6: bool, there: SocketAddr) -> io::Result<()> {
+pub async fn relay(port: u16, only_v6: bool, target: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::from_std(open(port, only_v6)?)?;
     let mut carried = JoinSet::new();
     loop {
         tokio::select! {
             accepted = listener.accept(), if carried.len() < CONNECTIONS => match accepted {
-                Ok((here, _)) => drop(carried.spawn(carry(here, there))),
+                Ok((client, _)) => drop(carried.spawn(proxy(client, target))),
                 Err(_) => sleep(PAUSE).await,
             },
             Some(_) = carried.join_next() => {}
@@ -46,16 +46,16 @@ pub async fn relay(port: u16, only_v6: bool, there: SocketAddr) -> io::Result<()
 ///
 /// Engines reset a connection that they close with unread data, and passing that on would end all connections of a
 /// `kubectl port-forward` (kubernetes/kubernetes#111825).
-async fn carry(mut here: TcpStream, there: SocketAddr) -> io::Result<()> {
-    here.set_nodelay(true)?;
+async fn proxy(mut client: TcpStream, target: SocketAddr) -> io::Result<()> {
+    client.set_nodelay(true)?;
     let carried = async {
-        let mut there = TcpStream::connect(there).await?;
-        there.set_nodelay(true)?;
-        copy_bidirectional(&mut here, &mut there).await
+        let mut target = TcpStream::connect(target).await?;
+        target.set_nodelay(true)?;
+        copy_bidirectional(&mut client, &mut target).await
     };
     if carried.await.is_err() {
-        here.shutdown().await?;
-        timeout(LINGER, copy(&mut here, &mut sink())).await??;
+        client.shutdown().await?;
+        timeout(LINGER, copy(&mut client, &mut sink())).await??;
     }
     Ok(())
 }
@@ -78,7 +78,7 @@ pub fn open(port: u16, only_v6: bool) -> io::Result<std::net::TcpListener> {
     sockopt::set_ipv6_v6only(&socket, only_v6)?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     bind(&socket, &SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port))?;
-    listen(&socket, WAITING)?;
+    listen(&socket, BACKLOG)?;
     Ok(socket.into())
 }
 
@@ -93,7 +93,7 @@ mod tests {
         let listen = async || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let (front, server) = (listen().await, listen().await);
         let mut client = TcpStream::connect(front.local_addr().unwrap()).await.unwrap();
-        let carried = tokio::spawn(carry(front.accept().await.unwrap().0, server.local_addr().unwrap()));
+        let carried = tokio::spawn(proxy(front.accept().await.unwrap().0, server.local_addr().unwrap()));
         client.write_all(b"never read").await.unwrap();
         let (served, _) = server.accept().await.unwrap();
         served.peek(&mut [0]).await.unwrap();
@@ -106,26 +106,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_families_reach_what_listens_to_one() {
+    async fn ipv6_clients_reach_an_ipv4_server() {
         let own = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let there = own.local_addr().unwrap();
-        tokio::spawn(relay(there.port(), true, there));
+        let target = own.local_addr().unwrap();
+        tokio::spawn(relay(target.port(), true, target));
         tokio::spawn(async move {
             while let Ok((mut connection, _)) = own.accept().await {
                 connection.write_all(b"here").await.unwrap();
             }
         });
-        for address in [there.ip(), Ipv6Addr::LOCALHOST.into()] {
+        for address in [target.ip(), Ipv6Addr::LOCALHOST.into()] {
             let mut connection = loop {
-                match TcpStream::connect((address, there.port())).await {
+                match TcpStream::connect((address, target.port())).await {
                     Ok(connection) => break connection,
                     // The proxy is not listening yet.
                     Err(_) => sleep(Duration::from_millis(5)).await,
                 }
             };
-            let mut said = String::new();
-            connection.read_to_string(&mut said).await.unwrap();
-            assert_eq!(said, "here");
+            let mut received = String::new();
+            connection.read_to_string(&mut received).await.unwrap();
+            assert_eq!(received, "here");
         }
     }
 }

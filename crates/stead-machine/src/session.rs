@@ -31,11 +31,11 @@ const MARK: &str = "/run/stead/session";
 /// The subdirectories of `/run` that are private to a session.
 const PRIVATE: [&str; 2] = ["netns", "stead"];
 /// Creating the namespaces normally takes milliseconds. The margin is for overloaded hosts.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval for polling a session that is starting.
-const GLANCE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval at which the holder checks whether the session is still in use.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns whether this process is inside a rootless session.
 pub fn is_inside() -> bool {
@@ -53,13 +53,13 @@ pub fn join(exe: &Path, dir: &Path) -> io::Result<()> {
     if !files::is_supervised(dir) {
         start(exe, dir)?;
     }
-    let holder = made(dir)?;
-    let here = std::env::current_dir()?;
+    let holder = wait_for_holder(dir)?;
+    let cwd = std::env::current_dir()?;
     let holder = Pid::from_raw(holder).ok_or(io::ErrorKind::NotFound)?;
     let holder = pidfd_open(holder, PidfdFlags::empty())?;
     move_into_thread_name_spaces(holder.as_fd(), ThreadNameSpaceType::USER | ThreadNameSpaceType::MOUNT)?;
     // Entering a mount namespace resets the working directory to its root.
-    std::env::set_current_dir(here)
+    std::env::set_current_dir(cwd)
 }
 
 /// Starts the holder and waits until the session is ready.
@@ -70,27 +70,27 @@ fn start(exe: &Path, dir: &Path) -> io::Result<()> {
     command.arg("session").arg(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
     let cannot = |e: io::Error| io::Error::new(e.kind(), format!("cannot run {}: {e}", exe.display()));
     let mut child = command.spawn().map_err(cannot)?;
-    let deadline = Instant::now() + START_PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     while !state_file(dir).exists() {
         if child.try_wait()?.is_some() || Instant::now() > deadline {
             let _ = child.kill();
             let _ = child.wait();
             return Err(io::Error::other(files::tail(&log, 1000)));
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Waits until the session is ready and returns the holder's PID. The command that started the holder may have been
 /// killed before then.
-fn made(dir: &Path) -> io::Result<i32> {
-    let deadline = Instant::now() + START_PATIENCE;
+fn wait_for_holder(dir: &Path) -> io::Result<i32> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         match stead_files::read_json::<State>(&state_file(dir))? {
             Some(state) => return Ok(state.supervisor_pid),
             None if Instant::now() > deadline => return Err(io::ErrorKind::TimedOut.into()),
-            None => thread::sleep(GLANCE),
+            None => thread::sleep(POLL_INTERVAL),
         }
     }
 }
@@ -114,7 +114,7 @@ fn state_file(dir: &Path) -> PathBuf {
 pub fn hold(dir: &Path) -> io::Result<()> {
     let _ = setsid();
     std::env::set_current_dir("/")?;
-    let Some(_held) = Lock::take(&dir.join("lock"), files::LOCK_PATIENCE)? else {
+    let Some(_held) = Lock::take(&dir.join("lock"), files::LOCK_TIMEOUT)? else {
         return Err(io::Error::other("another process holds the session"));
     };
     let _ = fs::remove_file(state_file(dir));
@@ -130,9 +130,9 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     let state = State { supervisor_pid: std::process::id() as i32 };
     files::write_json(&state_file(dir), &state, Durability::Volatile)?;
     loop {
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(IDLE_CHECK_INTERVAL);
         if let Some(_nobody_joins) = Lock::take(&dir.join("joining"), Duration::ZERO)?
-            && is_alone()
+            && is_last_process()
         {
             return Ok(());
         }
@@ -153,8 +153,8 @@ fn own_run(staging: &Path) -> io::Result<()> {
         let _ = if kind.is_symlink() {
             rustix::fs::symlinkat(fs::read_link(&from)?, CWD, &to)
         } else {
-            let made = if kind.is_dir() { fs::create_dir(&to) } else { File::create(&to).map(drop) };
-            made.map_or(Ok(()), |()| mount_bind_recursive(&from, &to))
+            let created = if kind.is_dir() { fs::create_dir(&to) } else { File::create(&to).map(drop) };
+            created.map_or(Ok(()), |()| mount_bind_recursive(&from, &to))
         };
     }
     for name in PRIVATE {
@@ -166,7 +166,7 @@ fn own_run(staging: &Path) -> io::Result<()> {
 }
 
 /// Returns whether this is the only process in its user namespace.
-fn is_alone() -> bool {
+fn is_last_process() -> bool {
     let namespace = |process: &Path| fs::read_link(process.join("ns/user"));
     let Ok(own) = namespace(Path::new("/proc/self")) else { return false };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();

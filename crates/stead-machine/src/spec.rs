@@ -159,7 +159,7 @@ impl Stored for MachineState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absence {
     /// A message that describes the instance's state.
-    pub why: String,
+    #[serde(rename = "why")] pub reason: String,
     /// Whether the instance is simply stopped or rebooting, as opposed to being unreachable.
     pub is_off: bool,
 }

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holds_the_spec_and_how_to_boot() {
+    fn archive_holds_the_spec_and_boot_config() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("node.json"), "{}").unwrap();
         fs::create_dir(dir.path().join("sub")).unwrap();

@@ -24,7 +24,7 @@ use std::{
     process::Command,
     sync::Once,
 };
-use stead_os::cgroup::Entrance;
+use stead_os::cgroup::CgroupHandles;
 use tokio::io::unix::AsyncFd;
 
 /// Moves the calling thread, and the children it forks later, into new namespaces.
@@ -43,9 +43,9 @@ pub(crate) struct ChildSetup {
     /// Start a new session.
     pub new_session: bool,
     /// Block the signals that request termination.
-    pub deaf: bool,
+    pub block_termination: bool,
     /// The cgroups to join.
-    pub cgroups: Entrance,
+    pub cgroups: CgroupHandles,
     /// The namespaces to create, after joining the cgroups.
     pub unshare: Option<UnshareFlags>,
     /// The descriptors that the program inherits.
@@ -64,7 +64,7 @@ pub(crate) fn prepare(command: &mut Command, setup: ChildSetup) -> io::Result<()
 
 fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
     if let Some(parent) = parent {
-        tell(set_parent_process_death_signal(Some(Signal::KILL)), b"cannot set the parent-death signal\n")?;
+        report(set_parent_process_death_signal(Some(Signal::KILL)), b"cannot set the parent-death signal\n")?;
         // No signal arrives if the supervisor died before the call above.
         let mut fds = [PollFd::new(parent, PollFlags::IN)];
         if poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))? > 0 {
@@ -72,18 +72,18 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
         }
     }
     if setup.new_session {
-        tell(rustix::process::setsid().map(drop), b"cannot start a new session\n")?;
+        report(rustix::process::setsid().map(drop), b"cannot start a new session\n")?;
     }
-    if setup.deaf {
-        stead_os::origin::block_ends();
+    if setup.block_termination {
+        stead_os::origin::block_termination_signals();
     }
-    tell(setup.cgroups.enter(), b"cannot join the cgroups\n")?;
+    report(setup.cgroups.enter(), b"cannot join the cgroups\n")?;
     if let Some(flags) = setup.unshare {
         // SAFETY: see `unshare_thread`. This process has a single thread.
-        tell(unsafe { unshare_unsafe(flags) }, b"cannot create the namespaces\n")?;
+        report(unsafe { unshare_unsafe(flags) }, b"cannot create the namespaces\n")?;
         if flags.contains(UnshareFlags::NEWNS) {
             let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
-            tell(rustix::mount::mount_change(c"/", private), b"cannot make the mounts private\n")?;
+            report(rustix::mount::mount_change(c"/", private), b"cannot make the mounts private\n")?;
         }
     }
     for fd in &setup.keep {
@@ -94,7 +94,7 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
 
 /// On failure, writes `failed` to the child's standard error, because the error number alone does not identify the
 /// step.
-fn tell(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
+fn report(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
     result.map_err(|e| {
         // SAFETY: descriptor 2 of a child is its standard error; borrowed for one call.
         let _ = rustix::io::write(unsafe { BorrowedFd::borrow_raw(2) }, failed);
@@ -104,7 +104,7 @@ fn tell(result: Result<(), Errno>, failed: &[u8]) -> io::Result<()> {
 
 /// Marks all inherited descriptors close-on-exec, so that they do not leak into children. Descriptors that this process
 /// opens already are.
-pub(crate) fn keep_inherited_descriptors() {
+pub(crate) fn close_inherited_on_exec() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let entries = std::fs::read_dir("/proc/self/fd").into_iter().flatten();
@@ -139,7 +139,7 @@ pub(crate) fn watch(fd: OwnedFd) -> io::Result<AsyncFd<File>> {
 }
 
 /// Makes a tap persistent, so that it outlives its descriptors.
-pub(crate) fn keep_tap(tap: &OwnedFd) -> io::Result<()> {
+pub(crate) fn persist_tap(tap: &OwnedFd) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes a number, not a pointer.
     Ok(unsafe { ioctl(tap.as_fd(), IntegerSetter::<TUNSETPERSIST>::new_usize(1)) }?)
 }

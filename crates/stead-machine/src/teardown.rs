@@ -26,13 +26,13 @@ pub(crate) struct Failures(Vec<Box<dyn std::error::Error + Send + Sync>>);
 
 impl Failures {
     /// Records the error in `result`, if any.
-    pub(crate) fn note<E: std::error::Error + Send + Sync + 'static>(&mut self, result: Result<(), E>) {
+    pub(crate) fn record<E: std::error::Error + Send + Sync + 'static>(&mut self, result: Result<(), E>) {
         if let Err(e) = result {
             self.0.push(Box::new(e));
         }
     }
     /// Adds the errors of a nested teardown.
-    pub(crate) fn absorb(&mut self, result: Result<(), TeardownError>) {
+    pub(crate) fn merge(&mut self, result: Result<(), TeardownError>) {
         if let Err(e) = result {
             self.0.extend(e.0);
         }

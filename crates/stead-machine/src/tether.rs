@@ -18,13 +18,13 @@ use tokio::sync::oneshot;
 
 /// A running child process.
 #[derive(Debug)]
-pub(crate) struct Tethered {
+pub(crate) struct SupervisedChild {
     pub pid: i32,
     exit: oneshot::Receiver<io::Result<ExitStatus>>,
     pidfd: OwnedFd,
 }
 
-impl Tethered {
+impl SupervisedChild {
     /// Starts `command`, inside `netns` if given. The child inherits the descriptors in `keep`.
     pub(crate) async fn start(
         command: Command,
@@ -38,19 +38,19 @@ impl Tethered {
     ///
     /// A host shutdown or service manager signals all processes at once, which would power off a VM without shutting it
     /// down.
-    pub(crate) async fn start_deaf(
+    pub(crate) async fn start_shielded(
         command: Command,
         netns: Option<OwnedFd>,
         keep: Vec<OwnedFd>,
     ) -> io::Result<Self> {
-        Self::start_with(command, netns, ChildSetup { deaf: true, keep, ..Default::default() }).await
+        Self::start_with(command, netns, ChildSetup { block_termination: true, keep, ..Default::default() }).await
     }
 
     async fn start_with(mut command: Command, netns: Option<OwnedFd>, setup: ChildSetup) -> io::Result<Self> {
         // Use a new session so that terminal signals reach only the supervisor, which then stops the child gracefully.
         let setup = ChildSetup { die_with_parent: true, new_session: true, ..setup };
         sys::prepare(&mut command, setup)?;
-        Self::start_by(move || {
+        Self::spawn_on_thread(move || {
             if let Some(netns) = netns {
                 netns::enter(netns.as_fd())?;
             }
@@ -60,7 +60,7 @@ impl Tethered {
     }
 
     /// Calls `spawn` on the child's dedicated thread. The command must be configured to die with its parent.
-    pub(crate) async fn start_by<E: From<io::Error> + Send + 'static>(
+    pub(crate) async fn spawn_on_thread<E: From<io::Error> + Send + 'static>(
         spawn: impl FnOnce() -> Result<Child, E> + Send + 'static,
     ) -> Result<Self, E> {
         let (started, is_started) = oneshot::channel();
@@ -80,7 +80,7 @@ impl Tethered {
     }
 
     /// Waits for the child to exit. Cancel-safe: it can be called again until it has returned.
-    pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self) -> io::Result<ExitStatus> {
         (&mut self.exit)
             .await
             .unwrap_or_else(|_| Err(io::Error::other("the thread that waits for the process exited unexpectedly")))
@@ -88,7 +88,7 @@ impl Tethered {
 
     /// Returns the exit status, or `None` if the child is still running. Do not call it again after it has returned a
     /// status.
-    pub(crate) fn has_ended(&mut self) -> Option<io::Result<ExitStatus>> {
+    pub(crate) fn try_wait(&mut self) -> Option<io::Result<ExitStatus>> {
         self.exit.try_recv().ok()
     }
 

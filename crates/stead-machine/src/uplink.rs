@@ -4,7 +4,7 @@
 //! The machine gets a private address, a gateway and a resolver by DHCP. It can reach everything that the host can,
 //! except services on the host's loopback interface.
 
-use crate::{MachineError, files, host::Tool, tether::Tethered};
+use crate::{MachineError, files, host::Tool, tether::SupervisedChild};
 use rustix::process::Signal;
 use std::{
     fs::{self, File},
@@ -20,7 +20,7 @@ use std::{
 };
 use stead_model::machine::PublishWord;
 use stead_os::{PathContext, PathError, Program, chain, note};
-use stead_switch::frame::announced;
+use stead_switch::frame::length_prefix;
 use tokio::task::JoinHandle;
 
 /// The machine's address and prefix length.
@@ -32,31 +32,31 @@ pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 3);
 
 pub(crate) const PROGRAM: Tool = Tool { name: "passt", package: Some("passt") };
 /// The release date of the oldest passt that is known not to drop connections.
-const SOUND: u32 = 20_250_503;
+const OLDEST_RELIABLE: u32 = 20_250_503;
 /// passt is normally ready within milliseconds. The margin is for overloaded hosts.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the previous boot's passt may take to release its ports.
-const LAST_BOOTS: Duration = Duration::from_secs(1);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before restarting passt. If it exited because its machine did, the restart is cancelled by then.
-const AGAIN: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The socket in the machine's directory to which passt is connected.
 pub(crate) const SOCKET: &str = "uplink.sock";
-const GLANCE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns whether the installed passt keeps connections to published ports open.
 ///
 /// The version in Debian 12 (March 2023) closes each connection after 80 s, even if it is active. The version in Debian
 /// 13 (May 2025) does not. Versions in between are untested.
 pub fn keeps_connections() -> bool {
-    let said = Program::new(PROGRAM.name).arg("--version").run().map(|said| said.text());
+    let output = Program::new(PROGRAM.name).arg("--version").run().map(|output| output.text());
     // The passt in Debian 13 prints its version only to a terminal.
-    said.is_ok_and(|said| said.is_empty() || dated(&said).is_some_and(|date| date >= SOUND))
+    output.is_ok_and(|output| output.is_empty() || release_date(&output).is_some_and(|date| date >= OLDEST_RELIABLE))
 }
 
 /// Extracts the release date as a number from passt's version, such as `passt 0.0~git20250503.587980c-2` or `passt
 /// 2025_05_03.587980c`.
-fn dated(said: &str) -> Option<u32> {
-    let words = said.lines().next()?.split(['~', '.', ' ', '-']);
+fn release_date(output: &str) -> Option<u32> {
+    let words = output.lines().next()?.split(['~', '.', ' ', '-']);
     words
         .map(|word| word.trim_start_matches("git").replace('_', ""))
         .find_map(|word| (word.len() == 8).then(|| word.parse().ok())?)
@@ -97,20 +97,20 @@ impl Uplink {
         let (dir, publish) = (dir.to_owned(), publish.to_vec());
         let keep = async move {
             loop {
-                let _ = passt.0.ended().await;
-                let mut has_said = false;
+                let _ = passt.0.wait().await;
+                let mut has_logged = false;
                 passt = loop {
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RESTART_DELAY).await;
                     let Ok(mut next) = UnixStream::connect(socket(&handle)) else { continue };
-                    let _ = next.write_all(&who_is_there());
+                    let _ = next.write_all(&arp_probe());
                     match Passt::start(&dir, &publish, next).await {
                         Ok(passt) => break passt,
-                        Err(_) if has_said => {}
+                        Err(_) if has_logged => {}
                         Err(e) => {
                             note(format_args!("passt exited and could not be restarted, retrying: {}", chain(&e)))
                         }
                     }
-                    has_said = true;
+                    has_logged = true;
                 };
                 note("passt exited and was restarted; the machine's open connections were lost");
             }
@@ -128,22 +128,22 @@ impl Drop for Uplink {
 /// Returns a length-prefixed ARP probe for the machine's address (RFC 5227).
 ///
 /// A restarted passt learns the machine's MAC address from the reply, and cannot deliver anything until then.
-fn who_is_there() -> Vec<u8> {
+fn arp_probe() -> Vec<u8> {
     let from = [0x02, 0, 0, 0, 0, 1];
     // An ARP request for IPv4 over Ethernet.
     let kind = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
     let frame = [&[0xff; 6][..], &from, &kind, &from, &[0; 4 + 6], &ADDRESS.0.octets()].concat();
-    [&announced(&frame)[..], &frame].concat()
+    [&length_prefix(&frame)[..], &frame].concat()
 }
 
 /// One passt process. It exits when its connection closes, and is killed on drop.
 #[derive(Debug)]
-struct Passt(Tethered);
+struct Passt(SupervisedChild);
 
 impl Passt {
     /// Starts passt on the given connection and waits until its ports are open.
     async fn start(dir: &Path, publish: &[PublishWord], theirs: UnixStream) -> Result<Self, MachineError> {
-        are_free(publish).await?;
+        check_ports_free(publish).await?;
         let (log_path, log) = log(dir)?;
         let failed = |source| MachineError::Exec { exe: PROGRAM.name.into(), source };
         let mut command = Command::new(PROGRAM.name);
@@ -153,23 +153,23 @@ impl Passt {
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(failed)?)
             .stderr(log);
-        let started = Tethered::start_deaf(command, None, vec![theirs.into()]).await;
+        let started = SupervisedChild::start_shielded(command, None, vec![theirs.into()]).await;
         let mut passt = Self(started.map_err(|e| match e.kind() {
             io::ErrorKind::NotFound => MachineError::Missing(PROGRAM),
             _ => failed(e),
         })?);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !passt.is_ready() {
-            if passt.0.has_ended().is_some() || Instant::now() > deadline {
-                let said = files::tail(&log_path, 1000);
-                let why = said.lines().rfind(|line| !line.contains("syslog")).unwrap_or("passt printed no error");
+            if passt.0.try_wait().is_some() || Instant::now() > deadline {
+                let output = files::tail(&log_path, 1000);
+                let why = output.lines().rfind(|line| !line.contains("syslog")).unwrap_or("passt printed no error");
                 let hint = match is_offline(why) {
                     true => "; if this host is offline, start the machine with `--nic none`",
                     false => "",
                 };
                 return Err(MachineError::Uplink(format!("{why}{hint}")));
             }
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(passt)
     }
@@ -190,7 +190,7 @@ fn filters(pid: &str) -> u32 {
 }
 
 /// Checks that the ports to publish are free, because passt and QEMU give no useful error if they are not.
-pub(crate) async fn are_free(publish: &[PublishWord]) -> Result<(), MachineError> {
+pub(crate) async fn check_ports_free(publish: &[PublishWord]) -> Result<(), MachineError> {
     for one in publish {
         is_free(one).await.map_err(|source| MachineError::Publish { port: *one, source })?;
     }
@@ -202,7 +202,7 @@ async fn is_free(port: &PublishWord) -> io::Result<()> {
     if port.listen.ip() == IpAddr::from(Ipv6Addr::UNSPECIFIED) {
         return Ok(());
     }
-    let deadline = Instant::now() + LAST_BOOTS;
+    let deadline = Instant::now() + PORT_RELEASE_TIMEOUT;
     loop {
         let tried = match port.udp {
             true => UdpSocket::bind(port.listen).map(drop),
@@ -210,7 +210,7 @@ async fn is_free(port: &PublishWord) -> io::Result<()> {
         };
         match tried {
             Err(e) if e.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                tokio::time::sleep(GLANCE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             other => return other,
         }
@@ -257,14 +257,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_dated() {
-        assert_eq!(dated("passt 0.0~git20250503.587980c-2+deb13u1\nCopyright 2020"), Some(20_250_503));
-        assert_eq!(dated("passt 2024_09_06.6b38f07"), Some(20_240_906));
-        assert_eq!(dated("passt unknown version\n"), None);
+    fn release_dates_are_parsed() {
+        assert_eq!(release_date("passt 0.0~git20250503.587980c-2+deb13u1\nCopyright 2020"), Some(20_250_503));
+        assert_eq!(release_date("passt 2024_09_06.6b38f07"), Some(20_240_906));
+        assert_eq!(release_date("passt unknown version\n"), None);
     }
 
     #[test]
-    fn published_ports_are_passts() {
+    fn published_ports_become_passt_arguments() {
         let publish = ["8080:80", "[::1]:53:5353/udp"].map(|word| word.parse().unwrap());
         let words = argv(&publish, 5);
         assert_eq!(

@@ -27,11 +27,11 @@ use stead_os::{PathContext, chain, note};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. It is link-local, so no real network
 /// uses it.
-pub const INSIDE: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15), 24);
+pub const MANAGEMENT_ADDRESS: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15), 24);
 
 /// The default memory size of a node, enough for incusd, its database and two small instances.
-pub(crate) const MEMORY: Bytes = Bytes::gib(2);
-pub(crate) const CPUS: u32 = 2;
+pub(crate) const DEFAULT_MEMORY: Bytes = Bytes::gib(2);
+pub(crate) const DEFAULT_CPUS: u32 = 2;
 
 /// A standalone machine and its backend. A background machine stores it as `<dir>/machine.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,7 +139,7 @@ impl Vm {
         let refuse = |why: &str| MachineError::Spec {
             name: spec.name.to_string(),
             backend: spec.backend,
-            why: why.to_owned(),
+            reason: why.to_owned(),
         };
         let (node, mut drives) = NodeFiles::with_drives(spec.spec_dir.clone(), &spec.layers, &spec.dir);
         let disk =
@@ -158,8 +158,8 @@ impl Vm {
             name: format!("{}/{}", spec.cluster, spec.name),
             accelerator: Some(spec.accelerator.ok_or_else(|| refuse("the spec does not name an accelerator"))?),
             dir: spec.dir.clone(),
-            cpus: spec.cpus.unwrap_or(CPUS),
-            memory: spec.memory.unwrap_or(MEMORY),
+            cpus: spec.cpus.unwrap_or(DEFAULT_CPUS),
+            memory: spec.memory.unwrap_or(DEFAULT_MEMORY),
             kernel: Some(spec.vmlinux.clone().ok_or_else(|| refuse("the image has no kernel"))?),
             stead_node: None,
             initrd: Some(spec.initrd.clone().ok_or_else(|| refuse("the image has no initrd"))?),
@@ -185,12 +185,12 @@ impl Vm {
         self.kernel.as_deref().zip(self.accelerator).ok_or_else(|| MachineError::Spec {
             name: self.name.clone(),
             backend,
-            why: "no kernel is specified".to_owned(),
+            reason: "no kernel is specified".to_owned(),
         })
     }
 
     /// Reloads the spec to pick up changes that were made while the machine was running.
-    pub(crate) fn take_changes(&mut self) {
+    pub(crate) fn reload(&mut self) {
         let path = self.dir.join("machine.json");
         match stead_files::read_json::<VmSpec>(&path).at("read", &path) {
             Ok(Some(changed)) => *self = changed.vm,
@@ -207,7 +207,7 @@ impl Vm {
     /// `has_root`, the template also assembles its root filesystem in memory.
     pub(crate) fn template(&self, dir: &Path, has_root: bool) -> Self {
         let layers = self.node.as_ref().map_or(0, |node| node.layers);
-        let stand_in = |drive: &Drive| Drive {
+        let blank = |drive: &Drive| Drive {
             path: dir.join(format!("{}.blank", drive.serial)),
             is_device: false,
             format: DriveFormat::Raw,
@@ -224,10 +224,10 @@ impl Vm {
                 VmBoot::template_argument(if has_root { layers } else { 0 })
             ),
             drives: drives
-                .map(|(i, drive)| if i < layers as usize { drive.clone() } else { stand_in(drive) })
+                .map(|(i, drive)| if i < layers as usize { drive.clone() } else { blank(drive) })
                 .collect(),
             node: None,
-            nics: nics.map(|(i, nic)| Nic { mac: Nic::address("template", i), ..nic.clone() }).collect(),
+            nics: nics.map(|(i, nic)| Nic { mac: Nic::default_mac("template", i), ..nic.clone() }).collect(),
             templates: None,
             ..self.clone()
         }
@@ -360,7 +360,7 @@ impl Nic {
 
     /// Returns the default MAC address of a machine's NIC. It is locally administered and derived from the machine's
     /// name and the NIC's index.
-    pub fn address(machine: &str, at: usize) -> MacAddress {
+    pub fn default_mac(machine: &str, at: usize) -> MacAddress {
         let digest = Sha256::digest(format!("{machine}/{at}"));
         MacAddress([0x02, digest[0], digest[1], digest[2], digest[3], digest[4]])
     }
@@ -386,7 +386,7 @@ pub enum Link {
         publish: Vec<PublishWord>,
     },
     /// A management NIC that only forwards host ports to the machine at [`MANAGEMENT_ADDRESS`]. It provides no egress.
-    In(Vec<PublishWord>),
+    #[serde(rename = "in")] Management(Vec<PublishWord>),
     /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.
     Socket(PathBuf),
 }

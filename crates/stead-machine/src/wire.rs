@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use stead_switch::frame::{FrameReader, MAX_FRAME_BYTES, announced};
+use stead_switch::frame::{FrameReader, MAX_FRAME_BYTES, length_prefix};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, unix::AsyncFd},
     net::{
@@ -31,13 +31,13 @@ use tokio::{
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 /// The delay between attempts to reconnect to the network.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// The length of the queues to and from the metadata service. Frames are dropped when a queue is full.
-const WAITING: usize = 64;
+const QUEUE_LENGTH: usize = 64;
 
 /// The machine's end of a relay.
 #[derive(Debug)]
-pub(crate) enum End {
+pub(crate) enum Endpoint {
     /// A connected socket that carries frames, each prefixed with a four-byte length.
     Stream(OwnedFd),
     /// A tap that carries plain Ethernet frames.
@@ -48,19 +48,19 @@ pub(crate) enum End {
 #[derive(Debug)]
 pub(crate) struct Network {
     socket: OwnedFd,
-    again: Again,
+    reconnect: Reconnect,
 }
 
 /// How to get a new connection after the current one closes.
 #[derive(Debug)]
-enum Again {
+enum Reconnect {
     /// Connect to a switch, under the given machine name.
     Switch(PathBuf, String),
     /// Accept the next connection from a non-blocking listener.
     Listener(StdListener),
 }
 
-impl Again {
+impl Reconnect {
     fn connect(&self) -> io::Result<OwnedFd> {
         match self {
             Self::Switch(path, machine) => Ok(stead_switch::connect(path, machine)?.into()),
@@ -73,42 +73,42 @@ impl Network {
     /// Uses the pending connection on `listener`, and later ones after it closes.
     pub(crate) fn accepted(listener: StdListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
-        Self::of(Again::Listener(listener))
+        Self::connect(Reconnect::Listener(listener))
     }
 
     /// Connects to a switch, and reconnects if the switch restarts.
     pub(crate) fn switch(path: &Path, machine: &str) -> io::Result<Self> {
-        Self::of(Again::Switch(path.to_owned(), machine.to_owned()))
+        Self::connect(Reconnect::Switch(path.to_owned(), machine.to_owned()))
     }
 
-    fn of(again: Again) -> io::Result<Self> {
-        Ok(Self { socket: again.connect()?, again })
+    fn connect(reconnect: Reconnect) -> io::Result<Self> {
+        Ok(Self { socket: reconnect.connect()?, reconnect })
     }
 }
 
 /// A running relay, which stops when dropped.
 #[derive(Debug)]
-pub(crate) struct Wire(Vec<JoinHandle<()>>);
+pub(crate) struct FrameRelay(Vec<JoinHandle<()>>);
 
-impl Drop for Wire {
+impl Drop for FrameRelay {
     fn drop(&mut self) {
         self.0.iter().for_each(JoinHandle::abort);
     }
 }
 
-impl Wire {
+impl FrameRelay {
     /// Starts relaying between a machine and its network, on the current runtime. With `metadata`, also serves the
     /// metadata address.
-    pub(crate) fn start(machine: End, network: Network, metadata: Option<Metadata>) -> io::Result<Self> {
+    pub(crate) fn start(machine: Endpoint, network: Network, metadata: Option<Metadata>) -> io::Result<Self> {
         let (from_machine, to_machine) = machine.split()?;
-        let first = End::Stream(network.socket).split()?;
-        let (questions, asked) = mpsc::channel(WAITING);
-        let (answers, answered) = mpsc::channel(WAITING);
-        let questions = metadata.is_some().then_some(questions);
-        let machine = Machine { from: from_machine, to: to_machine, questions, answered };
-        let mut tasks = vec![tokio::spawn(machine.live(first, network.again))];
+        let first = Endpoint::Stream(network.socket).split()?;
+        let (to_metadata, metadata_in) = mpsc::channel(QUEUE_LENGTH);
+        let (metadata_out, from_metadata) = mpsc::channel(QUEUE_LENGTH);
+        let to_metadata = metadata.is_some().then_some(to_metadata);
+        let machine = Machine { from: from_machine, to: to_machine, to_metadata, from_metadata };
+        let mut tasks = vec![tokio::spawn(machine.run(first, network.reconnect))];
         if let Some(metadata) = metadata {
-            tasks.push(tokio::spawn(metadata.serve(asked, answers)));
+            tasks.push(tokio::spawn(metadata.serve(metadata_in, metadata_out)));
         }
         Ok(Self(tasks))
     }
@@ -118,23 +118,23 @@ impl Wire {
 struct Machine {
     from: Source,
     to: Sink,
-    questions: Option<mpsc::Sender<Vec<u8>>>,
-    answered: mpsc::Receiver<Vec<u8>>,
+    to_metadata: Option<mpsc::Sender<Vec<u8>>>,
+    from_metadata: mpsc::Receiver<Vec<u8>>,
 }
 
 impl Machine {
-    async fn live(mut self, first: (Source, Sink), again: Again) {
+    async fn run(mut self, first: (Source, Sink), reconnect: Reconnect) {
         let mut network = first;
         loop {
             let (from_network, to_network) = network;
             let is_unplugged = tokio::select! {
-                () = carry(&mut self.from, to_network, self.questions.as_ref()) => false,
-                is_unplugged = deliver(from_network, &mut self.to, &mut self.answered) => is_unplugged,
+                () = transmit(&mut self.from, to_network, self.to_metadata.as_ref()) => false,
+                is_unplugged = receive(from_network, &mut self.to, &mut self.from_metadata) => is_unplugged,
             };
             if !is_unplugged {
                 return;
             }
-            if let Again::Switch(path, _) = &again {
+            if let Reconnect::Switch(path, _) = &reconnect {
                 let path = path.display();
                 stead_os::note(format_args!(
                     "lost the connection to switch {path}; reconnecting when it is back"
@@ -143,7 +143,7 @@ impl Machine {
             network = loop {
                 // Drop the frames that the machine sends in the meantime, as an unplugged cable would.
                 let mut lost = Frames::default();
-                let pause = tokio::time::sleep(PAUSE);
+                let pause = tokio::time::sleep(RECONNECT_INTERVAL);
                 tokio::pin!(pause);
                 loop {
                     tokio::select! {
@@ -151,7 +151,7 @@ impl Machine {
                         read = self.from.read(&mut lost) => if read.is_err() { return } else { lost.0.clear() },
                     }
                 }
-                if let Ok(back) = again.connect().and_then(|socket| End::Stream(socket).split()) {
+                if let Ok(back) = reconnect.connect().and_then(|socket| Endpoint::Stream(socket).split()) {
                     break back;
                 }
             };
@@ -161,11 +161,11 @@ impl Machine {
 
 /// Forwards frames from the machine to the network, diverting those for the metadata service. Returns when the machine
 /// disconnects.
-async fn carry(from: &mut Source, mut to: Sink, questions: Option<&mpsc::Sender<Vec<u8>>>) {
+async fn transmit(from: &mut Source, mut to: Sink, to_metadata: Option<&mpsc::Sender<Vec<u8>>>) {
     let mut frames = Frames::default();
     while from.read(&mut frames).await.is_ok() {
-        if let Some(questions) = questions {
-            frames.take(metadata::is_question, |frame| drop(questions.try_send(frame)));
+        if let Some(to_metadata) = to_metadata {
+            frames.take(metadata::is_for_metadata, |frame| drop(to_metadata.try_send(frame)));
         }
         // Ignore write errors. `receive` detects a closed network, and cancelling it here could split a frame.
         let _ = to.write(&frames).await;
@@ -175,7 +175,7 @@ async fn carry(from: &mut Source, mut to: Sink, questions: Option<&mpsc::Sender<
 
 /// Forwards frames from the network and the metadata service to the machine. Returns `true` if the network
 /// disconnected, and `false` if the machine did.
-async fn deliver(mut from: Source, to: &mut Sink, answers: &mut mpsc::Receiver<Vec<u8>>) -> bool {
+async fn receive(mut from: Source, to: &mut Sink, metadata_out: &mut mpsc::Receiver<Vec<u8>>) -> bool {
     let (mut frames, mut own) = (Frames::default(), Frames::default());
     loop {
         let ready = tokio::select! {
@@ -183,7 +183,7 @@ async fn deliver(mut from: Source, to: &mut Sink, answers: &mut mpsc::Receiver<V
                 Ok(()) => &mut frames,
                 Err(_) => return true,
             },
-            Some(answer) = answers.recv() => {
+            Some(answer) = metadata_out.recv() => {
                 own.push(&answer);
                 &mut own
             }
@@ -201,7 +201,7 @@ struct Frames(Vec<u8>);
 
 impl Frames {
     fn push(&mut self, frame: &[u8]) {
-        self.0.extend(announced(frame));
+        self.0.extend(length_prefix(frame));
         self.0.extend_from_slice(frame);
     }
 
@@ -236,7 +236,7 @@ enum Sink {
     Tap(Arc<AsyncFd<std::fs::File>>),
 }
 
-impl End {
+impl Endpoint {
     fn split(self) -> io::Result<(Source, Sink)> {
         match self {
             Self::Stream(socket) => {
@@ -302,12 +302,12 @@ mod tests {
     use tokio::net::UnixListener;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn frames_go_both_ways_until_the_wire_is_cut() {
+    async fn frames_flow_both_ways_until_the_relay_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let listener = StdListener::bind(dir.path().join("s")).unwrap();
         let mut network = StdStream::connect(dir.path().join("s")).unwrap();
         let (mut machine, end) = StdStream::pair().unwrap();
-        let wire = Wire::start(End::Stream(end.into()), Network::accepted(listener).unwrap(), None).unwrap();
+        let wire = FrameRelay::start(Endpoint::Stream(end.into()), Network::accepted(listener).unwrap(), None).unwrap();
         let mut frames = Frames::default();
         [&[1; 60][..], &[2; 1500]].iter().for_each(|frame| frames.push(frame));
         let go = tokio::task::spawn_blocking(move || {
@@ -327,13 +327,13 @@ mod tests {
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_switch_may_go_and_come_back() {
+    async fn relay_reconnects_to_a_restarted_switch() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("switch");
         let listener = UnixListener::bind(&path).unwrap();
         let (mut machine, end) = UnixStream::pair().unwrap();
         let network = Network::switch(&path, "web").unwrap();
-        let _wire = Wire::start(End::Stream(end.into_std().unwrap().into()), network, None).unwrap();
+        let _wire = FrameRelay::start(Endpoint::Stream(end.into_std().unwrap().into()), network, None).unwrap();
         let (first, _) = listener.accept().await.unwrap();
         drop((first, listener));
         std::fs::remove_file(&path).unwrap();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn wanted_frames_are_taken_out() {
+    fn matching_frames_are_removed() {
         let mut frames = Frames::default();
         [&[1; 20][..], &[2; 20], &[1; 30]].iter().for_each(|frame| frames.push(frame));
         let mut taken = Vec::new();

@@ -20,12 +20,12 @@ use stead_image::metal::{join_arguments, spec_arguments};
 use stead_model::format::{Format, Stored};
 use stead_model::{
     Digest, MacAddress,
-    metal::{Claim, check, cmdline::History},
+    metal::{Claim, check, cmdline::InstallState},
     text::MAX_TEXT_BYTES,
 };
 
 /// How long a ticket is valid. A slow machine needs minutes to load an image.
-const VALID: Duration = Duration::from_secs(1800);
+const TICKET_LIFETIME: Duration = Duration::from_secs(1800);
 
 /// A machine and the node it boots as.
 #[derive(Clone, PartialEq, Eq)]
@@ -58,11 +58,11 @@ fn digest(text: &str) -> Digest {
 /// The persistent record of the digest of the last spec delivered to each machine.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Given {
+struct Delivered {
     given: BTreeMap<MacAddress, Digest>,
 }
 
-impl Stored for Given {
+impl Stored for Delivered {
     const FORMAT: Format = Format::new("record of delivered specs");
 }
 
@@ -85,33 +85,33 @@ struct Granted {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     #[error("unknown machine")]
-    Stranger,
+    UnknownMachine,
     /// The token is wrong, already used, or expired.
     #[error("the ticket is invalid or has already been used; reboot the machine")]
-    Ticket,
+    InvalidTicket,
     #[error(
         "this spec has already been delivered, but the machine did not find it on its data disk; check \
          that disk. If the disk was replaced, run `stead serve --again MAC` to deliver the spec again and \
          let the machine format a blank disk"
     )]
-    Given,
+    AlreadyDelivered,
 }
 
 /// The known machines, their tickets, and the specs delivered so far.
 #[derive(Debug)]
-pub struct Book {
+pub struct Inventory {
     machines: BTreeMap<MacAddress, Machine>,
     tickets: BTreeMap<MacAddress, Issued>,
     granted: BTreeMap<MacAddress, Granted>,
-    given: Given,
+    delivered: Delivered,
     /// Machines that [`Inventory::commit`] resets to new.
-    again: BTreeSet<MacAddress>,
+    reissue: BTreeSet<MacAddress>,
     file: PathBuf,
     /// Whether specs may be delivered repeatedly.
     is_open: bool,
 }
 
-impl Book {
+impl Inventory {
     /// Loads the inventory. `file` records the delivered specs. Machines in `reissue` may claim theirs once more, and
     /// with `is_open` every machine may claim repeatedly.
     ///
@@ -120,19 +120,19 @@ impl Book {
     pub fn open(
         machines: Vec<Machine>,
         file: &Path,
-        again: &[MacAddress],
+        reissue: &[MacAddress],
         is_open: bool,
     ) -> Result<Self, ServeError> {
         let read = |source| ServeError::File { what: "read", path: file.to_owned(), source };
-        let given: Given = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
+        let given: Delivered = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
         let mut known = BTreeMap::new();
         for machine in machines {
             let mac = machine.mac;
             if known.insert(mac, machine).is_some() {
-                return Err(ServeError::Twice(mac));
+                return Err(ServeError::DuplicateMac(mac));
             }
         }
-        for mac in again {
+        for mac in reissue {
             if !known.contains_key(mac) {
                 return Err(ServeError::Input(format!("no machine has the MAC address {mac}")));
             }
@@ -141,8 +141,8 @@ impl Book {
             machines: known,
             tickets: BTreeMap::new(),
             granted: BTreeMap::new(),
-            given,
-            again: again.iter().copied().collect(),
+            delivered: given,
+            reissue: reissue.iter().copied().collect(),
             file: file.to_owned(),
             is_open,
         })
@@ -150,8 +150,8 @@ impl Book {
 
     /// Resets the machines in `reissue` to new and saves the record. Call this once the server is ready.
     pub fn commit(&mut self) -> Result<(), ServeError> {
-        let again = std::mem::take(&mut self.again);
-        self.given.given.retain(|mac, _| !again.contains(mac));
+        let reissue = std::mem::take(&mut self.reissue);
+        self.delivered.given.retain(|mac, _| !reissue.contains(mac));
         self.save()
     }
 
@@ -159,13 +159,13 @@ impl Book {
     /// ones.
     pub fn arguments(&self, machine: &Machine, common: &str) -> String {
         let history =
-            if self.given.given.contains_key(&machine.mac) { History::Existing } else { History::New };
+            if self.delivered.given.contains_key(&machine.mac) { InstallState::Existing } else { InstallState::New };
         join_arguments(&[&history.argument(), &machine.arguments, common])
     }
 
     fn save(&self) -> Result<(), ServeError> {
         let write = |source| ServeError::File { what: "write", path: self.file.clone(), source };
-        stead_files::write_json(&self.file, &self.given, Durability::Durable).map_err(write)
+        stead_files::write_json(&self.file, &self.delivered, Durability::Durable).map_err(write)
     }
 
     pub fn machine(&self, mac: MacAddress) -> Option<&Machine> {
@@ -185,7 +185,7 @@ impl Book {
 
     /// Issues a ticket with this token, invalidating the machine's previous ticket.
     pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
-        let issued = Issued { token: hash(token), until: now + VALID };
+        let issued = Issued { token: hash(token), until: now + TICKET_LIFETIME };
         self.tickets.insert(mac, issued);
     }
 
@@ -206,27 +206,27 @@ impl Book {
         secret: Option<&str>,
         now: Instant,
     ) -> Result<Result<Machine, Refusal>, ServeError> {
-        let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::Stranger)) };
+        let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::UnknownMachine)) };
         let secret = secret.map(hash);
         // A claim can only be repeated for the spec that was recorded as delivered.
         if self.granted.get(&claim.mac).is_some_and(|last| Some(last.secret) == secret && now < last.until)
-            && self.given.given.get(&claim.mac) == Some(&machine.digest())
+            && self.delivered.given.get(&claim.mac) == Some(&machine.digest())
         {
             return Ok(Ok(machine));
         }
         let Some(wanted) = self.ticket(claim.mac, &claim.token, now) else {
-            return Ok(Err(Refusal::Ticket));
+            return Ok(Err(Refusal::InvalidTicket));
         };
-        if self.given.given.get(&claim.mac) == Some(&wanted) && !self.is_open {
+        if self.delivered.given.get(&claim.mac) == Some(&wanted) && !self.is_open {
             self.tickets.remove(&claim.mac);
-            return Ok(Err(Refusal::Given));
+            return Ok(Err(Refusal::AlreadyDelivered));
         }
-        let before = self.given.given.clone();
-        self.given.given.insert(claim.mac, wanted);
+        let before = self.delivered.given.clone();
+        self.delivered.given.insert(claim.mac, wanted);
         // If saving fails, the spec is not sent, so undo the in-memory change.
-        self.save().inspect_err(|_| self.given.given = before)?;
+        self.save().inspect_err(|_| self.delivered.given = before)?;
         self.tickets.remove(&claim.mac);
-        self.granted.extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + VALID })));
+        self.granted.extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + TICKET_LIFETIME })));
         Ok(Ok(machine))
     }
 }
@@ -237,14 +237,14 @@ fn hash(token: &str) -> [u8; 32] {
 
 /// Reads a directory of node specs. Each file is named after a MAC address, as in `52:54:00:12:34:56.json` or
 /// `52-54-00-12-34-56.json`.
-pub fn read_folder(folder: &Path) -> Result<Vec<Machine>, ServeError> {
+pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
         move |source: std::io::Error| ServeError::Input(format!("{}: {source}", path.display()))
     };
     let mut machines = Vec::new();
-    for entry in fs::read_dir(folder).map_err(failed(folder))? {
-        let path = entry.map_err(failed(folder))?.path();
+    for entry in fs::read_dir(dir).map_err(failed(dir))? {
+        let path = entry.map_err(failed(dir))?.path();
         if path.extension().is_none_or(|end| end != "json") {
             continue;
         }
@@ -282,63 +282,63 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_is_given_once() {
+    fn spec_is_delivered_once() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("given.json");
         let now = Instant::now();
-        let open = |again: &[MacAddress]| Book::open(vec![machine("one")], &file, again, false).unwrap();
-        let mut book = open(&[]);
-        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Err(Refusal::Ticket));
-        book.issue(MAC, "a", now);
-        assert_eq!(book.ticket(MAC, "a", now), Some(digest("one")));
-        assert_eq!(book.claim(&claim("b"), None, now).unwrap(), Err(Refusal::Ticket));
-        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
+        let open = |reissue: &[MacAddress]| Inventory::open(vec![machine("one")], &file, reissue, false).unwrap();
+        let mut inventory = open(&[]);
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        inventory.issue(MAC, "a", now);
+        assert_eq!(inventory.ticket(MAC, "a", now), Some(digest("one")));
+        assert_eq!(inventory.claim(&claim("b"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
         // The ticket is used up, and a new ticket does not help, even after a restart.
-        assert_eq!(book.claim(&claim("a"), None, now).unwrap(), Err(Refusal::Ticket));
-        for mut book in [book, open(&[])] {
-            book.issue(MAC, "c", now);
-            assert_eq!(book.claim(&claim("c"), None, now).unwrap(), Err(Refusal::Given));
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        for mut inventory in [inventory, open(&[])] {
+            inventory.issue(MAC, "c", now);
+            assert_eq!(inventory.claim(&claim("c"), None, now).unwrap(), Err(Refusal::AlreadyDelivered));
         }
         // The operator can allow another delivery, and a changed spec can be claimed again.
-        let mut book = open(&[MAC]);
-        book.commit().unwrap();
-        book.issue(MAC, "d", now);
-        assert!(book.claim(&claim("d"), None, now).unwrap().is_ok());
-        book.change(MAC, "two".into());
-        book.issue(MAC, "e", now);
-        assert_eq!(book.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
+        let mut inventory = open(&[MAC]);
+        inventory.commit().unwrap();
+        inventory.issue(MAC, "d", now);
+        assert!(inventory.claim(&claim("d"), None, now).unwrap().is_ok());
+        inventory.change(MAC, "two".into());
+        inventory.issue(MAC, "e", now);
+        assert_eq!(inventory.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
     }
 
     #[test]
     fn a_spec_that_did_not_arrive_can_be_claimed_again() {
         let dir = tempfile::tempdir().unwrap();
         let (state, now) = (dir.path().join("state"), Instant::now());
-        let mut book = Book::open(vec![machine("one")], &state.join("given.json"), &[], false).unwrap();
-        book.issue(MAC, "a", now);
-        assert!(book.claim(&claim("a"), Some("secret"), now).is_err(), "its directory is missing");
+        let mut inventory = Inventory::open(vec![machine("one")], &state.join("given.json"), &[], false).unwrap();
+        inventory.issue(MAC, "a", now);
+        assert!(inventory.claim(&claim("a"), Some("secret"), now).is_err(), "its directory is missing");
         fs::create_dir(&state).unwrap();
         for _ in 0..2 {
-            assert_eq!(book.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
+            assert_eq!(inventory.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
         }
         // An eavesdropper knows the ticket but not the secret.
         for secret in [None, Some("guess")] {
-            assert_eq!(book.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::Ticket));
+            assert_eq!(inventory.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::InvalidTicket));
         }
-        assert_eq!(book.claim(&claim("a"), Some("secret"), now + VALID).unwrap(), Err(Refusal::Ticket));
+        assert_eq!(inventory.claim(&claim("a"), Some("secret"), now + TICKET_LIFETIME).unwrap(), Err(Refusal::InvalidTicket));
     }
 
     #[test]
-    fn a_machine_learns_whether_it_was_set_up_before() {
+    fn kernel_arguments_say_whether_the_machine_is_new() {
         let dir = tempfile::tempdir().unwrap();
         let now = Instant::now();
-        let open = |again: &[MacAddress]| {
-            Book::open(vec![machine("one")], &dir.path().join("g"), again, true).unwrap()
+        let open = |reissue: &[MacAddress]| {
+            Inventory::open(vec![machine("one")], &dir.path().join("g"), reissue, true).unwrap()
         };
-        let arguments = |book: &Book| book.arguments(&machine("one"), "all");
-        let mut book = open(&[]);
-        assert_eq!(arguments(&book), "stead.state=new own all");
-        book.issue(MAC, "a", now);
-        book.claim(&claim("a"), None, now).unwrap().unwrap();
+        let arguments = |inventory: &Inventory| inventory.arguments(&machine("one"), "all");
+        let mut inventory = open(&[]);
+        assert_eq!(arguments(&inventory), "stead.state=new own all");
+        inventory.issue(MAC, "a", now);
+        inventory.claim(&claim("a"), None, now).unwrap().unwrap();
         // Nothing changes unless the server starts and commits.
         drop(open(&[MAC]));
         assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
@@ -347,17 +347,17 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_grows_old() {
+    fn ticket_expires() {
         let dir = tempfile::tempdir().unwrap();
         let now = Instant::now();
-        let mut book = Book::open(vec![machine("one")], &dir.path().join("g"), &[], true).unwrap();
-        book.issue(MAC, "a", now);
-        assert_eq!(book.ticket(MAC, "a", now + VALID), None);
-        assert_eq!(book.claim(&claim("a"), None, now + VALID).unwrap(), Err(Refusal::Ticket));
+        let mut inventory = Inventory::open(vec![machine("one")], &dir.path().join("g"), &[], true).unwrap();
+        inventory.issue(MAC, "a", now);
+        assert_eq!(inventory.ticket(MAC, "a", now + TICKET_LIFETIME), None);
+        assert_eq!(inventory.claim(&claim("a"), None, now + TICKET_LIFETIME).unwrap(), Err(Refusal::InvalidTicket));
         // An open inventory delivers the spec every time.
         for token in ["b", "c"] {
-            book.issue(MAC, token, now);
-            assert!(book.claim(&claim(token), None, now).unwrap().is_ok());
+            inventory.issue(MAC, token, now);
+            assert!(inventory.claim(&claim(token), None, now).unwrap().is_ok());
         }
     }
 
@@ -366,22 +366,22 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("given.json");
         let now = Instant::now();
-        let mut book = Book::open(vec![machine("KEY")], &file, &[], false).unwrap();
-        book.issue(MAC, "TOKEN", now);
-        book.claim(&claim("TOKEN"), None, now).unwrap().unwrap();
-        let text = fs::read_to_string(&file).unwrap() + &format!("{book:?}");
+        let mut inventory = Inventory::open(vec![machine("KEY")], &file, &[], false).unwrap();
+        inventory.issue(MAC, "TOKEN", now);
+        inventory.claim(&claim("TOKEN"), None, now).unwrap().unwrap();
+        let text = fs::read_to_string(&file).unwrap() + &format!("{inventory:?}");
         assert!(!text.contains("TOKEN") && !text.contains("KEY"), "{text}");
     }
 
     #[test]
-    fn a_folder_names_machines() {
+    fn spec_files_are_named_after_mac_addresses() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         write("52-54-00-00-00-01.json", r#"{"schema":1,"cluster":"c","name":"n1"}"#);
         write("README", "");
-        assert_eq!(read_folder(dir.path()).unwrap()[0].node, "n1");
-        assert!(Book::open([machine("a"), machine("b")].into(), &dir.path().join("g"), &[], true).is_err());
+        assert_eq!(read_spec_dir(dir.path()).unwrap()[0].node, "n1");
+        assert!(Inventory::open([machine("a"), machine("b")].into(), &dir.path().join("g"), &[], true).is_err());
         write("node2.json", r#"{"schema":1,"cluster":"c","name":"n2"}"#);
-        assert!(read_folder(dir.path()).unwrap_err().to_string().contains("MAC address, such as"));
+        assert!(read_spec_dir(dir.path()).unwrap_err().to_string().contains("MAC address, such as"));
     }
 }

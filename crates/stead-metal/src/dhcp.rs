@@ -3,7 +3,7 @@
 //!
 //! [`answer`] builds replies without side effects, and [`serve`] runs the sockets.
 
-use crate::{Event, ServeError, Tell, tftp};
+use crate::{Event, ServeError, EventSink, tftp};
 use dhcproto::{
     Decodable, Decoder, Encodable, Encoder,
     v4::{DhcpOption, Message, MessageType, Opcode, OptionCode},
@@ -16,20 +16,20 @@ use stead_model::MacAddress;
 use tokio::net::UdpSocket;
 
 /// The DHCP server port, which receives the firmware's broadcasts.
-const EVERYBODY: u16 = 67;
+const DHCP_SERVER_PORT: u16 = 67;
 /// The PXE boot server port, which receives the follow-up request.
-pub const BOOT_SERVER: u16 = 4011;
-const CLIENT: u16 = 68;
+pub const BOOT_SERVER_PORT: u16 = 4011;
+const DHCP_CLIENT_PORT: u16 = 68;
 /// The vendor class identifier used by both PXE clients and servers.
 const PXE: &[u8] = b"PXEClient";
 /// The user class that iPXE sends.
 const IPXE: &[u8] = b"iPXE";
 /// Vendor options that make the client boot the named file without further discovery (PXE_DISCOVERY_CONTROL, bit 3).
-const BOOT_THIS: [u8; 4] = [6, 1, 8, 255];
+const SKIP_DISCOVERY: [u8; 4] = [6, 1, 8, 255];
 /// Minimum BOOTP message size. Some firmware drops shorter messages.
-const LEAST_BYTES: usize = 300;
+const MIN_MESSAGE_BYTES: usize = 300;
 /// Maximum length of the boot file name field.
-const MOST_NAME: usize = 127;
+const MAX_FILE_NAME: usize = 127;
 
 /// The boot information that the server offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,60 +43,60 @@ pub struct Offer {
 /// Builds the reply to a message received on `port`. Returns the client's MAC address, the boot file name and the
 /// encoded reply, or `None` if the message is not a PXE request.
 pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, String, Vec<u8>)> {
-    let asked = Message::decode(&mut Decoder::new(message)).ok()?;
+    let request = Message::decode(&mut Decoder::new(message)).ok()?;
     // Accept only Ethernet addresses. dhcproto panics if `hlen` exceeds the field's size.
-    if asked.opcode() != Opcode::BootRequest || asked.hlen() != 6 {
+    if request.opcode() != Opcode::BootRequest || request.hlen() != 6 {
         return None;
     }
-    let mac = MacAddress(asked.chaddr().try_into().ok()?);
-    let kind = match asked.opts().msg_type()? {
+    let mac = MacAddress(request.chaddr().try_into().ok()?);
+    let kind = match request.opts().msg_type()? {
         MessageType::Discover => MessageType::Offer,
         // A request on port 67 asks for an address lease, which is the real DHCP server's job.
-        MessageType::Request if port == BOOT_SERVER => MessageType::Ack,
+        MessageType::Request if port == BOOT_SERVER_PORT => MessageType::Ack,
         _ => return None,
     };
-    match asked.opts().get(OptionCode::ClassIdentifier)? {
+    match request.opts().get(OptionCode::ClassIdentifier)? {
         DhcpOption::ClassIdentifier(class) if class.starts_with(PXE) => {}
         _ => return None,
     }
-    let is_ipxe = matches!(asked.opts().get(OptionCode::UserClass), Some(DhcpOption::UserClass(class))
+    let is_ipxe = matches!(request.opts().get(OptionCode::UserClass), Some(DhcpOption::UserClass(class))
         if class.windows(IPXE.len()).any(|part| part == IPXE));
     let file = if is_ipxe {
         offer.script.as_str()
     } else {
-        match asked.opts().get(OptionCode::ClientSystemArchitecture) {
-            Some(DhcpOption::ClientSystemArchitecture(architecture)) => program(architecture.0)?,
+        match request.opts().get(OptionCode::ClientSystemArchitecture) {
+            Some(DhcpOption::ClientSystemArchitecture(architecture)) => ipxe_binary(architecture.0)?,
             _ => tftp::FOR_BIOS,
         }
     };
-    if file.len() > MOST_NAME {
+    if file.len() > MAX_FILE_NAME {
         return None;
     }
-    let mut told = Message::new_with_id(
-        asked.xid(),
+    let mut reply = Message::new_with_id(
+        request.xid(),
         Ipv4Addr::UNSPECIFIED,
         Ipv4Addr::UNSPECIFIED,
         offer.server,
-        asked.giaddr(),
-        asked.chaddr(),
+        request.giaddr(),
+        request.chaddr(),
     );
-    told.set_opcode(Opcode::BootReply).set_flags(asked.flags()).set_fname_str(file);
-    let options = told.opts_mut();
+    reply.set_opcode(Opcode::BootReply).set_flags(request.flags()).set_fname_str(file);
+    let options = reply.opts_mut();
     options.insert(DhcpOption::MessageType(kind));
     options.insert(DhcpOption::ServerIdentifier(offer.server));
     options.insert(DhcpOption::ClassIdentifier(PXE.to_vec()));
-    options.insert(DhcpOption::VendorExtensions(BOOT_THIS.to_vec()));
-    if let Some(id) = asked.opts().get(OptionCode::ClientMachineIdentifier) {
+    options.insert(DhcpOption::VendorExtensions(SKIP_DISCOVERY.to_vec()));
+    if let Some(id) = request.opts().get(OptionCode::ClientMachineIdentifier) {
         options.insert(id.clone());
     }
     let mut bytes = Vec::new();
-    told.encode(&mut Encoder::new(&mut bytes)).ok()?;
-    bytes.resize(bytes.len().max(LEAST_BYTES), 0);
+    reply.encode(&mut Encoder::new(&mut bytes)).ok()?;
+    bytes.resize(bytes.len().max(MIN_MESSAGE_BYTES), 0);
     Some((mac, file.to_owned(), bytes))
 }
 
 /// Returns the iPXE binary for a client architecture (RFC 4578 and the IANA registry). UEFI on amd64 has two numbers.
-fn program(architecture: u16) -> Option<&'static str> {
+fn ipxe_binary(architecture: u16) -> Option<&'static str> {
     match architecture {
         0 => Some(tftp::FOR_BIOS),
         7 | 9 => Some(tftp::FOR_UEFI),
@@ -109,10 +109,10 @@ pub async fn serve(
     interface: &str,
     offer: Offer,
     is_known: impl Fn(MacAddress) -> bool,
-    tell: &Tell,
+    emit: &EventSink,
 ) -> Result<(), ServeError> {
     let mut sockets = Vec::new();
-    for port in [EVERYBODY, BOOT_SERVER] {
+    for port in [DHCP_SERVER_PORT, BOOT_SERVER_PORT] {
         let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
         let listen = |source| ServeError::Listen { what: "UDP", address, source };
         let socket = UdpSocket::bind(address).await.map_err(listen)?;
@@ -123,8 +123,8 @@ pub async fn serve(
     }
     let [first, second] = &sockets[..] else { return Ok(()) };
     tokio::join!(
-        answer_on(first, EVERYBODY, &offer, &is_known, tell),
-        answer_on(second, BOOT_SERVER, &offer, &is_known, tell)
+        answer_on(first, DHCP_SERVER_PORT, &offer, &is_known, emit),
+        answer_on(second, BOOT_SERVER_PORT, &offer, &is_known, emit)
     );
     Ok(())
 }
@@ -134,7 +134,7 @@ async fn answer_on(
     port: u16,
     offer: &Offer,
     is_known: &impl Fn(MacAddress) -> bool,
-    tell: &Tell,
+    emit: &EventSink,
 ) {
     let mut message = [0; 1500];
     loop {
@@ -145,7 +145,7 @@ async fn answer_on(
             continue;
         }
         if reply(socket, from, &bytes).await.is_ok() {
-            tell(Event::Offered { mac, file });
+            emit(Event::Offered { mac, file });
         }
     }
 }
@@ -154,7 +154,7 @@ async fn answer_on(
 async fn reply(socket: &UdpSocket, from: SocketAddr, bytes: &[u8]) -> io::Result<()> {
     let to = match from {
         SocketAddr::V4(from) if !from.ip().is_unspecified() => SocketAddr::V4(from),
-        _ => SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::BROADCAST, CLIENT)),
+        _ => SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::BROADCAST, DHCP_CLIENT_PORT)),
     };
     socket.send_to(bytes, to).await.map(drop)
 }
@@ -198,8 +198,8 @@ mod tests {
             (vec![class(), architecture(7)], "ipxe.efi"),
             (vec![class(), architecture(7), ipxe], "http://10.0.0.1:8080/boot.ipxe"),
         ] {
-            let (mac, told, bytes) = answer(&discover(&options), EVERYBODY, &offer()).unwrap();
-            assert_eq!((mac.to_string().as_str(), told.as_str()), ("02:00:00:00:00:01", file));
+            let (mac, offered, bytes) = answer(&discover(&options), DHCP_SERVER_PORT, &offer()).unwrap();
+            assert_eq!((mac.to_string().as_str(), offered.as_str()), ("02:00:00:00:00:01", file));
             let message = Message::decode(&mut Decoder::new(&bytes)).unwrap();
             assert_eq!(message.opts().msg_type(), Some(MessageType::Offer));
             assert_eq!((message.xid(), message.siaddr()), (7, offer().server));
@@ -207,32 +207,32 @@ mod tests {
             assert!(message.yiaddr().is_unspecified() && bytes.len() >= 300);
         }
         // An ARM client is not supported.
-        assert_eq!(answer(&discover(&[class(), architecture(11)]), EVERYBODY, &offer()), None);
+        assert_eq!(answer(&discover(&[class(), architecture(11)]), DHCP_SERVER_PORT, &offer()), None);
     }
 
     #[test]
-    fn others_are_left_to_their_server() {
-        assert_eq!(answer(&discover(&[]), EVERYBODY, &offer()), None);
+    fn non_pxe_messages_are_ignored() {
+        assert_eq!(answer(&discover(&[]), DHCP_SERVER_PORT, &offer()), None);
         let phone = DhcpOption::ClassIdentifier(b"android-dhcp-13".to_vec());
-        assert_eq!(answer(&discover(&[phone]), EVERYBODY, &offer()), None);
+        assert_eq!(answer(&discover(&[phone]), DHCP_SERVER_PORT, &offer()), None);
         let mut long_address = discover(&[class()]);
         long_address[2] = 200;
-        assert_eq!(answer(&long_address, EVERYBODY, &offer()), None);
+        assert_eq!(answer(&long_address, DHCP_SERVER_PORT, &offer()), None);
         // A lease request is only answered on the boot server port.
         let request = message(MessageType::Request, &[class()]);
-        assert_eq!(answer(&request, EVERYBODY, &offer()), None);
-        assert!(answer(&request, BOOT_SERVER, &offer()).is_some());
+        assert_eq!(answer(&request, DHCP_SERVER_PORT, &offer()), None);
+        assert!(answer(&request, BOOT_SERVER_PORT, &offer()).is_some());
     }
 
     proptest! {
         #[test]
-        fn any_message_is_answered(bytes in proptest::collection::vec(any::<u8>(), 0..600), at in 0usize..300, byte: u8) {
-            let _ = answer(&bytes, BOOT_SERVER, &offer());
+        fn arbitrary_messages_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600), at in 0usize..300, byte: u8) {
+            let _ = answer(&bytes, BOOT_SERVER_PORT, &offer());
             let mut damaged = discover(&[class()]);
             if let Some(place) = damaged.get_mut(at) {
                 *place = byte;
             }
-            let _ = answer(&damaged, EVERYBODY, &offer());
+            let _ = answer(&damaged, DHCP_SERVER_PORT, &offer());
         }
     }
 }

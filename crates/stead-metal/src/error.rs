@@ -28,7 +28,7 @@ pub enum ServeError {
     #[error("{0}")]
     Input(String),
     #[error("two machines have the MAC address {0}")]
-    Twice(MacAddress),
+    DuplicateMac(MacAddress),
     #[error(transparent)]
     Image(#[from] ImageError),
     #[error(transparent)]
@@ -40,7 +40,7 @@ pub enum ServeError {
 impl Failure for ServeError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Input(_) | Self::Twice(_) => FailureKind::BadInput,
+            Self::Input(_) | Self::DuplicateMac(_) => FailureKind::BadInput,
             Self::Image(source) => source.failure_kind(),
             _ => FailureKind::Failed,
         }
@@ -53,7 +53,7 @@ impl Failure for ServeError {
             Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => Some(
                 "run `ss -lntup` to see which process is using the port; a DHCP server on this host would use port 67".to_owned(),
             ),
-            Self::File { path, .. } if path.starts_with(crate::tftp::FOLDER) => {
+            Self::File { path, .. } if path.starts_with(crate::tftp::IPXE_DIR) => {
                 Some("install iPXE with `apt-get install ipxe`".to_owned())
             }
             Self::Image(source) => source.hint(),

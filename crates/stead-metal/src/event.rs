@@ -5,14 +5,14 @@ use std::{fmt, net::IpAddr, sync::Arc};
 use stead_model::MacAddress;
 
 /// A callback that receives every event.
-pub type Tell = Arc<dyn Fn(Event) + Send + Sync>;
+pub type EventSink = Arc<dyn Fn(Event) + Send + Sync>;
 
 /// A step in a machine's network boot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Event {
     /// A machine that is not in the inventory tried to boot.
-    Stranger {
+    #[serde(rename = "stranger")] UnknownMachine {
         mac: MacAddress,
     },
     /// The firmware was offered the iPXE binary, or iPXE was offered its script.
@@ -43,19 +43,19 @@ pub enum Event {
         mac: MacAddress,
         /// The address that sent the claim.
         from: IpAddr,
-        why: String,
+        #[serde(rename = "why")] reason: String,
     },
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stranger { mac } => write!(f, "{mac}  unknown machine; add it and restart `stead serve`"),
+            Self::UnknownMachine { mac } => write!(f, "{mac}  unknown machine; add it and restart `stead serve`"),
             Self::Offered { mac, file } => write!(f, "{mac}  offered {file}"),
             Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),
             Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),
             Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} received its spec at {to}"),
-            Self::Refused { mac, from, why } => write!(f, "{mac}  rejected a spec request from {from}: {why}"),
+            Self::Refused { mac, from, reason: why } => write!(f, "{mac}  rejected a spec request from {from}: {why}"),
         }
     }
 }

@@ -16,7 +16,7 @@ mod event;
 pub mod tftp;
 pub mod web;
 
-pub use book::{Book, Machine};
+pub use book::{Inventory, Machine};
 pub use error::ServeError;
-pub use event::{Event, Tell};
+pub use event::{Event, EventSink};
 pub use web::{Server, Settings};

@@ -15,7 +15,7 @@ use std::{
 use tokio::{net::UdpSocket, sync::Semaphore, time::timeout};
 
 /// Where Debian's `ipxe` package installs the binaries.
-pub const FOLDER: &str = "/usr/lib/ipxe";
+pub const IPXE_DIR: &str = "/usr/lib/ipxe";
 /// iPXE for BIOS. It uses the firmware's own network driver (UNDI).
 pub const FOR_BIOS: &str = "undionly.kpxe";
 /// iPXE for UEFI on amd64.
@@ -23,13 +23,13 @@ pub const FOR_UEFI: &str = "ipxe.efi";
 
 const PORT: u16 = 69;
 /// Block size in bytes, unless the client negotiates another.
-const USUAL_BLOCK: usize = 512;
+const DEFAULT_BLOCK_SIZE: usize = 512;
 /// The largest block that fits in one Ethernet frame.
-const LARGEST_BLOCK: usize = 1468;
-const MOST: usize = 64;
+const MAX_BLOCK_SIZE: usize = 1468;
+const MAX_TRANSFERS: usize = 64;
 /// How long to wait for an acknowledgement before retransmitting.
-const PATIENCE: Duration = Duration::from_secs(1);
-const TRIES: u32 = 6;
+const ACK_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_RETRANSMITS: u32 = 6;
 
 /// A read request (RRQ).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,14 +69,14 @@ pub struct Transfer {
     file: Arc<Vec<u8>>,
     block: usize,
     /// The option acknowledgement (OACK), until the client has acknowledged it.
-    agreed: Option<Vec<u8>>,
+    oack: Option<Vec<u8>>,
     /// Number of blocks that the client has acknowledged.
     done: usize,
 }
 
 impl Transfer {
     pub fn new(request: &Request, file: Arc<Vec<u8>>) -> Self {
-        let block = request.block.map(|size| size.min(LARGEST_BLOCK));
+        let block = request.block.map(|size| size.min(MAX_BLOCK_SIZE));
         let mut agreed = vec![0, 6];
         let mut agree = |name: &str, value: usize| agreed.extend(format!("{name}\0{value}\0").into_bytes());
         if let Some(block) = block {
@@ -86,13 +86,13 @@ impl Transfer {
             agree("tsize", file.len());
         }
         let agreed = (agreed.len() > 2).then_some(agreed);
-        Self { file, block: block.unwrap_or(USUAL_BLOCK), agreed, done: 0 }
+        Self { file, block: block.unwrap_or(DEFAULT_BLOCK_SIZE), oack: agreed, done: 0 }
     }
 
     /// Returns the next packet to send, or `None` once the transfer is complete. The last block is shorter than the
     /// block size.
     pub fn next(&self) -> Option<Vec<u8>> {
-        if let Some(agreed) = &self.agreed {
+        if let Some(agreed) = &self.oack {
             return Some(agreed.clone());
         }
         let from = self.done * self.block;
@@ -108,41 +108,41 @@ impl Transfer {
     }
 
     /// Processes a packet from the client.
-    pub fn take(&mut self, packet: &[u8]) -> Heard {
+    pub fn receive(&mut self, packet: &[u8]) -> Reply {
         let [0, 4, high, low, ..] = packet else {
             // An error packet or a malformed one. A repeated request would arrive on another port.
-            return Heard::End;
+            return Reply::Abort;
         };
         let number = u16::from_be_bytes([*high, *low]);
-        if self.agreed.is_some() && number == 0 {
-            self.agreed = None;
-        } else if self.agreed.is_none() && number == (self.done + 1) as u16 {
+        if self.oack.is_some() && number == 0 {
+            self.oack = None;
+        } else if self.oack.is_none() && number == (self.done + 1) as u16 {
             self.done += 1;
         } else {
-            return Heard::Nothing;
+            return Reply::Duplicate;
         }
-        Heard::Arrival
+        Reply::Ack
     }
 }
 
 /// The meaning of a packet from the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum Reply {
     /// The client acknowledged the last packet, so the next one can be sent.
-    Arrival,
+    Ack,
     /// A duplicate acknowledgement. Responding to it would double all further traffic (Sorcerer's Apprentice syndrome).
-    Nothing,
+    Duplicate,
     /// The client aborted the transfer.
-    End,
+    Abort,
 }
 
 /// The served files, by name.
 pub type Files = BTreeMap<&'static str, Arc<Vec<u8>>>;
 
 /// Reads both iPXE binaries into memory. Each is at most a megabyte.
-pub fn files(folder: &Path) -> Result<Files, ServeError> {
+pub fn files(dir: &Path) -> Result<Files, ServeError> {
     let read = |name: &'static str| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         let bytes = fs::read(&path).map_err(|source| ServeError::File { what: "read", path, source })?;
         Ok((name, Arc::new(bytes)))
     };
@@ -157,7 +157,7 @@ pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
         address,
         source,
     })?;
-    let room = Arc::new(Semaphore::new(MOST));
+    let permits = Arc::new(Semaphore::new(MAX_TRANSFERS));
     let mut packet = [0; 600];
     loop {
         let Ok((length, from)) = socket.recv_from(&mut packet).await else { continue };
@@ -168,7 +168,7 @@ pub async fn serve(listen: IpAddr, files: Files) -> Result<(), ServeError> {
             let _ = socket.send_to(b"\0\x05\0\x01no such file\0", from).await;
             continue;
         };
-        let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let transfer = Transfer::new(&request, Arc::clone(file));
         tokio::spawn(async move {
             let _ = send(listen, from, transfer).await;
@@ -183,10 +183,10 @@ async fn send(listen: IpAddr, to: SocketAddr, mut transfer: Transfer) -> io::Res
     let mut tries = 0;
     while let Some(next) = transfer.next() {
         socket.send(&next).await?;
-        match timeout(PATIENCE, hear(&socket, &mut transfer)).await {
-            Ok(Heard::End) => break,
+        match timeout(ACK_TIMEOUT, await_reply(&socket, &mut transfer)).await {
+            Ok(Reply::Abort) => break,
             Ok(_) => tries = 0,
-            Err(_) if tries == TRIES => break,
+            Err(_) if tries == MAX_RETRANSMITS => break,
             Err(_) => tries += 1,
         }
     }
@@ -194,14 +194,14 @@ async fn send(listen: IpAddr, to: SocketAddr, mut transfer: Transfer) -> io::Res
 }
 
 /// Waits for a client packet that is not a duplicate.
-async fn hear(socket: &UdpSocket, transfer: &mut Transfer) -> Heard {
+async fn await_reply(socket: &UdpSocket, transfer: &mut Transfer) -> Reply {
     let mut packet = [0; 600];
     loop {
         // The client has closed its port.
-        let Ok(length) = socket.recv(&mut packet).await else { return Heard::End };
-        match transfer.take(&packet[..length]) {
-            Heard::Nothing => {}
-            news => return news,
+        let Ok(length) = socket.recv(&mut packet).await else { return Reply::Abort };
+        match transfer.receive(&packet[..length]) {
+            Reply::Duplicate => {}
+            reply => return reply,
         }
     }
 }
@@ -225,15 +225,15 @@ mod tests {
         let request = Request { file: "x".into(), block: Some(9000), wants_size: true };
         let mut transfer = Transfer::new(&request, Arc::new(vec![7; 1468]));
         assert_eq!(transfer.next().unwrap(), b"\0\x06blksize\x001468\0tsize\x001468\0");
-        assert_eq!(transfer.take(&[0, 4, 0, 0]), Heard::Arrival);
+        assert_eq!(transfer.receive(&[0, 4, 0, 0]), Reply::Ack);
         assert_eq!(transfer.next().unwrap().len(), 4 + 1468);
-        assert_eq!(transfer.take(&[0, 4, 0, 1]), Heard::Arrival);
-        assert_eq!(transfer.take(&[0, 4, 0, 1]), Heard::Nothing);
+        assert_eq!(transfer.receive(&[0, 4, 0, 1]), Reply::Ack);
+        assert_eq!(transfer.receive(&[0, 4, 0, 1]), Reply::Duplicate);
         // If the file size is a multiple of the block size, an empty block ends the transfer.
         assert_eq!(transfer.next().unwrap(), [0, 3, 0, 2]);
-        assert_eq!(transfer.take(&[0, 4, 0, 2]), Heard::Arrival);
+        assert_eq!(transfer.receive(&[0, 4, 0, 2]), Reply::Ack);
         assert_eq!(transfer.next(), None);
-        assert_eq!(transfer.take(b"\0\x05\0\0stop\0"), Heard::End);
+        assert_eq!(transfer.receive(b"\0\x05\0\0stop\0"), Reply::Abort);
     }
 
     proptest! {
@@ -256,16 +256,16 @@ mod tests {
                 }
                 if lost.next() != Some(true) {
                     let [high, low] = last.to_be_bytes();
-                    prop_assert!(transfer.take(&[0, 4, high, low]) != Heard::End);
+                    prop_assert!(transfer.receive(&[0, 4, high, low]) != Reply::Abort);
                 }
             }
             prop_assert_eq!(received, file);
         }
         #[test]
-        fn any_packet_is_answered(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
             let _ = Request::parse(&packet);
             let mut transfer = Transfer::new(&Request { file: String::new(), block: None, wants_size: true }, Arc::default());
-            let _ = transfer.take(&packet);
+            let _ = transfer.receive(&packet);
         }
     }
 }

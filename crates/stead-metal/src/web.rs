@@ -2,7 +2,7 @@
 //!
 //! This module handles connections and routing. The [`Inventory`] decides which machine may receive what.
 
-use crate::{Book, Event, ServeError, Tell, dhcp, tftp};
+use crate::{Inventory, Event, ServeError, EventSink, dhcp, tftp};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -26,7 +26,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use stead_agent::{pki::ClusterCa, tls};
-use stead_image::metal::{Bare, initrd_part, join_arguments, pxe, pxe::Piece};
+use stead_image::metal::{BootImage, initrd_part, join_arguments, pxe, pxe::Chunk};
 use stead_model::{
     ClusterName, MacAddress, NodeName,
     metal::{Claim, Ticket, cmdline},
@@ -40,22 +40,22 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 /// Maximum concurrent connections, sized for a whole rack booting at once.
-const MOST: usize = 512;
+const MAX_CONNECTIONS: usize = 512;
 /// Maximum connections per client address. Firmware opens one or two.
-const MOST_OF_ONE: usize = 32;
+const MAX_CONNECTIONS_PER_PEER: usize = 32;
 /// How long a client may stop accepting data before it is disconnected, in milliseconds.
 const STALLED_MS: u32 = 60_000;
 /// Timeout for the TLS handshake and for reading request headers.
-const HEAD: Duration = Duration::from_secs(20);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay after a failed `accept`, for example when file descriptors run out.
-const PAUSE: Duration = Duration::from_millis(100);
-const MOST_CLAIM: usize = 4096;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_CLAIM_BYTES: usize = 4096;
 /// Chunk size for streaming an image.
-const PIECE: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// The first byte of a TLS connection: the handshake record type.
 const TLS: u8 = 0x16;
 /// How often an unknown machine retries, in seconds.
-const AGAIN_S: u32 = 10;
+const RETRY_SECONDS: u32 = 10;
 
 /// Configuration of the netboot server.
 #[derive(Debug, Clone)]
@@ -96,10 +96,10 @@ enum Part {
 }
 
 impl Part {
-    fn of(piece: Piece) -> Self {
+    fn from_piece(piece: Chunk) -> Self {
         match piece {
-            Piece::Bytes(bytes) => Self::Bytes(bytes.into()),
-            Piece::File(file, size) => Self::File(Arc::new(file), size),
+            Chunk::Bytes(bytes) => Self::Bytes(bytes.into()),
+            Chunk::File(file, size) => Self::File(Arc::new(file), size),
         }
     }
     fn size(&self) -> u64 {
@@ -122,19 +122,19 @@ pub struct Server {
 }
 
 struct Shared {
-    book: Arc<Mutex<Book>>,
+    inventory: Arc<Mutex<Inventory>>,
     kernel: Part,
     initrd: Vec<Part>,
     ca_pem: String,
     port: u16,
     arguments: String,
     is_strict: bool,
-    tell: Tell,
+    emit: EventSink,
 }
 
 /// Locks the inventory, ignoring poisoning.
-fn lock(book: &Mutex<Book>) -> MutexGuard<'_, Book> {
-    book.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(inventory: &Mutex<Inventory>) -> MutexGuard<'_, Inventory> {
+    inventory.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Server {
@@ -142,17 +142,17 @@ impl Server {
     /// afterwards.
     pub async fn bind(
         settings: Settings,
-        image: &Bare,
-        book: Arc<Mutex<Book>>,
-        tell: Tell,
+        image: &BootImage,
+        inventory: Arc<Mutex<Inventory>>,
+        emit: EventSink,
     ) -> Result<Self, ServeError> {
-        for machine in lock(&book).machines() {
+        for machine in lock(&inventory).machines() {
             let arguments = join_arguments(&[&machine.arguments, &settings.arguments]);
             cmdline::check(&arguments)
                 .map_err(|e| ServeError::Input(format!("node {}: {e}", machine.node)))?;
         }
         let proxy = settings.proxy()?;
-        let tftp = settings.tftp.then(|| tftp::files(tftp::FOLDER.as_ref())).transpose()?;
+        let tftp = settings.tftp.then(|| tftp::files(tftp::IPXE_DIR.as_ref())).transpose()?;
         let address = settings.listen;
         let listen = |source| ServeError::Listen { what: "TCP", address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
@@ -167,16 +167,16 @@ impl Server {
         let file = File::open(kernel).map_err(open)?;
         let size = file.metadata().map_err(open)?.len();
         let shared = Shared {
-            book,
+            inventory,
             kernel: Part::File(Arc::new(file), size),
-            initrd: pxe::initrd(image)?.into_iter().map(Part::of).collect(),
+            initrd: pxe::initrd(image)?.into_iter().map(Part::from_piece).collect(),
             ca_pem: ca.certificate_pem().to_owned(),
             port,
             arguments: settings.arguments.clone(),
             is_strict: settings.is_strict,
-            tell,
+            emit,
         };
-        let acceptor = TlsAcceptor::from(tls::visited_config(&identity)?);
+        let acceptor = TlsAcceptor::from(tls::anonymous_server_config(&identity)?);
         Ok(Self { shared: Arc::new(shared), listen: address.ip(), listener, acceptor, tftp, proxy })
     }
 
@@ -198,8 +198,8 @@ impl Server {
         let dhcp = async {
             let Some((interface, server)) = proxy else { return std::future::pending().await };
             let script = format!("http://{server}:{}/boot.ipxe", shared.port);
-            let is_known = |mac| !shared.is_strict || lock(&shared.book).machine(mac).is_some();
-            dhcp::serve(&interface, dhcp::Offer { server, script }, is_known, &shared.tell).await
+            let is_known = |mac| !shared.is_strict || lock(&shared.inventory).machine(mac).is_some();
+            dhcp::serve(&interface, dhcp::Offer { server, script }, is_known, &shared.emit).await
         };
         tokio::try_join!(web, tftp, dhcp).map(drop)
     }
@@ -210,13 +210,13 @@ async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Sha
     let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
         open.retain(|_, count| Arc::strong_count(count) > 1);
         let all: usize = open.values().map(|count| Arc::strong_count(count) - 1).sum();
         let permit = Arc::clone(open.entry(from.ip()).or_default());
-        if all >= MOST || Arc::strong_count(&permit) - 1 > MOST_OF_ONE {
+        if all >= MAX_CONNECTIONS || Arc::strong_count(&permit) - 1 > MAX_CONNECTIONS_PER_PEER {
             continue;
         }
         let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
@@ -230,37 +230,37 @@ async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Sha
 
 async fn connection(stream: TcpStream, from: IpAddr, acceptor: &TlsAcceptor, shared: Arc<Shared>) {
     let mut first = [0];
-    if !matches!(timeout(HEAD, stream.peek(&mut first)).await, Ok(Ok(1))) {
+    if !matches!(timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await, Ok(Ok(1))) {
         return;
     }
     let Ok(own) = stream.local_addr() else { return };
-    let caller = Caller { from, own, is_private: first[0] == TLS };
-    if caller.is_private {
-        if let Ok(Ok(stream)) = timeout(HEAD, acceptor.accept(stream)).await {
-            speak(stream, caller, shared).await;
+    let caller = Peer { from, local: own, is_tls: first[0] == TLS };
+    if caller.is_tls {
+        if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, acceptor.accept(stream)).await {
+            serve_http(stream, caller, shared).await;
         }
     } else {
-        speak(stream, caller, shared).await;
+        serve_http(stream, caller, shared).await;
     }
 }
 
 /// The client of a connection.
 #[derive(Debug, Clone, Copy)]
-struct Caller {
+struct Peer {
     from: IpAddr,
     /// The local address that the client connected to.
-    own: SocketAddr,
-    is_private: bool,
+    local: SocketAddr,
+    is_tls: bool,
 }
 
-async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Caller, shared: Arc<Shared>) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Peer, shared: Arc<Shared>) {
     let service = service_fn(move |request| {
         let shared = Arc::clone(&shared);
-        async move { io::Result::Ok(shared.answer(request, caller).await) }
+        async move { io::Result::Ok(shared.handle(request, caller).await) }
     });
     let _ = http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD)
+        .header_read_timeout(HEADER_TIMEOUT)
         .serve_connection(TokioIo::new(stream), service)
         .await;
 }
@@ -269,7 +269,7 @@ async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Calle
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
     /// `/boot.ipxe`: the entry script for all machines.
-    Begin,
+    Entry,
     /// `/machine/MAC`: one machine's script.
     Machine(MacAddress),
     /// `/kernel`
@@ -288,7 +288,7 @@ impl Route {
         let parts: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
         match (method, &parts[..]) {
             ("POST", ["claim"]) => Some(Self::Claim),
-            ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Begin),
+            ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
             ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
             ("GET" | "HEAD", ["kernel"]) => Some(Self::Kernel),
             ("GET" | "HEAD", ["initrd", address, token]) => {
@@ -302,17 +302,17 @@ impl Route {
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 impl Shared {
-    async fn answer(&self, request: Request<Incoming>, caller: Caller) -> Response<Body> {
+    async fn handle(&self, request: Request<Incoming>, caller: Peer) -> Response<Body> {
         let refused = |status| text(status, String::new());
         let route = Route::parse(request.method().as_str(), request.uri().path());
         match route {
             // Specs contain keys, so claims are only accepted over TLS.
-            Some(Route::Claim) if caller.is_private => self.claim(request, caller).await,
-            Some(Route::Begin) => text(StatusCode::OK, BEGIN.to_owned()),
+            Some(Route::Claim) if caller.is_tls => self.claim(request, caller).await,
+            Some(Route::Entry) => text(StatusCode::OK, ENTRY_SCRIPT.to_owned()),
             Some(Route::Machine(mac)) => self.script(mac),
             Some(Route::Kernel) => send(vec![self.kernel.clone()], request.method()),
             Some(Route::Initrd(mac, token)) => {
-                let server = SocketAddr::new(asked_for(&request).unwrap_or(caller.own.ip()), self.port);
+                let server = SocketAddr::new(requested_host(&request).unwrap_or(caller.local.ip()), self.port);
                 match self.ticket(mac, &token, server) {
                     Some(ticket) => {
                         let mut parts = self.initrd.clone();
@@ -327,48 +327,48 @@ impl Shared {
     }
 
     fn script(&self, mac: MacAddress) -> Response<Body> {
-        let mut book = lock(&self.book);
+        let mut inventory = lock(&self.inventory);
         let known =
-            book.machine(mac).map(|machine| (machine.node.clone(), book.arguments(machine, &self.arguments)));
+            inventory.machine(mac).map(|machine| (machine.node.clone(), inventory.arguments(machine, &self.arguments)));
         let Some((node, arguments)) = known else {
-            drop(book);
-            (self.tell)(Event::Stranger { mac });
+            drop(inventory);
+            (self.emit)(Event::UnknownMachine { mac });
             return match self.is_strict {
                 true => text(StatusCode::NOT_FOUND, String::new()),
-                false => text(StatusCode::OK, stranger(mac)),
+                false => text(StatusCode::OK, retry_script(mac)),
             };
         };
         let Ok(token) = token() else { return text(StatusCode::INTERNAL_SERVER_ERROR, String::new()) };
-        book.issue(mac, &token, Instant::now());
-        drop(book);
-        (self.tell)(Event::Booting { mac, node });
+        inventory.issue(mac, &token, Instant::now());
+        drop(inventory);
+        (self.emit)(Event::Booting { mac, node });
         let address = mac.to_string().replace(':', "-");
         text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
     }
 
     /// Builds the cpio archive with a machine's ticket, which is appended to its initrd.
     fn ticket(&self, mac: MacAddress, token: &str, server: SocketAddr) -> Option<Vec<u8>> {
-        let book = lock(&self.book);
-        let spec = book.ticket(mac, token, Instant::now())?;
-        let node = book.machine(mac)?.node.clone();
-        drop(book);
+        let inventory = lock(&self.inventory);
+        let spec = inventory.ticket(mac, token, Instant::now())?;
+        let node = inventory.machine(mac)?.node.clone();
+        drop(inventory);
         let time_s = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
         let ticket =
             Ticket { server, ca_pem: self.ca_pem.clone(), time_s, mac, spec, token: token.to_owned() };
-        (self.tell)(Event::Loading { mac, node });
+        (self.emit)(Event::Loading { mac, node });
         Some(initrd_part(vec![(
             Ticket::FILE.to_owned(),
             stead_model::format::encode(&ticket).ok()?.to_string().into_bytes(),
         )]))
     }
 
-    async fn claim(&self, request: Request<Incoming>, caller: Caller) -> Response<Body> {
+    async fn claim(&self, request: Request<Incoming>, caller: Peer) -> Response<Body> {
         let secret = request
             .headers()
             .get(Ticket::RETRY_HEADER)
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned);
-        let bytes = match timeout(HEAD, Limited::new(request.into_body(), MOST_CLAIM).collect()).await {
+        let bytes = match timeout(HEADER_TIMEOUT, Limited::new(request.into_body(), MAX_CLAIM_BYTES).collect()).await {
             Ok(Ok(collected)) => collected.to_bytes(),
             Ok(Err(e)) if e.is::<LengthLimitError>() => {
                 return text(StatusCode::PAYLOAD_TOO_LARGE, String::new());
@@ -379,18 +379,18 @@ impl Shared {
             return text(StatusCode::BAD_REQUEST, String::new());
         };
         let (mac, from) = (claim.mac, caller.from);
-        let given = lock(&self.book).claim(&claim, secret.as_deref(), Instant::now());
+        let given = lock(&self.inventory).claim(&claim, secret.as_deref(), Instant::now());
         match given {
             Ok(Ok(machine)) => {
-                (self.tell)(Event::Claimed { mac, node: machine.node, to: from });
+                (self.emit)(Event::Claimed { mac, node: machine.node, to: from });
                 text(StatusCode::OK, machine.spec)
             }
             Ok(Err(refusal)) => {
-                (self.tell)(Event::Refused { mac, from, why: refusal.to_string() });
+                (self.emit)(Event::Refused { mac, from, reason: refusal.to_string() });
                 text(StatusCode::FORBIDDEN, refusal.to_string())
             }
             Err(e) => {
-                (self.tell)(Event::Refused { mac, from, why: stead_os::chain(&e) });
+                (self.emit)(Event::Refused { mac, from, reason: stead_os::chain(&e) });
                 text(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     "the server cannot record the delivery".to_owned(),
@@ -402,18 +402,18 @@ impl Shared {
 
 /// Returns the address in the request's Host header. It can differ from the local address behind NAT or port
 /// forwarding.
-fn asked_for(request: &Request<Incoming>) -> Option<IpAddr> {
+fn requested_host(request: &Request<Incoming>) -> Option<IpAddr> {
     let host = request.headers().get(header::HOST)?.to_str().ok()?;
     host.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| host.parse()).ok()
 }
 
 /// The entry script, which chains to the machine's own script.
-const BEGIN: &str = "#!ipxe\nchain --replace /machine/${mac:hexhyp}\n";
+const ENTRY_SCRIPT: &str = "#!ipxe\nchain --replace /machine/${mac:hexhyp}\n";
 
 /// Returns the script for an unknown machine, which retries until the machine is added.
-fn stranger(mac: MacAddress) -> String {
+fn retry_script(mac: MacAddress) -> String {
     format!(
-        "#!ipxe\necho stead: unknown machine {mac}, waiting\nsleep {AGAIN_S}\nchain --replace /machine/{}\n",
+        "#!ipxe\necho stead: unknown machine {mac}, waiting\nsleep {RETRY_SECONDS}\nchain --replace /machine/{}\n",
         mac.to_string().replace(':', "-")
     )
 }
@@ -462,7 +462,7 @@ fn read(parts: &[Part], pieces: &mpsc::Sender<Sent>) {
             Part::File(file, size) => {
                 let mut at = 0;
                 while at < *size {
-                    let length = PIECE.min(usize::try_from(size - at).unwrap_or(PIECE));
+                    let length = CHUNK_BYTES.min(usize::try_from(size - at).unwrap_or(CHUNK_BYTES));
                     let mut piece = vec![0; length];
                     let done = file.read_exact_at(&mut piece, at).map(|()| piece.into());
                     let failed = done.is_err();
@@ -491,10 +491,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_those_of_the_scripts() {
+    fn routes_match_the_scripts() {
         let mac = MacAddress([0x52, 0x54, 0, 0, 0, 1]);
         for (method, path, route) in [
-            ("GET", "/boot.ipxe", Some(Route::Begin)),
+            ("GET", "/boot.ipxe", Some(Route::Entry)),
             ("GET", "/machine/52-54-00-00-00-01", Some(Route::Machine(mac))),
             ("HEAD", "/kernel", Some(Route::Kernel)),
             ("GET", "/initrd/52-54-00-00-00-01/ab", Some(Route::Initrd(mac, "ab".into()))),

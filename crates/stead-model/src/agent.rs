@@ -262,10 +262,10 @@ pub struct EngineStatus {
     /// Whether the node was the database leader at the last check. Stopping the leader is slower, because leadership
     /// must be transferred.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub leads: bool,
+    #[serde(rename = "leads")] pub is_leader: bool,
     /// Whether bootstrap failed because the configuration is invalid, so that retrying cannot help.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub refused: bool,
+    #[serde(rename = "refused")] pub failed_permanently: bool,
 }
 
 /// An instance, as reported by the engine.
@@ -435,7 +435,7 @@ pub struct RemoveMemberRequest {
     /// On Kubernetes, this precedes a restart of the machine, after which the member is restored. On Incus and LXD, it
     /// precedes the removal; if sent to the member itself, it also deletes the leftovers of failed copies in its pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stays: bool,
+    #[serde(rename = "stays")] pub drain_only: bool,
 }
 
 /// Cancels an interrupted removal. The node waits for its own work on the removal to finish, then restores the member
@@ -475,7 +475,7 @@ pub struct StopRequest {
 /// | 0 | this request, as JSON |
 /// | 1, 2, 3 | stdin, stdout or stderr data |
 /// | 4 | empty; the client closed stdin |
-/// | 5 | a new terminal [`Size`], as JSON |
+/// | 5 | a new terminal [`TerminalSize`], as JSON |
 /// | 6 | a one-byte signal number |
 /// | 7 | the [`ExecExit`], as JSON; the node's last frame |
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -491,7 +491,7 @@ pub struct ExecRequest {
     pub cwd: Option<String>,
     /// Allocates a terminal of this size. Standard error is then merged into standard output.
     #[serde(default)]
-    pub tty: Option<Size>,
+    pub tty: Option<TerminalSize>,
 }
 
 impl ExecRequest {
@@ -504,7 +504,7 @@ impl ExecRequest {
 
 /// A terminal size, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Size {
+pub struct TerminalSize {
     pub rows: u16,
     pub columns: u16,
 }
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_was_only_just_started_is_not_yet_up() {
+    fn just_started_service_is_not_settled() {
         assert!(!status(ready(1200), 1240).settled());
         assert!(!status(ready(1200), 1449).settled());
         assert!(status(ready(1200), 1450).settled());
@@ -568,7 +568,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_ends_again_and_again_is_never_up() {
+    fn crash_looping_service_never_settles() {
         // Restart more often than the timeline can record.
         for run in 0..1000 {
             let service = ServiceStatus { restarts: run, ..ready(u64::from(run) * 300) };
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_a_client_travel_whole_and_are_not_shown() {
+    fn access_files_round_trip_and_are_hidden_in_debug() {
         let file = AccessFile { name: "a/key".into(), mode: 0o600, bytes: vec![0, 159, b's', b'3'] };
         let json = serde_json::to_string(&file).unwrap();
         assert_eq!(serde_json::from_str::<AccessFile>(&json).unwrap(), file);
@@ -588,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_of_events_have_words() {
+    fn event_kinds_serialize_as_kebab_case() {
         let event =
             TimelineEvent { at_ms: 7, kind: EventKind::ServiceStarted, event: "service a started".into() };
         let json = serde_json::to_string(&event).unwrap();

@@ -8,7 +8,7 @@ mod resolve;
 
 pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
 pub use lab::{BondMode, FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
-pub use resolve::{Carrier, ResolvedNic, ResolvedNode};
+pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
 
 use crate::{
     names::{ClusterName, ImageName, MacAddress, NodeName, RemoteName},
@@ -147,11 +147,11 @@ impl fmt::Display for BackendChoice {
 /// Implemented manually, because the error for a derived untagged variant would not list the valid names.
 impl<'de> Deserialize<'de> for BackendChoice {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let word = String::deserialize(d)?;
-        if word.eq_ignore_ascii_case("auto") {
+        let name = String::deserialize(d)?;
+        if name.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
-        let named: Result<_, serde::de::value::Error> = text::variant(&word);
+        let named: Result<_, serde::de::value::Error> = text::variant(&name);
         named.map(Self::Fixed).map_err(|e| Error::custom(format_args!("{e}, or `auto`")))
     }
 }
@@ -326,7 +326,7 @@ pub enum DiskRole {
 }
 
 /// The first two bytes of generated MAC addresses.
-const COMPUTED_MACS: [u8; 2] = [0x02, 0xad];
+const GENERATED_MAC_PREFIX: [u8; 2] = [0x02, 0xad];
 
 /// The serial number that identifies the data disk to a node.
 pub const DATA_SERIAL: &str = "data";
@@ -350,7 +350,7 @@ impl Disk {
         if self.role == DiskRole::Data { DATA_SERIAL } else { &self.name }
     }
     /// Returns whether the disk stores the engine's state.
-    pub fn keeps_state(&self) -> bool {
+    pub fn stores_state(&self) -> bool {
         self.serial() == DATA_SERIAL
     }
 }
@@ -378,7 +378,7 @@ pub struct Network {
     #[serde(default)]
     pub nat: bool,
     /// Whether dnsmasq serves DHCP and router advertisements in addition to DNS. Defaults to true.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub dhcp: bool,
     /// The nodes and roles attached to this network. Defaults to all nodes.
     #[serde(default)]
@@ -399,7 +399,7 @@ pub struct Network {
     pub bond: Option<BondMode>,
 }
 
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -431,7 +431,7 @@ pub struct EngineOptions {
     pub kind: EngineKind,
     /// An Incus or LXD preseed (`config`, `networks`, `storage_pools`, `profiles`) to deep-merge into the generated
     /// one. Numbers and booleans are passed as strings.
-    #[serde(default, deserialize_with = "preseed::shaped")]
+    #[serde(default, deserialize_with = "preseed::deserialize")]
     pub preseed: serde_json::Value,
     /// How nodes respond to memory pressure. Disabled by default; use `{}` to enable it with default settings. Incus
     /// and LXD only.
@@ -482,9 +482,9 @@ impl Publish {
 impl std::str::FromStr for Publish {
     type Err = String;
     fn from_str(s: &str) -> Result<Self, String> {
-        let bad = |why: &str| {
+        let bad = |reason: &str| {
             format!(
-                "invalid port forward {:?}: {why}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
+                "invalid port forward {:?}: {reason}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
                 s.chars().take(120).collect::<String>()
             )
         };
@@ -533,24 +533,24 @@ impl ClusterSpec {
         if let Some(Engine::Full(options)) = &mut spec.engine
             && !options.preseed.is_null()
         {
-            options.preseed = preseed::as_written(file, yaml)?;
+            options.preseed = preseed::parse_raw(file, yaml)?;
         }
-        limits::lists(&spec).map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
+        limits::check_lists(&spec).map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
         let links = spec.links.len();
-        lab::settle(&mut spec).and_then(|()| spec.check()).map_err(|(key, why)| {
+        lab::normalize(&mut spec).and_then(|()| spec.check()).map_err(|(key, reason)| {
             // Links were appended to `networks`, so map errors in those networks back to `links`.
             let first = spec.networks.len().saturating_sub(links);
             let of_link = (0..links).find_map(|at| {
                 Some(format!("links[{at}]{}", key.strip_prefix(&format!("networks[{}]", first + at))?))
             });
-            SpecError::about(file, yaml, &of_link.unwrap_or(key), why)
+            SpecError::for_key(file, yaml, &of_link.unwrap_or(key), reason)
         })?;
         Ok(spec)
     }
 
     /// Validates the rules that the types cannot express. The error is a key path and a message.
     pub fn check(&self) -> Result<(), (String, String)> {
-        let fail = |key: &str, why: String| Err((key.to_owned(), why));
+        let fail = |key: &str, reason: String| Err((key.to_owned(), reason));
         match &self.nodes {
             Nodes::Count(n) if *n == 0 || *n > MAX_NODES => {
                 return fail("nodes", format!("{n} is not between 1 and {MAX_NODES}"));
@@ -566,8 +566,8 @@ impl ClusterSpec {
             }
             _ => {}
         }
-        limits::lists(self)?;
-        limits::totals(self)?;
+        limits::check_lists(self)?;
+        limits::check_totals(self)?;
         let names = self.node_names();
         let known: BTreeSet<NodeName> =
             self.names_and_roles().into_iter().flat_map(|(name, role)| [name, role]).collect();
@@ -663,7 +663,7 @@ impl ClusterSpec {
                 }
             }
             let is_taken = |d: &&Disk| {
-                d.role == DiskRole::Storage || node.disks.iter().filter(|d| d.keeps_state()).count() > 1
+                d.role == DiskRole::Storage || node.disks.iter().filter(|d| d.stores_state()).count() > 1
             };
             if let Some(d) = node.disks.iter().filter(|d| d.name == DATA_SERIAL).find(is_taken) {
                 return fail(
@@ -703,7 +703,7 @@ impl ClusterSpec {
     ///
     /// # Errors
     /// Returns the name of a network that has only IPv6.
-    pub fn without_ipv6(&mut self) -> Result<bool, String> {
+    pub fn remove_ipv6(&mut self) -> Result<bool, String> {
         let mut had = false;
         for network in self.networks.iter_mut().filter(|n| n.ipv6.is_some()) {
             if network.ipv4.is_none() {
@@ -726,7 +726,7 @@ impl ClusterSpec {
             for (i, options) in all.iter().map(OverlaySource::options).enumerate() {
                 files.push((format!("{key}[{i}]"), options.path));
                 files.extend(options.inputs.into_iter().map(|input| (format!("{key}[{i}].inputs"), input)));
-                files.extend(options.search.into_iter().map(|folder| (format!("{key}[{i}].search"), folder)));
+                files.extend(options.search.into_iter().map(|dir| (format!("{key}[{i}].search"), dir)));
             }
         };
         overlays("overlays", &self.overlays);
@@ -751,23 +751,23 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_host_without_ipv6_leaves_ipv4() {
+    fn removing_ipv6_keeps_ipv4() {
         let mut c = ClusterSpec::from_yaml(
             "c.yaml",
             "name: demo\nimage: x\nnodes:\n- name: a\n- name: b\n  addresses: [10.88.0.9, 'fd88::9']\n",
         )
         .unwrap();
-        assert_eq!(c.without_ipv6(), Ok(true));
+        assert_eq!(c.remove_ipv6(), Ok(true));
         let addresses: Vec<String> =
             c.resolve().iter().flat_map(|n| &n.nics[0].addresses).map(ToString::to_string).collect();
         assert_eq!(addresses, ["10.88.0.2/24", "10.88.0.9/24"]);
-        assert_eq!(c.without_ipv6(), Ok(false));
+        assert_eq!(c.remove_ipv6(), Ok(false));
         let mut only = ClusterSpec::from_yaml(
             "c.yaml",
             "name: demo\nimage: x\nnodes: 1\nnetworks: [{name: six, ipv6: 'fd88::/64'}]\n",
         )
         .unwrap();
-        assert_eq!(only.without_ipv6(), Err("six".to_owned()));
+        assert_eq!(only.remove_ipv6(), Err("six".to_owned()));
     }
 
     #[test]
@@ -787,7 +787,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_machine_has_its_own_hardware_address() {
+    fn bare_metal_node_keeps_its_mac_address() {
         let read = |macs: [&str; 2]| {
             let nodes = macs.map(|mac| format!("- {{name: n{}, mac: '{mac}'}}\n", &mac[16..])).concat();
             ClusterSpec::from_yaml("c.yaml", &format!("name: demo\nimage: x\nnodes:\n{nodes}"))
@@ -805,7 +805,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_types_cannot_say() {
+    fn rejects_invalid_cluster_files() {
         let err = |t: &str| {
             ClusterSpec::from_yaml("c.yaml", &format!("name: demo\nimage: x\n{t}")).unwrap_err().to_string()
         };
@@ -827,7 +827,7 @@ mod tests {
         let link =
             err("nodes: 2\naddresses: ['10.1.{net}.{index}/24']\nlinks: [{between: [node1, node2], mtu: 1}]");
         assert!(link.starts_with("c.yaml:5: links[0].mtu: "), "{link}");
-        for (rest, why) in [
+        for (rest, reason) in [
             ("machine: {backend: incus}", "requires `remote`"),
             ("machine: {remote: home}", "every node must use `backend: incus`"),
             ("machine: {privileged: true}", "requires `backend: incus`"),
@@ -842,16 +842,16 @@ mod tests {
             ),
             ("machine: {backend: incus, remote: a}\nfaults: [{link: 'node1:lan', down: true}]", "faults cannot be injected"),
         ] {
-            let said = err(&format!("nodes: {{node: 1}}\n{rest}"));
-            assert!(said.contains(why), "{said}");
+            let message = err(&format!("nodes: {{node: 1}}\n{rest}"));
+            assert!(message.contains(reason), "{message}");
         }
         assert!(err("nodes: 1\nmachine: {persistent_root: true}").contains("needs a disk with `role: data`"));
         for disks in [
             "{name: data, size: 1GiB, role: storage}",
             "{name: data, size: 1GiB}, {name: state, size: 1GiB, role: data}",
         ] {
-            let said = err(&format!("nodes: 1\nmachine: {{disks: [{disks}]}}"));
-            assert!(said.contains("disk name data is reserved for the disk with `role: data`"), "{said}");
+            let message = err(&format!("nodes: 1\nmachine: {{disks: [{disks}]}}"));
+            assert!(message.contains("disk name data is reserved for the disk with `role: data`"), "{message}");
         }
         assert_eq!(
             err("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24}\n- name: b\n  mtu: 1\n"),
@@ -862,7 +862,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_is_auto_or_named() {
+    fn backend_choice_round_trips() {
         let choice = |s: &str| serde_json::from_str::<BackendChoice>(s).unwrap();
         for (text, choice, auto) in [
             ("\"auto\"", choice("\"auto\""), Backend::Namespace),
@@ -876,9 +876,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_answered(s in "(?s).{0,200}") { let _ = ClusterSpec::from_yaml("x", &s); }
+        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = ClusterSpec::from_yaml("x", &s); }
         #[test]
-        fn addresses_differ(n in 1u32..=1000) {
+        fn addresses_are_unique(n in 1u32..=1000) {
             let c = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: x\nnodes: {n}\n"))
                 .unwrap();
             let all: BTreeSet<_> = c.resolve().iter().map(|n| (n.nics[0].mac, n.nics[0].addresses[0])).collect();

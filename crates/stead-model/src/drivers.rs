@@ -97,7 +97,7 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
             p += 1;
             continue;
         }
-        if let Some(next) = one(pattern, p, text[t]) {
+        if let Some(next) = match_byte(pattern, p, text[t]) {
             (p, t) = (next, t + 1);
             continue;
         }
@@ -109,7 +109,7 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
 }
 
 /// Matches one byte against the pattern element at `p`, and returns the position of the next element.
-fn one(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
+fn match_byte(pattern: &[u8], p: usize, byte: u8) -> Option<usize> {
     match *pattern.get(p)? {
         b'?' => Some(p + 1),
         b'[' => {
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn devices_get_their_drivers_and_what_those_need() {
+    fn devices_get_their_drivers_and_dependencies() {
         let drivers = sample();
         let disk = "scsi:t-0x00".to_owned();
         let controller = "pci:v00008086d00002922sv00001AF4sd00001100bc01sc06i01".to_owned();
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_are_those_of_modprobe() {
+    fn patterns_match_like_modprobe() {
         for (pattern, text, fits) in [
             ("a*c", "abbc", true),
             ("a*c", "abcd", false),
@@ -180,12 +180,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_list_survives_its_text(text in "((alias|module) [a-z*]{1,4} [a-z]{1,3}\n){0,8}") {
+        fn index_round_trips(text in "((alias|module) [a-z*]{1,4} [a-z]{1,3}\n){0,8}") {
             let drivers = Drivers::parse(&text);
             prop_assert_eq!(Drivers::parse(&drivers.to_text()), drivers);
         }
         #[test]
-        fn any_text_is_answered(pattern in "[a\\[\\]*?-]{0,12}", text in "[a-c]{0,12}") {
+        fn matching_never_panics(pattern in "[a\\[\\]*?-]{0,12}", text in "[a-c]{0,12}") {
             let _ = matches(pattern.as_bytes(), text.as_bytes());
             let _ = Drivers::parse(&pattern).files_for(&[text]);
         }

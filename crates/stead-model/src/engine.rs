@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_has_one_row() {
+    fn every_engine_has_one_table_entry() {
         let kinds = kinds();
         assert!(kinds.contains(&EngineKind::None) && kinds.len() > 1, "{kinds:?}");
         for kind in kinds {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_do_not_share_what_tells_engines_apart() {
+    fn engines_have_distinct_paths_and_variables() {
         for (i, a) in EngineFacts::all().enumerate() {
             assert!(a.sockets.is_empty() || a.sockets.contains(&a.node_socket().as_str()), "{}", a.title);
             for b in EngineFacts::all().skip(i + 1) {

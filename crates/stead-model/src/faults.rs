@@ -81,11 +81,11 @@ pub enum FaultError {
     #[error("{0}% is not between 0% and 100%")]
     Percent(f64),
     #[error("expected a duration with a unit, such as 20ms, 1.5s or 300us")]
-    NoTime,
+    InvalidDuration,
     #[error("expected a percentage, such as 1% or 0.1%")]
-    NoPercentage,
+    InvalidPercentage,
     #[error("expected a bit rate with a unit, such as 10mbit, 1gbit or 64kbit")]
-    NoRate,
+    InvalidRate,
 }
 
 impl Failure for FaultError {
@@ -149,7 +149,7 @@ impl Faults {
 /// Formats the faults as a list such as `delay 20ms, loss 1%`, or as `none`.
 impl fmt::Display for Faults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words = [
+        let parts = [
             self.down.then(|| "down".to_owned()),
             (self.delay_us > 0).then(|| format!("delay {}", Time(self.delay_us))),
             (self.jitter_us > 0).then(|| format!("jitter {}", Time(self.jitter_us))),
@@ -158,28 +158,28 @@ impl fmt::Display for Faults {
             (self.reorder_percent > 0.0).then(|| format!("reorder {}%", self.reorder_percent)),
             (self.rate_bits > 0).then(|| format!("rate {}", Bitrate(self.rate_bits))),
         ];
-        let words: Vec<String> = words.into_iter().flatten().collect();
-        f.write_str(if words.is_empty() { "none" } else { "" })?;
-        f.write_str(&words.join(", "))
+        let parts: Vec<String> = parts.into_iter().flatten().collect();
+        f.write_str(if parts.is_empty() { "none" } else { "" })?;
+        f.write_str(&parts.join(", "))
     }
 }
 
 /// Parses a duration such as `20ms` into microseconds.
 pub fn parse_time(text: &str) -> Result<u64, FaultError> {
     let units = [("us", 1.0), ("µs", 1.0), ("ms", 1e3), ("s", 1e6), ("min", 6e7), ("h", 3.6e9)];
-    number(&text.to_lowercase(), &units).ok_or(FaultError::NoTime).map(|us| us as u64)
+    number(&text.to_lowercase(), &units).ok_or(FaultError::InvalidDuration).map(|us| us as u64)
 }
 
 /// Parses a percentage from 0 to 100. The `%` sign is optional.
 pub fn parse_percent(text: &str) -> Result<f64, FaultError> {
-    let percent = number(text, &[("%", 1.0), ("", 1.0)]).ok_or(FaultError::NoPercentage)?;
+    let percent = number(text, &[("%", 1.0), ("", 1.0)]).ok_or(FaultError::InvalidPercentage)?;
     if percent > 100.0 { Err(FaultError::Percent(percent)) } else { Ok(percent) }
 }
 
 /// Parses a bit rate such as `10mbit` into bits per second.
 pub fn parse_rate(text: &str) -> Result<u64, FaultError> {
     let units = [("kbit", 1e3), ("mbit", 1e6), ("gbit", 1e9), ("bit", 1.0)];
-    number(&text.to_lowercase(), &units).ok_or(FaultError::NoRate).map(|bits| bits as u64)
+    number(&text.to_lowercase(), &units).ok_or(FaultError::InvalidRate).map(|bits| bits as u64)
 }
 
 /// Parses a number followed by one of `units`. The unit may be omitted for 0.
@@ -276,7 +276,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn words_are_read_and_shown() {
+    fn values_parse_and_format() {
         assert_eq!(parse_time("20ms"), Ok(20_000));
         assert_eq!(parse_time("1.5s"), Ok(1_500_000));
         assert_eq!(parse_time("300us"), Ok(300));
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(parse_rate("10mbit"), Ok(10_000_000));
         assert_eq!(parse_rate("2.5Gbit"), Ok(2_500_000_000));
         for bad in ["20", "ms", "-1ms", "1m", "infs", "1e3s", "1..2s", ""] {
-            assert_eq!(parse_time(bad), Err(FaultError::NoTime), "{bad}");
+            assert_eq!(parse_time(bad), Err(FaultError::InvalidDuration), "{bad}");
         }
         assert_eq!(parse_percent("101%"), Err(FaultError::Percent(101.0)));
         assert!(parse_percent("-1").is_err() && parse_percent("nan").is_err() && parse_rate("10").is_err());
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_add_up_until_they_are_cleared() {
+    fn changes_accumulate_until_cleared() {
         let change = |loss_percent, delay_us| Change { loss_percent, delay_us, ..Change::default() };
         let one = Faults::default().changed(&change(Some(1.0), None)).unwrap();
         let two = one.changed(&change(None, Some(5))).unwrap();
@@ -316,7 +316,7 @@ mod tests {
     proptest! {
         /// The cluster record stores these values as text.
         #[test]
-        fn written_words_mean_the_same(us in 0u64..1 << 40, bits in 0u64..1 << 40, tenths in 0u32..=1000) {
+        fn values_round_trip_through_text(us in 0u64..1 << 40, bits in 0u64..1 << 40, tenths in 0u32..=1000) {
             prop_assert_eq!(Time(us).to_string().parse::<Time>().unwrap(), Time(us));
             prop_assert_eq!(Bitrate(bits).to_string().parse::<Bitrate>().unwrap(), Bitrate(bits));
             let share = Share(f64::from(tenths) / 10.0);

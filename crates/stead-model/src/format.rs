@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_or_an_unknown_key_asks_for_an_upgrade() {
+    fn newer_version_or_unknown_key_requires_an_upgrade() {
         let message = |json: &str| decode::<Disk>(json).unwrap_err().to_string();
         assert_eq!(
             message(r#"{"schema":4,"kib":1}"#),
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_not_mistaken_for_a_newer_version() {
+    fn corruption_is_not_reported_as_a_newer_version() {
         for json in ["", "{", "[]", r#"{"schema":3}"#, r#"{"schema":3,"kib":"x"}"#] {
             assert!(matches!(decode::<Disk>(json), Err(FormatError::Invalid { .. })), "{json}");
         }
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn the_error_is_found_inside_other_errors() {
+    fn newer_format_is_found_in_an_error_chain() {
         #[derive(Debug, thiserror::Error)]
         #[error("cannot read")]
         struct Outer(#[source] io::Error);
@@ -299,7 +299,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exactly_the_later_versions_are_newer(version in prop_oneof![0..6u64, any::<u64>()]) {
+        fn only_later_versions_are_newer(version in prop_oneof![0..6u64, any::<u64>()]) {
             let read = decode::<Disk>(format!(r#"{{"schema":{version},"kib":1}}"#));
             let is_newer = matches!(read, Err(FormatError::Newer(NewerFormat::Version { .. })));
             prop_assert_eq!(is_newer, version > 3);

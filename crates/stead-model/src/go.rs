@@ -3,7 +3,7 @@
 use std::{fmt, str::FromStr};
 
 /// The oldest Go version that can build the programs of all built-in recipes.
-pub const SHIPPED_RECIPES_NEED: &str = "1.26.8";
+pub const MIN_FOR_BUILT_IN_RECIPES: &str = "1.26.8";
 
 /// A Go version, with Go's own ordering: `1.26` (the language version) < `1.26rc1` < `1.26.0`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_of_go_are_ordered_as_go_orders_them() {
+    fn versions_use_go_ordering() {
         let ordered =
             ["1.9.7", "1.25", "1.26", "1.26beta1", "1.26rc1", "1.26rc2", "1.26.0", "1.26.8", "1.100"];
         let parsed: Vec<GoVersion> = ordered.iter().map(|v| v.parse().unwrap()).collect();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The directory on a node whose archives the container runtime imports at boot, in name order.
-pub const FOLDER: &str = "/usr/lib/stead/containers";
+pub const IMPORT_DIR: &str = "/usr/lib/stead/containers";
 
 /// A container image to preload. Set exactly one of `recipe`, `oci` and `registry`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -41,15 +41,15 @@ impl ImageSource {
 
     /// Validates the combination of keys. The error is a key and a message.
     fn check(&self) -> Result<(), (&'static str, String)> {
-        let ways = [self.recipe.is_some(), self.oci.is_some(), self.registry.is_some()];
-        if ways.iter().filter(|w| **w).count() != 1 {
+        let sources = [self.recipe.is_some(), self.oci.is_some(), self.registry.is_some()];
+        if sources.iter().filter(|w| **w).count() != 1 {
             return Err(("", "set exactly one of `recipe`, `oci` and `registry`".into()));
         }
         if self.oci.as_ref().and_then(|o| o.reference.as_ref()).is_some_and(String::is_empty) {
             return Err(("oci.ref", "the value is empty; expected a tag or digest".into()));
         }
         if let Some(name) = &self.registry {
-            name.parse::<Reference>().map_err(|why| ("registry", why))?;
+            name.parse::<Reference>().map_err(|reason| ("registry", reason))?;
         }
         if let Some(name) = &self.name {
             if self.oci.is_none() {
@@ -58,7 +58,7 @@ impl ImageSource {
             match name.parse::<Reference>() {
                 Ok(reference) if reference.digest.is_none() => {}
                 Ok(_) => return Err(("name", format!("{name:?} must not include a digest"))),
-                Err(why) => return Err(("name", why)),
+                Err(reason) => return Err(("name", reason)),
             }
         }
         Ok(())
@@ -68,9 +68,9 @@ impl ImageSource {
 /// Validates each source. The error is a key path, such as `images[2].registry`, and a message.
 pub fn check_all(images: &[ImageSource]) -> Result<(), (String, String)> {
     images.iter().enumerate().try_for_each(|(n, image)| {
-        image.check().map_err(|(key, why)| {
+        image.check().map_err(|(key, reason)| {
             let dot = if key.is_empty() { "" } else { "." };
-            (format!("images[{n}]{dot}{key}"), why)
+            (format!("images[{n}]{dot}{key}"), reason)
         })
     })
 }
@@ -108,9 +108,9 @@ impl fmt::Display for Reference {
 impl std::str::FromStr for Reference {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a valid image reference; expected registry/name:tag");
+        let invalid = || format!("{text:?} is not a valid image reference; expected registry/name:tag");
         let (rest, digest) = match text.split_once('@') {
-            Some((rest, digest)) => (rest, Some(digest.parse().map_err(|_| wrong())?)),
+            Some((rest, digest)) => (rest, Some(digest.parse().map_err(|_| invalid())?)),
             None => (text, None),
         };
         let (path, tag) = match rest.rsplit_once(':') {
@@ -126,7 +126,7 @@ impl std::str::FromStr for Reference {
             Some(_) => format!("docker.io/{path}"),
             None => format!("docker.io/library/{path}"),
         };
-        let (host, folders) = repository.split_once('/').ok_or_else(wrong)?;
+        let (host, folders) = repository.split_once('/').ok_or_else(invalid)?;
         let (host, port) = host.split_once(':').unwrap_or((host, "0"));
         let word = |part: &str, more: &[u8]| {
             part.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -143,7 +143,7 @@ impl std::str::FromStr for Reference {
             && port.parse::<u16>().is_ok()
             && folders.split('/').all(|part| word(part, b"-._"))
             && tag.as_ref().is_none_or(tagged);
-        if valid { Ok(Self { repository, tag, digest }) } else { Err(wrong()) }
+        if valid { Ok(Self { repository, tag, digest }) } else { Err(invalid()) }
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
     const HASH: &str = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
 
     #[test]
-    fn names_are_read_as_runtimes_read_them() {
+    fn references_are_normalized_like_other_runtimes() {
         let full = |text: &str| text.parse::<Reference>().map(|r| r.names().join(" "));
         for (text, expected) in [
             ("nginx:1.27", "docker.io/library/nginx:1.27"),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_has_one_source_and_errors_name_its_key() {
+    fn image_needs_one_source_and_errors_name_the_key() {
         let read = |images: &str| {
             let yaml = format!("name: x\nbase: {{tar: b}}\nimages:\n- recipe: pause.yaml\n- {images}\n");
             Recipe::from_yaml("r.yaml", &yaml).map(|r| r.images).map_err(|e| e.to_string())
@@ -211,7 +211,7 @@ mod tests {
     proptest! {
         /// Normalizing a reference twice gives the same result.
         #[test]
-        fn full_names_stay(text in "[a-zA-Z0-9./:@_-]{0,40}") {
+        fn normalization_is_idempotent(text in "[a-zA-Z0-9./:@_-]{0,40}") {
             if let Ok(reference) = text.parse::<Reference>() {
                 prop_assert_eq!(reference.to_string().parse(), Ok(reference));
             }

@@ -87,7 +87,7 @@ impl Evacuation {
 
     /// Like [`Self::parse`], but an unknown value keeps the instance on its member. Callers must not take this as
     /// permission to stop the instance.
-    pub fn of(value: Option<&str>) -> Self {
+    pub fn parse_or_stay(value: Option<&str>) -> Self {
         Self::parse(value).unwrap_or(Self::Stop)
     }
 }

@@ -15,7 +15,7 @@ const FEATURES: [&str; 1] = ["RootlessControlPlane"];
 const MASTER: (&str, &str) = ("node-role.kubernetes.io/master", "node-role.kubernetes.io/control-plane");
 
 /// Component arguments that have been removed since the older API versions. Components fail to start if given them.
-const GONE: [(&str, &[&str]); 6] = [
+const REMOVED_ARGUMENTS: [(&str, &[&str]); 6] = [
     (
         "apiServer",
         &[
@@ -112,13 +112,13 @@ pub struct Translated {
 
 impl Translated {
     /// Returns the kubeadm document of the given kind.
-    pub fn of(&mut self, kind: &str) -> Option<&mut Value> {
-        self.documents.iter_mut().find(|d| d["kind"] == kind && is_kubeadms(d))
+    pub fn find(&mut self, kind: &str) -> Option<&mut Value> {
+        self.documents.iter_mut().find(|d| d["kind"] == kind && is_kubeadm(d))
     }
 }
 
 /// Returns whether a document belongs to the kubeadm API group.
-fn is_kubeadms(document: &Value) -> bool {
+fn is_kubeadm(document: &Value) -> bool {
     document["apiVersion"].as_str().is_some_and(|v| v.starts_with("kubeadm.k8s.io/"))
 }
 
@@ -126,7 +126,7 @@ fn is_kubeadms(document: &Value) -> bool {
 pub fn translate(documents: Vec<Value>) -> Translated {
     let mut all = Translated::default();
     // Timeouts moved from ClusterConfiguration to InitConfiguration and JoinConfiguration.
-    let mut patience = None;
+    let mut timeout = None;
     for mut document in documents {
         if document["apiVersion"].as_str().is_some_and(|v| OLDER.contains(&v)) {
             let kind = document["kind"].as_str().unwrap_or_default().to_owned();
@@ -134,20 +134,20 @@ pub fn translate(documents: Vec<Value>) -> Translated {
                 all.notes.push("ClusterStatus: kubeadm no longer uses this document".to_owned());
                 continue;
             }
-            let mut old = Old { kind, notes: &mut all.notes };
-            patience = old.update(&mut document).or(patience);
+            let mut old = Migration { kind, notes: &mut all.notes };
+            timeout = old.update(&mut document).or(timeout);
             document["apiVersion"] = VERSION.into();
         }
         all.documents.push(document);
     }
-    if let Some(patience) = patience {
+    if let Some(timeout) = timeout {
         let kind =
-            if all.of("JoinConfiguration").is_some() { "JoinConfiguration" } else { "InitConfiguration" };
-        if all.of(kind).is_none() {
+            if all.find("JoinConfiguration").is_some() { "JoinConfiguration" } else { "InitConfiguration" };
+        if all.find(kind).is_none() {
             all.documents.push(json!({ "apiVersion": VERSION, "kind": kind }));
         }
-        if let Some(own) = all.of(kind) {
-            put(own, "timeouts", "controlPlaneComponentHealthCheck", patience);
+        if let Some(own) = all.find(kind) {
+            put(own, "timeouts", "controlPlaneComponentHealthCheck", timeout);
         }
     }
     all
@@ -162,26 +162,26 @@ fn put(document: &mut Value, map: &str, key: &str, value: Value) {
 }
 
 /// The state for migrating one document.
-struct Old<'a> {
+struct Migration<'a> {
     kind: String,
     notes: &'a mut Vec<String>,
 }
 
-impl Old<'_> {
-    fn note(&mut self, key: &str, why: &str) {
-        self.notes.push(format!("{}.{key}: {why}", self.kind));
+impl Migration<'_> {
+    fn note(&mut self, key: &str, reason: &str) {
+        self.notes.push(format!("{}.{key}: {reason}", self.kind));
     }
 
     /// Migrates the document in place. Returns its control plane startup timeout, if it sets one.
     fn update(&mut self, document: &mut Value) -> Option<Value> {
-        let mut patience = None;
+        let mut timeout = None;
         if let Some(own) = map(document, "nodeRegistration") {
             self.registration(own);
         }
         for part in ["apiServer", "controllerManager", "scheduler"] {
             if let Some(own) = map(document, part) {
                 self.arguments(own, "extraArgs", part);
-                patience = own.remove("timeoutForControlPlane").or(patience);
+                timeout = own.remove("timeoutForControlPlane").or(timeout);
             }
         }
         if let Some(local) = map(document, "etcd").and_then(|etcd| etcd.get_mut("local")?.as_object_mut()) {
@@ -193,22 +193,22 @@ impl Old<'_> {
             self.note("dns.type", "the cluster DNS is now always CoreDNS");
         }
         if let Some(features) = map(document, "featureGates") {
-            let gone: Vec<String> =
+            let removed: Vec<String> =
                 features.keys().filter(|f| !FEATURES.contains(&f.as_str())).cloned().collect();
-            for name in gone {
+            for name in removed {
                 features.remove(&name);
                 self.note(&format!("featureGates.{name}"), "kubeadm no longer has this feature gate");
             }
         }
-        if let Some(whole) = document.as_object_mut()
-            && whole.remove("useHyperKubeImage").is_some_and(|wanted| wanted == true)
+        if let Some(root) = document.as_object_mut()
+            && root.remove("useHyperKubeImage").is_some_and(|enabled| enabled == true)
         {
             self.note("useHyperKubeImage", "the hyperkube image no longer exists");
         }
         if let Some(time) = map(document, "discovery").and_then(|discovery| discovery.remove("timeout")) {
             put(document, "timeouts", "discovery", time);
         }
-        patience
+        timeout
     }
 
     fn registration(&mut self, own: &mut Map<String, Value>) {
@@ -237,10 +237,10 @@ impl Old<'_> {
         let Some(Value::Object(arguments)) = own.get(key) else { return };
         let mut list = Vec::new();
         for (name, value) in arguments.clone() {
-            let etcds = part == "etcd.local";
-            let here = |of: &str| of == part || (of.is_empty() && !etcds);
-            let gone = GONE.iter().any(|(of, names)| here(of) && names.contains(&name.as_str()));
-            if gone || (etcds && name.starts_with("experimental-")) {
+            let is_etcd = part == "etcd.local";
+            let here = |of: &str| of == part || (of.is_empty() && !is_etcd);
+            let removed = REMOVED_ARGUMENTS.iter().any(|(of, names)| here(of) && names.contains(&name.as_str()));
+            if removed || (is_etcd && name.starts_with("experimental-")) {
                 self.note(&format!("{part}.{key}.{name}"), "the component no longer supports this argument");
                 continue;
             }
@@ -306,7 +306,7 @@ maxPods: 20
     }
 
     #[test]
-    fn a_join_is_translated() {
+    fn join_configuration_is_translated() {
         let mut new = translate(from_yaml(
             r#"
 apiVersion: kubeadm.k8s.io/v1beta2
@@ -320,7 +320,7 @@ nodeRegistration: {criSocket: /var/run/dockershim.sock}
         let note =
             "JoinConfiguration.nodeRegistration.criSocket: Kubernetes no longer supports Docker as a runtime";
         assert_eq!(new.notes, [note]);
-        let join = new.of("JoinConfiguration").unwrap();
+        let join = new.find("JoinConfiguration").unwrap();
         assert_eq!(join["timeouts"]["discovery"], "5m0s");
         assert!(
             join["discovery"].get("timeout").is_none() && join["nodeRegistration"].get("criSocket").is_none()
@@ -329,7 +329,7 @@ nodeRegistration: {criSocket: /var/run/dockershim.sock}
     }
 
     #[test]
-    fn todays_documents_and_those_of_others_pass() {
+    fn current_and_unrelated_documents_are_unchanged() {
         let documents = vec![
             json!({ "apiVersion": VERSION, "kind": "InitConfiguration", "featureGates": { "Old": true } }),
             json!({ "apiVersion": "v1", "kind": "ConfigMap", "apiServer": { "extraArgs": { "port": "1" } } }),
@@ -380,7 +380,7 @@ nodeRegistration: {criSocket: /var/run/dockershim.sock}
 
     proptest! {
         #[test]
-        fn a_translation_needs_no_other(
+        fn translation_is_idempotent(
             content in documents(),
             old in prop::sample::select(OLDER.to_vec()),
             kind in prop::sample::select(vec!["InitConfiguration", "ClusterConfiguration", "JoinConfiguration"]),

@@ -190,8 +190,8 @@ impl fmt::Display for Taint {
 impl std::str::FromStr for Taint {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a taint; expected KEY=VALUE:EFFECT or KEY:EFFECT");
-        let (pair, effect) = text.rsplit_once(':').ok_or_else(wrong)?;
+        let invalid = || format!("{text:?} is not a taint; expected KEY=VALUE:EFFECT or KEY:EFFECT");
+        let (pair, effect) = text.rsplit_once(':').ok_or_else(invalid)?;
         let effect = match effect {
             "NoSchedule" => TaintEffect::NoSchedule,
             "PreferNoSchedule" => TaintEffect::PreferNoSchedule,
@@ -205,7 +205,7 @@ impl std::str::FromStr for Taint {
         };
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         if !is_qualified_name(key) || !is_label_value(value) {
-            return Err(wrong());
+            return Err(invalid());
         }
         Ok(Self { key: key.to_owned(), value: value.to_owned(), effect })
     }
@@ -265,23 +265,23 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn taints_are_written_as_kubectl_does() {
+    fn taints_use_kubectl_syntax() {
         for text in ["gpu=true:NoSchedule", "node-role.kubernetes.io/control-plane:NoSchedule", "a:NoExecute"]
         {
             let taint: Taint = text.parse().unwrap();
             assert_eq!(taint.to_string(), text);
             assert_eq!(serde_json::from_str::<Taint>(&format!("{text:?}")).unwrap(), taint);
         }
-        for wrong in
+        for invalid in
             ["", "a", "a:Never", "=b:NoSchedule", "a b:NoSchedule", "-a:NoSchedule", "A.B/c:NoSchedule"]
         {
-            assert!(wrong.parse::<Taint>().is_err(), "{wrong}");
+            assert!(invalid.parse::<Taint>().is_err(), "{invalid}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(s in "(?s).{0,80}") {
+        fn parsed_taints_round_trip(s in "(?s).{0,80}") {
             if let Ok(taint) = s.parse::<Taint>() {
                 prop_assert_eq!(taint.to_string().parse::<Taint>().unwrap(), taint);
             }

@@ -19,7 +19,7 @@ pub struct Imported {
     /// The recipe as YAML. File paths are copied unchanged.
     pub recipe: String,
     /// One message for each item that was not converted or is configured elsewhere in Stead.
-    pub left_out: Vec<String>,
+    pub skipped: Vec<String>,
 }
 
 /// A LinuxKit configuration. Unknown keys are rejected, so that other YAML files are not mistaken for one.
@@ -83,7 +83,7 @@ struct SystemFile {
 
 /// The subset of a recipe that the conversion produces, in the usual key order.
 #[derive(Serialize)]
-struct Out {
+struct RecipeOutput {
     name: ImageName,
     description: &'static str,
     base: Value,
@@ -96,7 +96,7 @@ struct Out {
 
 /// LinuxKit containers whose function is built into a node, such as sysctls, entropy, the power button and
 /// pseudo-filesystem mounts.
-const OF_THE_NODE: [&str; 8] = ["acpid", "binfmt", "init", "rngd", "runc", "sysctl", "sysfs", "losetup"];
+const BUILT_IN: [&str; 8] = ["acpid", "binfmt", "init", "rngd", "runc", "sysctl", "sysfs", "losetup"];
 /// Packages that all built-in recipes install.
 const PACKAGES: [&str; 3] = ["iproute2", "kmod", "mount"];
 
@@ -105,16 +105,16 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
     let from: LinuxKit = text::from_yaml(file, yaml)?;
     let mut parts = Parts::default();
     if !from.kernel.image.is_empty() {
-        parts.left_out.push(format!("kernel {}: replaced by the Debian kernel", from.kernel.image));
+        parts.skipped.push(format!("kernel {}: replaced by the Debian kernel", from.kernel.image));
     }
     if !from.kernel.cmdline.is_empty() {
-        parts.left_out.push(format!(
+        parts.skipped.push(format!(
             "kernel arguments: pass them with `stead image disk --cmdline \"{}\"`",
             from.kernel.cmdline
         ));
     }
     parts
-        .left_out
+        .skipped
         .extend(from.kernel.ucode.map(|_| "CPU microcode: the firmware's version is used instead".to_owned()));
     for image in &from.init {
         parts.init(image);
@@ -125,12 +125,12 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
     for container in &from.services {
         parts.service(container);
     }
-    parts.left_out.extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
-    parts.left_out.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
+    parts.skipped.extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
+    parts.skipped.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
     let files = from.files.into_iter().map(|file| parts.file(file)).collect();
     let disks = parts.disk().into_iter().collect();
     let packages: BTreeSet<&str> = PACKAGES.into_iter().chain(parts.packages).collect();
-    let out = Out {
+    let out = RecipeOutput {
         name,
         description: "Imported from LinuxKit",
         base: serde_json::json!({ "debian": { "suite": "trixie", "packages": packages } }),
@@ -141,14 +141,14 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         disks,
     };
     let failed =
-        |e: &dyn std::fmt::Display| SpecError::about(file, yaml, "", format!("cannot serialize the recipe: {e}"));
+        |e: &dyn std::fmt::Display| SpecError::for_key(file, yaml, "", format!("cannot serialize the recipe: {e}"));
     let value = serde_json::to_value(&out).map_err(|e| failed(&e))?;
     let recipe = serde_saphyr::to_string(&without_defaults(value)).map_err(|e| failed(&e))?;
-    Ok(Imported { recipe, left_out: parts.left_out })
+    Ok(Imported { recipe, skipped: parts.skipped })
 }
 
 /// Derives a recipe name from a file name. Fails if the result is not a valid image name.
-pub fn name_of(file: &str) -> Result<ImageName, NameError> {
+pub fn recipe_name(file: &str) -> Result<ImageName, NameError> {
     let file = file.rsplit('/').next().unwrap_or_default();
     let stem = file.split('.').next().unwrap_or_default().to_ascii_lowercase().replace('_', "-");
     ImageName::new(stem)
@@ -156,7 +156,7 @@ pub fn name_of(file: &str) -> Result<ImageName, NameError> {
 
 /// Removes keys with empty or default values, to keep the recipe readable.
 fn without_defaults(value: Value) -> Value {
-    let says_nothing = |value: &Value| match value {
+    let is_default = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
         Value::Number(n) => n.as_u64() == Some(0),
         Value::Array(items) => items.is_empty(),
@@ -167,7 +167,7 @@ fn without_defaults(value: Value) -> Value {
         Value::Array(items) => items.into_iter().map(without_defaults).collect(),
         Value::Object(keys) => {
             let keys = keys.into_iter().map(|(key, value)| (key, without_defaults(value)));
-            Value::Object(keys.filter(|(_, value)| !says_nothing(value)).collect())
+            Value::Object(keys.filter(|(_, value)| !is_default(value)).collect())
         }
         other => other,
     }
@@ -179,7 +179,7 @@ struct Parts {
     packages: Vec<&'static str>,
     onboot: Vec<Onboot>,
     services: Vec<Service>,
-    left_out: Vec<String>,
+    skipped: Vec<String>,
     /// The filesystem and label for the disk to format.
     format: Option<(Filesystem, String)>,
     /// The disk's mount point.
@@ -187,69 +187,69 @@ struct Parts {
 }
 
 /// Returns the short name of a standard LinuxKit container, such as `sshd` for `linuxkit/sshd:v1.0`.
-fn own(image: &str) -> Option<&str> {
+fn standard_name(image: &str) -> Option<&str> {
     let name = image.strip_prefix("docker.io/").unwrap_or(image).strip_prefix("linuxkit/")?;
     name.split([':', '@']).next()
 }
 
 impl Parts {
-    fn leave(&mut self, container: &Container) {
+    fn skip(&mut self, container: &Container) {
         let Container { name, image, .. } = container;
-        self.left_out.push(format!(
+        self.skipped.push(format!(
             "{name}: {image} has no Stead equivalent; add a package or program that replaces it"
         ));
     }
 
     fn init(&mut self, image: &str) {
-        match own(image) {
-            Some("containerd") => self.left_out.push(
+        match standard_name(image) {
+            Some("containerd") => self.skipped.push(
                 "containerd: not needed, because Stead runs services as processes".to_owned(),
             ),
             Some("ca-certificates") => self.packages.push("ca-certificates"),
             Some("firmware" | "firmware-all") => {
-                self.left_out.push("firmware: add the Debian firmware packages for your devices".to_owned());
+                self.skipped.push("firmware: add the Debian firmware packages for your devices".to_owned());
             }
-            Some(name) if OF_THE_NODE.contains(&name) => {}
-            _ => self.left_out.push(format!("init image {image}")),
+            Some(name) if BUILT_IN.contains(&name) => {}
+            _ => self.skipped.push(format!("init image {image}")),
         }
     }
 
     fn onboot(&mut self, container: &Container) {
-        let words: Vec<&str> = container.command.iter().map(String::as_str).collect();
-        match own(&container.image) {
-            Some("dhcpcd") => self.say_dhcp(),
+        let args: Vec<&str> = container.command.iter().map(String::as_str).collect();
+        match standard_name(&container.image) {
+            Some("dhcpcd") => self.note_dhcp(),
             Some("ip") => {
-                self.left_out.push(format!("{}: configure addresses and routes in the node spec", container.name))
+                self.skipped.push(format!("{}: configure addresses and routes in the node spec", container.name))
             }
             Some("format") => {
-                let filesystem = match option(&words, "-type") {
+                let filesystem = match option(&args, "-type") {
                     Some("xfs") => Filesystem::Xfs,
                     Some("btrfs") => Filesystem::Btrfs,
                     _ => Filesystem::Ext4,
                 };
-                let label = option(&words, "-label").unwrap_or("linuxkit").chars().take(12).collect();
+                let label = option(&args, "-label").unwrap_or("linuxkit").chars().take(12).collect();
                 self.format = Some((filesystem, label));
             }
             Some("mount") => {
-                self.mount = words.last().filter(|path| path.starts_with('/')).map(|p| (*p).to_owned());
+                self.mount = args.last().filter(|path| path.starts_with('/')).map(|p| (*p).to_owned());
             }
-            Some("modprobe") if !words.is_empty() => self.onboot.push(Onboot {
+            Some("modprobe") if !args.is_empty() => self.onboot.push(Onboot {
                 name: container.name.clone(),
                 command: container.command.clone(),
                 environment: BTreeMap::new(),
                 timeout_s: None,
             }),
-            Some(name) if OF_THE_NODE.contains(&name) => {}
-            _ => self.leave(container),
+            Some(name) if BUILT_IN.contains(&name) => {}
+            _ => self.skip(container),
         }
     }
 
     fn service(&mut self, container: &Container) {
-        let mut add = |package, words: &[&str]| {
+        let mut add = |package, args: &[&str]| {
             self.packages.push(package);
             self.services.push(Service {
                 name: container.name.clone(),
-                command: words.iter().map(|word| (*word).to_owned()).collect(),
+                command: args.iter().map(|word| (*word).to_owned()).collect(),
                 environment: BTreeMap::new(),
                 after: Vec::new(),
                 restart: Restart::default(),
@@ -261,7 +261,7 @@ impl Parts {
                 stop_main_only: false,
             });
         };
-        match own(&container.image) {
+        match standard_name(&container.image) {
             Some("sshd") => {
                 add("openssh-server", &["/usr/sbin/sshd", "-D", "-e"]);
                 self.onboot.push(Onboot {
@@ -274,20 +274,20 @@ impl Parts {
                 });
             }
             Some("openntpd" | "ntpd" | "chronyd") => add("chrony", &["/usr/sbin/chronyd", "-d"]),
-            Some("dhcpcd") => self.say_dhcp(),
-            Some("getty") => self.left_out.push(
+            Some("dhcpcd") => self.note_dhcp(),
+            Some("getty") => self.skipped.push(
                 "getty: use `stead shell` instead, or add a service for console logins"
                     .to_owned(),
             ),
-            Some(name) if OF_THE_NODE.contains(&name) => {}
-            _ => self.leave(container),
+            Some(name) if BUILT_IN.contains(&name) => {}
+            _ => self.skip(container),
         }
     }
 
-    fn say_dhcp(&mut self) {
-        let said = "dhcpcd: set `dhcp` on the interface in the node spec instead".to_owned();
-        if !self.left_out.contains(&said) {
-            self.left_out.push(said);
+    fn note_dhcp(&mut self) {
+        let message = "dhcpcd: set `dhcp` on the interface in the node spec instead".to_owned();
+        if !self.skipped.contains(&message) {
+            self.skipped.push(message);
         }
     }
 
@@ -296,18 +296,18 @@ impl Parts {
             file;
         let path = format!("/{}", path.trim_start_matches('/'));
         if let Some(metadata) = metadata {
-            self.left_out.push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
+            self.skipped.push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
         }
         // Recipes do not expand `~`. An optional file would be skipped silently, and it is usually an SSH key.
         let in_home = source.as_ref().filter(|source| source.starts_with('~'));
-        self.left_out.extend(
+        self.skipped.extend(
             in_home.map(|source| format!("{path}: copy {source} next to the recipe and update `source`")),
         );
         let optional = optional && in_home.is_none();
         let mut id = |id: &Value| match id {
             Value::Null => 0,
             id => id.as_u64().and_then(|id| id.try_into().ok()).unwrap_or_else(|| {
-                self.left_out.push(format!("{path}: owner {id} is not numeric, so root is used"));
+                self.skipped.push(format!("{path}: owner {id} is not numeric, so root is used"));
                 0
             }),
         };
@@ -343,9 +343,9 @@ impl Parts {
 }
 
 /// Returns the argument that follows the option `name`.
-fn option<'a>(words: &[&'a str], name: &str) -> Option<&'a str> {
-    let at = words.iter().position(|word| word.trim_start_matches('-') == name.trim_start_matches('-'))?;
-    words.get(at + 1).copied()
+fn option<'a>(args: &[&'a str], name: &str) -> Option<&'a str> {
+    let at = args.iter().position(|word| word.trim_start_matches('-') == name.trim_start_matches('-'))?;
+    args.get(at + 1).copied()
 }
 
 #[cfg(test)]
@@ -373,13 +373,13 @@ trust: {org: [linuxkit]}
 "#;
 
     #[test]
-    fn a_node_becomes_a_recipe() {
-        let Imported { recipe, left_out } =
-            import("k8s.yml", NODE, name_of("a/K8s_Node.yml").unwrap()).unwrap();
+    fn linuxkit_node_becomes_a_recipe() {
+        let Imported { recipe, skipped: left_out } =
+            import("k8s.yml", NODE, recipe_name("a/K8s_Node.yml").unwrap()).unwrap();
         let read = Recipe::from_yaml("recipe.yaml", &recipe).unwrap_or_else(|e| panic!("{e}\n{recipe}"));
         assert_eq!(read.name.as_str(), "k8s-node");
         assert_eq!(read.files[0].path, "/root/.ssh/authorized_keys");
-        assert!(!read.files[0].optional && left_out.iter().any(|said| said.contains("~/.ssh/id_rsa.pub")));
+        assert!(!read.files[0].optional && left_out.iter().any(|message| message.contains("~/.ssh/id_rsa.pub")));
         assert_eq!(read.files[1].contents.as_deref(), Some("hello"));
         let disk = &read.system.disks[0];
         assert_eq!((disk.label.as_str(), disk.mount.as_deref()), ("NODE", Some("/var/node")));
@@ -387,25 +387,25 @@ trust: {org: [linuxkit]}
         assert_eq!(read.system.onboot[0].command, ["modprobe", "-a", "br_netfilter"]);
         assert_eq!(read.system.services[0].name, "sshd");
         assert!(!recipe.contains("null") && !recipe.contains("false"), "{recipe}");
-        let told = |what: &str| left_out.iter().any(|said| said.contains(what));
+        let reported = |what: &str| left_out.iter().any(|message| message.contains(what));
         for what in
             ["linuxkit/kernel:6.6.13", "console=tty0", "redis:7-alpine", "containerd", "build metadata (yaml)"]
         {
-            assert!(told(what), "{what} was not reported: {left_out:#?}");
+            assert!(reported(what), "{what} was not reported: {left_out:#?}");
         }
-        assert!(!told("sysctl"), "{left_out:#?}");
+        assert!(!reported("sysctl"), "{left_out:#?}");
     }
 
     #[test]
-    fn what_is_none_is_refused() {
-        let name = || name_of("x.yml").unwrap();
+    fn invalid_input_is_rejected() {
+        let name = || recipe_name("x.yml").unwrap();
         assert!(import("x.yml", "services: {a: 1}", name()).is_err());
-        assert!(name_of("_.yml").is_err());
+        assert!(recipe_name("_.yml").is_err());
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in "(?s).{0,200}") {
+        fn import_never_panics(text in "(?s).{0,200}") {
             let _ = import("x", &text, ImageName::new("x").unwrap());
         }
     }

@@ -4,7 +4,7 @@
 use crate::{
     cluster::BackendChoice,
     names::{ImageName, MacAddress, NodeName},
-    rates::{Counted, Limits, Rate},
+    rates::{RateUnit, Limits, Rate},
     recipe::OciBase,
     sizes::{Bytes, Memory},
     text::{self, MAX_ENTRIES, SpecError},
@@ -24,13 +24,13 @@ pub const GRACE_SECONDS: u32 = 30;
 /// The default size of the file that stores a machine's changes.
 pub const KEEP_SIZE: Bytes = Bytes::gib(20);
 /// The minimum size of that file, which must hold a filesystem, its journal and some data.
-const LEAST_KEEP_SIZE: Bytes = Bytes::mib(128);
+const MIN_KEEP_SIZE: Bytes = Bytes::mib(128);
 /// The maximum length of an interface name, in bytes (IFNAMSIZ without the terminating NUL).
-const LONGEST_INTERFACE: usize = 15;
+const MAX_INTERFACE_NAME: usize = 15;
 /// The NIC suffix that enables access to the metadata service, in Firecracker's syntax.
-const METADATA_WORD: &str = "/allow-mmds";
+const METADATA_SUFFIX: &str = "/allow-mmds";
 /// The minimum MTU for IPv4.
-const LEAST_MTU: u16 = 68;
+const MIN_MTU: u16 = 68;
 /// The first UID and the size of systemd's range for dynamic service users (UIDS-GIDS.md).
 const DYNAMIC_USERS: (u32, u32) = (61_184, 4_336);
 
@@ -176,8 +176,8 @@ impl MachineFile {
         if self.kernel.is_some() && !self.command.is_empty() {
             return Err(("command", "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts".into()));
         }
-        if let Some(size) = self.keep_size.filter(|size| *size < LEAST_KEEP_SIZE || size.0 > 1 << 46) {
-            return Err(("keep_size", format!("{size} is not between {LEAST_KEEP_SIZE} and 64TiB")));
+        if let Some(size) = self.keep_size.filter(|size| *size < MIN_KEEP_SIZE || size.0 > 1 << 46) {
+            return Err(("keep_size", format!("{size} is not between {MIN_KEEP_SIZE} and 64TiB")));
         }
         let users = self.nics().iter().filter(|nic| nic.kind == NicKind::User).count();
         if users == 0 && !self.publish.is_empty() {
@@ -194,11 +194,11 @@ impl MachineFile {
         }
         for nic in self.nics().iter().filter(|nic| nic.address.is_some()) {
             if self.kernel.is_some() || nic.kind == NicKind::User {
-                let why = match nic.kind == NicKind::User {
+                let reason = match nic.kind == NicKind::User {
                     true => "a `user` interface already has one",
                     false => "a machine booted with `kernel` configures its own network",
                 };
-                return Err(("nics", format!("cannot set `address`, because {why}")));
+                return Err(("nics", format!("cannot set `address`, because {reason}")));
             }
         }
         for (at, one) in self.publish.iter().enumerate() {
@@ -213,11 +213,11 @@ impl MachineFile {
 /// A syntax error in a value from a machine file or a flag. The message starts in lowercase.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct WordError(String);
+pub struct ArgError(String);
 
-impl WordError {
-    pub(crate) fn new(why: String) -> Self {
-        Self(why)
+impl ArgError {
+    pub(crate) fn new(reason: String) -> Self {
+        Self(reason)
     }
 }
 
@@ -226,11 +226,11 @@ macro_rules! word {
     ($ty:ident, $description:literal) => {
         impl Serialize for $ty {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-                let word = self.to_string();
+                let text = self.to_string();
                 // Write plain numbers without quotes.
-                match word.parse::<u32>() {
-                    Ok(number) if number.to_string() == word => s.serialize_u32(number),
-                    _ => s.serialize_str(&word),
+                match text.parse::<u32>() {
+                    Ok(number) if number.to_string() == text => s.serialize_u32(number),
+                    _ => s.serialize_str(&text),
                 }
             }
         }
@@ -278,7 +278,7 @@ pub enum Cpus {
 impl Cpus {
     /// Returns the CPU count for a host with `usable` CPUs. A percentage is rounded to the nearest count, with a
     /// minimum of one.
-    pub fn of(self, usable: u32) -> u32 {
+    pub fn count(self, usable: u32) -> u32 {
         match self {
             Self::Number(n) => n,
             Self::Percent(p) => ((u64::from(usable) * u64::from(p) + 50) / 100).max(1) as u32,
@@ -286,9 +286,9 @@ impl Cpus {
     }
 }
 impl FromStr for Cpus {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
-        let bad = || WordError(format!("invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%", cut(s)));
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
+        let bad = || ArgError(format!("invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%", truncate(s)));
         match s.strip_suffix('%') {
             Some(percent) => match percent.trim_end().parse() {
                 Ok(p @ 1..=100) => Ok(Self::Percent(p)),
@@ -311,20 +311,20 @@ impl fmt::Display for Cpus {
 type Options<'a> = Vec<(&'a str, &'a str)>;
 
 /// Splits the trailing colon-separated options from a value. Returns the remainder and the options.
-fn options<'a>(word: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), WordError> {
-    let (mut rest, mut found) = (word, Vec::new());
+fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), ArgError> {
+    let (mut rest, mut found) = (text, Vec::new());
     while let Some((before, option)) = rest.rsplit_once(':') {
         let (key, value) = option.split_once('=').unwrap_or((option, ""));
-        let looks_like_one = option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
+        let looks_like_option = option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
         match known.contains(&key) {
             true if found.iter().any(|(other, _)| *other == key) => {
-                return Err(WordError(format!("{:?} sets option {key} twice", cut(word))));
+                return Err(ArgError(format!("{:?} sets option {key} twice", truncate(text))));
             }
             true => found.push((key, value)),
-            false if looks_like_one => {
-                return Err(WordError(format!(
+            false if looks_like_option => {
+                return Err(ArgError(format!(
                     "{:?} has an unknown option {key:?}, expected one of {}",
-                    cut(word),
+                    truncate(text),
                     known.join(", ")
                 )));
             }
@@ -348,8 +348,8 @@ pub struct DiskWord {
     pub has_backing: bool,
 }
 impl FromStr for DiskWord {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
         let (place, options) = options(s, &["bytes", "ops", "async", "backing"])?;
         let (path, read_only) = match (place.strip_suffix(":ro"), place.strip_suffix(":rw")) {
             (Some(path), _) => (path, true),
@@ -357,15 +357,15 @@ impl FromStr for DiskWord {
             _ => (place, false),
         };
         if path.is_empty() || path.contains('\0') {
-            return Err(WordError(format!("disk {:?} has no path; expected PATH, PATH:ro or PATH:rw", cut(s))));
+            return Err(ArgError(format!("disk {:?} has no path; expected PATH, PATH:ro or PATH:rw", truncate(s))));
         }
         let mut disk = Self { path: path.into(), read_only, ..Self::default() };
         for (key, value) in options {
             match key {
-                "bytes" => disk.limits.bytes = Some(Rate::parse(value, Counted::Bytes)?),
-                "ops" => disk.limits.ops = Some(Rate::parse(value, Counted::Operations)?),
+                "bytes" => disk.limits.bytes = Some(Rate::parse(value, RateUnit::Bytes)?),
+                "ops" => disk.limits.ops = Some(Rate::parse(value, RateUnit::Operations)?),
                 _ if !value.is_empty() => {
-                    return Err(WordError(format!("option {key} in {:?} takes no value", cut(s))));
+                    return Err(ArgError(format!("option {key} in {:?} takes no value", truncate(s))));
                 }
                 "async" => disk.is_async = true,
                 _ => disk.has_backing = true,
@@ -385,7 +385,7 @@ impl fmt::Display for DiskWord {
 }
 
 fn write_limits(f: &mut fmt::Formatter<'_>, keys: [&str; 2], limits: Limits) -> fmt::Result {
-    let rates = [(limits.bytes, Counted::Bytes), (limits.ops, Counted::Operations)];
+    let rates = [(limits.bytes, RateUnit::Bytes), (limits.ops, RateUnit::Operations)];
     for (key, (rate, counted)) in keys.into_iter().zip(rates) {
         if let Some(rate) = rate {
             write!(f, ":{key}={}", rate.text(counted))?;
@@ -424,10 +424,10 @@ pub enum NicKind {
     Tap(String),
 }
 impl FromStr for NicWord {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
-        let bad = |why: &str| {
-            WordError(format!("network interface {:?} {why}; expected user, switch:PATH or a tap device name", cut(s)))
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
+        let bad = |reason: &str| {
+            ArgError(format!("network interface {:?} {reason}; expected user, switch:PATH or a tap device name", truncate(s)))
         };
         let (place, options) = options(s, &["rx", "tx", "rx-ops", "tx-ops", "mtu", "address"])?;
         let (plug, mac) = match place.rsplit_once('/').map(|(plug, mac)| (plug, mac.parse())) {
@@ -435,14 +435,14 @@ impl FromStr for NicWord {
             _ => (place, None),
         };
         let (plug, has_metadata) =
-            plug.strip_suffix(METADATA_WORD).map_or((plug, false), |plug| (plug, true));
+            plug.strip_suffix(METADATA_SUFFIX).map_or((plug, false), |plug| (plug, true));
         let kind = match plug.strip_prefix("switch:") {
             Some("") => return Err(bad("has no socket path")),
             Some(path) => NicKind::Switch(path.into()),
             None if plug == "user" => NicKind::User,
             None if plug.contains('/') => return Err(bad("has no valid MAC address after the /")),
             None if plug.is_empty()
-                || plug.len() > LONGEST_INTERFACE
+                || plug.len() > MAX_INTERFACE_NAME
                 || plug.contains(char::is_whitespace) =>
             {
                 return Err(bad("is not a valid interface name"));
@@ -452,20 +452,20 @@ impl FromStr for NicWord {
         let mut nic = Self { kind, mac, has_metadata, ..Self::default() };
         for (key, value) in options {
             match key {
-                "rx" => nic.rx.bytes = Some(Rate::parse(value, Counted::Bytes)?),
-                "tx" => nic.tx.bytes = Some(Rate::parse(value, Counted::Bytes)?),
-                "rx-ops" => nic.rx.ops = Some(Rate::parse(value, Counted::Operations)?),
-                "tx-ops" => nic.tx.ops = Some(Rate::parse(value, Counted::Operations)?),
+                "rx" => nic.rx.bytes = Some(Rate::parse(value, RateUnit::Bytes)?),
+                "tx" => nic.tx.bytes = Some(Rate::parse(value, RateUnit::Bytes)?),
+                "rx-ops" => nic.rx.ops = Some(Rate::parse(value, RateUnit::Operations)?),
+                "tx-ops" => nic.tx.ops = Some(Rate::parse(value, RateUnit::Operations)?),
                 "address" => {
                     let address = value.parse::<Ipv4Net>().ok().filter(|net| net.prefix_len() > 0);
                     nic.address = Some(address.ok_or_else(|| {
-                        WordError(format!("invalid address {:?}; expected an IPv4 address with a prefix length, such as 10.0.0.1/24", cut(value)))
+                        ArgError(format!("invalid address {:?}; expected an IPv4 address with a prefix length, such as 10.0.0.1/24", truncate(value)))
                     })?);
                 }
                 _ => {
-                    let mtu = value.parse().ok().filter(|mtu| *mtu >= LEAST_MTU);
+                    let mtu = value.parse().ok().filter(|mtu| *mtu >= MIN_MTU);
                     nic.mtu = Some(mtu.ok_or_else(|| {
-                        WordError(format!("invalid MTU {:?}; expected a number from {LEAST_MTU} to {}", cut(value), u16::MAX))
+                        ArgError(format!("invalid MTU {:?}; expected a number from {MIN_MTU} to {}", truncate(value), u16::MAX))
                     })?);
                 }
             }
@@ -480,7 +480,7 @@ impl fmt::Display for NicWord {
             NicKind::Switch(path) => write!(f, "switch:{}", path.display())?,
             NicKind::Tap(name) => f.write_str(name)?,
         }
-        f.write_str(if self.has_metadata { METADATA_WORD } else { "" })?;
+        f.write_str(if self.has_metadata { METADATA_SUFFIX } else { "" })?;
         self.mac.map_or(Ok(()), |mac| write!(f, "/{mac}"))?;
         write_limits(f, ["rx", "rx-ops"], self.rx)?;
         write_limits(f, ["tx", "tx-ops"], self.tx)?;
@@ -525,12 +525,12 @@ pub enum RngWord {
     Limited(Rate),
 }
 impl FromStr for RngWord {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
         if s.eq_ignore_ascii_case("none") {
             Ok(Self::None)
         } else {
-            Rate::parse(s, Counted::Bytes).map(Self::Limited)
+            Rate::parse(s, RateUnit::Bytes).map(Self::Limited)
         }
     }
 }
@@ -538,7 +538,7 @@ impl fmt::Display for RngWord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
-            Self::Limited(rate) => f.write_str(&rate.text(Counted::Bytes)),
+            Self::Limited(rate) => f.write_str(&rate.text(RateUnit::Bytes)),
         }
     }
 }
@@ -547,14 +547,14 @@ impl fmt::Display for RngWord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsoleRate(pub Rate);
 impl FromStr for ConsoleRate {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
-        Rate::parse(s, Counted::Bytes).map(Self)
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
+        Rate::parse(s, RateUnit::Bytes).map(Self)
     }
 }
 impl fmt::Display for ConsoleRate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.text(Counted::Bytes))
+        f.write_str(&self.0.text(RateUnit::Bytes))
     }
 }
 
@@ -585,8 +585,8 @@ impl JailWord {
     }
 }
 impl FromStr for JailWord {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
         if s.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
@@ -594,7 +594,7 @@ impl FromStr for JailWord {
         let id = |text: &str| text.parse().ok().filter(|id| (1..u32::MAX).contains(id));
         let ids = s.split_once(':').and_then(|(uid, gid)| Some((id(uid)?, id(gid)?)));
         let (uid, gid) = ids.ok_or_else(|| {
-            WordError(format!("invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs", cut(s)))
+            ArgError(format!("invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs", truncate(s)))
         })?;
         Ok(Self::User { uid, gid })
     }
@@ -618,12 +618,12 @@ pub struct PublishWord {
     pub udp: bool,
 }
 impl FromStr for PublishWord {
-    type Err = WordError;
-    fn from_str(s: &str) -> Result<Self, WordError> {
+    type Err = ArgError;
+    fn from_str(s: &str) -> Result<Self, ArgError> {
         let bad = || {
-            WordError(format!(
+            ArgError(format!(
                 "invalid port forward {:?}; expected [ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]",
-                cut(s)
+                truncate(s)
             ))
         };
         let text = s.to_ascii_lowercase();
@@ -650,8 +650,8 @@ impl fmt::Display for PublishWord {
 }
 
 /// Truncates a value for use in an error message.
-fn cut(word: &str) -> String {
-    word.chars().take(80).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(80).collect()
 }
 
 #[cfg(test)]
@@ -660,13 +660,13 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn shares_are_of_what_may_be_used() {
-        let cpus = |word: &str, usable| word.parse::<Cpus>().unwrap().of(usable);
+    fn percentages_are_relative_to_available_resources() {
+        let cpus = |text: &str, usable| text.parse::<Cpus>().unwrap().count(usable);
         assert_eq!(
             (cpus("3", 2), cpus("50%", 8), cpus("1%", 8), cpus("100%", 6), cpus("30%", 2)),
             (3, 4, 1, 6, 1)
         );
-        let memory = |word: &str| word.parse::<Memory>().unwrap().of(Bytes::gib(1));
+        let memory = |text: &str| text.parse::<Memory>().unwrap().resolve(Bytes::gib(1));
         assert_eq!(["50%", "100%", "33%"].map(memory), [512, 1024, 337].map(Bytes::mib));
         for bad in ["0", "0%", "101%", "-1", "1.5", "", "two", "4294967296"] {
             assert!(bad.parse::<Cpus>().is_err(), "{bad}");
@@ -674,8 +674,8 @@ mod tests {
     }
 
     #[test]
-    fn words_are_what_they_look_like() {
-        let disk = |word: &str| word.parse::<DiskWord>().map(|d| (d.path.display().to_string(), d.read_only));
+    fn parses_disk_nic_and_publish_arguments() {
+        let disk = |text: &str| text.parse::<DiskWord>().map(|d| (d.path.display().to_string(), d.read_only));
         assert_eq!(disk("a:b.img"), Ok(("a:b.img".into(), false)));
         assert_eq!(disk("a.img:ro"), Ok(("a.img".into(), true)));
         assert!(disk(":ro").is_err() && disk("").is_err());
@@ -688,7 +688,7 @@ mod tests {
         {
             assert!(disk(bad).is_err(), "{bad}");
         }
-        let nic = |word: &str| word.parse::<NicWord>().map(|nic| nic.kind);
+        let nic = |text: &str| text.parse::<NicWord>().map(|nic| nic.kind);
         assert_eq!(nic("user"), Ok(NicKind::User));
         assert_eq!(nic("tap0/02:00:00:00:00:01"), Ok(NicKind::Tap("tap0".into())));
         assert_eq!(nic("switch:/run/s/02:00:00:00:00:01"), Ok(NicKind::Switch("/run/s".into())));
@@ -707,7 +707,7 @@ mod tests {
         ] {
             assert!(nic(bad).is_err(), "{bad}");
         }
-        let publish = |word: &str| word.parse::<PublishWord>().map(|p| p.to_string());
+        let publish = |text: &str| text.parse::<PublishWord>().map(|p| p.to_string());
         assert_eq!(publish("8080:80"), Ok("127.0.0.1:8080:80".into()));
         assert_eq!(publish("[::1]:53:53/udp"), Ok("[::1]:53:53/udp".into()));
         for bad in ["80", "0:80", "80:0", "x:80:80", "::80:80x", "8080:80/sctp"] {
@@ -716,8 +716,8 @@ mod tests {
     }
 
     #[test]
-    fn a_jailed_machine_is_nobody_else() {
-        let jail = |word: &str| word.parse::<JailWord>().map(|jail| jail.owner("web"));
+    fn jailed_machines_get_distinct_users() {
+        let jail = |text: &str| text.parse::<JailWord>().map(|jail| jail.owner("web"));
         assert_eq!(jail("7:8"), Ok((7, 8)));
         let (uid, gid) = jail("auto").unwrap();
         assert!(uid == gid && (61_184..=65_519).contains(&uid));
@@ -728,24 +728,24 @@ mod tests {
     }
 
     #[test]
-    fn what_no_machine_can_be_is_refused() {
-        let refused = |yaml: &str| MachineFile::from_yaml("m", yaml).unwrap().check().unwrap_err().0;
-        assert_eq!(refused("{}"), "image");
-        assert_eq!(refused("{image: base, kernel: k}"), "image");
-        assert_eq!(refused("{image: base, initrd: i}"), "initrd");
-        assert_eq!(refused("{container: a.tar, kernel: k}"), "image");
-        assert_eq!(refused("{kernel: k, command: [ls]}"), "command");
-        assert_eq!(refused("{kernel: k, keep: f}"), "keep");
-        assert_eq!(refused("{image: base, keep: f, keep_size: 1MiB}"), "keep_size");
-        assert_eq!(refused("{image: base, nics: [tap0], publish: [\"80:80\"]}"), "publish");
-        assert_eq!(refused("{image: base, nics: [user, user]}"), "nics");
-        assert_eq!(refused("{image: base, publish: [\"80:80\", \"127.0.0.1:80:81\"]}"), "publish");
+    fn invalid_key_combinations_are_rejected() {
+        let rejected_key = |yaml: &str| MachineFile::from_yaml("m", yaml).unwrap().check().unwrap_err().0;
+        assert_eq!(rejected_key("{}"), "image");
+        assert_eq!(rejected_key("{image: base, kernel: k}"), "image");
+        assert_eq!(rejected_key("{image: base, initrd: i}"), "initrd");
+        assert_eq!(rejected_key("{container: a.tar, kernel: k}"), "image");
+        assert_eq!(rejected_key("{kernel: k, command: [ls]}"), "command");
+        assert_eq!(rejected_key("{kernel: k, keep: f}"), "keep");
+        assert_eq!(rejected_key("{image: base, keep: f, keep_size: 1MiB}"), "keep_size");
+        assert_eq!(rejected_key("{image: base, nics: [tap0], publish: [\"80:80\"]}"), "publish");
+        assert_eq!(rejected_key("{image: base, nics: [user, user]}"), "nics");
+        assert_eq!(rejected_key("{image: base, publish: [\"80:80\", \"127.0.0.1:80:81\"]}"), "publish");
         assert!(MachineFile::from_yaml("m", "{kernel: k, cpus: 2, memory: 1GiB}").unwrap().check().is_ok());
     }
 
     proptest! {
         #[test]
-        fn words_are_read_as_they_were_written(path in "[a-z/:.]{1,20}", read_only: bool, mac: [u8; 6], port in 1u16.., udp: bool, amount in 1u64..1 << 50) {
+        fn arguments_round_trip(path in "[a-z/:.]{1,20}", read_only: bool, mac: [u8; 6], port in 1u16.., udp: bool, amount in 1u64..1 << 50) {
             let rate = Some(Rate { amount, period_ms: 100, burst: 7 });
             let limits = Limits { bytes: rate, ops: rate };
             let disk = DiskWord { path: path.clone().into(), read_only, limits, is_async: read_only, has_backing: !read_only };
@@ -759,9 +759,9 @@ mod tests {
         }
 
         #[test]
-        fn any_word_is_answered(word in ".{0,60}") {
-            let _ = (word.parse::<Cpus>(), word.parse::<DiskWord>(), word.parse::<NicWord>(), word.parse::<PublishWord>());
-            let _ = (word.parse::<RngWord>(), word.parse::<JailWord>());
+        fn parsing_never_panics(text in ".{0,60}") {
+            let _ = (text.parse::<Cpus>(), text.parse::<DiskWord>(), text.parse::<NicWord>(), text.parse::<PublishWord>());
+            let _ = (text.parse::<RngWord>(), text.parse::<JailWord>());
         }
     }
 }

@@ -26,12 +26,12 @@ impl Digest {
         &self.0[7..]
     }
     /// Returns the first 16 bytes of the digest.
-    pub fn beginning(&self) -> [u8; 16] {
+    pub fn prefix_bytes(&self) -> [u8; 16] {
         let byte = |at: usize| u8::from_str_radix(&self.hex()[2 * at..2 * at + 2], 16).unwrap_or_default();
         std::array::from_fn(byte)
     }
     /// Returns the digest of a blob in the image store from its file name, or `None` if the file is not a blob.
-    pub fn of_blob(path: &Path) -> Option<Self> {
+    pub fn from_blob_path(path: &Path) -> Option<Self> {
         format!("sha256:{}", path.file_name()?.to_str()?).parse().ok()
     }
     /// Returns the first 12 digits, for display.

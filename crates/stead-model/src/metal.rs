@@ -34,10 +34,10 @@ impl Slot {
             Self::B => Self::A,
         }
     }
-    pub fn part(self) -> Part {
+    pub fn partition(self) -> Partition {
         match self {
-            Self::A => Part::A,
-            Self::B => Part::B,
+            Self::A => Partition::A,
+            Self::B => Partition::B,
         }
     }
 }
@@ -65,7 +65,7 @@ impl FromStr for Slot {
 /// The partitions of a node's disk, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Part {
+pub enum Partition {
     /// The BIOS boot partition, which holds GRUB.
     Bios,
     /// The EFI system partition, which holds GRUB and its configuration.
@@ -82,7 +82,7 @@ pub enum Part {
     Data,
 }
 
-impl Part {
+impl Partition {
     /// Returns the partition number, starting at 1.
     pub fn number(self) -> u32 {
         self as u32 + 1
@@ -103,7 +103,7 @@ impl Part {
 
 /// Where a bare-metal node finds its image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Carrier {
+pub enum ImageLocation {
     /// In a slot on an installed disk.
     Disk {
         /// The slot that the boot loader selected.
@@ -117,7 +117,7 @@ pub enum Carrier {
     Memory,
 }
 
-impl Carrier {
+impl ImageLocation {
     /// The kernel argument that specifies the location.
     const ARGUMENT: &str = "stead.image=";
 
@@ -128,28 +128,28 @@ impl Carrier {
 
     /// Reads the location from a kernel command line. Returns `None` on virtual machines, which have no such argument,
     /// and an error message if the argument is malformed.
-    pub fn of(command_line: &str) -> Option<Result<Self, String>> {
-        let mut words = command_line.split_ascii_whitespace();
-        let word = words.find_map(|word| word.strip_prefix(Self::ARGUMENT))?;
+    pub fn from_cmdline(command_line: &str) -> Option<Result<Self, String>> {
+        let mut arguments = command_line.split_ascii_whitespace();
+        let value = arguments.find_map(|value| value.strip_prefix(Self::ARGUMENT))?;
         Some(
-            Self::parse(word)
-                .ok_or_else(|| format!("{}{word:?} is not a valid image location", Self::ARGUMENT)),
+            Self::parse(value)
+                .ok_or_else(|| format!("{}{value:?} is not a valid image location", Self::ARGUMENT)),
         )
     }
 
-    fn parse(word: &str) -> Option<Self> {
-        match word {
+    fn parse(value: &str) -> Option<Self> {
+        match value {
             "medium" => return Some(Self::Medium),
             "memory" => return Some(Self::Memory),
             _ => {}
         }
-        let (slot, id) = word.strip_prefix("disk:")?.split_once(':')?;
+        let (slot, id) = value.strip_prefix("disk:")?.split_once(':')?;
         let is_id = id.len() == 32 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         Some(Self::Disk { slot: slot.parse().ok()?, id: is_id.then(|| id.to_owned())? })
     }
 }
 
-impl fmt::Display for Carrier {
+impl fmt::Display for ImageLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disk { slot, id } => write!(f, "disk:{slot}:{id}"),
@@ -165,7 +165,7 @@ impl fmt::Display for Carrier {
 /// drives ([`crate::node::VmBoot::layer_serial`]).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Contents {
+pub struct ImageContents {
     /// The format version, currently 1.
     pub schema: u32,
     pub name: ImageName,
@@ -175,10 +175,10 @@ pub struct Contents {
     pub layers: u32,
 }
 
-impl Contents {
+impl ImageContents {
     pub const FILE: &str = "image.json";
     /// The directory on a medium that contains the image files.
-    pub const FOLDER: &str = "stead";
+    pub const DIR: &str = "stead";
     /// The name of the tar archive with `node.json`, next to this file on a medium or in the initrd.
     pub const SPEC: &str = "spec.tar";
 
@@ -192,7 +192,7 @@ impl Contents {
     }
 }
 
-impl Stored for Contents {
+impl Stored for ImageContents {
     const FORMAT: Format = Format::with_field("bare-metal image description");
 }
 
@@ -204,7 +204,7 @@ impl Stored for Contents {
 /// | `good: a` | a |
 /// | `good: a, once: b` | b; after that a again, unless b has been marked `good` |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Choice {
+pub struct BootChoice {
     /// The last slot that was marked good.
     pub good: Slot,
     /// The slot to try on the next boot only.
@@ -212,7 +212,7 @@ pub struct Choice {
     pub once: Option<Slot>,
 }
 
-impl Choice {
+impl BootChoice {
     /// The block size in bytes. GRUB's tools always use this size.
     pub const BYTES: usize = 1024;
     /// The name of the file that holds the block.
@@ -261,7 +261,7 @@ impl Choice {
 
     /// Returns the choice that marks the running slot as good.
     #[must_use]
-    pub fn settle(running: Slot) -> Self {
+    pub fn mark_good(running: Slot) -> Self {
         Self { good: running, once: None }
     }
 }
@@ -271,10 +271,10 @@ impl Choice {
 pub struct SlotStatus {
     pub running: Slot,
     /// The boot choice that is stored on the disk.
-    pub choice: Choice,
+    pub choice: BootChoice,
     /// The image in the running slot, if the node could read its description.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub contents: Option<Contents>,
+    pub contents: Option<ImageContents>,
 }
 
 impl SlotStatus {
@@ -300,10 +300,10 @@ impl Lease {
     pub const FOR_IPXE: &str = "stead.lease=${mac},${ip},${netmask},${gateway}";
 
     /// Reads the lease from a kernel command line.
-    pub fn of(command_line: &str) -> Option<Self> {
-        let mut words = command_line.split_ascii_whitespace();
-        let word = words.find_map(|word| word.strip_prefix(Self::ARGUMENT))?;
-        let mut parts = word.split(',');
+    pub fn from_cmdline(command_line: &str) -> Option<Self> {
+        let mut arguments = command_line.split_ascii_whitespace();
+        let value = arguments.find_map(|value| value.strip_prefix(Self::ARGUMENT))?;
+        let mut parts = value.split(',');
         let mac = parts.next()?.parse().ok()?;
         let (address, mask): (Ipv4Addr, Ipv4Addr) =
             (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
@@ -371,71 +371,71 @@ mod tests {
     const ID: &str = "00112233445566778899aabbccddeeff";
 
     #[test]
-    fn a_carrier_is_read_as_it_was_written() {
-        for carrier in [
-            Carrier::Disk { slot: Slot::B, id: ID.into() },
-            Carrier::Disk { slot: Slot::A, id: ID.into() },
-            Carrier::Medium,
-            Carrier::Memory,
+    fn image_location_round_trips() {
+        for location in [
+            ImageLocation::Disk { slot: Slot::B, id: ID.into() },
+            ImageLocation::Disk { slot: Slot::A, id: ID.into() },
+            ImageLocation::Medium,
+            ImageLocation::Memory,
         ] {
-            let line = format!("quiet {} console=tty0", carrier.argument());
-            assert_eq!(Carrier::of(&line), Some(Ok(carrier)));
+            let line = format!("quiet {} console=tty0", location.argument());
+            assert_eq!(ImageLocation::from_cmdline(&line), Some(Ok(location)));
         }
-        assert_eq!(Carrier::of("quiet root=/dev/sda1"), None);
-        for word in ["", "disk", "disk:c:00112233445566778899aabbccddeeff", "disk:a:0011", "tape"] {
-            assert!(Carrier::of(&format!("stead.image={word}")).unwrap().is_err(), "{word}");
+        assert_eq!(ImageLocation::from_cmdline("quiet root=/dev/sda1"), None);
+        for value in ["", "disk", "disk:c:00112233445566778899aabbccddeeff", "disk:a:0011", "tape"] {
+            assert!(ImageLocation::from_cmdline(&format!("stead.image={value}")).unwrap().is_err(), "{value}");
         }
     }
 
     #[test]
-    fn parts_are_numbered_in_their_order() {
-        assert_eq!([Part::Bios, Part::State, Part::A, Part::Data].map(Part::number), [1, 3, 5, 7]);
-        assert_eq!(Slot::B.part().label(), "stead-b");
+    fn partitions_are_numbered_in_order() {
+        assert_eq!([Partition::Bios, Partition::State, Partition::A, Partition::Data].map(Partition::number), [1, 3, 5, 7]);
+        assert_eq!(Slot::B.partition().label(), "stead-b");
     }
 
     #[test]
-    fn an_image_is_tried_once() {
-        let choice = Choice::settle(Slot::A);
+    fn new_image_is_tried_once() {
+        let choice = BootChoice::mark_good(Slot::A);
         let trial = choice.try_other(Slot::A).unwrap();
-        assert_eq!(trial, Choice { good: Slot::A, once: Some(Slot::B) });
+        assert_eq!(trial, BootChoice { good: Slot::A, once: Some(Slot::B) });
         // GRUB has cleared `once`, and slot b is running.
-        let running = Choice { once: None, ..trial };
+        let running = BootChoice { once: None, ..trial };
         assert!(running.try_other(Slot::B).unwrap_err().contains("being tried"));
-        assert_eq!(Choice::settle(Slot::B), Choice { good: Slot::B, once: None });
+        assert_eq!(BootChoice::mark_good(Slot::B), BootChoice { good: Slot::B, once: None });
     }
 
     #[test]
-    fn a_block_is_as_grub_writes_it() {
-        let block = Choice { good: Slot::A, once: Some(Slot::B) }.to_block();
+    fn block_matches_the_grub_format() {
+        let block = BootChoice { good: Slot::A, once: Some(Slot::B) }.to_block();
         let text = String::from_utf8_lossy(&block).into_owned();
         assert!(text.starts_with("# GRUB Environment Block\ngood=a\nonce=b\n###"), "{text}");
         // Cover the block after `set once=; save_env once`, and with the variable removed.
         for once in ["once=\n", ""] {
             let mut grubs = format!("# GRUB Environment Block\ngood=b\n{once}").into_bytes();
-            grubs.resize(Choice::BYTES, b'#');
-            assert_eq!(Choice::from_block(&grubs), Some(Choice::settle(Slot::B)));
+            grubs.resize(BootChoice::BYTES, b'#');
+            assert_eq!(BootChoice::from_block(&grubs), Some(BootChoice::mark_good(Slot::B)));
         }
         let mut filesystem = vec![0; 4096];
         filesystem[1536..2560].copy_from_slice(&block);
-        assert_eq!(Choice::find(&filesystem), Some(1536));
-        assert_eq!(Choice::find(&filesystem[..1024]), None);
+        assert_eq!(BootChoice::find(&filesystem), Some(1536));
+        assert_eq!(BootChoice::find(&filesystem[..1024]), None);
     }
 
     #[test]
-    fn a_lease_is_what_ipxe_knew() {
+    fn parses_the_lease_from_ipxe() {
         let line = "stead.lease=52:54:00:12:34:56,10.0.2.15,255.255.255.0,10.0.2.2 x";
-        let lease = Lease::of(line).unwrap();
+        let lease = Lease::from_cmdline(line).unwrap();
         assert_eq!(lease.address.to_string(), "10.0.2.15/24");
         assert_eq!(lease.gateway, Some([10, 0, 2, 2].into()));
         assert_eq!(
-            Lease::of("stead.lease=52:54:00:12:34:56,10.0.2.15,255.255.255.0,").unwrap().gateway,
+            Lease::from_cmdline("stead.lease=52:54:00:12:34:56,10.0.2.15,255.255.255.0,").unwrap().gateway,
             None
         );
-        assert_eq!(Lease::of("stead.lease=${mac},${ip},${netmask},${gateway}"), None);
+        assert_eq!(Lease::from_cmdline("stead.lease=${mac},${ip},${netmask},${gateway}"), None);
     }
 
     #[test]
-    fn a_token_stays_out_of_debug() {
+    fn debug_output_omits_the_token() {
         let ticket = Ticket {
             server: "10.0.0.1:1".parse().unwrap(),
             ca_pem: String::new(),
@@ -449,17 +449,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in ".{0,80}", block in proptest::collection::vec(any::<u8>(), 0..1100)) {
-            let _ = Carrier::of(&format!("stead.image={text}"));
-            let _ = Lease::of(&format!("stead.lease={text}"));
-            let _ = Contents::from_json(&text);
-            let _ = (Choice::from_block(&block), Choice::find(&block));
+        fn parsing_never_panics(text in ".{0,80}", block in proptest::collection::vec(any::<u8>(), 0..1100)) {
+            let _ = ImageLocation::from_cmdline(&format!("stead.image={text}"));
+            let _ = Lease::from_cmdline(&format!("stead.lease={text}"));
+            let _ = ImageContents::from_json(&text);
+            let _ = (BootChoice::from_block(&block), BootChoice::find(&block));
         }
         #[test]
-        fn every_choice_survives_its_block(good: bool, once: Option<bool>) {
+        fn boot_choice_round_trips(good: bool, once: Option<bool>) {
             let slot = |b| if b { Slot::B } else { Slot::A };
-            let choice = Choice { good: slot(good), once: once.map(slot) };
-            prop_assert_eq!(Choice::from_block(&choice.to_block()), Some(choice));
+            let choice = BootChoice { good: slot(good), once: once.map(slot) };
+            prop_assert_eq!(BootChoice::from_block(&choice.to_block()), Some(choice));
         }
     }
 }

@@ -6,14 +6,14 @@ use std::{borrow::Cow, fmt, str::FromStr};
 
 /// A name or MAC address is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what} {value:?} {why}")]
+#[error("{kind} {value:?} {reason}")]
 pub struct NameError {
     /// The type of value, such as "cluster name".
-    pub what: &'static str,
+    pub kind: &'static str,
     /// The invalid value, truncated.
     pub value: String,
     /// The violated rule, such as "is empty".
-    pub why: Cow<'static, str>,
+    pub reason: Cow<'static, str>,
 }
 
 impl Failure for NameError {
@@ -22,15 +22,15 @@ impl Failure for NameError {
     }
 }
 
-fn check_label(what: &'static str, value: &str, longest: usize) -> Result<(), NameError> {
-    let fail_with = |why| Err(NameError { what, value: value.chars().take(80).collect(), why });
-    let fail = |why: &'static str| fail_with(why.into());
+fn check_label(what: &'static str, value: &str, max_length: usize) -> Result<(), NameError> {
+    let fail_with = |reason| Err(NameError { kind: what, value: value.chars().take(80).collect(), reason });
+    let fail = |reason: &'static str| fail_with(reason.into());
     if value.is_empty() {
         return fail("is empty");
     }
     let length = value.chars().count();
-    if length > longest {
-        return fail_with(format!("has {length} characters, but the maximum is {longest}").into());
+    if length > max_length {
+        return fail_with(format!("has {length} characters, but the maximum is {max_length}").into());
     }
     if !value.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
         return fail("must contain only a-z, 0-9 and '-'");
@@ -133,9 +133,9 @@ impl FromStr for MacAddress {
     type Err = NameError;
     fn from_str(s: &str) -> Result<Self, NameError> {
         let bad = || NameError {
-            what: "MAC address",
+            kind: "MAC address",
             value: s.chars().take(80).collect(),
-            why: "is not six hexadecimal bytes separated by colons".into(),
+            reason: "is not six hexadecimal bytes separated by colons".into(),
         };
         let mut out = [0u8; 6];
         let mut parts = s.split(if s.contains(':') { ':' } else { '-' });
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mac_address_may_have_hyphens() {
+    fn mac_address_accepts_hyphens() {
         assert_eq!("52-54-00-AB-00-01".parse(), Ok(MacAddress([0x52, 0x54, 0, 0xab, 0, 1])));
         assert!("52-54:00-AB-00-01".parse::<MacAddress>().is_err());
     }
@@ -196,7 +196,7 @@ mod tests {
             prop_assert_eq!(MacAddress(bytes).to_string().parse::<MacAddress>().unwrap(), MacAddress(bytes));
         }
         #[test]
-        fn any_text_is_answered(s in ".{0,40}") {
+        fn parsing_never_panics(s in ".{0,40}") {
             let _ = s.parse::<MacAddress>();
             let _ = NodeName::new(s);
         }

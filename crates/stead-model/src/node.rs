@@ -158,7 +158,7 @@ impl Interface {
     }
 
     /// Returns whether the node creates this interface, which is the case for bridges, bonds and VLANs.
-    pub fn is_made(&self) -> bool {
+    pub fn is_virtual(&self) -> bool {
         self.bridge_ports.is_some() || self.vlan.is_some() || self.bond.is_some()
     }
 }
@@ -185,7 +185,7 @@ pub struct Bond {
     /// Target addresses for ARP link monitoring. If empty, the bond monitors only the carrier, which does not detect
     /// failures beyond the switch.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub asks: Vec<Ipv4Addr>,
+    #[serde(rename = "asks")] pub arp_targets: Vec<Ipv4Addr>,
 }
 
 /// A route with one or more next hops. Connections are balanced across them (ECMP).
@@ -392,7 +392,7 @@ impl NodeSpec {
                     .check(schema)
                     .map_err(|newer| format!("{newer}, and rebuild the node's image")),
             };
-            checked.map_err(|why| SpecError::about_json(file, json, "schema", why))?;
+            checked.map_err(|reason| SpecError::for_json_key(file, json, "schema", reason))?;
         }
         let spec: Self = text::from_json(file, json)?;
         for i in &spec.network.interfaces {
@@ -402,7 +402,7 @@ impl NodeSpec {
                 || i.name == "."
                 || i.name == ".."
             {
-                return Err(SpecError::about_json(
+                return Err(SpecError::for_json_key(
                     file,
                     json,
                     "interfaces",
@@ -410,7 +410,7 @@ impl NodeSpec {
                 ));
             }
         }
-        spec.system.check_part().map_err(|(key, why)| SpecError::about_json(file, json, &key, why))?;
+        spec.system.check_partial().map_err(|(key, reason)| SpecError::for_json_key(file, json, &key, reason))?;
         Ok(spec)
     }
 }
@@ -421,7 +421,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn key_stays_out_of_debug() {
+    fn debug_output_omits_the_key() {
         let a = AgentSpec {
             listen: "[::]:8484".parse().unwrap(),
             ca_pem: "CA".into(),
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_other_versions_and_keys() {
+    fn rejects_newer_versions_and_unknown_keys() {
         let base = r#"{"schema":1,"cluster":"c","name":"n1"}"#;
         assert!(NodeSpec::from_json("node.json", base).is_ok());
         assert!(
@@ -453,7 +453,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_vm_reads_what_its_supervisor_wrote(layers: u32) {
+        fn vm_boot_file_round_trips(layers: u32) {
             let boot = VmBoot { layers, fork: None };
             let written = serde_json::to_string(&boot).unwrap();
             prop_assert_eq!(text::from_json::<VmBoot>(VmBoot::FILE, &written).unwrap(), boot);
@@ -462,6 +462,6 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_answered(s in "(?s).{0,200}") { let _ = NodeSpec::from_json("x", &s); }
+        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = NodeSpec::from_json("x", &s); }
     }
 }

@@ -24,7 +24,7 @@ pub const LAN_PORT: u16 = 8485;
 /// The default share of the pod's memory for the machine. The remainder is for the VMM and Stead itself.
 const MEMORY_PERCENT: u8 = 80;
 /// The default sizes of the data file and the storage file.
-const SIZES: [Bytes; 2] = [Bytes::gib(4), Bytes::gib(16)];
+const DEFAULT_SIZES: [Bytes; 2] = [Bytes::gib(4), Bytes::gib(16)];
 
 /// The configuration for `stead pod run`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -225,42 +225,42 @@ impl PodFile {
     /// Parses and validates a pod file. Errors include the line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         let mut pod: Self = text::from_yaml(file, yaml)?;
-        let refuse = |key: &str, why: String| Err(SpecError::about(file, yaml, key, why));
+        let reject = |key: &str, reason: String| Err(SpecError::for_key(file, yaml, key, reason));
         if pod.lan.prefix_len() > 24 || pod.lan.prefix_len() < 8 {
-            let why =
+            let reason =
                 format!("the prefix length of {} must be between /8 and /24", pod.lan);
-            return refuse("lan", why);
+            return reject("lan", reason);
         }
         if pod.peers.is_some() && pod.authority.is_none() {
-            let why = "`peers` requires `authority`, a CA shared by all pods; create one with `stead pod authority`";
-            return refuse("peers", why.to_owned());
+            let reason = "`peers` requires `authority`, a CA shared by all pods; create one with `stead pod authority`";
+            return reject("peers", reason.to_owned());
         }
         if pod.drain == Drain::Evacuate && !matches!(pod.peers, Some(Peers::Services(_))) {
-            let why = "`evacuate` requires peer discovery through Kubernetes, to detect whether the pod will return; \
+            let reason = "`evacuate` requires peer discovery through Kubernetes, to detect whether the pod will return; \
              set `peers: {services: […]}`";
-            return refuse("drain", why.to_owned());
+            return reject("drain", reason.to_owned());
         }
         if let Some(Peers::Names(names)) = &pod.peers
             && names.is_empty()
         {
-            return refuse("peers", "list at least one DNS name, or omit the key".to_owned());
+            return reject("peers", "list at least one DNS name, or omit the key".to_owned());
         }
         if let Some(Peers::Services(peers)) = &pod.peers
             && peers.services.is_empty()
         {
-            return refuse("peers.services", "list at least one headless Service".to_owned());
+            return reject("peers.services", "list at least one headless Service".to_owned());
         }
         if let Some(Engine::Full(options)) = &mut pod.engine {
             if !options.preseed.is_null() {
-                options.preseed = preseed::as_written(file, yaml)?;
+                options.preseed = preseed::parse_raw(file, yaml)?;
             }
             preseed::check(options.kind, &options.preseed)
-                .map_err(|(key, why)| SpecError::about(file, yaml, &format!("engine.preseed{key}"), why))?;
+                .map_err(|(key, reason)| SpecError::for_key(file, yaml, &format!("engine.preseed{key}"), reason))?;
             if let Some(pressure) = options.pressure {
                 let memory = pod.memory.amount();
                 pressure
                     .check(options.kind, memory)
-                    .map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
+                    .map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
             }
         }
         Ok(pod)
@@ -289,7 +289,7 @@ impl PodFile {
 
     /// Returns the sizes of the data file and the storage file.
     pub fn sizes(&self) -> [Bytes; 2] {
-        [self.data.size.unwrap_or(SIZES[0]), self.storage.size.unwrap_or(SIZES[1])]
+        [self.data.size.unwrap_or(DEFAULT_SIZES[0]), self.storage.size.unwrap_or(DEFAULT_SIZES[1])]
     }
 }
 
@@ -305,31 +305,31 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_empty_file_is_a_pod() {
+    fn empty_file_uses_defaults() {
         assert_eq!(PodFile::from_yaml("pod.yaml", "{}").unwrap(), PodFile::default());
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_its_line() {
-        for (yaml, why) in [
+    fn validation_errors_report_the_line() {
+        for (yaml, reason) in [
             ("mode: vm\nlan: 10.0.0.0/30\n", "pod.yaml:2"),
             ("peers: lan.default.svc\n", "authority"),
             ("modes: vm\n", "did you mean"),
             ("mode: vm\ndrain: evacuate\n", "pod.yaml:2"),
             ("memory: 1GiB\nengine:\n  kind: incus\n  pressure: {free: 600MiB}\n", "pod.yaml:4"),
         ] {
-            let said = PodFile::from_yaml("pod.yaml", yaml).unwrap_err().to_string();
-            assert!(said.contains(why), "{said}");
+            let message = PodFile::from_yaml("pod.yaml", yaml).unwrap_err().to_string();
+            assert!(message.contains(reason), "{message}");
         }
     }
 
     #[test]
-    fn pods_are_numbered_as_their_set_does() {
+    fn ordinal_comes_from_the_hostname() {
         assert_eq!(["stead-0", "stead-17", "stead", "stead-x"].map(replica), [Some(0), Some(17), None, None]);
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(s in "(?s).{0,200}") { let _ = PodFile::from_yaml("x", &s); }
+        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = PodFile::from_yaml("x", &s); }
     }
 }

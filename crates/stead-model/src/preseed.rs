@@ -15,14 +15,14 @@ use std::collections::BTreeMap;
 /// A preseed scalar as it was written. In JSON it is a string, or `{"plain": "1.50"}` if a YAML parser could give it
 /// another type.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Written {
+pub enum RawScalar {
     /// A value that every YAML parser treats as a string: quoted, a block scalar or ordinary words.
     Text(String),
     /// An unquoted value that could be a number, a boolean or a date.
     Plain(String),
 }
 
-impl Written {
+impl RawScalar {
     /// Classifies an unquoted scalar.
     pub fn plain(text: String) -> Self {
         const WORDS: [&str; 9] = ["y", "yes", "on", "true", "n", "no", "off", "false", "~"];
@@ -41,7 +41,7 @@ impl Written {
     }
 }
 
-impl Serialize for Written {
+impl Serialize for RawScalar {
     fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Text(text) => s.serialize_str(text),
@@ -51,40 +51,40 @@ impl Serialize for Written {
 }
 
 /// Accepts both serialized forms, as well as JSON numbers and booleans.
-impl<'de> Deserialize<'de> for Written {
+impl<'de> Deserialize<'de> for RawScalar {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         struct V;
         impl<'de> serde::de::Visitor<'de> for V {
-            type Value = Written;
+            type Value = RawScalar;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 f.write_str("a string, number or boolean")
             }
-            fn visit_str<E: serde::de::Error>(self, v: &str) -> Result<Written, E> {
-                Ok(Written::Text(v.to_owned()))
+            fn visit_str<E: serde::de::Error>(self, v: &str) -> Result<RawScalar, E> {
+                Ok(RawScalar::Text(v.to_owned()))
             }
-            fn visit_bool<E: serde::de::Error>(self, v: bool) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_bool<E: serde::de::Error>(self, v: bool) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_u64<E: serde::de::Error>(self, v: u64) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_u64<E: serde::de::Error>(self, v: u64) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_u128<E: serde::de::Error>(self, v: u128) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_u128<E: serde::de::Error>(self, v: u128) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_i64<E: serde::de::Error>(self, v: i64) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_i64<E: serde::de::Error>(self, v: i64) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_i128<E: serde::de::Error>(self, v: i128) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_i128<E: serde::de::Error>(self, v: i128) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_f64<E: serde::de::Error>(self, v: f64) -> Result<Written, E> {
-                Ok(Written::plain(v.to_string()))
+            fn visit_f64<E: serde::de::Error>(self, v: f64) -> Result<RawScalar, E> {
+                Ok(RawScalar::plain(v.to_string()))
             }
-            fn visit_map<A: serde::de::MapAccess<'de>>(self, mut map: A) -> Result<Written, A::Error> {
+            fn visit_map<A: serde::de::MapAccess<'de>>(self, mut map: A) -> Result<RawScalar, A::Error> {
                 let other = || serde::de::Error::custom("expected a string, number or boolean, found a mapping");
                 let (key, text) = map.next_entry::<String, String>()?.ok_or_else(other)?;
                 match key.as_str() {
-                    "plain" if map.next_key::<String>()?.is_none() => Ok(Written::Plain(text)),
+                    "plain" if map.next_key::<String>()?.is_none() => Ok(RawScalar::Plain(text)),
                     _ => Err(other()),
                 }
             }
@@ -96,27 +96,27 @@ impl<'de> Deserialize<'de> for Written {
 /// A scalar and its position in the cluster file, which is used to determine whether it was quoted.
 #[derive(Deserialize)]
 #[serde(transparent)]
-struct Found {
+struct SpannedScalar {
     scalar: Spanned<String>,
     #[serde(skip)]
     plain: bool,
 }
 
-impl Serialize for Found {
+impl Serialize for SpannedScalar {
     fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
         let text = self.scalar.value.clone();
-        let written = if self.plain { Written::plain(text) } else { Written::Text(text) };
+        let written = if self.plain { RawScalar::plain(text) } else { RawScalar::Text(text) };
         written.serialize(s)
     }
 }
 
 /// Visits all scalars in a value.
 trait Scalars {
-    fn each(&mut self, see: &mut dyn FnMut(&mut Found));
+    fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar));
 }
-impl Scalars for Found {
-    fn each(&mut self, see: &mut dyn FnMut(&mut Found)) {
-        see(self);
+impl Scalars for SpannedScalar {
+    fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar)) {
+        visit(self);
     }
 }
 
@@ -125,25 +125,25 @@ impl Scalars for Found {
 #[serde(transparent)]
 struct Label<S>(S);
 impl<S> Scalars for Label<S> {
-    fn each(&mut self, _: &mut dyn FnMut(&mut Found)) {}
+    fn for_each(&mut self, _: &mut dyn FnMut(&mut SpannedScalar)) {}
 }
 /// Scalars in an untyped value are not visited.
 impl Scalars for Value {
-    fn each(&mut self, _: &mut dyn FnMut(&mut Found)) {}
+    fn for_each(&mut self, _: &mut dyn FnMut(&mut SpannedScalar)) {}
 }
 impl<T: Scalars> Scalars for Option<T> {
-    fn each(&mut self, see: &mut dyn FnMut(&mut Found)) {
-        self.iter_mut().for_each(|v| v.each(see));
+    fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar)) {
+        self.iter_mut().for_each(|v| v.for_each(visit));
     }
 }
 impl<T: Scalars> Scalars for Vec<T> {
-    fn each(&mut self, see: &mut dyn FnMut(&mut Found)) {
-        self.iter_mut().for_each(|v| v.each(see));
+    fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar)) {
+        self.iter_mut().for_each(|v| v.for_each(visit));
     }
 }
 impl<T: Scalars> Scalars for BTreeMap<String, T> {
-    fn each(&mut self, see: &mut dyn FnMut(&mut Found)) {
-        self.values_mut().for_each(|v| v.each(see));
+    fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar)) {
+        self.values_mut().for_each(|v| v.for_each(visit));
     }
 }
 
@@ -151,7 +151,7 @@ impl<T: Scalars> Scalars for BTreeMap<String, T> {
 type Settings<S> = BTreeMap<String, Option<S>>;
 
 /// Distinguishes an explicit `null`, which removes the generated value, from a missing key.
-fn given<'de, D: Deserializer<'de>, T: Deserialize<'de>>(d: D) -> Result<Option<Option<T>>, D::Error> {
+fn explicit_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(d: D) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(d).map(Some)
 }
 
@@ -163,13 +163,13 @@ macro_rules! parts {
         struct $name<S> {
             $(
                 $(#[$attribute])*
-                #[serde(default, deserialize_with = "given", skip_serializing_if = "Option::is_none")]
+                #[serde(default, deserialize_with = "explicit_null", skip_serializing_if = "Option::is_none")]
                 $field: Option<Option<$ty>>,
             )*
         }
         impl<S: Scalars> Scalars for $name<S> {
-            fn each(&mut self, see: &mut dyn FnMut(&mut Found)) {
-                $(self.$field.each(see);)*
+            fn for_each(&mut self, visit: &mut dyn FnMut(&mut SpannedScalar)) {
+                $(self.$field.for_each(visit);)*
             }
         }
     )* };
@@ -177,7 +177,7 @@ macro_rules! parts {
 
 parts! {
     /// The structure of a preseed. `S` is the type that scalars are read as.
-    struct Shape {
+    struct Preseed {
         config: Settings<S>,
         storage_pools: Vec<Pool<S>>,
         networks: Vec<Network<S>>,
@@ -199,26 +199,26 @@ parts! {
 }
 
 /// Validates the structure of a preseed and returns it as JSON. For use with `deserialize_with`.
-pub(crate) fn shaped<'de, D: Deserializer<'de>>(d: D) -> Result<Value, D::Error> {
-    match Option::<Shape<Written>>::deserialize(d)? {
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(d: D) -> Result<Value, D::Error> {
+    match Option::<Preseed<RawScalar>>::deserialize(d)? {
         Some(shape) => serde_json::to_value(shape).map_err(serde::de::Error::custom),
         None => Ok(Value::Null),
     }
 }
 
 /// Parses the preseed in a cluster or pod file again, preserving how each scalar was written.
-pub(crate) fn as_written(file: &str, yaml: &str) -> Result<Value, SpecError> {
+pub(crate) fn parse_raw(file: &str, yaml: &str) -> Result<Value, SpecError> {
     #[derive(Deserialize)]
     struct Top {
         engine: Engine,
     }
     #[derive(Deserialize)]
     struct Engine {
-        preseed: Option<Shape<Found>>,
+        preseed: Option<Preseed<SpannedScalar>>,
     }
     let mut shape = text::from_yaml::<Top>(file, yaml)?.engine.preseed;
-    shape.each(&mut |found| found.plain = is_plain(yaml, found.scalar.defined.span().byte_offset()));
-    serde_json::to_value(shape).map_err(|e| SpecError::about(file, yaml, "preseed", e.to_string()))
+    shape.for_each(&mut |found| found.plain = is_plain(yaml, found.scalar.defined.span().byte_offset()));
+    serde_json::to_value(shape).map_err(|e| SpecError::for_key(file, yaml, "preseed", e.to_string()))
 }
 
 /// Known server configuration keys of either engine, used to detect typos. Other versions may have more.
@@ -302,7 +302,7 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
         let list = preseed.get(section).and_then(Value::as_array);
         let mut seen = Vec::new();
         for (i, item) in list.into_iter().flatten().enumerate() {
-            let fail = |why: String| Err((format!(".{section}[{i}]"), why));
+            let fail = |reason: String| Err((format!(".{section}[{i}]"), reason));
             let text = |key| item.get(key).and_then(Value::as_str);
             let Some(name) = text("name").filter(|n| !n.is_empty()) else {
                 return fail("the entry has no name".to_owned());
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn scalars_are_kept_as_they_are_written() {
+    fn scalars_are_preserved_as_written() {
         let all = [
             "1.50",
             "0755",
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scalar_of_a_preseed_is_kept() {
+    fn scalars_are_preserved_in_all_sections() {
         let got = preseed(
             "storage_pools: [{name: p, driver: dir, config: {size: 010}}]\nprofiles:\n- name: 123\n  description: 1.50\n  devices: {root: {size: 010, type: disk}, eth0: null}\n  config: null",
         );
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn other_shapes_are_refused_with_their_line() {
+    fn invalid_structure_reports_the_line() {
         let error = |yaml: &str| {
             let file =
                 format!("name: demo\nimage: x\nnodes: 1\nengine:\n  kind: incus\n  preseed:\n    {yaml}\n");

@@ -23,12 +23,12 @@ pub struct Pressure {
 }
 
 /// Enough memory for the engine to stop an instance.
-const FREE: Bytes = Bytes::mib(64);
+const DEFAULT_FREE: Bytes = Bytes::mib(64);
 /// Below this, the kernel's OOM killer acts first. A smaller value probably has the wrong unit.
-const LEAST_FREE: Bytes = Bytes::mib(16);
+const MIN_FREE: Bytes = Bytes::mib(16);
 
 fn free() -> Bytes {
-    FREE
+    DEFAULT_FREE
 }
 
 impl Default for Pressure {
@@ -46,17 +46,17 @@ impl Pressure {
     /// Validates the policy for an engine. `memory` is the size of the smallest node, if known. The error is a key path
     /// and a message.
     pub(crate) fn check(&self, kind: EngineKind, memory: Option<Bytes>) -> Result<(), (String, String)> {
-        let fail = |key: &str, why: String| Err((format!("engine.pressure{key}"), why));
+        let fail = |key: &str, reason: String| Err((format!("engine.pressure{key}"), reason));
         if kind.is_none() {
             return fail("", "a pressure policy cannot be used when there is no engine".to_owned());
         }
         if kind.has_control_planes() {
             return fail("", "a pressure policy is for Incus and LXD only; Kubernetes has its own pod eviction".to_owned());
         }
-        if self.free < LEAST_FREE {
+        if self.free < MIN_FREE {
             return fail(
                 ".free",
-                format!("{} is too small; the minimum is {LEAST_FREE}", Memory::Amount(self.free)),
+                format!("{} is too small; the minimum is {MIN_FREE}", Memory::Amount(self.free)),
             );
         }
         match memory.filter(|memory| !self.fits(*memory)) {
@@ -74,7 +74,7 @@ mod tests {
     use crate::text;
 
     #[test]
-    fn every_rule_has_a_default() {
+    fn all_keys_have_defaults() {
         let read = |yaml: &str| text::from_yaml::<Pressure>("x", yaml).unwrap();
         assert_eq!(read("{}"), Pressure::default());
         assert_eq!(read("{free: 1GiB, move: true}"), Pressure { free: Bytes::gib(1), moves: true });

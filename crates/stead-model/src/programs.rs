@@ -8,7 +8,7 @@ use serde_untagged::UntaggedEnumVisitor;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The default installation directory for programs.
-pub const DEFAULT_FOLDER: &str = "/usr/local/bin";
+pub const DEFAULT_DIR: &str = "/usr/local/bin";
 
 /// Programs to install from one source. Set exactly one of `go`, `url` and `path`. The files are owned by root and have
 /// mode 0755.
@@ -86,8 +86,8 @@ pub struct Pick {
 }
 
 impl Pick {
-    fn placed(&self) -> Placed<'_> {
-        Placed { name: self.name.as_deref().unwrap_or_else(|| last_part(&self.path)), links: &self.links }
+    fn names(&self) -> ProgramNames<'_> {
+        ProgramNames { name: self.name.as_deref().unwrap_or_else(|| last_part(&self.path)), links: &self.links }
     }
 }
 
@@ -174,7 +174,7 @@ pub enum VersionPart {
 
 /// The names that a program is installed under.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Placed<'a> {
+pub struct ProgramNames<'a> {
     pub name: &'a str,
     /// Symlinks to the program.
     pub links: &'a [String],
@@ -182,8 +182,8 @@ pub struct Placed<'a> {
 
 impl Programs {
     /// Returns the absolute installation directory.
-    pub fn folder(&self) -> &str {
-        self.to.as_deref().unwrap_or(DEFAULT_FOLDER)
+    pub fn install_dir(&self) -> &str {
+        self.to.as_deref().unwrap_or(DEFAULT_DIR)
     }
 
     /// Returns a label for progress output and error messages: the last component of the source's directory, module,
@@ -201,20 +201,20 @@ impl Programs {
 
     /// Returns the programs that the recipe names, in order. The contents of a directory without `members` are not
     /// known at this point.
-    pub fn placed(&self) -> Vec<Placed<'_>> {
+    pub fn program_names(&self) -> Vec<ProgramNames<'_>> {
         match &self.go {
             Some(go) => go
                 .packages
                 .iter()
                 .map(|pick| match (&pick.name, pick.path.as_str()) {
                     // The root package is named after the module.
-                    (None, "." | "./") => Placed { name: self.label(), links: &pick.links },
-                    _ => pick.placed(),
+                    (None, "." | "./") => ProgramNames { name: self.label(), links: &pick.links },
+                    _ => pick.names(),
                 })
                 .collect(),
-            None if !self.members.is_empty() => self.members.iter().map(Pick::placed).collect(),
+            None if !self.members.is_empty() => self.members.iter().map(Pick::names).collect(),
             None if self.url.is_some() || self.name.is_some() || !self.links.is_empty() => {
-                vec![Placed {
+                vec![ProgramNames {
                     name: self.name.as_deref().unwrap_or_else(|| self.label()),
                     links: &self.links,
                 }]
@@ -225,13 +225,13 @@ impl Programs {
 
     /// Validates the combination of keys. The error is a key and a message.
     pub(crate) fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, why: String| Err((key.to_owned(), why));
-        let ways = [self.go.is_some(), self.url.is_some(), self.path.is_some()];
-        if ways.iter().filter(|w| **w).count() != 1 {
+        let err = |key: &str, reason: String| Err((key.to_owned(), reason));
+        let sources = [self.go.is_some(), self.url.is_some(), self.path.is_some()];
+        if sources.iter().filter(|w| **w).count() != 1 {
             return err("", "set exactly one of `go`, `url` and `path`".into());
         }
         if let Some(url) = &self.url {
-            check_url(url).map_err(|why| ("url".to_owned(), why))?;
+            check_url(url).map_err(|reason| ("url".to_owned(), reason))?;
             if self.sha256.is_none() {
                 return err("sha256", "a checksum is required for downloads".into());
             }
@@ -248,7 +248,7 @@ impl Programs {
             if !self.members.is_empty() {
                 return err("members", "this key is valid only with `url` or `path`; use `packages` for a Go module".into());
             }
-            go.check().map_err(|(key, why)| (format!("go.{key}"), why))?;
+            go.check().map_err(|(key, reason)| (format!("go.{key}"), reason))?;
         }
         if let Some(path) = &self.path
             && !is_path(path)
@@ -257,8 +257,8 @@ impl Programs {
         }
         for (key, set) in [("name", self.name.is_some()), ("links", !self.links.is_empty())] {
             if set && (self.go.is_some() || !self.members.is_empty()) {
-                let why = "this key is valid only for a single program; set it next to each entry's `path` instead";
-                return err(key, why.into());
+                let reason = "this key is valid only for a single program; set it next to each entry's `path` instead";
+                return err(key, reason.into());
             }
         }
         for member in &self.members {
@@ -266,16 +266,16 @@ impl Programs {
                 && !member.path.starts_with('/')
                 && member.path.split('/').all(|p| p != "..");
             if !relative {
-                let why = format!("{:?} must be a relative path without \"..\"", member.path);
-                return err("members", why);
+                let reason = format!("{:?} must be a relative path without \"..\"", member.path);
+                return err("members", reason);
             }
         }
-        let to = self.folder();
+        let to = self.install_dir();
         if !to.starts_with('/') || !is_path(to) || to.split('/').any(|p| p == "..") {
             return err("to", format!("{to:?} must be an absolute path without \"..\""));
         }
-        for placed in self.placed() {
-            for name in std::iter::once(placed.name).chain(placed.links.iter().map(String::as_str)) {
+        for program in self.program_names() {
+            for name in std::iter::once(program.name).chain(program.links.iter().map(String::as_str)) {
                 if !is_name(name) {
                     return err("name", format!("{name:?} is not a valid program name"));
                 }
@@ -287,7 +287,7 @@ impl Programs {
 
 impl GoSource {
     fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, why: String| Err((key.to_owned(), why));
+        let err = |key: &str, reason: String| Err((key.to_owned(), reason));
         match (&self.dir, &self.module) {
             (Some(_), Some(_)) | (None, None) => {
                 return err("dir", "set exactly one of `dir` and `module`".into());
@@ -309,10 +309,10 @@ impl GoSource {
                 }
                 let version = self.version.as_deref().unwrap_or_default();
                 if !is_version(version) {
-                    let why =
+                    let reason =
                         format!("{version:?} is not a fixed version such as v1.2.3; branches and \"latest\" are \
                          not reproducible");
-                    return err("version", why);
+                    return err("version", reason);
                 }
                 if let Some(sum) = &self.sum
                     && !is_sum(sum)
@@ -331,9 +331,9 @@ impl GoSource {
             let local = pick.path == "." || pick.path.starts_with("./");
             let inside = pick.path.split('/').all(|p| p != ".." && p != "...");
             if !inside || !(local || is_import_path(&pick.path)) {
-                let why =
+                let reason =
                     format!("{:?} must be relative to the module (./cmd/x) or an import path", pick.path);
-                return err("packages", why);
+                return err("packages", reason);
             }
         }
         let word = |b: u8| b.is_ascii_alphanumeric() || b"_.".contains(&b);
@@ -375,10 +375,10 @@ impl GoSource {
 pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(), (usize, String, String)> {
     let mut seen = BTreeSet::new();
     for (n, programs) in all.iter().enumerate() {
-        programs.check().map_err(|(key, why)| (n, key, why))?;
-        for placed in programs.placed() {
-            for name in std::iter::once(placed.name).chain(placed.links.iter().map(String::as_str)) {
-                let path = image_path(programs.folder(), name);
+        programs.check().map_err(|(key, reason)| (n, key, reason))?;
+        for program in programs.program_names() {
+            for name in std::iter::once(program.name).chain(program.links.iter().map(String::as_str)) {
+                let path = image_path(programs.install_dir(), name);
                 if let Some(what) = taken.get(&path) {
                     return Err((n, "name".into(), format!("{path} is also listed in {what}")));
                 }
@@ -393,9 +393,9 @@ pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(
 
 /// Returns the normalized absolute path of a file in the image. `/bin`, `/sbin` and `/lib` are resolved to their `/usr`
 /// equivalents.
-pub fn image_path(folder: &str, name: &str) -> String {
+pub fn image_path(dir: &str, name: &str) -> String {
     let mut parts =
-        folder.split('/').chain(name.split('/')).filter(|p| !p.is_empty() && *p != ".").peekable();
+        dir.split('/').chain(name.split('/')).filter(|p| !p.is_empty() && *p != ".").peekable();
     let merged = parts.peek().is_some_and(|p| ["bin", "sbin", "lib", "lib64"].contains(p));
     parts.fold(if merged { "/usr".to_owned() } else { String::new() }, |path, part| path + "/" + part)
 }
@@ -426,9 +426,9 @@ fn is_path(path: &str) -> bool {
 /// Returns whether `path` is a valid Go import path: components of letters, digits and `-._~` that do not start with
 /// `.` or `-`.
 fn is_import_path(path: &str) -> bool {
-    let sign = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
     path.len() < 1024
-        && path.split('/').all(|p| !p.is_empty() && !p.starts_with(['.', '-']) && p.bytes().all(sign))
+        && path.split('/').all(|p| !p.is_empty() && !p.starts_with(['.', '-']) && p.bytes().all(is_allowed))
 }
 
 fn is_version(version: &str) -> bool {
@@ -489,18 +489,18 @@ mod tests {
         ))
         .unwrap();
         let names: Vec<Vec<&str>> =
-            read.programs.iter().map(|p| p.placed().into_iter().map(|p| p.name).collect()).collect();
+            read.programs.iter().map(|p| p.program_names().into_iter().map(|p| p.name).collect()).collect();
         let expected: [&[&str]; 6] =
             [&["control", "worker"], &["cni", "bridge"], &["kubectl"], &["etcd", "ctl"], &[], &["a"]];
         assert_eq!(names, expected);
         let labels: Vec<&str> = read.programs.iter().map(super::Programs::label).collect();
         assert_eq!(labels, ["k8s", "cni", "kubectl", "etcd.tar.gz", "tool", "bin"]);
-        assert_eq!(read.programs[1].folder(), "/opt/cni/bin");
+        assert_eq!(read.programs[1].install_dir(), "/opt/cni/bin");
         assert_eq!(serde_json::from_str::<Recipe>(&serde_json::to_string(&read).unwrap()).unwrap(), read);
     }
 
     #[test]
-    fn refuses_with_line_and_key() {
+    fn validation_errors_report_line_and_key() {
         let url = format!("url: \"https://h/a\", sha256: {SHA}");
         let go = "packages: [.]";
         for (programs, expected) in [

@@ -1,10 +1,10 @@
 //! Token-bucket rate limits for disks, network interfaces and other devices.
 
-use crate::{Bytes, machine::WordError};
+use crate::{Bytes, machine::ArgError};
 use serde::{Deserialize, Serialize};
 
 /// The maximum refill period: one hour, in milliseconds.
-const LONGEST_MS: u64 = 3_600_000;
+const MAX_PERIOD_MS: u64 = 3_600_000;
 
 /// A token bucket that holds `amount` tokens and refills completely in `period_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +24,14 @@ fn is_zero(n: &u64) -> bool {
 
 /// The unit of a rate, which determines its text format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Counted {
+pub enum RateUnit {
     /// Written as `10MiB/s`.
     Bytes,
     /// Written as `500/s`.
     Operations,
 }
 
-impl Counted {
+impl RateUnit {
     fn read(self, text: &str) -> Option<u64> {
         match self {
             // Reject `10Mb/s`, which could mean bits.
@@ -51,14 +51,14 @@ impl Counted {
 impl Rate {
     /// Parses `AMOUNT[/PERIOD][+BURST]`. The period is `s`, or a number followed by `s` or `ms`, and defaults to one
     /// second. A zero amount is rejected.
-    pub fn parse(text: &str, counted: Counted) -> Result<Self, WordError> {
+    pub fn parse(text: &str, unit: RateUnit) -> Result<Self, ArgError> {
         let bad = || {
-            let example = match counted {
-                Counted::Bytes => "10MiB/s, or 1MiB/100ms+8MiB for an initial burst of 8MiB",
-                Counted::Operations => "500/s, or 50/100ms+1000 for an initial burst of 1000",
+            let example = match unit {
+                RateUnit::Bytes => "10MiB/s, or 1MiB/100ms+8MiB for an initial burst of 8MiB",
+                RateUnit::Operations => "500/s, or 50/100ms+1000 for an initial burst of 1000",
             };
             let text: String = text.chars().take(40).collect();
-            WordError::new(format!("invalid rate limit {text:?}; expected a value such as {example}"))
+            ArgError::new(format!("invalid rate limit {text:?}; expected a value such as {example}"))
         };
         let (rate, burst) = text.split_once('+').map_or((text, None), |(rate, burst)| (rate, Some(burst)));
         let (amount, period) = rate.split_once('/').unwrap_or((rate, "s"));
@@ -69,24 +69,24 @@ impl Rate {
         };
         let number: u64 = if number.is_empty() { 1 } else { number.parse().map_err(|_| bad())? };
         let period_ms = number.checked_mul(unit_ms).ok_or_else(bad)?;
-        let amount = counted.read(amount).ok_or_else(bad)?;
-        let burst = burst.map_or(Some(0), |burst| counted.read(burst)).ok_or_else(bad)?;
+        let amount = unit.read(amount).ok_or_else(bad)?;
+        let burst = burst.map_or(Some(0), |burst| unit.read(burst)).ok_or_else(bad)?;
         let largest = i64::MAX as u64;
-        if amount == 0 || amount > largest || burst > largest || !(1..=LONGEST_MS).contains(&period_ms) {
+        if amount == 0 || amount > largest || burst > largest || !(1..=MAX_PERIOD_MS).contains(&period_ms) {
             return Err(bad());
         }
         Ok(Self { amount, period_ms, burst })
     }
 
     /// Formats the rate in the syntax that [`Rate::parse`] accepts.
-    pub fn text(self, counted: Counted) -> String {
+    pub fn text(self, unit: RateUnit) -> String {
         let period = match self.period_ms {
             1000 => "s".to_owned(),
             ms if ms.is_multiple_of(1000) => format!("{}s", ms / 1000),
             ms => format!("{ms}ms"),
         };
-        let burst = if self.burst == 0 { String::new() } else { format!("+{}", counted.write(self.burst)) };
-        format!("{}/{period}{burst}", counted.write(self.amount))
+        let burst = if self.burst == 0 { String::new() } else { format!("+{}", unit.write(self.burst)) };
+        format!("{}/{period}{burst}", unit.write(self.amount))
     }
 
     /// Returns the average rate per second, with a minimum of 1.
@@ -121,12 +121,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn rates_are_amounts_and_times() {
-        let bytes = |text: &str| Rate::parse(text, Counted::Bytes);
+    fn parses_amount_period_and_burst() {
+        let bytes = |text: &str| Rate::parse(text, RateUnit::Bytes);
         assert_eq!(bytes("10MiB/s"), Ok(Rate { amount: 10 << 20, period_ms: 1000, burst: 0 }));
         assert_eq!(bytes("10MiB"), bytes("10MiB/1000ms"));
         assert_eq!(bytes("1MiB/100ms+8MiB").map(Rate::per_second), Ok(10 << 20));
-        assert_eq!(Rate::parse("1/10s", Counted::Operations).map(Rate::per_second), Ok(1));
+        assert_eq!(Rate::parse("1/10s", RateUnit::Operations).map(Rate::per_second), Ok(1));
         for bad in ["", "0", "10MiB/0s", "10MiB/h", "10MiB/2h", "x/s", "1/s+x", "1/s/s", "1/9999999s", "-1"] {
             assert!(bytes(bad).is_err(), "{bad}");
         }
@@ -134,16 +134,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn rates_are_read_as_they_were_written(amount in 1..=i64::MAX as u64, period_ms in 1..=LONGEST_MS, burst in 0..=i64::MAX as u64) {
+        fn rates_round_trip(amount in 1..=i64::MAX as u64, period_ms in 1..=MAX_PERIOD_MS, burst in 0..=i64::MAX as u64) {
             let rate = Rate { amount, period_ms, burst };
-            for counted in [Counted::Bytes, Counted::Operations] {
-                prop_assert_eq!(Rate::parse(&rate.text(counted), counted), Ok(rate));
+            for unit in [RateUnit::Bytes, RateUnit::Operations] {
+                prop_assert_eq!(Rate::parse(&rate.text(unit), unit), Ok(rate));
             }
         }
 
         #[test]
-        fn any_text_is_answered(text in ".{0,40}") {
-            let _ = Rate::parse(&text, Counted::Bytes);
+        fn parsing_never_panics(text in ".{0,40}") {
+            let _ = Rate::parse(&text, RateUnit::Bytes);
         }
     }
 }

@@ -137,9 +137,9 @@ pub struct ContainerConfig {
 impl ContainerConfig {
     /// Validates the configuration. The error is a key path and a message.
     fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, why: String| Err((format!("container.{key}"), why));
+        let err = |key: &str, reason: String| Err((format!("container.{key}"), reason));
         for name in &self.names {
-            let full = name.parse::<Reference>().map_err(|why| ("container.names".to_owned(), why))?;
+            let full = name.parse::<Reference>().map_err(|reason| ("container.names".to_owned(), reason))?;
             if full.digest.is_some() || full.to_string() != *name {
                 return err("names", format!("{name:?} is not a fully qualified image reference; expected registry/name:tag"));
             }
@@ -255,7 +255,7 @@ impl Debian {
     /// # Errors
     /// Fails if the suite name or the mirror URL is malformed.
     pub fn archive(suite: &str, mirror: Option<&str>) -> Result<Self, String> {
-        if !is_debian_word(suite) {
+        if !is_debian_name(suite) {
             return Err(format!("{suite:?} is not a valid Debian suite name"));
         }
         if let Some(bad) =
@@ -275,7 +275,7 @@ impl Debian {
 }
 
 /// Returns whether `text` is a valid package, suite or component name.
-fn is_debian_word(text: &str) -> bool {
+fn is_debian_name(text: &str) -> bool {
     !text.is_empty()
         && !text.starts_with('-')
         && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"+-.:_~=*/".contains(&b))
@@ -286,7 +286,7 @@ fn yes() -> bool {
 }
 
 /// The error message for a [`Kernel`] that does not set exactly one source.
-pub const KERNELS: &str = "set exactly one of `package`, `path`, `image` and `build`";
+pub const KERNEL_SOURCE_ERROR: &str = "set exactly one of `package`, `path`, `image` and `build`";
 
 /// The kernel of a node image. Set exactly one of `package`, `path`, `image` and `build`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -573,14 +573,14 @@ impl Recipe {
             // Accept the YAML 1.2 octal prefix.
             *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
         }
-        recipe.check().map_err(|(key, why)| SpecError::about(file, yaml, &key, why))?;
-        recipe.check_programs().map_err(|(n, key, why)| about_programs(file, yaml, n, &key, why))?;
+        recipe.check().map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
+        recipe.check_programs().map_err(|(n, key, reason)| programs_error(file, yaml, n, &key, reason))?;
         Ok(recipe)
     }
 
     /// Validates the combination of keys. The error is a key path and a message.
     fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: String, why: &str| Err((key, why.to_owned()));
+        let err = |key: String, reason: &str| Err((key, reason.to_owned()));
         for (key, count) in [
             ("programs", self.programs.len()),
             ("overlays", self.overlays.len()),
@@ -592,7 +592,7 @@ impl Recipe {
         if let Some(k) = &self.kernel {
             let given = [k.package.is_some(), k.path.is_some(), k.image.is_some(), k.build.is_some()];
             if given.into_iter().filter(|given| *given).count() != 1 {
-                return err("kernel".into(), KERNELS);
+                return err("kernel".into(), KERNEL_SOURCE_ERROR);
             }
             if self.kind != RecipeKind::Node {
                 return err("kernel".into(), "only a node image has a kernel; other images use their host's kernel");
@@ -618,7 +618,7 @@ impl Recipe {
             return err("base.oci.ref".into(), "the value is empty; expected a tag or a digest");
         }
         if let Base::Debian(d) = &self.base {
-            let word = |s: &String| is_debian_word(s);
+            let word = |s: &String| is_debian_name(s);
             for (key, values) in [("packages", &d.packages), ("components", &d.components)] {
                 if let Some(bad) = values.iter().find(|v| !word(v)) {
                     return Err((format!("base.debian.{key}"), format!("{bad:?} is not a valid Debian name")));
@@ -642,10 +642,10 @@ impl Recipe {
                 ));
             }
             if !d.essential && self.kind != RecipeKind::Container {
-                let why = "only a container image can omit Debian's essential packages";
-                return err("base.debian.essential".into(), why);
+                let reason = "only a container image can omit Debian's essential packages";
+                return err("base.debian.essential".into(), reason);
             }
-            Debian::archive(&d.suite, None).map_err(|why| ("base.debian.suite".to_owned(), why))?;
+            Debian::archive(&d.suite, None).map_err(|reason| ("base.debian.suite".to_owned(), reason))?;
         }
         if !self.images.is_empty() && self.kind != RecipeKind::Node {
             return err("images".into(), "only a node image can preload container images");
@@ -660,11 +660,11 @@ impl Recipe {
         }
         images::check_all(&self.images)?;
         for f in &self.files {
-            let ways = usize::from(f.contents.is_some())
+            let sources = usize::from(f.contents.is_some())
                 + usize::from(f.source.is_some())
                 + usize::from(f.symlink.is_some())
                 + usize::from(f.directory);
-            if ways != 1 {
+            if sources != 1 {
                 return Err((
                     "files".into(),
                     format!(
@@ -693,13 +693,13 @@ impl Recipe {
 }
 
 /// Builds an error for a key of the `n`th entry in `programs`, with that entry's line.
-fn about_programs(file: &str, yaml: &str, n: usize, key: &str, why: String) -> SpecError {
+fn programs_error(file: &str, yaml: &str, n: usize, key: &str, reason: String) -> SpecError {
     #[derive(Deserialize)]
     struct Lines {
         programs: Vec<serde_saphyr::Spanned<serde::de::IgnoredAny>>,
     }
     let key = if key.is_empty() { format!("programs[{n}]") } else { format!("programs[{n}].{key}") };
-    let mut error = SpecError::about(file, yaml, "programs", why);
+    let mut error = SpecError::for_key(file, yaml, "programs", reason);
     if let Some(source) =
         text::from_yaml::<Lines>(file, yaml).ok().and_then(|l| l.programs.into_iter().nth(n))
     {
@@ -713,7 +713,7 @@ fn about_programs(file: &str, yaml: &str, n: usize, key: &str, why: String) -> S
 impl SystemSpec {
     /// Validates complete settings, including the image's. The error is a key path and a message.
     pub fn check(&self) -> Result<(), (String, String)> {
-        self.check_part()?;
+        self.check_partial()?;
         let names: BTreeSet<&str> = self.services.iter().map(|s| s.name.as_str()).collect();
         for (i, s) in self.services.iter().enumerate() {
             if let Some(missing) = s.after.iter().find(|a| !names.contains(a.as_str())) {
@@ -728,7 +728,7 @@ impl SystemSpec {
 
     /// Validates partial settings, whose services may depend on services in the image. The error is a key path and a
     /// message.
-    pub fn check_part(&self) -> Result<(), (String, String)> {
+    pub fn check_partial(&self) -> Result<(), (String, String)> {
         // The hostname is written to /etc/hostname and /etc/hosts.
         let is_separator = |c: char| c.is_whitespace() || c.is_control();
         if let Some(bad) = self.hostname.as_ref().filter(|name| name.trim_end().contains(is_separator)) {
@@ -737,8 +737,8 @@ impl SystemSpec {
         for (key, value) in &self.sysctl {
             let at = || format!("sysctl.{key}");
             if !is_sysctl(key) {
-                let why = "is not a kernel parameter name such as vm.max_map_count";
-                return Err((at(), format!("{key:?} {why}")));
+                let reason = "is not a kernel parameter name such as vm.max_map_count";
+                return Err((at(), format!("{key:?} {reason}")));
             }
             if value.0.trim().is_empty() || value.0.trim_end().contains(['\n', '\0']) {
                 return Err((at(), format!("the value {:?} must be a single, non-empty line", value.0)));
@@ -822,7 +822,7 @@ fn is_signal(name: &str) -> bool {
 }
 
 /// The top-level directories of /proc/sys, from Documentation/admin-guide/sysctl and from kernel modules.
-const SYSCTL_FOLDERS: [&str; 11] =
+const SYSCTL_DIRS: [&str; 11] =
     ["abi", "crypto", "debug", "dev", "fs", "kernel", "net", "sunrpc", "user", "vm", "xen"];
 
 /// Returns whether `name` is a well-formed sysctl name. The separator is `/` if the name contains one, and `.`
@@ -830,7 +830,7 @@ const SYSCTL_FOLDERS: [&str; 11] =
 pub fn is_sysctl(name: &str) -> bool {
     let parts: Vec<&str> = name.split(if name.contains('/') { '/' } else { '.' }).collect();
     parts.len() >= 2
-        && SYSCTL_FOLDERS.contains(&parts[0])
+        && SYSCTL_DIRS.contains(&parts[0])
         && parts.iter().all(|p| {
             !["", ".", ".."].contains(p)
                 && p.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:@".contains(&b))
@@ -924,14 +924,14 @@ mod tests {
         sysctl: {vm.max_map_count: 262144}\nservices:\n- name: a\n  command: [/bin/a]\n  after: [b]\n- name: b\n  command: [/bin/b]\n";
 
     #[test]
-    fn reads_a_recipe() {
+    fn parses_a_recipe() {
         let r = Recipe::from_yaml("r.yaml", GOOD).unwrap();
         assert_eq!(r.system.sysctl["vm.max_map_count"], Scalar("262144".into()));
         assert_eq!(start_order(&r.system.services).unwrap(), [1, 0]);
     }
 
     #[test]
-    fn scalars_are_kept_as_they_are_written() {
+    fn scalars_are_preserved_as_written() {
         for text in ["1.50", "0755", "1e3", "yes", "0x1F", "1_000", "12345678901234567890123", ".inf"] {
             let yaml = GOOD
                 .replace("262144", text)
@@ -943,7 +943,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_with_line_and_key() {
+    fn validation_errors_report_line_and_key() {
         let err = |t: String| Recipe::from_yaml("r.yaml", &t).unwrap_err().to_string();
         assert!(err(GOOD.replace("sysctl", "sysctls")).starts_with("r.yaml:5:1: unknown key \"sysctls\""));
         assert!(err(GOOD.replace("after: [b]", "after: [c]")).contains("depends on the unknown service \"c\""));
@@ -956,7 +956,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_image_has_its_own_keys() {
+    fn container_image_keys_are_validated() {
         let good = "name: x\nkind: container\nbase: scratch\ncontainer:\n  names: [localhost:5000/a/b:v1.0]\n  entrypoint: [/a]\n";
         let read = Recipe::from_yaml("r.yaml", good).unwrap();
         assert_eq!((&read.base, read.container.unwrap().entrypoint.len()), (&Base::Scratch, 1));
@@ -984,7 +984,7 @@ mod tests {
     }
 
     #[test]
-    fn an_oci_base_is_a_path_or_a_path_with_a_reference() {
+    fn oci_base_accepts_an_optional_reference() {
         let base = |text: &str| Recipe::from_yaml("r.yaml", &format!("name: x\nbase: {{oci: {text}}}\n"));
         let of = |path: &str, reference: Option<&str>| {
             Base::Oci(OciBase { path: path.into(), reference: reference.map(str::to_owned) })
@@ -1026,6 +1026,6 @@ mod tests {
             }
         }
         #[test]
-        fn any_text_is_answered(s in "(?s).{0,200}") { let _ = Recipe::from_yaml("x", &s); }
+        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = Recipe::from_yaml("x", &s); }
     }
 }

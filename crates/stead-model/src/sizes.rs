@@ -7,12 +7,12 @@ use std::{borrow::Cow, fmt, str::FromStr};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
     #[error("invalid size {0:?}; expected a number with an optional unit (B, KiB, MiB, GiB, TiB, kB, MB, GB, TB)")]
-    NotASize(String),
+    InvalidSize(String),
     /// A small memory size has no unit, which is probably a mistake.
     #[error("memory size {0:?} has no unit; write {0}MiB for mebibytes or {0}B for bytes")]
     NoUnit(String),
     #[error("invalid percentage {0:?}; expected 1% to 100%")]
-    NotAShare(String),
+    InvalidPercentage(String),
 }
 
 impl Failure for SizeError {
@@ -59,7 +59,7 @@ impl Bytes {
 impl FromStr for Bytes {
     type Err = SizeError;
     fn from_str(s: &str) -> Result<Self, SizeError> {
-        let bad = || SizeError::NotASize(s.chars().take(40).collect());
+        let bad = || SizeError::InvalidSize(s.chars().take(40).collect());
         let text = s.trim();
         let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
         let unit = match &text[number.len()..] {
@@ -119,7 +119,7 @@ pub enum Memory {
 
 impl Memory {
     /// Returns the size on a host with `total` bytes of memory. A percentage is rounded down to a multiple of 1 MiB.
-    pub fn of(self, total: Bytes) -> Bytes {
+    pub fn resolve(self, total: Bytes) -> Bytes {
         match self {
             Self::Amount(b) => b,
             Self::Percent(p) => Bytes::mib((total.0 >> 20) * u64::from(p) / 100),
@@ -139,7 +139,7 @@ impl FromStr for Memory {
         match s.trim().strip_suffix('%') {
             Some(p) => match p.trim().parse() {
                 Ok(p @ 1..=100) => Ok(Self::Percent(p)),
-                _ => Err(SizeError::NotAShare(s.chars().take(40).collect())),
+                _ => Err(SizeError::InvalidPercentage(s.chars().take(40).collect())),
             },
             None => {
                 let amount: Bytes = s.parse()?;
@@ -222,7 +222,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn reads_units() {
+    fn parses_units() {
         for (text, bytes) in
             [("512MiB", 512 << 20), ("4GiB", 4 << 30), ("10GB", 10_000_000_000), ("7", 7), ("1.5K", 1536)]
         {
@@ -235,7 +235,7 @@ mod tests {
         for bad in ["2Gx", "2,5G", "Gi", "", "x", "-1", "1e9GiB", "99999999TiB", "NaN", "inf"] {
             assert!(bad.parse::<Bytes>().is_err(), "{bad:?} was accepted");
         }
-        assert_eq!("25%".parse::<Memory>().unwrap().of(Bytes::gib(8)), Bytes::gib(2));
+        assert_eq!("25%".parse::<Memory>().unwrap().resolve(Bytes::gib(8)), Bytes::gib(2));
         assert!("2048".parse::<Memory>().unwrap_err().to_string().contains("has no unit"));
         // Cluster records store 1GB in this form.
         assert_eq!("1000000000".parse(), Ok(Memory::Amount(Bytes(1_000_000_000))));
@@ -244,7 +244,7 @@ mod tests {
             Ok(Memory::Amount(Bytes(1_500_000_000)))
         );
         for share in ["0%", "101%", "-1%", "%"] {
-            assert_eq!(share.parse::<Memory>(), Err(SizeError::NotAShare(share.to_owned())));
+            assert_eq!(share.parse::<Memory>(), Err(SizeError::InvalidPercentage(share.to_owned())));
         }
     }
 
@@ -254,7 +254,7 @@ mod tests {
             prop_assert_eq!(Bytes(n).to_string().parse::<Bytes>().unwrap(), Bytes(n));
         }
         #[test]
-        fn any_text_is_answered(s in ".{0,30}") {
+        fn parsing_never_panics(s in ".{0,30}") {
             let _ = s.parse::<Memory>();
         }
     }

@@ -60,14 +60,14 @@ impl SpecError {
     /// Creates an error for `key`, with its line in the YAML `text` if that is unambiguous.
     ///
     /// `key` is a path such as `base.debian.suite` or `networks[1].ipv4`, or the name of a key at any depth.
-    pub fn about(file: &str, text: &str, key: &str, message: impl Into<String>) -> Self {
-        Self::at(file, place_of(text, key), key, message)
+    pub fn for_key(file: &str, text: &str, key: &str, message: impl Into<String>) -> Self {
+        Self::at(file, yaml_line_of(text, key), key, message)
     }
 
     /// Like [`Self::for_key`], but for JSON. It avoids the YAML parser, which would account for a fifth of
     /// `stead-node`'s size.
-    pub fn about_json(file: &str, json: &str, key: &str, message: impl Into<String>) -> Self {
-        Self::at(file, line_of(json, key), key, message)
+    pub fn for_json_key(file: &str, json: &str, key: &str, message: impl Into<String>) -> Self {
+        Self::at(file, json_line_of(json, key), key, message)
     }
 
     fn at(file: &str, line: Option<u64>, key: &str, message: impl Into<String>) -> Self {
@@ -84,7 +84,7 @@ impl SpecError {
 
 /// Returns the line of a key, or of its nearest parent, in JSON that has one key per line. Returns `None` if the key is
 /// ambiguous.
-fn line_of(json: &str, path: &str) -> Option<u64> {
+fn json_line_of(json: &str, path: &str) -> Option<u64> {
     let keys = (1..).zip(json.lines()).filter_map(|(line, text)| {
         let key = text.trim_start().strip_prefix('"')?.split_once('"')?.0;
         Some((line, text.len() - text.trim_start().len(), key))
@@ -187,7 +187,7 @@ impl Tree {
 
 /// Returns the line of the value at a path such as `nodes[1].machine.cpus`, or of its nearest existing parent. Handles
 /// flow style and keys that contain dots. Returns `None` if the key is ambiguous.
-fn place_of(text: &str, path: &str) -> Option<u64> {
+fn yaml_line_of(text: &str, path: &str) -> Option<u64> {
     let tree: Tree = serde_saphyr::from_str(without_empty_documents(text)).ok()?;
     let (mut within, mut rest, mut place) = (&tree, path, None);
     while !rest.is_empty() {
@@ -242,7 +242,7 @@ impl Failure for SpecError {
 /// # Errors
 /// Fails on syntax errors, unknown or duplicate keys, wrong types, or text larger than [`MAX_TEXT_BYTES`].
 pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecError> {
-    too_large(file, text, MAX_TEXT_BYTES)?;
+    check_size(file, text, MAX_TEXT_BYTES)?;
     // Pass `.inf` and `.nan` through, so that the target type can report its own error.
     let options = serde_saphyr::options! {
         non_finite_float_policy: serde_saphyr::options::NonFiniteFloatPolicy::PassThrough,
@@ -257,9 +257,9 @@ pub fn from_yaml<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
         }
         let outer = e.location().map(|l| (l.line(), l.column()));
         let full = e.without_snippet().to_string();
-        let (message, place) = placed(&full);
+        let (message, place) = split_position(&full);
         let (line, column) = place.or(outer).unzip();
-        build(file, text, line, column, message)
+        parse_error(file, text, line, column, message)
     })
 }
 
@@ -284,7 +284,7 @@ fn without_empty_documents(text: &str) -> &str {
 
 /// Splits a parser message into its text and its line and column. Each enclosing untagged enum appends another
 /// position, and the first one is the error's.
-fn placed(full: &str) -> (&str, Option<(u64, u64)>) {
+fn split_position(full: &str) -> (&str, Option<(u64, u64)>) {
     let Some((message, place)) = full.split_once(" at line ") else { return (full, None) };
     let numbers = place.split(" at line ").next().unwrap_or_default().split_once(", column ");
     (message, numbers.and_then(|(line, column)| Some((line.parse().ok()?, column.parse().ok()?))))
@@ -299,20 +299,20 @@ pub fn from_json<T: DeserializeOwned>(file: &str, text: &str) -> Result<T, SpecE
 ///
 /// Use this for documents that Stead prints and later reads back. `"schema": 1` is accepted, and a higher version is
 /// reported as a newer format.
-pub fn from_json_within<T: DeserializeOwned>(
+pub fn from_json_with_limit<T: DeserializeOwned>(
     file: &str,
     text: &str,
-    most_bytes: usize,
+    max_bytes: usize,
 ) -> Result<T, SpecError> {
-    too_large(file, text, most_bytes)?;
-    let parsed = parse_json(file, text, most_bytes).or_else(|error| {
+    check_size(file, text, max_bytes)?;
+    let parsed = parse_json(file, text, max_bytes).or_else(|error| {
         let Ok(Version { schema }) = serde_json::from_str(text) else { return Err(error) };
         check_version(file, schema)?;
         let Ok(serde_json::Value::Object(mut document)) = serde_json::from_str(text) else {
             return Err(error);
         };
         document.shift_remove("schema");
-        serde_json::from_value(document.into()).map_err(|e| build(file, text, None, None, &e.to_string()))
+        serde_json::from_value(document.into()).map_err(|e| parse_error(file, text, None, None, &e.to_string()))
     });
     parsed.map(|AnyCase(value)| value)
 }
@@ -328,19 +328,19 @@ fn check_version(file: &str, version: u64) -> Result<(), SpecError> {
     checked.map_err(|newer| SpecError::at(file, None, "schema", newer.to_string()))
 }
 
-fn parse_json<T: DeserializeOwned>(file: &str, text: &str, most_bytes: usize) -> Result<T, SpecError> {
-    too_large(file, text, most_bytes)?;
+fn parse_json<T: DeserializeOwned>(file: &str, text: &str, max_bytes: usize) -> Result<T, SpecError> {
+    check_size(file, text, max_bytes)?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     serde_json::from_str(text).map_err(|e| {
         let full = e.to_string();
-        let (message, place) = placed(&full);
+        let (message, place) = split_position(&full);
         let (line, column) = place.unwrap_or((e.line() as u64, e.column() as u64));
-        build(file, text, Some(line), Some(column), message)
+        parse_error(file, text, Some(line), Some(column), message)
     })
 }
 
-fn too_large(file: &str, text: &str, most_bytes: usize) -> Result<(), SpecError> {
-    if text.len() <= most_bytes {
+fn check_size(file: &str, text: &str, max_bytes: usize) -> Result<(), SpecError> {
+    if text.len() <= max_bytes {
         return Ok(());
     }
     Err(SpecError {
@@ -348,13 +348,13 @@ fn too_large(file: &str, text: &str, most_bytes: usize) -> Result<(), SpecError>
         line: None,
         column: None,
         key: None,
-        message: format!("{} bytes exceed the limit of {most_bytes}", text.len()),
+        message: format!("{} bytes exceed the limit of {max_bytes}", text.len()),
         suggestion: None,
     })
 }
 
-fn build(file: &str, text: &str, line: Option<u64>, column: Option<u64>, message: &str) -> SpecError {
-    let mut message = words::ours(message);
+fn parse_error(file: &str, text: &str, line: Option<u64>, column: Option<u64>, message: &str) -> SpecError {
+    let mut message = words::rewrite(message);
     let mut suggestion = None;
     let mut key = None;
     if let Some(rest) =
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn names_file_line_key_and_correction() {
+    fn errors_name_file_line_key_and_correction() {
         assert_eq!(
             error("name: demo\nimage: x\nnodes: 3\nnetwrks: []\n").split(", expected").next().unwrap(),
             "c.yaml:4:1: unknown key \"netwrks\""
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn common_spellings_mean_the_same() {
+    fn common_spellings_are_equivalent() {
         let read = |text: &str| ClusterSpec::from_yaml("c.yaml", text).unwrap();
         let plain = "name: demo\nimage: x\nnodes: [{name: a, machine: {disks: [{name: d, size: 2GiB, role: data}]}}]\n\
             engine: incus\nmachine: {backend: qemu, memory: 512MiB}\n\
@@ -460,16 +460,16 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_reported_before_unknown_keys() {
+    fn newer_version_is_reported_before_unknown_keys() {
         assert!(error("later: 1\nschema: 2\n").ends_with("upgrade Stead"));
-        let read = |json| super::from_json_within::<crate::rates::Limits>("f", json, 100);
+        let read = |json| super::from_json_with_limit::<crate::rates::Limits>("f", json, 100);
         assert!(read(r#"{"schema": 1}"#).unwrap().is_none());
         assert!(read(r#"{"later": 1, "schema": 2}"#).unwrap_err().to_string().ends_with("upgrade Stead"));
         assert!(read(r#"{"schema": 1, "later": 1}"#).unwrap_err().to_string().contains("unknown key"));
     }
 
     #[test]
-    fn invisible_causes_are_named() {
+    fn errors_mention_invisible_causes() {
         for (text, cause) in [
             ("", "the file is empty"),
             ("```yaml\nname: a\n```\n", "code fence"),
@@ -493,8 +493,8 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_that_of_the_key_which_is_meant() {
-        use super::{line_of, place_of};
+    fn finds_the_line_of_a_key() {
+        use super::{json_line_of, yaml_line_of};
         let text = "# mtu: in a comment\n\
             name: demo\n\
             machine:\n  memory: 1GiB\n  disks:\n  - {name: a, size: 1}\n\
@@ -502,23 +502,23 @@ mod tests {
             nodes: 3\n\
             services:\n  -\n    name: x\n    memory: 5\n";
         // A top-level key takes precedence over a nested key with the same name.
-        assert_eq!(place_of(text, "name"), Some(2));
-        assert_eq!(place_of(text, "nodes"), Some(14));
+        assert_eq!(yaml_line_of(text, "name"), Some(2));
+        assert_eq!(yaml_line_of(text, "nodes"), Some(14));
         // Key paths resolve to the exact entry.
-        assert_eq!(place_of(text, "networks[0].ipv4"), Some(9));
-        assert_eq!(place_of(text, "networks[1].ipv4"), Some(12));
-        assert_eq!(place_of(text, "networks[1]"), Some(10));
-        assert_eq!(place_of(text, "networks[1].mtu"), Some(13));
-        assert_eq!(place_of(text, "machine.memory"), Some(4));
-        assert_eq!(place_of(text, "services[0].memory"), Some(18));
+        assert_eq!(yaml_line_of(text, "networks[0].ipv4"), Some(9));
+        assert_eq!(yaml_line_of(text, "networks[1].ipv4"), Some(12));
+        assert_eq!(yaml_line_of(text, "networks[1]"), Some(10));
+        assert_eq!(yaml_line_of(text, "networks[1].mtu"), Some(13));
+        assert_eq!(yaml_line_of(text, "machine.memory"), Some(4));
+        assert_eq!(yaml_line_of(text, "services[0].memory"), Some(18));
         // A missing key falls back to its nearest parent.
-        assert_eq!(place_of(text, "machine.cpus"), Some(3));
-        assert_eq!(place_of(text, "networks[2].ipv4"), Some(7));
+        assert_eq!(yaml_line_of(text, "machine.cpus"), Some(3));
+        assert_eq!(yaml_line_of(text, "networks[2].ipv4"), Some(7));
         // A bare name matches at any depth, but only if it is unique.
-        assert_eq!(place_of(text, "mtu"), Some(13));
-        assert_eq!(place_of(text, "memory"), None);
-        assert_eq!(place_of(text, "ipv6"), None);
+        assert_eq!(yaml_line_of(text, "mtu"), Some(13));
+        assert_eq!(yaml_line_of(text, "memory"), None);
+        assert_eq!(yaml_line_of(text, "ipv6"), None);
         let json = "{\n  \"a\": {\n    \"b\": 1\n  },\n  \"b\": [\n    2\n  ]\n}\n";
-        assert_eq!((line_of(json, "b"), line_of(json, "a.b")), (Some(5), Some(3)));
+        assert_eq!((json_line_of(json, "b"), json_line_of(json, "a.b")), (Some(5), Some(3)));
     }
 }

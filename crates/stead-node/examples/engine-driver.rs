@@ -40,10 +40,10 @@ async fn main() -> Result<(), Failure> {
         Reaper::start(false)?,
     );
     let spec: EngineSpec = serde_json::from_str(&spec)?;
-    let engine = engine::of(spec, &node, &handle).ok_or("the spec does not select an engine")?;
+    let engine = engine::create(spec, &node, &handle).ok_or("the spec does not select an engine")?;
     Arc::clone(&engine).prepare().await;
     let services = Supervisor::start(Vec::new(), &handle, &Tree::default());
-    let running = tokio::spawn(Arc::clone(&engine).settle(services));
+    let running = tokio::spawn(Arc::clone(&engine).run(services));
     let (sender, mut lines) = mpsc::unbounded_channel();
     std::thread::spawn(move || {
         for line in std::io::stdin().lines().map_while(Result::ok) {
@@ -53,18 +53,18 @@ async fn main() -> Result<(), Failure> {
         }
     });
     while let Some(line) = lines.recv().await {
-        let answer = match obey(&*engine, &line).await {
+        let response = match run_command(&*engine, &line).await {
             Ok(value) => json!({ "ok": value }),
             Err(e) => json!({ "error": chain(&*e) }),
         };
-        println!("{answer}");
+        println!("{response}");
     }
     running.abort();
     Ok(())
 }
 
-async fn obey(engine: &dyn Engine, line: &str) -> Result<Value, Failure> {
-    let (verb, argument) = line.split_once(' ').unwrap_or((line, ""));
+async fn run_command(engine: &dyn Engine, line: &str) -> Result<Value, Failure> {
+    let (command, argument) = line.split_once(' ').unwrap_or((line, ""));
     let member = || NodeName::new(argument);
     let remove = |force| {
         Ok::<_, Failure>(RemoveMemberRequest {
@@ -72,10 +72,10 @@ async fn obey(engine: &dyn Engine, line: &str) -> Result<Value, Failure> {
             address: None,
             force,
             if_unused: false,
-            stays: false,
+            drain_only: false,
         })
     };
-    Ok(match verb {
+    Ok(match command {
         "status" => serde_json::to_value(engine.status())?,
         "join-token" => engine
             .join_token(&JoinTokenRequest {

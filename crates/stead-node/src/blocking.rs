@@ -14,12 +14,12 @@ use tokio::sync::oneshot;
 /// Runs `work` on a new thread and returns its result. A panic propagates to the caller, and the work finishes even if
 /// the caller is dropped. If no thread can be created, the work runs on the current thread instead.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let (give, made) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let work = Arc::new(Mutex::new(Some(work)));
-    let theirs = Arc::clone(&work);
+    let shared = Arc::clone(&work);
     let thread = thread::Builder::new().name("stead-work".into()).spawn(move || {
-        if let Some(work) = take(&theirs) {
-            let _ = give.send(catch_unwind(AssertUnwindSafe(work)));
+        if let Some(work) = take(&shared) {
+            let _ = sender.send(catch_unwind(AssertUnwindSafe(work)));
         }
     });
     if thread.is_err()
@@ -27,7 +27,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     {
         return work();
     }
-    match made.await {
+    match receiver.await {
         Ok(Ok(value)) => value,
         Ok(Err(panic)) => resume_unwind(panic),
         // Unreachable: the thread always sends a result before it exits.
@@ -45,7 +45,7 @@ mod tests {
     use std::sync::mpsc;
 
     #[tokio::test]
-    async fn others_go_on_while_it_blocks() {
+    async fn other_tasks_run_while_work_blocks() {
         let (release, held) = mpsc::channel::<u32>();
         let work = blocking(move || held.recv().unwrap());
         // On a single-threaded runtime, this only runs if the work blocks on another thread.
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn its_panic_is_the_callers() {
+    async fn panic_propagates_to_the_caller() {
         let task = tokio::spawn(blocking(|| -> u32 { panic!("on purpose") }));
         assert!(task.await.unwrap_err().is_panic());
     }

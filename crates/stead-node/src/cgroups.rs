@@ -11,8 +11,8 @@ use std::{
 use stead_os::{
     PathContext, PathError,
     cgroup::{
-        Entrance, Hierarchy, Version, hand_down, hierarchies, processes_below, signal_below, thaw_below,
-        vacate,
+        CgroupHandles, Hierarchy, Version, enable_controllers, hierarchies, processes_below, signal_below, thaw_below,
+        move_processes_to_leaf,
     },
     mountinfo::Mount,
 };
@@ -48,7 +48,7 @@ impl Layout {
 
     /// Builds the layout from mounts. A v1 hierarchy that is mounted several times counts once.
     fn from_mounts(mounts: &[Mount]) -> Self {
-        Self::of(hierarchies(mounts).into_iter().map(|hierarchy| hierarchy.version))
+        Self::from_versions(hierarchies(mounts).into_iter().map(|hierarchy| hierarchy.version))
     }
 
     /// Builds the layout from `ID:CONTROLLERS:PATH` lines; see cgroups(7).
@@ -57,10 +57,10 @@ impl Layout {
             "" => Version::V2,
             some => Version::V1(some.split(',').map(str::to_owned).collect()),
         };
-        Self::of(text.lines().filter_map(|line| line.split(':').nth(1)).map(version))
+        Self::from_versions(text.lines().filter_map(|line| line.split(':').nth(1)).map(version))
     }
 
-    fn of(versions: impl Iterator<Item = Version>) -> Self {
+    fn from_versions(versions: impl Iterator<Item = Version>) -> Self {
         let mut layout = Self::default();
         for version in versions {
             match version {
@@ -75,12 +75,12 @@ impl Layout {
     }
 
     /// Returns a v1 hierarchy's directory under [`ROOT`]: its comma-separated controllers, or its name.
-    pub fn folder(group: &[String]) -> String {
+    pub fn v1_dir(group: &[String]) -> String {
         group.iter().map(|o| o.strip_prefix("name=").unwrap_or(o)).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the v2 hierarchy's directory under [`ROOT`], which is empty if there is no v1 hierarchy.
-    pub fn unified_folder(&self) -> Option<&'static str> {
+    pub fn unified_dir(&self) -> Option<&'static str> {
         self.v2.then_some(if self.v1.is_empty() { "" } else { "unified" })
     }
 }
@@ -96,7 +96,7 @@ pub fn thaw(mounts: &[Mount]) {
 
 /// Controllers in which services get no cgroup. Both need configuration first, and an unconfigured cpuset rejects
 /// processes.
-const WITHOUT_SERVICES: [&str; 2] = ["cpuset", "net_prio"];
+const SKIPPED_CONTROLLERS: [&str; 2] = ["cpuset", "net_prio"];
 
 /// The node's cgroup hierarchies, prepared for creating service cgroups.
 #[derive(Debug, Clone, Default)]
@@ -111,16 +111,16 @@ impl Tree {
     ///
     /// The tree is returned even on error, prepared as far as possible.
     pub fn prepare(mounts: &[Mount]) -> (Self, Option<PathError>) {
-        let ours: Vec<Mount> = mounts.iter().filter(|m| m.at.starts_with(ROOT)).cloned().collect();
+        let node_mounts: Vec<Mount> = mounts.iter().filter(|m| m.at.starts_with(ROOT)).cloned().collect();
         let mut error = None;
         let mut roots = Vec::new();
-        for hierarchy in hierarchies(&ours) {
+        for hierarchy in hierarchies(&node_mounts) {
             match &hierarchy.version {
                 Version::V2 => {
                     error = delegate(&hierarchy.root).err();
                     roots.insert(0, hierarchy.root);
                 }
-                Version::V1(list) if list.iter().any(|c| WITHOUT_SERVICES.contains(&c.as_str())) => {}
+                Version::V1(list) if list.iter().any(|c| SKIPPED_CONTROLLERS.contains(&c.as_str())) => {}
                 Version::V1(_) => roots.push(hierarchy.root),
             }
         }
@@ -129,21 +129,21 @@ impl Tree {
 
     /// Creates the cgroup `name` in every hierarchy.
     pub fn group(&self, name: &str) -> Result<Group, PathError> {
-        let mut folders = Vec::with_capacity(self.roots.len());
+        let mut dirs = Vec::with_capacity(self.roots.len());
         for root in &self.roots {
-            let folder = root.join(name);
-            make_folders(root, name)?;
-            folders.push(folder);
+            let dir = root.join(name);
+            create_dirs(root, name)?;
+            dirs.push(dir);
         }
-        Ok(Group { folders })
+        Ok(Group { dirs })
     }
 }
 
-fn make_folders(root: &Path, name: &str) -> Result<(), PathError> {
+fn create_dirs(root: &Path, name: &str) -> Result<(), PathError> {
     let mut path = root.to_owned();
     for part in name.split('/') {
         // In cgroup v2, a cgroup only has the controllers that its parent enables.
-        hand_down(&path, |_| true);
+        enable_controllers(&path, |_| true);
         path.push(part);
         match fs::create_dir(&path) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e).at("create cgroup", &path),
@@ -154,32 +154,32 @@ fn make_folders(root: &Path, name: &str) -> Result<(), PathError> {
 }
 
 fn delegate(root: &Path) -> Result<(), PathError> {
-    vacate(root)?;
-    hand_down(root, |_| true);
+    move_processes_to_leaf(root)?;
+    enable_controllers(root, |_| true);
     Ok(())
 }
 
 /// A cgroup that exists under the same name in every hierarchy.
 #[derive(Debug, Clone, Default)]
 pub struct Group {
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
 }
 
 impl Group {
     /// Returns the handle through which a new process joins this cgroup.
-    pub fn entrance(&self) -> Entrance {
-        Entrance::where_possible(&self.folders)
+    pub fn entrance(&self) -> CgroupHandles {
+        CgroupHandles::open_best_effort(&self.dirs)
     }
 
     /// Returns the processes in the cgroup and its descendants.
     pub fn processes(&self) -> Vec<Pid> {
-        self.folders.first().map(|folder| processes_below(folder)).unwrap_or_default()
+        self.dirs.first().map(|dir| processes_below(dir)).unwrap_or_default()
     }
 
     /// Kills all processes in the cgroup and its descendants.
     pub fn kill(&self) {
-        if let Some(folder) = self.folders.first() {
-            signal_below(folder, Signal::KILL);
+        if let Some(dir) = self.dirs.first() {
+            signal_below(dir, Signal::KILL);
         }
     }
 }
@@ -208,31 +208,31 @@ mod tests {
             mount("/sys/fs/cgroup/unified", "cgroup2", "rw"),
         ]);
         assert_eq!(
-            hybrid.v1.iter().map(|g| Layout::folder(g)).collect::<Vec<_>>(),
+            hybrid.v1.iter().map(|g| Layout::v1_dir(g)).collect::<Vec<_>>(),
             ["cpu,cpuacct", "memory", "systemd"]
         );
-        assert_eq!(hybrid.unified_folder(), Some("unified"));
+        assert_eq!(hybrid.unified_dir(), Some("unified"));
         let unified =
             Layout::from_mounts(&[mount("/sys/fs/cgroup", "cgroup2", "rw,nsdelegate,memory_recursiveprot")]);
         assert_eq!(unified, Layout::unified());
-        assert_eq!(unified.unified_folder(), Some(""));
+        assert_eq!(unified.unified_dir(), Some(""));
     }
 
     #[test]
-    fn a_container_tells_by_its_groups() {
+    fn container_layout_comes_from_proc_self_cgroup() {
         assert_eq!(Layout::from_memberships("0::/\n"), Layout::unified());
         let hybrid = Layout::from_memberships("2:name=systemd:/\n1:cpu,cpuacct:/a:b\n0::/\n");
         assert_eq!(
-            hybrid.v1.iter().map(|g| Layout::folder(g)).collect::<Vec<_>>(),
+            hybrid.v1.iter().map(|g| Layout::v1_dir(g)).collect::<Vec<_>>(),
             ["systemd", "cpu,cpuacct"]
         );
-        assert_eq!(hybrid.unified_folder(), Some("unified"));
+        assert_eq!(hybrid.unified_dir(), Some("unified"));
     }
 
     #[test]
     fn a_host_without_the_systemd_hierarchy_gets_one() {
         let layout = Layout::from_mounts(&[mount("/c/memory", "cgroup", "rw,memory")]);
         assert_eq!(layout.v1, [vec!["memory".to_owned()], vec!["name=systemd".to_owned()]]);
-        assert_eq!(layout.unified_folder(), None);
+        assert_eq!(layout.unified_dir(), None);
     }
 }

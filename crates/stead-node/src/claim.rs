@@ -11,7 +11,7 @@ use crate::{
     mounts,
     network::apply::Netlink,
     reaper::Reaper,
-    state::{BootState, Given},
+    state::{BootState, SpecText},
 };
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, body::Bytes, client::conn::http1, header};
@@ -34,21 +34,21 @@ use tokio_rustls::TlsConnector;
 /// Name of the interface used for the request.
 const INTERFACE: &str = "eth0";
 /// How long to keep retrying. A switch port may not forward for half a minute after the link comes up.
-const PATIENCE: Duration = Duration::from_secs(90);
-const TRY: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_secs(1);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(90);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Fetches the spec of a bare-metal machine that has none, then selects its data disk. Failures are recorded in
 /// `state`.
-pub async fn settle(state: &mut BootState, reaper: &Reaper) {
-    let Some(bare) = state.bare.clone() else { return };
+pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
+    let Some(bare) = state.metal.clone() else { return };
     let mut scanner = Scanner::new();
     data_disk::rescan(&mut scanner, reaper).await;
     if let Some((ticket, lease)) = bare.ticket.filter(|_| state.spec.is_none()) {
         match obtain(state, &ticket, lease, &mut scanner, reaper).await {
             Ok(text) => adopt(state, text),
-            Err(why) => {
-                state.rescue.get_or_insert(format!("cannot get the node spec from {}: {why}", ticket.server));
+            Err(reason) => {
+                state.rescue.get_or_insert(format!("cannot get the node spec from {}: {reason}", ticket.server));
             }
         }
     }
@@ -69,26 +69,26 @@ async fn obtain(
     let rule = data_disk::data_rule(&rules);
     if let Some(rule) = rule {
         scanner.set_label(&rule.label);
-        state.note(&format!("waiting up to {} s for a disk with the node spec", wait.as_secs()));
+        state.event(&format!("waiting up to {} s for a disk with the node spec", wait.as_secs()));
     }
-    let mut refusal = None;
+    let mut fetch_error = None;
     loop {
         if let Some(text) = scanner.specs().find(|text| digest(text) == ticket.spec) {
-            state.note("node spec found on the disk");
+            state.event("node spec found on the disk");
             return Ok(text.clone());
         }
         let detection = scanner.detection(wait);
         // A data disk that holds a different spec usually means that the spec has changed.
         let is_outdated = detection == Detection::Settled && scanner.has_state();
-        let should_ask = rule.is_none() || is_outdated || detection == Detection::TimedOut;
-        match refusal {
-            Some(why) if detection == Detection::TimedOut => return Err(why),
-            None if should_ask => match ask(ticket, lease).await {
+        let should_fetch = rule.is_none() || is_outdated || detection == Detection::TimedOut;
+        match fetch_error {
+            Some(reason) if detection == Detection::TimedOut => return Err(reason),
+            None if should_fetch => match fetch(ticket, lease).await {
                 Ok(text) => {
-                    state.note("node spec received");
+                    state.event("node spec received");
                     return Ok(text);
                 }
-                Err(why) => refusal = Some(why),
+                Err(reason) => fetch_error = Some(reason),
             },
             _ => {}
         }
@@ -106,7 +106,7 @@ fn adopt(state: &mut BootState, text: String) {
                 );
             }
             state.spec = Some(spec);
-            state.given = Some(Given(text));
+            state.fetched_spec = Some(SpecText(text));
         }
         Err(e) => {
             state.rescue.get_or_insert(e.to_string());
@@ -119,10 +119,10 @@ fn digest(text: &str) -> Digest {
 }
 
 /// Stores a fetched spec on the mounted data disk, so that later boots do not need to fetch it.
-pub async fn keep(state: &BootState, handle: &Handle) {
-    let Some(Given(text)) = state.given.clone() else { return };
-    let disk = state.bare.as_ref().and_then(|bare| bare.data.clone());
-    match blocking(move || disk.map_or(Ok(false), |disk| write_kept(&disk, &text))).await {
+pub async fn store(state: &BootState, handle: &Handle) {
+    let Some(SpecText(text)) = state.fetched_spec.clone() else { return };
+    let disk = state.metal.as_ref().and_then(|bare| bare.data.clone());
+    match blocking(move || disk.map_or(Ok(false), |disk| write_spec(&disk, &text))).await {
         Ok(true) => {}
         Ok(false) => {
             handle.warn("no data disk to store the node spec on: the next boot must fetch it again, but the server \
@@ -133,13 +133,13 @@ pub async fn keep(state: &BootState, handle: &Handle) {
 }
 
 /// Writes the spec to the disk's filesystem. Returns `false` if the disk is not mounted.
-fn write_kept(disk: &Path, text: &str) -> io::Result<bool> {
+fn write_spec(disk: &Path, text: &str) -> io::Result<bool> {
     let disk = fs::canonicalize(disk)?;
     // Skip bind mounts of its subdirectories.
-    let is_it = |mount: &Mount| {
+    let is_disk_root = |mount: &Mount| {
         mount.root == Path::new("/") && fs::canonicalize(&mount.source).is_ok_and(|source| source == disk)
     };
-    let mounted = mounts::current().into_iter().find(is_it).map(|mount| mount.at);
+    let mounted = mounts::current().into_iter().find(is_disk_root).map(|mount| mount.at);
     let Some(at) = mounted else { return Ok(false) };
     files::replace(&at.join(STORED_SPEC), text.as_bytes())?;
     Ok(true)
@@ -159,24 +159,24 @@ fn network(lease: Lease) -> NetworkSpec {
     }
 }
 
-async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
+async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, String> {
     let netlink = Netlink::open().map_err(|e| crate::chain(&e))?;
     let mut secret = [0; 32];
     getrandom(&mut secret, GetRandomFlags::empty()).map_err(|e| format!("cannot get random bytes: {e}"))?;
     let secret = Digest::from_bytes(&secret);
     let errors = netlink.set_up(&network(lease)).await;
-    let answer = timeout(PATIENCE, async {
+    let response = timeout(TOTAL_TIMEOUT, async {
         loop {
-            match timeout(TRY, request(ticket, secret.hex())).await {
-                Ok(Ok(answer)) => return answer,
+            match timeout(ATTEMPT_TIMEOUT, request(ticket, secret.hex())).await {
+                Ok(Ok(response)) => return response,
                 // The network or the server is not ready yet.
-                Ok(Err(_)) | Err(_) => tokio::time::sleep(PAUSE).await,
+                Ok(Err(_)) | Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     });
-    let answer = match answer.await {
-        Ok(answer) => answer,
-        Err(_) if errors.is_empty() => Err(format!("no response within {} s", PATIENCE.as_secs())),
+    let response = match response.await {
+        Ok(response) => response,
+        Err(_) if errors.is_empty() => Err(format!("no response within {} s", TOTAL_TIMEOUT.as_secs())),
         Err(_) => Err(errors.join(", ")),
     };
     // Remove the address again, because the spec may assign a different one.
@@ -185,7 +185,7 @@ async fn ask(ticket: &Ticket, lease: Lease) -> Result<String, String> {
             netlink.remove_address(link.index, lease.address).await;
         }
     }
-    answer
+    response
 }
 
 /// Sends one request. The outer error is a network failure that can be retried; the inner one is a final rejection by
@@ -196,7 +196,7 @@ async fn request(
 ) -> Result<Result<String, String>, Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(ticket.server).await?;
     let name = ServerName::try_from(Ticket::SERVER)?;
-    let config = tls::visitor_config(&ticket.ca_pem, ticket.time_s)?;
+    let config = tls::anonymous_client_config(&ticket.ca_pem, ticket.time_s)?;
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
@@ -206,9 +206,9 @@ async fn request(
         .header(Ticket::RETRY_HEADER, secret)
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::<Bytes>::from(claim))?;
-    let answer = sender.send_request(request).await?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), MAX_TEXT_BYTES).collect().await?.to_bytes();
+    let response = sender.send_request(request).await?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), MAX_TEXT_BYTES).collect().await?.to_bytes();
     let text = String::from_utf8_lossy(&body).into_owned();
     Ok(if status.is_success() { Ok(text) } else { Err(format!("{status}: {}", text.trim())) })
 }
@@ -218,8 +218,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_asks_from_where_the_firmware_was() {
-        let lease = Lease::of("stead.lease=52:54:00:12:34:56,10.0.2.15,255.255.255.0,10.0.2.2").unwrap();
+    fn network_reuses_the_firmware_lease() {
+        let lease = Lease::from_cmdline("stead.lease=52:54:00:12:34:56,10.0.2.15,255.255.255.0,10.0.2.2").unwrap();
         let network = network(lease);
         let interface = &network.interfaces[0];
         assert_eq!(interface.mac, Some(lease.mac));

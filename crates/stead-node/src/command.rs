@@ -37,7 +37,7 @@ pub(crate) fn base_command(argv: &[String], environment: &BTreeMap<String, Strin
 }
 
 /// Waits for a process. On timeout, kills its process group and returns `None`.
-pub(crate) async fn wait_bounded(mut running: Running, timeout: Duration) -> Option<Exit> {
+pub(crate) async fn wait_with_timeout(mut running: Running, timeout: Duration) -> Option<Exit> {
     match tokio::time::timeout(timeout, &mut running.exit).await {
         Ok(exit) => exit.ok(),
         Err(_) => {
@@ -55,11 +55,11 @@ pub(crate) async fn wait_bounded(mut running: Running, timeout: Duration) -> Opt
 /// # Errors
 /// Fails if the command cannot start, exits with an error or times out.
 pub(crate) async fn run(program: &Program, timeout: Duration, reaper: &Reaper) -> Result<(), CommandError> {
-    run_on(program, Stdio::null(), timeout, reaper).await
+    run_with_input(program, Stdio::null(), timeout, reaper).await
 }
 
 /// Like [`run`], with `input` as the command's stdin.
-pub(crate) async fn run_on(
+pub(crate) async fn run_with_input(
     program: &Program,
     input: impl Into<Stdio>,
     timeout: Duration,
@@ -76,11 +76,11 @@ pub(crate) async fn output(
     timeout: Duration,
     reaper: &Reaper,
 ) -> Result<String, CommandError> {
-    let (reader, writer) = io::pipe().map_err(|e| program.not_run("read the output of", e))?;
+    let (reader, writer) = io::pipe().map_err(|e| program.io_error("read the output of", e))?;
     let mut command = program.command()?;
     command.stdout(writer).stderr(Stdio::piped());
-    let (ended, printed) = tokio::join!(wait(program, command, timeout, reaper), read_some(reader));
-    ended.map(|()| printed)
+    let (result, printed) = tokio::join!(wait(program, command, timeout, reaper), read_limited(reader));
+    result.map(|()| printed)
 }
 
 async fn wait(
@@ -89,37 +89,37 @@ async fn wait(
     timeout: Duration,
     reaper: &Reaper,
 ) -> Result<(), CommandError> {
-    let mut running = reaper.spawn(&mut command).map_err(|e| program.not_run("start", e))?;
+    let mut running = reaper.spawn(&mut command).map_err(|e| program.io_error("start", e))?;
     // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);
-    let said = running.child.stderr.take().map(read_some);
-    match wait_bounded(running, timeout).await {
+    let output = running.child.stderr.take().map(read_limited);
+    match wait_with_timeout(running, timeout).await {
         None => {
-            let (command, said) = (program.line(), String::new());
-            Err(CommandError::TimedOut { command, after: timeout, said })
+            let (command, output) = (program.line(), String::new());
+            Err(CommandError::TimedOut { command, after: timeout, output })
         }
         Some(exit) if exit.success() => Ok(()),
         Some(exit) => {
-            let said = match said {
+            let output = match output {
                 Some(text) => text.await,
                 None => String::new(),
             };
-            Err(program.failed(exit, said.as_bytes(), b""))
+            Err(program.failed(exit, output.as_bytes(), b""))
         }
     }
 }
 
 /// Reads a pipe until EOF or about 64 KiB.
-async fn read_some(pipe: impl Into<OwnedFd>) -> String {
-    let mut said = Vec::new();
+async fn read_limited(pipe: impl Into<OwnedFd>) -> String {
+    let mut output = Vec::new();
     if let Ok(mut pipe) = tokio::net::unix::pipe::Receiver::from_owned_fd(pipe.into()) {
         let mut buffer = [0u8; 4096];
         while let Ok(n @ 1..) = pipe.read(&mut buffer).await {
-            said.extend_from_slice(&buffer[..n]);
-            if said.len() > MAX_LINE_BYTES {
+            output.extend_from_slice(&buffer[..n]);
+            if output.len() > MAX_LINE_BYTES {
                 break;
             }
         }
     }
-    String::from_utf8_lossy(&said).into_owned()
+    String::from_utf8_lossy(&output).into_owned()
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Copies stdin to `address` and the replies to stdout until the peer closes the connection.
-pub fn carry(address: SocketAddr) -> io::Result<()> {
+pub fn bridge_stdio(address: SocketAddr) -> io::Result<()> {
     let socket = TcpStream::connect(address)?;
     socket.set_nodelay(true)?;
     let sending = socket.try_clone()?;
@@ -24,9 +24,9 @@ pub fn carry(address: SocketAddr) -> io::Result<()> {
 
 /// Like [`io::copy`], but avoids splice(2), which holds the pipe's lock while it waits for the socket.
 fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
-    let mut piece = vec![0; 64 << 10];
-    while let n @ 1.. = from.read(&mut piece)? {
-        to.write_all(&piece[..n])?;
+    let mut buffer = vec![0; 64 << 10];
+    while let n @ 1.. = from.read(&mut buffer)? {
+        to.write_all(&buffer[..n])?;
     }
     Ok(())
 }

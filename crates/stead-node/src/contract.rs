@@ -6,25 +6,25 @@
 
 use crate::{chain, command, handle::Handle, sysctl};
 use std::{fs, path::Path, time::Duration};
-use stead_model::contract::{MODULES, PARAMETERS, modules, parameters};
+use stead_model::contract::{MODULES_FILE, SYSCTL_FILE, parse_modules, parse_parameters};
 use stead_os::Program;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Loads the modules first, because they can add sysctls, and then sets the sysctls. Failures become warnings.
-pub async fn fulfil(directory: &Path, in_namespace: bool, handle: &Handle) {
+pub async fn apply(directory: &Path, in_namespace: bool, handle: &Handle) {
     // Most nodes have neither file.
     let read = |name: &str| fs::read_to_string(directory.join(name)).unwrap_or_default();
-    let modules = modules(&read(MODULES));
+    let modules = parse_modules(&read(MODULES_FILE));
     if !modules.is_empty() && !in_namespace {
         let load = Program::new("modprobe").args(["-a", "--"]).args(modules);
-        if let Err(e) = command::run(&load, PATIENCE, handle.reaper()).await {
+        if let Err(e) = command::run(&load, MODPROBE_TIMEOUT, handle.reaper()).await {
             handle.warn_unmet(format!("cannot load the kernel modules that instances require: {}", chain(&e)));
         }
     }
-    for (key, given) in parameters(&read(PARAMETERS)) {
-        if let Err(why) = sysctl::set(&key, &given.value, in_namespace) {
-            handle.warn_unmet(why);
+    for (key, setting) in parse_parameters(&read(SYSCTL_FILE)) {
+        if let Err(reason) = sysctl::set(&key, &setting.value, in_namespace) {
+            handle.warn_unmet(reason);
         }
     }
 }

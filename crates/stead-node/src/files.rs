@@ -9,16 +9,16 @@ use std::{
 
 /// Replaces a file atomically and syncs it to disk. The file gets mode 0600, and missing parent directories get 0755.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
-    replace_by(path, |file| file.write_all(content))
+    replace_with(path, |file| file.write_all(content))
 }
 
 /// Like [`replace`], but lets `write` produce the content.
-pub fn replace_by(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
+pub fn replace_with(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(".new");
-    let temporary = folder.join(name);
+    let temporary = dir.join(name);
     // A temporary file left by a power loss may have different permissions.
     match fs::remove_file(&temporary) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
@@ -31,7 +31,7 @@ pub fn replace_by(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) 
         return Err(e);
     }
     fs::rename(&temporary, path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]
@@ -40,7 +40,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn a_file_is_replaced_whole_and_private() {
+    fn replaced_file_is_complete_and_private() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b/c.json");
         replace(&path, b"one").unwrap();

@@ -51,11 +51,11 @@ struct State {
     unmet: Vec<String>,
     rescue: Option<String>,
     has_run: bool,
-    is_reached: bool,
+    was_contacted: bool,
 }
 
 impl State {
-    fn remember(&mut self, event: TimelineEvent) {
+    fn push_event(&mut self, event: TimelineEvent) {
         while self.timeline.len() >= MAX_TIMELINE {
             self.timeline.pop_front();
         }
@@ -84,7 +84,7 @@ impl Handle {
                 unmet: Vec::new(),
                 rescue: None,
                 has_run: false,
-                is_reached: false,
+                was_contacted: false,
             }),
         }))
     }
@@ -112,31 +112,31 @@ impl Handle {
         !std::mem::replace(&mut self.state().has_run, true)
     }
     /// Records that an authenticated client has contacted the agent.
-    pub fn be_reached(&self) {
-        self.state().is_reached = true;
+    pub fn mark_contacted(&self) {
+        self.state().was_contacted = true;
     }
     /// Returns whether an authenticated client has contacted the agent. Always true for a node without an agent.
-    pub fn is_reached(&self) -> bool {
-        self.state().is_reached || self.0.spec.agent.is_none()
+    pub fn was_contacted(&self) -> bool {
+        self.state().was_contacted || self.0.spec.agent.is_none()
     }
     /// Returns the time since init started, in milliseconds.
     pub fn uptime_ms(&self) -> u64 {
         self.0.started.elapsed().as_millis() as u64
     }
     /// Records an event in the timeline, on the console and in `node.log`.
-    pub fn note(&self, kind: EventKind, event: impl Into<String>) {
+    pub fn event(&self, kind: EventKind, event: impl Into<String>) {
         let event = TimelineEvent { at_ms: self.uptime_ms(), kind, event: event.into() };
-        say(format_args!("[{:>6} ms] {}", event.at_ms, event.event));
+        print_console(format_args!("[{:>6} ms] {}", event.at_ms, event.event));
         self.0.log.line(event.event.as_bytes());
-        self.state().remember(event);
+        self.state().push_event(event);
     }
     /// Records an event from the first boot stage, which has already printed it.
-    pub fn note_before(&self, event: TimelineEvent) {
+    pub fn replay_event(&self, event: TimelineEvent) {
         self.0.log.line(format!("[{} ms] {}", event.at_ms, event.event).as_bytes());
-        self.state().remember(event);
+        self.state().push_event(event);
     }
     /// Records a warning from the first boot stage, which has already printed it.
-    pub fn warn_before(&self, warning: String) {
+    pub fn replay_warning(&self, warning: String) {
         self.0.log.line(format!("warning: {warning}").as_bytes());
         self.state().warnings.push(warning);
     }
@@ -149,7 +149,7 @@ impl Handle {
         self.add_warning(warning.into(), |state| &mut state.unmet);
     }
     /// Removes a warning that no longer applies.
-    pub fn take_back(&self, warning: &str) {
+    pub fn clear_warning(&self, warning: &str) {
         let mut state = self.state();
         state.warnings.retain(|known| known != warning);
         state.unmet.retain(|known| known != warning);
@@ -160,7 +160,7 @@ impl Handle {
         if list.contains(&warning) || list.len() >= MAX_WARNINGS {
             return;
         }
-        say(format_args!("warning: {warning}"));
+        print_console(format_args!("warning: {warning}"));
         self.0.log.line(format!("warning: {warning}").as_bytes());
         list.push(warning);
     }
@@ -174,12 +174,12 @@ impl Handle {
         }
     }
     /// Enters rescue mode because the boot failed.
-    pub fn enter_rescue(&self, why: impl Into<String>) {
-        let why = why.into();
-        self.note(EventKind::Rescue, format!("rescue: {why}"));
+    pub fn enter_rescue(&self, reason: impl Into<String>) {
+        let reason = reason.into();
+        self.event(EventKind::Rescue, format!("rescue: {reason}"));
         let mut state = self.state();
         state.phase = NodePhase::Rescue;
-        state.rescue.get_or_insert(why);
+        state.rescue.get_or_insert(reason);
     }
     /// Adds or replaces a service's status.
     pub fn set_service(&self, service: ServiceStatus) {
@@ -238,7 +238,7 @@ impl Handle {
 }
 
 /// Writes a line to the console. Unlike `eprintln!`, it does not panic if the console is closed.
-pub fn say(line: std::fmt::Arguments<'_>) {
+pub fn print_console(line: std::fmt::Arguments<'_>) {
     use std::io::Write;
     let _ = std::io::stderr().write_all(format!("stead-node: {line}\n").as_bytes());
 }
@@ -260,11 +260,11 @@ mod tests {
         let reaper = Reaper::start(false).unwrap();
         let handle = Handle::new(spec, Instant::now(), "b".into(), dir.path().to_owned(), reaper);
         let event = |kind, text: String| TimelineEvent { at_ms: 0, kind, event: text };
-        handle.note_before(event(EventKind::Boot, "init began".into()));
+        handle.replay_event(event(EventKind::Boot, "init began".into()));
         for n in 0..MAX_TIMELINE + 2 {
-            handle.note_before(event(EventKind::ServiceStarted, format!("start {n}")));
+            handle.replay_event(event(EventKind::ServiceStarted, format!("start {n}")));
         }
-        handle.note(EventKind::ServiceStarted, format!("start {}", MAX_TIMELINE + 2));
+        handle.event(EventKind::ServiceStarted, format!("start {}", MAX_TIMELINE + 2));
         let timeline = handle.status().timeline;
         assert_eq!(timeline.len(), MAX_TIMELINE);
         assert_eq!(timeline[0].event, "start 3");

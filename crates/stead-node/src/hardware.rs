@@ -15,11 +15,11 @@ use stead_os::Program;
 /// The sysfs directory that lists buses and their devices.
 pub const BUSES: &str = "/sys/bus";
 /// Generous, because network cards may load firmware.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the modalias of every device that the kernel has detected.
-pub fn devices(buses: &Path) -> Vec<String> {
-    let all = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+pub fn modaliases(buses: &Path) -> Vec<String> {
+    let all = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let names = all(buses).flat_map(|bus| all(&bus.join("devices")).collect::<Vec<_>>());
     let names = names.filter_map(|device| fs::read_to_string(device.join("modalias")).ok());
     let names: BTreeSet<String> =
@@ -43,7 +43,7 @@ impl Loader {
 
     /// Loads the drivers for the present devices that have not been tried yet. Returns the errors.
     pub fn load(&mut self) -> Vec<String> {
-        let devices = devices(Path::new(BUSES));
+        let devices = modaliases(Path::new(BUSES));
         let files: Vec<String> = self.drivers.files_for(&devices).into_iter().map(str::to_owned).collect();
         self.load_files(&files)
     }
@@ -62,14 +62,14 @@ impl Loader {
 }
 
 /// Loads drivers for all present devices from the root filesystem.
-pub async fn settle(reaper: &Reaper) {
-    let devices = devices(Path::new(BUSES));
+pub async fn load_drivers(reaper: &Reaper) {
+    let devices = modaliases(Path::new(BUSES));
     if devices.is_empty() {
         return;
     }
     // Ignore the result: modprobe fails for devices that have no driver at all.
     let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
-    let _ = command::run(&program, PATIENCE, reaper).await;
+    let _ = command::run(&program, MODPROBE_TIMEOUT, reaper).await;
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
             fs::write(dir.path().join(device).join("modalias"), name).unwrap();
         }
         fs::create_dir_all(dir.path().join("cpu/devices/3")).unwrap();
-        assert_eq!(devices(dir.path()), ["pci:v1", "scsi:t-0x00"]);
+        assert_eq!(modaliases(dir.path()), ["pci:v1", "scsi:t-0x00"]);
     }
 
     #[test]

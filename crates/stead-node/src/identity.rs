@@ -17,28 +17,28 @@ const OWNER: &str = "/var/lib/stead/owner";
 const MACHINE_ID: &str = "/etc/machine-id";
 const SSH: &str = "/etc/ssh";
 /// Generating keys takes a second, or much longer under emulation.
-const KEYS_PATIENCE: Duration = Duration::from_secs(60);
+const KEYGEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of checking a disk's owner.
 #[derive(Debug, PartialEq, Eq)]
-enum Settled {
+enum Outcome {
     /// The disk is new or already belongs to this node.
-    Own,
+    Unchanged,
     /// The disk came from another node. If it had SSH host keys, they must be regenerated.
     Renewed { had_keys: bool },
 }
 
 /// Resets the identity if the disk came from another node, and records this node as its owner.
-pub async fn settle(name: &str, handle: &Handle) {
-    match settle_in(Path::new("/"), name) {
-        Ok(Settled::Own) => {}
-        Ok(Settled::Renewed { had_keys }) => {
-            handle.note(
+pub async fn ensure_unique(name: &str, handle: &Handle) {
+    match ensure_unique_in(Path::new("/"), name) {
+        Ok(Outcome::Unchanged) => {}
+        Ok(Outcome::Renewed { had_keys }) => {
+            handle.event(
                 EventKind::Boot,
                 "the disk was copied from another machine: generated a new machine identity",
             );
             let keys = Program::new("ssh-keygen").arg("-A");
-            if had_keys && let Err(e) = command::run(&keys, KEYS_PATIENCE, handle.reaper()).await {
+            if had_keys && let Err(e) = command::run(&keys, KEYGEN_TIMEOUT, handle.reaper()).await {
                 handle.warn(format!("cannot generate SSH host keys: {}", chain(&e)));
             }
         }
@@ -46,26 +46,26 @@ pub async fn settle(name: &str, handle: &Handle) {
     }
 }
 
-fn settle_in(root: &Path, name: &str) -> io::Result<Settled> {
+fn ensure_unique_in(root: &Path, name: &str) -> io::Result<Outcome> {
     let at = |path: &str| root.join(path.trim_start_matches('/'));
     let owner = at(OWNER);
     let before = fs::read_to_string(&owner).unwrap_or_default();
     if before.trim() == name {
-        return Ok(Settled::Own);
+        return Ok(Outcome::Unchanged);
     }
-    let mut settled = Settled::Own;
+    let mut outcome = Outcome::Unchanged;
     if !before.is_empty() {
         let id = at(MACHINE_ID);
-        if fs::metadata(&id).is_ok_and(|about| about.len() > 0) {
+        if fs::metadata(&id).is_ok_and(|metadata| metadata.len() > 0) {
             fs::write(id, format!("{}\n", random_id()?))?;
         }
         let keys = host_keys(&at(SSH));
         keys.iter().try_for_each(fs::remove_file)?;
-        settled = Settled::Renewed { had_keys: !keys.is_empty() };
+        outcome = Outcome::Renewed { had_keys: !keys.is_empty() };
     }
     fs::create_dir_all(owner.parent().unwrap_or(root))?;
     fs::write(owner, format!("{name}\n"))?;
-    Ok(settled)
+    Ok(outcome)
 }
 
 fn host_keys(ssh: &Path) -> Vec<PathBuf> {
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copied_disk_gets_an_identity_of_its_own() {
+    fn copied_disk_gets_a_new_identity() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
         fs::create_dir_all(at("etc/ssh")).unwrap();
@@ -99,14 +99,14 @@ mod tests {
         let id = || fs::read_to_string(at("etc/machine-id")).unwrap();
         // An identity that is baked into the image is left unchanged.
         for _ in 0..2 {
-            assert_eq!(settle_in(dir.path(), "web").unwrap(), Settled::Own);
+            assert_eq!(ensure_unique_in(dir.path(), "web").unwrap(), Outcome::Unchanged);
         }
         assert_eq!(id(), "abc\n");
-        assert_eq!(settle_in(dir.path(), "web-1").unwrap(), Settled::Renewed { had_keys: true });
+        assert_eq!(ensure_unique_in(dir.path(), "web-1").unwrap(), Outcome::Renewed { had_keys: true });
         assert_eq!(id().trim().len(), 32);
         assert_eq!(fs::read_dir(at("etc/ssh")).unwrap().count(), 1);
         let own = id();
-        assert_eq!(settle_in(dir.path(), "web-1").unwrap(), Settled::Own);
+        assert_eq!(ensure_unique_in(dir.path(), "web-1").unwrap(), Outcome::Unchanged);
         assert_eq!(id(), own);
     }
 }

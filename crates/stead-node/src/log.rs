@@ -114,8 +114,8 @@ struct Lines {
 impl Lines {
     fn push(&mut self, mut bytes: &[u8], mut line: impl FnMut(&[u8])) {
         while !bytes.is_empty() {
-            let room = MAX_LINE_BYTES - self.partial.len();
-            let window = &bytes[..bytes.len().min(room)];
+            let capacity = MAX_LINE_BYTES - self.partial.len();
+            let window = &bytes[..bytes.len().min(capacity)];
             match window.iter().position(|b| *b == b'\n') {
                 Some(end) => {
                     self.partial.extend_from_slice(&bytes[..end]);

@@ -14,7 +14,7 @@ use stead_model::{
 };
 use stead_node::{
     boot::first,
-    handle::say,
+    handle::print_console,
     program, run,
     slots::{SlotError, Slots},
     state::{BootState, Mode},
@@ -28,13 +28,13 @@ Run as PID 1 without a command, it is the init process of a VM or a system conta
 
 fn main() -> ExitCode {
     if is_init() {
-        stead_os::origin::become_known();
+        stead_os::origin::reset();
     }
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let instance = Path::new(NamespaceBoot::IN_INSTANCE);
-    match words.as_slice() {
+    match args.as_slice() {
         ["--version" | "-V"] => {
             println!("stead-node {}", env!("CARGO_PKG_VERSION"));
             ExitCode::SUCCESS
@@ -45,18 +45,18 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["check", file] => check(file),
-        ["namespace", file] if is_init() => live(Mode::Namespace, || first::namespace(Path::new(file))),
-        ["run"] if is_init() => live(Mode::Namespace, second),
-        [] if is_init() && instance.exists() => live(Mode::Namespace, || first::namespace(instance)),
+        ["namespace", file] if is_init() => run_as_init(Mode::Namespace, || first::namespace(Path::new(file))),
+        ["run"] if is_init() => run_as_init(Mode::Namespace, load_boot_state),
+        [] if is_init() && instance.exists() => run_as_init(Mode::Namespace, || first::namespace(instance)),
         // Ignore the arguments: the kernel passes unrecognised command-line parameters to init.
-        _ if is_init() => live(Mode::Vm, first::vm),
-        ["as", user, directory, "--", command @ ..] => program::become_program(user, directory, command),
-        ["main", words @ ..] => program::run_main(words),
+        _ if is_init() => run_as_init(Mode::Vm, first::vm),
+        ["as", user, directory, "--", command @ ..] => program::exec_as(user, directory, command),
+        ["main", args @ ..] => program::run_main(args),
         ["connect", address] => connect(address),
-        ["slots"] => answer(Slots::of_this_node().and_then(|slots| slots.status())),
+        ["slots"] => print_slots(Slots::load().and_then(|slots| slots.status())),
         ["install", size, digest] => install(size, digest),
         ["console", user, directory, "--", command @ ..] => match program::take_console() {
-            Ok(()) => program::become_program(user, directory, command),
+            Ok(()) => program::exec_as(user, directory, command),
             Err(e) => {
                 eprintln!("stead-node: cannot use the console: {e}");
                 ExitCode::from(126)
@@ -86,7 +86,7 @@ fn connect(address: &str) -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    stead_node::connect::carry(parsed).map_or_else(
+    stead_node::connect::bridge_stdio(parsed).map_or_else(
         |e| {
             eprintln!("stead-node: {address}: {e}");
             ExitCode::FAILURE
@@ -101,15 +101,15 @@ fn install(size: &str, digest: &str) -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    let installed = Slots::of_this_node().and_then(|slots| {
+    let installed = Slots::load().and_then(|slots| {
         slots.install(&mut std::io::stdin().lock(), size, &digest)?;
         slots.status()
     });
-    answer(installed)
+    print_slots(installed)
 }
 
 /// Prints the status of the A/B slots as JSON.
-fn answer(status: Result<SlotStatus, SlotError>) -> ExitCode {
+fn print_slots(status: Result<SlotStatus, SlotError>) -> ExitCode {
     match status.map(|status| serde_json::to_string(&status)) {
         Ok(Ok(json)) => {
             println!("{json}");
@@ -136,15 +136,15 @@ fn check(file: &str) -> ExitCode {
             println!("{file}: {} of {}", spec.name, spec.cluster);
             ExitCode::SUCCESS
         }
-        Err(why) => {
-            eprintln!("{why}");
+        Err(reason) => {
+            eprintln!("{reason}");
             ExitCode::from(2)
         }
     }
 }
 
 /// Loads the state that the first stage saved.
-fn second() -> BootState {
+fn load_boot_state() -> BootState {
     BootState::take().unwrap_or_else(|e| {
         let mut state = BootState::new(Mode::Namespace);
         state.rescue = Some(format!("cannot read the state of the first stage: {e}"));
@@ -154,7 +154,7 @@ fn second() -> BootState {
 
 /// Runs as PID 1 and never returns, because the kernel would panic or the namespace would silently disappear. A Rust
 /// panic leads to rescue mode, and repeated panics to waiting for a reset.
-fn live(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
+fn run_as_init(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
     let mut state = catch_unwind(AssertUnwindSafe(stage)).unwrap_or_else(|_| {
         let mut state = BootState::new(mode);
         state.rescue = Some("the first boot stage panicked; see the console for details".into());
@@ -163,19 +163,19 @@ fn live(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
     for _ in 0..3 {
         let mut after = state.clone();
         match catch_unwind(AssertUnwindSafe(|| run::node(state))) {
-            Ok(Ok(())) => say(format_args!("the kernel did not stop the machine")),
-            Ok(Err(e)) => say(format_args!("{e}")),
+            Ok(Ok(())) => print_console(format_args!("the kernel did not stop the machine")),
+            Ok(Err(e)) => print_console(format_args!("{e}")),
             Err(_) => after.rescue = Some("the second boot stage panicked; see the console for details".into()),
         }
         thread::sleep(Duration::from_secs(1));
         state = after;
     }
-    let slots = state.bare.and_then(|bare| bare.slots);
+    let slots = state.metal.and_then(|bare| bare.slots);
     if slots.and_then(|slots| slots.status().ok()).is_some_and(|status| status.is_trial()) {
-        say(format_args!("giving up; rebooting into the previous image"));
+        print_console(format_args!("giving up; rebooting into the previous image"));
         let _ = rustix::system::reboot(rustix::system::RebootCommand::Restart);
     }
-    say(format_args!("giving up; waiting for a reset"));
+    print_console(format_args!("giving up; waiting for a reset"));
     loop {
         thread::park();
     }

@@ -60,7 +60,7 @@ pub fn parse_order(text: &str) -> Vec<&str> {
 /// Modules that the root filesystem, the network and the agent do not need. They are loaded after the agent is
 /// listening, because verifying a signature takes up to 0.1 s under emulation. A root on disk loads them earlier, for
 /// ext4.
-const LATER: [&str; 13] = [
+const DEFERRED: [&str; 13] = [
     "af_packet",
     "button",
     "crc16",
@@ -85,7 +85,7 @@ pub fn split(modules: Vec<Module>, virtio_devices: &Path) -> (Vec<Module>, Vec<M
     let by_pci = fs::read_dir(virtio_devices).is_ok_and(|mut devices| devices.next().is_some());
     modules.into_iter().partition(|module| {
         let name = module.name();
-        (name == VIRTIO_MMIO && !by_pci) || !LATER.contains(&name.as_str())
+        (name == VIRTIO_MMIO && !by_pci) || !DEFERRED.contains(&name.as_str())
     })
 }
 
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_that_the_agent_does_not_need_come_later() {
+    fn modules_the_agent_does_not_need_are_deferred() {
         let order = [
             "/l/virtio_blk.ko",
             "/l/virtio_mmio.ko",

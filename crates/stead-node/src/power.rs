@@ -2,7 +2,7 @@
 
 use crate::{
     blocking::blocking,
-    handle::{Handle, Stop, say},
+    handle::{Handle, Stop, print_console},
     mounts,
     state::Mode,
 };
@@ -24,19 +24,19 @@ use tokio::signal::unix::{SignalKind, signal};
 /// that disks get unmounted.
 pub const DEADLINE: Duration = Duration::from_secs(25);
 /// Grace period after SIGTERM for processes that belong to no service.
-const STRAGGLERS: Duration = Duration::from_millis(500);
+const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
 /// Grace period for pod processes that handle SIGTERM, such as a database.
-const PODS: Duration = Duration::from_secs(10);
+const POD_GRACE: Duration = Duration::from_secs(10);
 
 /// Turns signals into stop requests. SIGTERM and SIGPWR power off. SIGINT, which the kernel sends for Ctrl-Alt-Del,
 /// reboots.
 pub fn listen(handle: &Handle) {
-    let wishes = [
+    let handlers = [
         (SignalKind::terminate(), Stop::Shutdown(DEADLINE)),
         (SignalKind::from_raw(Signal::POWER.as_raw()), Stop::Shutdown(DEADLINE)),
         (SignalKind::interrupt(), Stop::Reboot(DEADLINE)),
     ];
-    for (kind, stop) in wishes {
+    for (kind, stop) in handlers {
         match signal(kind) {
             Ok(mut signals) => {
                 let handle = handle.clone();
@@ -81,7 +81,7 @@ pub fn watch_buttons(handle: &Handle) {
             while let Ok(mut guard) = device.readable().await {
                 match guard.try_io(|d| d.get_ref().read(&mut event)) {
                     Ok(Ok(EVENT_BYTES)) if is_power_button(&event) => {
-                        handle.note(EventKind::Stop, "power button");
+                        handle.event(EventKind::Stop, "power button");
                         return handle.request_stop(Stop::Shutdown(DEADLINE));
                     }
                     Ok(Ok(EVENT_BYTES)) | Err(_) => {}
@@ -96,8 +96,8 @@ pub fn watch_buttons(handle: &Handle) {
 ///
 /// In a PID namespace the kernel kills init with SIGHUP for a reboot or SIGINT for a power-off, which the machine's
 /// supervisor interprets.
-pub async fn leave(stop: Stop, mode: Mode) {
-    end_stragglers().await;
+pub async fn halt(stop: Stop, mode: Mode) {
+    kill_stragglers().await;
     // This can take long on a slow disk, so keep the agent responsive.
     blocking(move || {
         rustix::fs::sync();
@@ -113,11 +113,11 @@ pub async fn leave(stop: Stop, mode: Mode) {
         return;
     }
     let error = reboot(command);
-    say(format_args!("reboot: {error:?}"));
+    print_console(format_args!("reboot: {error:?}"));
 }
 
 /// Returns all processes except this one and kernel threads.
-fn others() -> Vec<Pid> {
+fn other_processes() -> Vec<Pid> {
     let me = getpid();
     fs::read_dir("/proc")
         .into_iter()
@@ -132,19 +132,19 @@ fn others() -> Vec<Pid> {
         .collect()
 }
 
-async fn end_stragglers() {
+async fn kill_stragglers() {
     if getpid() != Pid::INIT {
         return;
     }
     for sig in [Signal::TERM, Signal::KILL] {
-        for pid in others() {
+        for pid in other_processes() {
             let _ = kill_process(pid, sig);
         }
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
-            let left = others();
-            let finishes = || sig == Signal::TERM && began.elapsed() < PODS && left.iter().any(finishes);
-            if left.is_empty() || began.elapsed() > STRAGGLERS && !finishes() {
+            let left = other_processes();
+            let finishes = || sig == Signal::TERM && start.elapsed() < POD_GRACE && left.iter().any(needs_pod_grace);
+            if left.is_empty() || start.elapsed() > STRAGGLER_GRACE && !finishes() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -153,7 +153,7 @@ async fn end_stragglers() {
 }
 
 /// Returns whether a process belongs to a pod and handles SIGTERM.
-fn finishes(pid: &Pid) -> bool {
+fn needs_pod_grace(pid: &Pid) -> bool {
     let read =
         |name: &str| fs::read_to_string(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
     read("cgroup").contains("/kubepods") && handles_term(&read("status"))
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handler_is_seen() {
+    fn sigterm_handler_is_detected() {
         // The masks of a shell with `trap … TERM`, and of `sleep`.
         assert!(handles_term("Name:\tsh\nSigIgn:\t0000000000000000\nSigCgt:\t0000000000014002\n"));
         assert!(!handles_term("SigCgt:\t0000000000000000\n") && !handles_term(""));

@@ -77,16 +77,16 @@ impl User {
 }
 
 /// Executes the program. Returns only on failure: 127 if it is not found, 126 otherwise.
-pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode {
-    let fail = |why: String| {
-        eprintln!("stead: {why}");
+pub fn exec_as(user: &str, directory: &str, command: &[&str]) -> ExitCode {
+    let fail = |reason: String| {
+        eprintln!("stead: {reason}");
         ExitCode::from(126)
     };
     let [program, arguments @ ..] = command else { return fail("no program specified".to_owned()) };
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let user = match User::find(user, &read("/etc/passwd"), &read("/etc/group")) {
         Ok(user) => user,
-        Err(why) => return fail(why),
+        Err(reason) => return fail(reason),
     };
     // Container runtimes also create a missing working directory.
     let entered = fs::create_dir_all(directory).and_then(|()| std::env::set_current_dir(directory));
@@ -96,16 +96,16 @@ pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode
     let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
     // Let the user reopen its streams, as `/dev/stdout` for example. The null device is already world-writable.
     for stream in [stdin().as_fd(), stdout().as_fd(), stderr().as_fd()] {
-        let is_null = fstat(stream).is_ok_and(|about| about.st_rdev == makedev(1, 3));
+        let is_null = fstat(stream).is_ok_and(|stat| stat.st_rdev == makedev(1, 3));
         if user.uid != 0 && !is_null {
             let _ = fchown(stream, Some(uid), None);
         }
     }
     let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
-    let became = set_thread_groups(&groups)
+    let switched = set_thread_groups(&groups)
         .and_then(|()| set_thread_res_gid(gid, gid, gid))
         .and_then(|()| set_thread_res_uid(uid, uid, uid));
-    if let Err(e) = became {
+    if let Err(e) = switched {
         return fail(format!("cannot switch to user {}: {e}", user.uid));
     }
     let mut command = Command::new(program);
@@ -127,15 +127,15 @@ pub fn become_program(user: &str, directory: &str, command: &[&str]) -> ExitCode
 }
 
 /// Runs the program on the console and powers the machine off when it exits.
-pub fn run_main(words: &[&str]) -> ExitCode {
-    let ended = Command::new("/proc/self/exe").arg("console").args(words).status();
-    let code = match &ended {
+pub fn run_main(args: &[&str]) -> ExitCode {
+    let exit = Command::new("/proc/self/exe").arg("console").args(args).status();
+    let code = match &exit {
         Ok(status) => {
-            say(&format!("the main program exited: {status}"));
+            print_console(&format!("the main program exited: {status}"));
             status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
         }
         Err(e) => {
-            say(&format!("cannot start the main program: {e}"));
+            print_console(&format!("cannot start the main program: {e}"));
             1
         }
     };
@@ -145,7 +145,7 @@ pub fn run_main(words: &[&str]) -> ExitCode {
     }
 }
 
-fn say(what: &str) {
+fn print_console(what: &str) {
     let (place, end) = if has_console() { (CONSOLE, "\r\n") } else { (LOG, "\n") };
     let console = File::options().append(true).open(place);
     let _ = console.and_then(|mut console| console.write_all(format!("stead-node: {what}{end}").as_bytes()));
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_found_as_runtimes_find_them() {
+    fn users_are_resolved_like_container_runtimes() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34:web:/var/www:/bin/sh\nbroken\n";
         let group = "root:x:0:\nwww:x:34:\nextra:x:40:web,other\nmore:x:41:other\n";
         let find = |wanted| User::find(wanted, passwd, group);

@@ -8,7 +8,7 @@ use crate::{
     command::base_command,
     contract, disks,
     engine::{self, Engine},
-    handle::{Handle, Stop, say},
+    handle::{Handle, Stop, print_console},
     identity,
     modules::{self, Module},
     mounts::{self, mount_filesystem},
@@ -46,11 +46,11 @@ const LOG_DIR: &str = "/var/log/stead";
 /// How long the boot waits for the first DHCP leases before continuing without them.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Nice value for background work.
-const YIELDING: i32 = 10;
+const BACKGROUND_NICE: i32 = 10;
 /// Part of the stop deadline that is reserved for syncing and unmounting.
-const LAST_STEPS: Duration = Duration::from_secs(2);
+const UNMOUNT_RESERVE: Duration = Duration::from_secs(2);
 /// Maximum time for an engine to save its state before shutdown.
-const ENGINE_ENDS: Duration = Duration::from_secs(10);
+const ENGINE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs the node until a stop is requested, then stops it. Returns only outside PID 1, if reboot(2) fails, or if the
 /// runtime cannot be created.
@@ -60,50 +60,50 @@ pub fn node(state: BootState) -> io::Result<()> {
         let _ = remove_capability_from_bounding_set(CapabilitySet::SYS_TIME);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let done = catch_unwind(AssertUnwindSafe(|| runtime.block_on(live(state))));
+    let done = catch_unwind(AssertUnwindSafe(|| runtime.block_on(run_until_stopped(state))));
     // Dropping the runtime would wait for its blocking threads, which may hang on a dead disk and keep a panic from
     // reaching rescue mode.
     runtime.shutdown_background();
     done.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-async fn live(mut state: BootState) -> io::Result<()> {
+async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
     let reaper = Reaper::start(rustix::process::getpid() == rustix::process::Pid::INIT)?;
     let mode = state.mode;
-    claim::settle(&mut state, &reaper).await;
+    claim::acquire_spec_and_disk(&mut state, &reaper).await;
     let handle = new_handle(&state, reaper)?;
     power::listen(&handle);
-    if let Some(slots) = state.bare.as_ref().and_then(|bare| bare.slots.clone()) {
+    if let Some(slots) = state.metal.as_ref().and_then(|bare| bare.slots.clone()) {
         if let Err(e) = slots.publish() {
             handle.warn(format!("A/B updates are unavailable: {e}"));
         }
-        tokio::spawn(slots::watch(slots, handle.clone()));
+        tokio::spawn(slots::supervise_trial(slots, handle.clone()));
     }
     let booted = tokio::select! {
         booted = boot(&state, &handle) => booted,
         // A stop request interrupts the boot. No service has started yet.
         _ = handle.stop_requested() => Booted::default(),
     };
-    let why = state.rescue.clone().or_else(|| booted.failed.clone());
-    if let Some(why) = why {
-        handle.enter_rescue(why.clone());
-        tokio::spawn(rescue::keep_telling(handle.clone(), why));
+    let reason = state.rescue.clone().or_else(|| booted.failed.clone());
+    if let Some(reason) = reason {
+        handle.enter_rescue(reason.clone());
+        tokio::spawn(rescue::announce(handle.clone(), reason));
     }
     let stop = handle.stop_requested().await;
-    end(&handle, stop, booted, mode).await;
+    shut_down(&handle, stop, booted, mode).await;
     Ok(())
 }
 
 fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
-    let spec = state.spec.clone().or_else(rescue::nameless).ok_or_else(|| io::Error::other("no spec"))?;
+    let spec = state.spec.clone().or_else(rescue::placeholder_spec).ok_or_else(|| io::Error::other("no spec"))?;
     let log_dir = PathBuf::from(LOG_DIR);
     let _ = fs::DirBuilder::new().recursive(true).mode(0o750).create(&log_dir);
     let handle = Handle::new(spec, state.started(), state.boot_id.clone(), log_dir, reaper);
     for event in &state.timeline {
-        handle.note_before(event.clone());
+        handle.replay_event(event.clone());
     }
     for warning in &state.warnings {
-        handle.warn_before(warning.clone());
+        handle.replay_warning(warning.clone());
     }
     Ok(handle)
 }
@@ -123,7 +123,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let in_rescue = state.rescue.is_some();
     let (system, failed) = match system_spec(&spec) {
         Ok(system) => (system, None),
-        Err(why) => (spec.system.clone(), Some(why)),
+        Err(reason) => (spec.system.clone(), Some(reason)),
     };
     let (tree, error) = Tree::prepare(&mounts::current());
     if let Some(e) = error {
@@ -131,47 +131,47 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     }
     set_hostname(&spec, &system, handle);
     if matches!(state.upper, Some(Upper::Disk(_))) {
-        identity::settle(spec.name.as_str(), handle).await;
+        identity::ensure_unique(spec.name.as_str(), handle).await;
     }
     let wants_lease = spec.network.interfaces.iter().any(|i| i.dhcp);
-    let mut later = LaterModules(state.later.clone());
+    let mut deferred = DeferredModules(state.deferred_modules.clone());
     if wants_lease {
         // DHCP needs packet sockets.
-        later.load(handle).await;
+        deferred.load(handle).await;
     }
     let leases = set_up_network(&spec, state, handle).await;
     for (key, value) in &system.sysctl {
         match sysctl::set(key, &value.0, in_namespace) {
-            Err(why) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(why),
+            Err(reason) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(reason),
             // An image's sysctls may not apply to every kind of machine, so this is only a plain warning.
-            Err(why) => handle.warn(why),
+            Err(reason) => handle.warn(reason),
             Ok(()) => {}
         }
     }
-    let unasked = engine::unasked(system.engine).filter(|_| spec.engine.is_none());
-    let kind = spec.engine.as_ref().map(|e| e.kind).or(unasked.map(|_| system.engine));
+    let standalone = engine::standalone_task(system.engine).filter(|_| spec.engine.is_none());
+    let kind = spec.engine.as_ref().map(|e| e.kind).or(standalone.map(|_| system.engine));
     let facts = kind.and_then(EngineKind::facts);
     let in_rescue = in_rescue || failed.is_some();
-    let engine = spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::of(e, &spec.name, handle));
+    let engine = spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::create(e, &spec.name, handle));
     let listening = serve_agent(&spec, handle, engine.clone());
-    let later = tokio::spawn(later.load_after(listening, handle.clone(), state.mode));
+    let deferred = tokio::spawn(deferred.load_after(listening, handle.clone(), state.mode));
     if in_rescue {
         return Booted { failed, ..Booted::default() };
     }
     if !(system.disks.is_empty() && system.onboot.is_empty() && system.services.is_empty()) {
-        let _ = later.await;
+        let _ = deferred.await;
     }
     if let Some(facts) = facts.filter(|_| !in_namespace) {
         load_modules(facts, handle);
     }
     let outcomes = disks::set_up(&system.disks, handle, in_namespace).await;
-    claim::keep(state, handle).await;
-    if let Some(why) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
-        return Booted { failed: Some(why), ..Booted::default() };
+    claim::store(state, handle).await;
+    if let Some(reason) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
+        return Booted { failed: Some(reason), ..Booted::default() };
     }
     if let Some(facts) = facts {
         keep_engine_off_overlay(state, facts, handle).await;
-        contract::fulfil(Path::new(facts.directory), in_namespace, handle).await;
+        contract::apply(Path::new(facts.directory), in_namespace, handle).await;
     }
     if let Some(engine) = &engine {
         // This must follow the mount of the engine's directory.
@@ -185,15 +185,15 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     services::run_onboot(&system.onboot, handle, &tree).await;
     let supervisor = Supervisor::start(system.services, handle, &tree);
     if !in_namespace || engine.is_some() {
-        tokio::spawn(disks::room::watch(handle.clone()));
-        tokio::spawn(disks::growth::follow(handle.clone(), in_namespace));
+        tokio::spawn(disks::room::monitor(handle.clone()));
+        tokio::spawn(disks::growth::monitor(handle.clone(), in_namespace));
     }
     if !in_namespace {
-        tokio::spawn(clock::keep(handle.clone()));
+        tokio::spawn(clock::monitor(handle.clone()));
     }
     if let Some(engine) = engine.clone() {
-        tokio::spawn(engine.settle(supervisor.clone()));
-    } else if let Some(work) = unasked {
+        tokio::spawn(engine.run(supervisor.clone()));
+    } else if let Some(work) = standalone {
         tokio::spawn(work(handle.clone(), supervisor.clone()));
     }
     Booted { supervisor: Some(supervisor), engine, failed: None }
@@ -209,7 +209,7 @@ fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, String> {
         Err(e) => return Err(format!("cannot read {SYSTEM_SPEC_PATH}: {e}")),
     };
     let merged = image.merged(&spec.system);
-    merged.check().map_err(|(key, why)| format!("system spec: {key}: {why}"))?;
+    merged.check().map_err(|(key, reason)| format!("system spec: {key}: {reason}"))?;
     Ok(merged)
 }
 
@@ -239,21 +239,21 @@ async fn set_up_network(spec: &NodeSpec, state: &BootState, handle: &Handle) -> 
             return Vec::new();
         }
     };
-    if let Err(e) = netlink.readdress(&state.macs).await {
+    if let Err(e) = netlink.change_macs(&state.macs).await {
         handle.warn(format!("network: {}", crate::chain(&e)));
     }
-    for why in netlink.set_up(&spec.network).await {
-        handle.warn(format!("network: {why}"));
+    for reason in netlink.set_up(&spec.network).await {
+        handle.warn(format!("network: {reason}"));
     }
     for neighbour in &state.neighbours {
-        if let Err(e) = netlink.fix_neighbour(neighbour).await {
+        if let Err(e) = netlink.add_neighbour(neighbour).await {
             handle.warn(format!("network: {}", crate::chain(&e)));
         }
     }
-    handle.note(EventKind::Network, "network up");
+    handle.event(EventKind::Network, "network up");
     let wanted = spec.network.interfaces.iter().filter(|i| i.dhcp);
     wanted
-        .map(|i| dhcp::keep(i.name.clone(), spec.network.clone(), netlink.clone(), handle.clone()))
+        .map(|i| dhcp::start(i.name.clone(), spec.network.clone(), netlink.clone(), handle.clone()))
         .collect()
 }
 
@@ -269,9 +269,9 @@ async fn wait_for_leases(leases: Vec<dhcp::FirstLease>, handle: &Handle) {
 }
 
 /// Modules from the initrd that the agent does not need.
-struct LaterModules(Vec<Module>);
+struct DeferredModules(Vec<Module>);
 
-impl LaterModules {
+impl DeferredModules {
     async fn load(&mut self, handle: &Handle) {
         let modules = std::mem::take(&mut self.0);
         blocking(move || modules::load(&modules)).await.into_iter().for_each(|error| handle.warn(error));
@@ -282,7 +282,7 @@ impl LaterModules {
         let _ = listening.await;
         let loaded = blocking(move || {
             // On Linux this affects only this thread.
-            let _ = rustix::process::setpriority_process(None, YIELDING);
+            let _ = rustix::process::setpriority_process(None, BACKGROUND_NICE);
             modules::load(&self.0)
         });
         loaded.await.into_iter().for_each(|error| handle.warn(error));
@@ -295,17 +295,17 @@ impl LaterModules {
 
 /// Starts the agent. The returned receiver resolves when it is listening, or fails if there is no agent.
 fn serve_agent(spec: &NodeSpec, handle: &Handle, engine: Option<Arc<dyn Engine>>) -> oneshot::Receiver<()> {
-    let (tell, listening) = oneshot::channel();
+    let (ready, listening) = oneshot::channel();
     let Some(agent) = spec.agent.clone() else {
-        handle.note(EventKind::Agent, "no agent: the node spec does not configure one");
+        handle.event(EventKind::Agent, "no agent: the node spec does not configure one");
         return listening;
     };
     let handle = handle.clone();
     tokio::spawn(async move {
         let served = async {
             let listener = api::bind(agent.listen).await?;
-            handle.note(EventKind::Agent, "agent listening");
-            let _ = tell.send(());
+            handle.event(EventKind::Agent, "agent listening");
+            let _ = ready.send(());
             api::serve_on(listener, &agent, handle.clone(), engine).await
         };
         if let Err(e) = served.await {
@@ -329,34 +329,34 @@ fn load_modules(facts: &EngineFacts, handle: &Handle) {
 /// Engines cannot store instances on overlayfs.
 async fn keep_engine_off_overlay(state: &BootState, facts: &'static EngineFacts, handle: &Handle) {
     let upper = state.upper.clone();
-    let mounted = blocking(move || mount_engine_folder(Path::new(facts.directory), upper.as_ref()));
+    let mounted = blocking(move || mount_engine_dir(Path::new(facts.directory), upper.as_ref()));
     if let Err(e) = mounted.await {
         handle.warn(format!("cannot mount a filesystem for the engine on {}: {e}", facts.directory));
     }
 }
 
-fn mount_engine_folder(folder: &Path, upper: Option<&Upper>) -> io::Result<()> {
+fn mount_engine_dir(dir: &Path, upper: Option<&Upper>) -> io::Result<()> {
     let mounts = mounts::current();
-    if mountinfo::holding(&mounts, folder)
+    if mountinfo::containing(&mounts, dir)
         .is_some_and(|m| m.filesystem != "overlay" && m.at != Path::new("/"))
     {
         return Ok(());
     }
-    fs::create_dir_all(folder)?;
+    fs::create_dir_all(dir)?;
     match upper {
-        Some(Upper::Disk(device)) => bind_from_data_disk(device, folder),
-        _ => mount_filesystem("engine", folder, "tmpfs", &[], "mode=0711"),
+        Some(Upper::Disk(device)) => bind_from_data_disk(device, dir),
+        _ => mount_filesystem("engine", dir, "tmpfs", &[], "mode=0711"),
     }
 }
 
-fn bind_from_data_disk(device: &Path, folder: &Path) -> io::Result<()> {
+fn bind_from_data_disk(device: &Path, dir: &Path) -> io::Result<()> {
     let disk = Path::new("/run/stead/data");
     fs::create_dir_all(disk)?;
     mount_filesystem(&device.to_string_lossy(), disk, disks::probe::name(Filesystem::Ext4), &[], "")?;
-    let name = folder.file_name().map(PathBuf::from).unwrap_or_default();
+    let name = dir.file_name().map(PathBuf::from).unwrap_or_default();
     let source = disk.join("engine").join(name);
     fs::create_dir_all(&source)?;
-    Ok(mount_bind(&source, folder)?)
+    Ok(mount_bind(&source, dir)?)
 }
 
 /// Returns an error message if the disk with the engine's state is present but unusable. Starting without it would form
@@ -385,28 +385,28 @@ fn warn_of_lost_state(state: &BootState, outcomes: &[DiskStatus], handle: &Handl
 }
 
 /// Stops the services in order within the deadline, then powers off or reboots.
-async fn end(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. }: Booted, mode: Mode) {
+async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. }: Booted, mode: Mode) {
     handle.set_phase(NodePhase::Stopping);
-    let (word, deadline) = match stop {
+    let (label, deadline) = match stop {
         Stop::Shutdown(d) => ("shutting down", d),
         Stop::Reboot(d) => ("rebooting", d),
     };
-    handle.note(EventKind::Stop, word);
+    handle.event(EventKind::Stop, label);
     blocking(|| cgroups::thaw(&mounts::current())).await;
     if let Some(supervisor) = supervisor {
-        let until = Instant::now() + deadline.saturating_sub(LAST_STEPS).max(deadline / 2);
+        let until = Instant::now() + deadline.saturating_sub(UNMOUNT_RESERVE).max(deadline / 2);
         if let Some(engine) = engine {
             // An engine without quorum never responds.
-            let ends = tokio::time::timeout(ENGINE_ENDS.min(deadline / 4), engine.end());
+            let ends = tokio::time::timeout(ENGINE_SHUTDOWN_TIMEOUT.min(deadline / 4), engine.before_shutdown());
             if let Ok(Err(e)) = ends.await {
                 handle.warn(crate::chain(&e));
             }
         }
         supervisor.stop(until).await;
     }
-    handle.note(EventKind::Stop, "services stopped");
-    power::leave(stop, mode).await;
-    say(format_args!("the node has stopped"));
+    handle.event(EventKind::Stop, "services stopped");
+    power::halt(stop, mode).await;
+    print_console(format_args!("the node has stopped"));
 }
 
 #[cfg(test)]
@@ -414,7 +414,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_does_not_begin_anew_beside_its_state() {
+    fn engine_does_not_start_with_an_unusable_state_disk() {
         let rule = |name: &str, to: &str| {
             serde_json::from_value::<DiskRule>(
                 serde_json::json!({ "name": name, "match": { "serial": name }, "filesystem": "ext4",

@@ -1,7 +1,7 @@
 //! The state that the first boot stage passes to the second: as a value in a VM, and through a file in a namespace.
 
 use crate::{
-    handle::say,
+    handle::print_console,
     modules::{self, Module},
     slots::Slots,
 };
@@ -46,7 +46,7 @@ pub enum Upper {
 
 /// Boot state that is specific to bare metal.
 #[derive(Debug, Clone, Default)]
-pub struct Bare {
+pub struct MetalState {
     /// The A/B slots, if the machine booted from disk.
     pub slots: Option<Slots>,
     /// The netboot ticket and DHCP lease with which to fetch the node spec.
@@ -57,9 +57,9 @@ pub struct Bare {
 
 /// The text of a node spec. `Debug` hides it, because it contains keys.
 #[derive(Clone)]
-pub struct Given(pub String);
+pub struct SpecText(pub String);
 
-impl std::fmt::Debug for Given {
+impl std::fmt::Debug for SpecText {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SpecText(…)")
     }
@@ -88,12 +88,12 @@ pub struct BootState {
     pub neighbours: Vec<stead_model::node::Neighbour>,
     /// Modules from the initrd that are not loaded yet.
     #[serde(skip)]
-    pub later: Vec<Module>,
+    pub deferred_modules: Vec<Module>,
     #[serde(skip)]
-    pub bare: Option<Bare>,
+    pub metal: Option<MetalState>,
     /// The node spec's text, if it was fetched from the netboot server.
     #[serde(skip)]
-    pub given: Option<Given>,
+    pub fetched_spec: Option<SpecText>,
 }
 
 /// Returns `CLOCK_BOOTTIME` in nanoseconds.
@@ -116,17 +116,17 @@ impl BootState {
             upper: None,
             macs: Vec::new(),
             neighbours: Vec::new(),
-            later: Vec::new(),
-            bare: None,
-            given: None,
+            deferred_modules: Vec::new(),
+            metal: None,
+            fetched_spec: None,
         }
     }
 
     /// Restarts the timeline after a restore from a boot snapshot.
-    pub fn begin_again(&mut self) {
+    pub fn restart_timeline(&mut self) {
         self.started_ns = boot_clock_ns();
         self.timeline.clear();
-        self.note("restored from a boot snapshot");
+        self.event("restored from a boot snapshot");
     }
 
     /// Returns the time since init started.
@@ -140,20 +140,20 @@ impl BootState {
     }
 
     /// Records a boot event and prints it.
-    pub fn note(&mut self, event: &str) {
+    pub fn event(&mut self, event: &str) {
         let at_ms = self.elapsed().as_millis() as u64;
-        say(format_args!("[{at_ms:>6} ms] {event}"));
+        print_console(format_args!("[{at_ms:>6} ms] {event}"));
         self.timeline.push(TimelineEvent { at_ms, kind: EventKind::Boot, event: event.to_owned() });
     }
 
     /// Records a warning and prints it.
     pub fn warn(&mut self, warning: String) {
-        say(format_args!("warning: {warning}"));
+        print_console(format_args!("warning: {warning}"));
         self.warnings.push(warning);
     }
 
-    pub fn load_later_modules(&mut self) {
-        let modules = std::mem::take(&mut self.later);
+    pub fn load_deferred_modules(&mut self) {
+        let modules = std::mem::take(&mut self.deferred_modules);
         modules::load(&modules).into_iter().for_each(|error| self.warn(error));
     }
 

@@ -36,8 +36,8 @@ pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
         // Some sysctls are write-only.
         Err(_) => Vec::new(),
     };
-    if let Some(folder) = copy.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = copy.parent() {
+        fs::create_dir_all(dir)?;
     }
     let new = !copy.try_exists()?;
     let content = value.map_or(now, |value| format!("{}\n", value.trim_end()).into_bytes());
@@ -62,29 +62,29 @@ pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
     if !path.exists() {
         return Err(failed(io::ErrorKind::NotFound.into()));
     }
-    let hosts = fs::read_to_string(&path).unwrap_or_default();
+    let host_value = fs::read_to_string(&path).unwrap_or_default();
     let below = path.strip_prefix("/proc/sys").unwrap_or(&path);
     shadow(&path, &Path::new(SHADOWS).join(below), Some(value)).map_err(failed)?;
-    match serves(key, &hosts, value) {
+    match satisfies(key, &host_value, value) {
         true => Ok(()),
         false => Err(format!(
             "sysctl {key} stays {} instead of {value}: it is host-wide and must be set on the host",
-            words(&hosts)
+            normalize(&host_value)
         )),
     }
 }
 
 /// Returns whether the host's value is equal to the desired one, or is a higher limit.
-fn serves(key: &str, hosts: &str, wanted: &str) -> bool {
-    let (hosts, wanted) = (words(hosts), words(wanted));
+fn satisfies(key: &str, host_value: &str, desired: &str) -> bool {
+    let (host_value, desired) = (normalize(host_value), normalize(desired));
     let number = |text: &str| text.parse::<u64>().ok();
     let is_limit = key.contains("max");
-    hosts == wanted
-        || is_limit && number(&hosts).zip(number(&wanted)).is_some_and(|(has, wants)| has >= wants)
+    host_value == desired
+        || is_limit && number(&host_value).zip(number(&desired)).is_some_and(|(has, wants)| has >= wants)
 }
 
 /// Normalises whitespace, because the kernel separates values with tabs.
-fn words(value: &str) -> String {
+fn normalize(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -102,23 +102,23 @@ mod tests {
     }
 
     #[test]
-    fn a_greater_limit_of_the_host_serves() {
-        assert!(serves("vm.max_map_count", "1048576\n", "262144"));
-        assert!(!serves("vm.max_map_count", "65530\n", "262144"));
-        assert!(!serves("vm.swappiness", "60\n", "10"));
-        assert!(serves("kernel.printk", "4\t4\t1\t7\n", "4 4 1 7"));
-        assert!(!serves("fs.inotify.max_user_watches", "", "1"));
+    fn higher_host_limit_is_sufficient() {
+        assert!(satisfies("vm.max_map_count", "1048576\n", "262144"));
+        assert!(!satisfies("vm.max_map_count", "65530\n", "262144"));
+        assert!(!satisfies("vm.swappiness", "60\n", "10"));
+        assert!(satisfies("kernel.printk", "4\t4\t1\t7\n", "4 4 1 7"));
+        assert!(!satisfies("fs.inotify.max_user_watches", "", "1"));
     }
 
     #[test]
-    fn a_namespace_does_not_set_the_hosts_parameters() {
+    fn only_namespaced_sysctls_are_set_directly() {
         for mine in
             ["net.ipv4.ip_forward", "net/ipv6/conf/all/forwarding", "kernel.shmmax", "fs.mqueue.msg_max"]
         {
             assert!(is_namespaced(mine), "{mine}");
         }
-        for hosts in ["vm.max_map_count", "kernel.panic", "fs.inotify.max_user_instances", "kernel.pid_max"] {
-            assert!(!is_namespaced(hosts), "{hosts}");
+        for host_value in ["vm.max_map_count", "kernel.panic", "fs.inotify.max_user_instances", "kernel.pid_max"] {
+            assert!(!is_namespaced(host_value), "{host_value}");
         }
     }
 }

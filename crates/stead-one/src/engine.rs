@@ -7,7 +7,7 @@ use crate::{
     context::Context,
     document::{self, DocumentError, Vm},
     ids::InstanceName,
-    instance::{DOCUMENT_KEY, Facts, STATUS_KEY, Shown, Wanted},
+    instance::{DOCUMENT_KEY, Facts, STATUS_KEY, Visibility, InstanceSpec},
     lxdrc::Lxdrc,
 };
 use base64::Engine as _;
@@ -29,15 +29,15 @@ use stead_incus::{
 /// The engine project for all instances. OpenNebula has no equivalent of projects.
 pub const PROJECT: &str = "default";
 /// How long to wait for the engine to finish cleaning up an instance after a stop or a failed start.
-const BUSY_PATIENCE: Duration = Duration::from_secs(30);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry a delete while the engine still reports the stopped instance as running.
-const ENDING_PATIENCE: Duration = Duration::from_secs(10);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the engine to start or for its cluster to elect a new leader. An election takes 35 s if the old
 /// leader disappears without closing its connections.
-const READY_PATIENCE: Duration = Duration::from_secs(90);
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
 /// While a request for an instance is pending, check at this interval whether the instance's member is offline.
-const SILENCE: Duration = Duration::from_secs(2);
-const GLANCE: Duration = Duration::from_millis(100);
+const MEMBER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Read limit for an instance's log, which covers a single start.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How many log errors to report. The first few usually show the cause.
@@ -89,7 +89,7 @@ pub enum EngineError {
     #[error("storage pool {0:?} (set in lxdrc) not found")]
     UnknownPool(String),
     #[error("cannot parse the VM document stored in instance {name}")]
-    Kept {
+    StoredDocument {
         name: InstanceName,
         #[source]
         source: DocumentError,
@@ -118,7 +118,7 @@ pub enum EngineError {
     },
     /// The instance is on another member, and its disks can only be mounted there.
     #[error("instance {name} is on cluster member {member}, not on this host")]
-    Elsewhere {
+    OnOtherMember {
         name: InstanceName,
         member: String,
     },
@@ -142,7 +142,7 @@ pub struct Engine {
     /// The engine's state directory.
     pub directory: PathBuf,
     /// True if the engine supports idmapped mounts, which shift file owners.
-    pub shifts: bool,
+    pub supports_shift: bool,
     /// How long an instance may take to shut down cleanly.
     pub shutdown_timeout: Duration,
     /// The cluster's members, used to detect a loss of quorum.
@@ -151,7 +151,7 @@ pub struct Engine {
 
 /// A marker file in the runtime directory. It records, until the next reboot, that idmapped mounts failed although the
 /// engine claims to support them. This happens with LXD 5.0 on newer kernels.
-pub const UNSHIFTED: &str = "unshifted";
+pub const NO_SHIFT_MARKER: &str = "unshifted";
 
 impl Engine {
     /// Finds the daemon's socket and connects to it, waiting for the daemon to become ready.
@@ -167,7 +167,7 @@ impl Engine {
         let Some(socket) = candidates.iter().find(|s| s.exists()) else {
             return Err(EngineError::NoSocket(candidates.iter().map(|c| c.display().to_string()).collect()));
         };
-        let client = when_ready(async || Client::discover(Endpoint::Unix(socket.clone())).await).await?;
+        let client = retry_until_ready(async || Client::discover(Endpoint::Unix(socket.clone())).await).await?;
         let server: Value = client.fetch(&requests::server::get()).await?;
         let text = |pointer: &str| server.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let clustered = server.pointer("/environment/server_clustered").and_then(Value::as_bool);
@@ -183,8 +183,8 @@ impl Engine {
         }
         Ok(Self {
             member: (clustered == Some(true)).then(|| text("/environment/server_name").to_owned()),
-            shifts: text("/environment/kernel_features/idmapped_mounts") == "true"
-                && !context.run.join(UNSHIFTED).exists(),
+            supports_shift: text("/environment/kernel_features/idmapped_mounts") == "true"
+                && !context.run.join(NO_SHIFT_MARKER).exists(),
             shutdown_timeout: Duration::from_secs(rc.shutdown_timeout_s.into()),
             directory,
             client,
@@ -193,7 +193,7 @@ impl Engine {
     }
 
     /// Awaits a request, but fails early if the cluster loses quorum. The request would otherwise hang for minutes.
-    async fn answer<T>(
+    async fn with_quorum<T>(
         &self,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<Result<T, Error>, NoQuorum> {
@@ -205,14 +205,14 @@ impl Engine {
         self.directory.join("storage-pools").join(pool).join("containers").join(name.as_str()).join("rootfs")
     }
     /// Returns true if the instance is on the local member.
-    pub fn is_here(&self, instance: &Instance) -> bool {
+    pub fn is_local(&self, instance: &Instance) -> bool {
         self.member.as_ref().is_none_or(|m| *m == instance.location)
     }
     /// Fails if the instance is on another cluster member.
-    pub fn require_here(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
-        match self.is_here(instance) {
+    pub fn require_local(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
+        match self.is_local(instance) {
             true => Ok(()),
-            false => Err(EngineError::Elsewhere { name: name.clone(), member: instance.location.clone() }),
+            false => Err(EngineError::OnOtherMember { name: name.clone(), member: instance.location.clone() }),
         }
     }
 
@@ -221,27 +221,27 @@ impl Engine {
     /// # Errors
     /// Fails with [`EngineError::MemberDown`] if the instance is on an offline member.
     pub async fn instance(&self, name: &InstanceName) -> Result<Option<Tagged<Instance>>, EngineError> {
-        let deadline = Instant::now() + READY_PATIENCE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let down = async {
                 loop {
-                    tokio::time::sleep(SILENCE).await;
-                    if let Some(member) = self.holder_that_is_down(name).await {
+                    tokio::time::sleep(MEMBER_CHECK_INTERVAL).await;
+                    if let Some(member) = self.offline_member_of(name).await {
                         return member;
                     }
                 }
             };
             let answer = tokio::select! {
-                answer = self.answer(self.client.instance(PROJECT, name.as_str())) => answer?,
+                answer = self.with_quorum(self.client.instance(PROJECT, name.as_str())) => answer?,
                 member = down => return Err(EngineError::MemberDown { name: name.clone(), member }),
             };
             match answer {
                 Ok(instance) => return Ok(Some(instance)),
                 Err(e) if e.is_not_found() => return Ok(None),
-                Err(e) => match self.holder_that_is_down(name).await {
+                Err(e) => match self.offline_member_of(name).await {
                     Some(member) => return Err(EngineError::MemberDown { name: name.clone(), member }),
                     // The instance's member is starting, or has just failed and is not yet marked offline.
-                    None if e.is_unready() && Instant::now() < deadline => tokio::time::sleep(GLANCE).await,
+                    None if e.is_unready() && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
                     None => return Err(e.into()),
                 },
             }
@@ -249,7 +249,7 @@ impl Engine {
     }
     /// Returns the name of the instance's member if that member is offline. This lists all instances, because fetching
     /// one does not work while its member is down.
-    async fn holder_that_is_down(&self, name: &InstanceName) -> Option<String> {
+    async fn offline_member_of(&self, name: &InstanceName) -> Option<String> {
         self.member.as_ref()?;
         let members = self.client.members().await.ok()?;
         let request = list(Scope::Project(PROJECT), Detail::Settings, None);
@@ -260,26 +260,26 @@ impl Engine {
     /// Waits for the engine's running operations on an instance to finish. An operation outlives a killed script and
     /// can still change the instance's state. Gives up without an error after the shutdown timeout plus
     /// [`BUSY_TIMEOUT`].
-    pub async fn settle(&self, name: &InstanceName) -> Result<(), EngineError> {
-        let deadline = Instant::now() + self.shutdown_timeout + BUSY_PATIENCE;
+    pub async fn wait_for_operations(&self, name: &InstanceName) -> Result<(), EngineError> {
+        let deadline = Instant::now() + self.shutdown_timeout + BUSY_TIMEOUT;
         let path = format!("/1.0/instances/{name}");
         loop {
-            let all = self.answer(self.client.operations(Scope::Project(PROJECT))).await??;
+            let all = self.with_quorum(self.client.operations(Scope::Project(PROJECT))).await??;
             // Consider only tasks. Exec sessions have a different class and can run indefinitely.
-            let is_at_it = |o: &OperationStatus| {
+            let is_pending = |o: &OperationStatus| {
                 let mut paths = o.resources.values().flatten().flatten();
                 o.class == "task"
                     && o.is_at_work()
                     && paths.any(|p| p.split_once('?').map_or(p.as_str(), |(path, _)| path) == path)
             };
-            if !all.iter().any(is_at_it) || Instant::now() > deadline {
+            if !all.iter().any(is_pending) || Instant::now() > deadline {
                 return Ok(());
             }
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     /// Returns the host names to try for reaching another member: its member name, then its cluster address.
-    pub async fn names_of(&self, member: &str) -> Result<Vec<String>, EngineError> {
+    pub async fn member_hosts(&self, member: &str) -> Result<Vec<String>, EngineError> {
         let url = self.client.member(member).await?.value.url;
         Ok(std::iter::once(member.to_owned()).chain(host_of(&url).map(str::to_owned)).collect())
     }
@@ -288,9 +288,9 @@ impl Engine {
     /// # Errors
     /// Fails if there is no usable `dir` pool.
     pub async fn facts(&self, rc: &Lxdrc, vm: &Vm) -> Result<Facts, EngineError> {
-        let profiles = self.answer(self.client.profiles(PROJECT)).await??;
-        let pools = self.answer(self.client.storage_pools()).await??;
-        let wanted = vm.profile.as_deref().unwrap_or("default");
+        let profiles = self.with_quorum(self.client.profiles(PROJECT)).await??;
+        let pools = self.with_quorum(self.client.storage_pools()).await??;
+        let profile_name = vm.profile.as_deref().unwrap_or("default");
         let pool = match &rc.storage_pool {
             Some(name) => {
                 let pool = pools.iter().find(|p| p.name == *name);
@@ -303,15 +303,15 @@ impl Engine {
             }
             None => {
                 let is_dir = |name: &&String| pools.iter().any(|p| p.name == **name && p.driver == "dir");
-                let of_profile = profiles
+                let profile_pool = profiles
                     .iter()
-                    .filter(|p| p.name == wanted)
+                    .filter(|p| p.name == profile_name)
                     .flat_map(|p| p.devices.values())
                     .filter(|d| d.get("path").is_some_and(|p| p == "/"))
                     .filter_map(|d| d.get("pool"))
                     .find(is_dir);
                 let any = || pools.iter().find(|p| p.driver == "dir").map(|p| &p.name);
-                of_profile.or_else(any).cloned().ok_or(EngineError::NoPool)?
+                profile_pool.or_else(any).cloned().ok_or(EngineError::NoPool)?
             }
         };
         Ok(Facts {
@@ -323,47 +323,47 @@ impl Engine {
     }
 
     /// Creates an empty, stopped instance on the local member.
-    pub async fn create(&self, wanted: &Wanted) -> Result<(), EngineError> {
+    pub async fn create(&self, spec: &InstanceSpec) -> Result<(), EngineError> {
         let new = NewInstance {
-            name: wanted.name.clone(),
+            name: spec.name.clone(),
             source: InstanceSource::Empty,
-            config: wanted.config.clone(),
-            devices: wanted.devices.clone(),
-            profiles: wanted.profiles.clone(),
+            config: spec.config.clone(),
+            devices: spec.devices.clone(),
+            profiles: spec.profiles.clone(),
             ..NewInstance::default()
         };
-        self.answer(self.client.create_instance(PROJECT, self.member.as_deref(), &new)).await??;
+        self.with_quorum(self.client.create_instance(PROJECT, self.member.as_deref(), &new)).await??;
         Ok(())
     }
     /// Starts, stops or otherwise changes the state of an instance, and waits for the change to finish.
     pub async fn set_state(&self, name: &InstanceName, action: StateAction) -> Result<(), EngineError> {
         if action == StateAction::Start {
-            self.brace(name).await?;
+            self.guard_rootfs(name).await?;
         }
         let request = self.client.set_instance_state(PROJECT, name.as_str(), action, self.shutdown_timeout);
-        self.answer(request).await??;
+        self.with_quorum(request).await??;
         Ok(())
     }
     /// Protects the root filesystem from being unmounted by LXD. Call this before any request that starts the instance.
     /// See [`crate::disks::add_guard_mount`].
-    pub async fn brace(&self, name: &InstanceName) -> Result<(), EngineError> {
+    pub async fn guard_rootfs(&self, name: &InstanceName) -> Result<(), EngineError> {
         if self.client.dialect() == Dialect::Lxd {
             let instance = self.client.instance(PROJECT, name.as_str()).await?.value;
             if let Some(pool) = root_pool(&instance) {
-                crate::disks::brace(&self.rootfs(pool, name))?;
+                crate::disks::add_guard_mount(&self.rootfs(pool, name))?;
             }
         }
         Ok(())
     }
     /// Sets whether monitoring reports the instance.
-    pub async fn show(&self, name: &InstanceName, shown: Shown) -> Result<(), EngineError> {
-        self.patch(name, &Config::from([(STATUS_KEY.to_owned(), shown.value().to_owned())])).await
+    pub async fn set_visibility(&self, name: &InstanceName, visibility: Visibility) -> Result<(), EngineError> {
+        self.patch(name, &Config::from([(STATUS_KEY.to_owned(), visibility.value().to_owned())])).await
     }
     /// Merges `config` into the instance's configuration.
     pub async fn patch(&self, name: &InstanceName, config: &Config) -> Result<(), EngineError> {
         let patch =
             async || self.client.patch_instance(PROJECT, name.as_str(), config, &Devices::new()).await;
-        Ok(self.answer(when_free(patch)).await??)
+        Ok(self.with_quorum(retry_while_busy(patch)).await??)
     }
     /// Updates an instance's configuration and devices in one request, preserving concurrent changes by other clients.
     pub async fn change(
@@ -371,31 +371,31 @@ impl Engine {
         name: &InstanceName,
         change: impl Fn(&mut Config, &mut Devices),
     ) -> Result<(), EngineError> {
-        let changed = |now: &Instance| {
-            let mut put = now.writable();
+        let changed = |current: &Instance| {
+            let mut put = current.writable();
             change(&mut put.config, &mut put.devices);
             put
         };
-        let change = when_free(async || self.client.change_instance(PROJECT, name.as_str(), &changed).await);
-        Ok(self.answer(change).await??)
+        let change = retry_while_busy(async || self.client.change_instance(PROJECT, name.as_str(), &changed).await);
+        Ok(self.with_quorum(change).await??)
     }
     /// Deletes a stopped local instance.
     ///
     /// # Errors
     /// Fails if the instance's root filesystem is still mounted, or if the instance is on another member.
     pub async fn delete(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
-        self.require_here(instance, name)?;
+        self.require_local(instance, name)?;
         if root_pool(instance).is_some_and(|pool| crate::disks::is_mounted(&self.rootfs(pool, name))) {
             return Err(EngineError::StillMounted(name.clone()));
         }
         // The engine briefly reports an instance as running after it stops or fails to start.
-        let runs_still =
+        let still_running =
             |e: &Error| matches!(e, Error::Api { message, .. } if message.ends_with("is running"));
-        let deadline = Instant::now() + ENDING_PATIENCE;
+        let deadline = Instant::now() + DELETE_TIMEOUT;
         loop {
-            let deleted = when_free(async || self.client.delete_instance(PROJECT, name.as_str()).await);
-            match self.answer(deleted).await? {
-                Err(e) if runs_still(&e) && Instant::now() < deadline => tokio::time::sleep(GLANCE).await,
+            let deleted = retry_while_busy(async || self.client.delete_instance(PROJECT, name.as_str()).await);
+            match self.with_quorum(deleted).await? {
+                Err(e) if still_running(&e) && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
                 Err(e) if !e.is_not_found() => return Err(e.into()),
                 _ => return Ok(()),
             }
@@ -413,24 +413,24 @@ impl Engine {
 
 /// Waits until the engine can reach the cluster database, and fails early if the cluster has lost quorum. The member
 /// list is cached in the file `cache`, because the engine cannot list members without quorum.
-async fn require_database(client: &Client, fingerprint: String, memory: &Path) -> Result<Known, EngineError> {
-    let known = Known::read(memory);
-    let members = when_ready(async || client.members().await);
+async fn require_database(client: &Client, fingerprint: String, cache: &Path) -> Result<Known, EngineError> {
+    let known = Known::read(cache);
+    let members = retry_until_ready(async || client.members().await);
     let members = by_majority(async || known.probe_patiently().await, members).await??;
     let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
     // Ignore write errors. The cache only provides member names for a later error message.
-    let _ = known.write(memory);
+    let _ = known.write(cache);
     Ok(known)
 }
 
 /// Retries a request for up to [`READY_TIMEOUT`] while the engine is starting or its cluster is electing a leader.
-async fn when_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, EngineError> {
-    let deadline = Instant::now() + READY_PATIENCE;
+async fn retry_until_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, EngineError> {
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         match request().await {
             Err(e) if !e.is_unready() => return Err(e.into()),
             Err(e) if Instant::now() > deadline => return Err(EngineError::NotReady(e)),
-            Err(_) => tokio::time::sleep(GLANCE).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             Ok(answer) => return Ok(answer),
         }
     }
@@ -438,11 +438,11 @@ async fn when_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T,
 
 /// Retries a request while the engine reports the instance as busy. That happens shortly after a stop completes and
 /// during cleanup after a failed start. Neither phase is an operation that a client can wait for.
-async fn when_free<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    let deadline = Instant::now() + BUSY_PATIENCE;
+async fn retry_while_busy<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         match request().await {
-            Err(e) if e.is_busy() && Instant::now() < deadline => tokio::time::sleep(GLANCE).await,
+            Err(e) if e.is_busy() && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             other => return other,
         }
     }
@@ -466,11 +466,11 @@ fn host_of(url: &str) -> Option<&str> {
 
 /// Parses the VM document stored in an instance's configuration. Returns `None` if there is none, which means that
 /// OpenNebula did not create the instance.
-pub fn kept_document(instance: &Instance, name: &InstanceName) -> Result<Option<(Vm, String)>, EngineError> {
+pub fn stored_document(instance: &Instance, name: &InstanceName) -> Result<Option<(Vm, String)>, EngineError> {
     let Some(packed) = instance.config.get(DOCUMENT_KEY).filter(|v| !v.is_empty()) else { return Ok(None) };
     let text = base64::engine::general_purpose::STANDARD.decode(packed).ok();
     let text = text.and_then(|t| String::from_utf8(t).ok()).unwrap_or_default();
-    let read = document::read(&text).map_err(|source| EngineError::Kept { name: name.clone(), source })?;
+    let read = document::read(&text).map_err(|source| EngineError::StoredDocument { name: name.clone(), source })?;
     Ok(Some(read))
 }
 
@@ -478,7 +478,7 @@ pub fn kept_document(instance: &Instance, name: &InstanceName) -> Result<Option<
 ///
 /// Scripts are at `<remotes>/vmm/<driver>/<script>` and probes are under `<remotes>/im/<driver>-probes.d`. OpenNebula's
 /// monitoring client invokes probes through `<remotes>/im/<driver>.d/..`.
-pub fn remotes(script: &Path) -> Option<(PathBuf, Driver)> {
+pub fn parse_script_path(script: &Path) -> Option<(PathBuf, Driver)> {
     let mut parts: Vec<&std::ffi::OsStr> = Vec::new();
     for part in script {
         if part == ".." {
@@ -501,7 +501,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_is_repeated_while_the_engine_is_busy_and_for_nothing_else() {
+    async fn only_busy_errors_are_retried() {
         let refused =
             |message: &str| Error::Api { request: "PATCH".into(), code: 500, message: message.into() };
         let answers = std::cell::RefCell::new(vec![
@@ -511,21 +511,21 @@ mod tests {
             Err(refused("Instance is busy running a \"stop\" operation")),
         ]);
         let request = async || answers.borrow_mut().pop().unwrap();
-        assert_eq!(when_free(request).await.unwrap(), 7);
-        assert!(when_free(request).await.unwrap_err().to_string().ends_with("no such profile"));
+        assert_eq!(retry_while_busy(request).await.unwrap(), 7);
+        assert!(retry_while_busy(request).await.unwrap_err().to_string().ends_with("no such profile"));
         assert!(answers.borrow().is_empty());
     }
 
     #[test]
-    fn a_members_address_is_its_urls_host() {
+    fn host_is_extracted_from_member_url() {
         assert_eq!(host_of("https://10.0.0.2:8443"), Some("10.0.0.2"));
         assert_eq!(host_of("https://[fd00::2]:8443"), Some("fd00::2"));
         assert_eq!(host_of(""), None);
     }
 
     #[test]
-    fn a_scripts_path_tells_its_driver() {
-        let found = |path: &str| remotes(Path::new(path)).map(|(r, d)| (r.display().to_string(), d.name()));
+    fn driver_is_derived_from_script_path() {
+        let found = |path: &str| parse_script_path(Path::new(path)).map(|(r, d)| (r.display().to_string(), d.name()));
         assert_eq!(found("/var/tmp/one/vmm/lxd/deploy"), Some(("/var/tmp/one".into(), "lxd")));
         assert_eq!(found("/var/tmp/one/vmm/incus/deploy"), Some(("/var/tmp/one".into(), "incus")));
         assert_eq!(

@@ -85,13 +85,13 @@ pub struct InstanceName(String);
 
 impl InstanceName {
     /// Returns `one-<id>`, the instance name of an OpenNebula VM.
-    pub fn of(vm: VmId) -> Self {
+    pub fn for_vm(vm: VmId) -> Self {
         Self(format!("one-{vm}"))
     }
     /// Returns the VM ID if the name is exactly `one-<id>`. Names such as `one-07`, `one-7b` and `zone-7` do not match.
     pub fn vm(&self) -> Option<VmId> {
         let vm: VmId = self.0.strip_prefix("one-")?.parse().ok()?;
-        (Self::of(vm) == *self).then_some(vm)
+        (Self::for_vm(vm) == *self).then_some(vm)
     }
     pub fn as_str(&self) -> &str {
         &self.0
@@ -128,7 +128,7 @@ pub struct SnapshotName(String);
 
 impl SnapshotName {
     /// Returns the snapshot name for an OpenNebula snapshot ID.
-    pub fn of(snapshot: SnapshotId) -> Self {
+    pub fn for_id(snapshot: SnapshotId) -> Self {
         Self(format!("snap-{snapshot}"))
     }
     pub fn as_str(&self) -> &str {
@@ -138,7 +138,7 @@ impl SnapshotName {
 impl FromStr for SnapshotName {
     type Err = IdError;
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let known = text.strip_prefix("snap-").and_then(|n| n.parse().ok()).map(Self::of);
+        let known = text.strip_prefix("snap-").and_then(|n| n.parse().ok()).map(Self::for_id);
         match known {
             Some(name) if name.0 == text => Ok(name),
             _ => Err(IdError::new("snapshot name", text, "snap-<number>")),
@@ -182,8 +182,8 @@ impl fmt::Display for HostName {
 /// Parses an absolute path and rejects `..` components. Double slashes are accepted because OpenNebula often produces
 /// them.
 pub(crate) fn path(what: &'static str, text: &str) -> Result<PathBuf, IdError> {
-    let climbs = Path::new(text).components().any(|c| matches!(c, Component::ParentDir));
-    if !text.starts_with('/') || climbs || text.chars().any(char::is_control) || text.len() > 4000 {
+    let has_parent_dir = Path::new(text).components().any(|c| matches!(c, Component::ParentDir));
+    if !text.starts_with('/') || has_parent_dir || text.chars().any(char::is_control) || text.len() > 4000 {
         return Err(IdError::new(what, text, "an absolute path without \"..\" components"));
     }
     // Normalise the path by dropping `//` and `/./`.
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn names_cannot_climb_or_be_commands() {
+    fn names_cannot_contain_path_or_shell_syntax() {
         for bad in ["", "..", "a/b", "-rf", "a b", "a\nb", "one-7;reboot", "7", "a-", "ü", &"a".repeat(64)] {
             assert!(bad.parse::<InstanceName>().is_err(), "{bad:?}");
         }

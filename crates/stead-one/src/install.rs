@@ -21,9 +21,9 @@ use stead_model::{Failure, FailureKind};
 use stead_os::{PathContext, PathError};
 
 /// Marks every installed file. Files without this text were not installed by Stead.
-const MARK: &str = "Installed by stead one install";
+const MARKER: &str = "Installed by stead one install";
 /// The directory in the remotes that holds replaced files under their original relative paths.
-const KEPT: &str = "before-stead";
+const BACKUP_DIR: &str = "before-stead";
 /// The hypervisors whose probes can serve as link targets, in order of preference. Every release includes the KVM
 /// probes.
 const REFERENCES: [&str; 3] = ["kvm", "lxc", "qemu"];
@@ -42,10 +42,10 @@ const LAYOUTS: [Layout; 2] = [Layout::Grouped, Layout::Flat];
 
 /// The result of inspecting a remotes directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct Inspection {
     layout: Layout,
     /// The shared OpenNebula files that exist, with their paths relative to the remotes.
-    sources: Vec<(Shared, PathBuf)>,
+    sources: Vec<(SharedFile, PathBuf)>,
     /// Problems that do not prevent installation.
     pub warnings: Vec<String>,
 }
@@ -71,7 +71,7 @@ pub enum Step {
     },
     /// Moves an OpenNebula probe that Stead replaces to the backup directory. If both ran, every value would be
     /// reported twice, and the original would fail its probe group on a host without LXD.
-    Aside {
+    #[serde(rename = "aside")] Backup {
         path: PathBuf,
     },
     /// A configuration file. An existing file is not overwritten.
@@ -87,7 +87,7 @@ impl Step {
             Self::Script { path, .. }
             | Self::Link { path, .. }
             | Self::Directory { path }
-            | Self::Aside { path }
+            | Self::Backup { path }
             | Self::Configuration { path, .. } => path,
         }
     }
@@ -96,7 +96,7 @@ impl Step {
     fn is_installed(&self, remotes: &Path) -> bool {
         let path = remotes.join(self.path());
         match self {
-            Self::Script { .. } => fs::read_to_string(&path).is_ok_and(|t| t.contains(MARK)),
+            Self::Script { .. } => fs::read_to_string(&path).is_ok_and(|t| t.contains(MARKER)),
             // Keep a configuration file that the administrator has edited.
             Self::Configuration { text, .. } => fs::read_to_string(&path).is_ok_and(|t| t == *text),
             // Keep a symlink unless it points to an OpenNebula probe of the same name.
@@ -115,7 +115,7 @@ impl Step {
                     && below.next() == Some("im")
                     && below.next().is_some_and(is_source)
             }),
-            Self::Directory { .. } | Self::Aside { .. } => false,
+            Self::Directory { .. } | Self::Backup { .. } => false,
         }
     }
 }
@@ -125,7 +125,7 @@ impl Step {
 pub enum Change {
     Installed(PathBuf),
     /// One of OpenNebula's files was moved to the backup directory.
-    SetAside {
+    BackedUp {
         from: PathBuf,
         to: PathBuf,
     },
@@ -170,30 +170,30 @@ impl Failure for InstallError {
 
 /// A file that OpenNebula installs once for each hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Shared {
+struct SharedFile {
     /// The suffix that follows the driver name in the directory name: `-probes.d` or `.d`.
     suffix: &'static str,
     /// The path relative to that directory.
     file: &'static str,
     /// True if every release with this layout has the file.
-    always: bool,
+    required: bool,
 }
 
-const fn probe(file: &'static str) -> Shared {
-    Shared { suffix: "-probes.d", file, always: true }
+const fn probe(file: &'static str) -> SharedFile {
+    SharedFile { suffix: "-probes.d", file, required: true }
 }
 /// Describes a probe that exists only in later releases of a layout.
-const fn later(file: &'static str) -> Shared {
-    Shared { suffix: "-probes.d", file, always: false }
+const fn optional_probe(file: &'static str) -> SharedFile {
+    SharedFile { suffix: "-probes.d", file, required: false }
 }
 /// Describes a file of the monitoring client, which runs the probes.
-const fn client(file: &'static str) -> Shared {
-    Shared { suffix: ".d", file, always: true }
+const fn client(file: &'static str) -> SharedFile {
+    SharedFile { suffix: ".d", file, required: true }
 }
 
 impl Layout {
     /// Returns the script that starts monitoring in this layout.
-    fn starter(self) -> &'static str {
+    fn entry_point(self) -> &'static str {
         match self {
             Self::Flat => "im/run_probes",
             Self::Grouped => "im/run_monitord_client",
@@ -203,14 +203,14 @@ impl Layout {
     ///
     /// The shepherd script of 5.12 and later is omitted, because it stops a hypervisor's clients based on a file that
     /// nothing writes.
-    fn shared(self) -> &'static [Shared] {
+    fn shared(self) -> &'static [SharedFile] {
         match self {
             Self::Flat => {
                 const {
                     &[
                         probe("collectd-client-shepherd.sh"),
                         probe("monitor_ds.sh"),
-                        later("numa.rb"),
+                        optional_probe("numa.rb"),
                         probe("pci.rb"),
                         probe("version.sh"),
                         client("collectd-client.rb"),
@@ -226,10 +226,10 @@ impl Layout {
                         probe("host/system/numa_host.rb"),
                         probe("host/system/pci.rb"),
                         probe("host/system/version.sh"),
-                        later("host/system/clean_db.rb"),
-                        later("host/system/nfs_automounted.rb"),
+                        optional_probe("host/system/clean_db.rb"),
+                        optional_probe("host/system/nfs_automounted.rb"),
                         probe("host/monitor/numa_usage.rb"),
-                        later("host/monitor/prediction.sh"),
+                        optional_probe("host/monitor/prediction.sh"),
                         probe("vm/monitor/monitor_ds_vm.rb"),
                         client("monitord-client.rb"),
                         client("monitord-client_control.sh"),
@@ -256,7 +256,7 @@ impl Layout {
         }
     }
     /// Returns Stead's probes as pairs of file name and `stead one run` arguments.
-    fn own(self) -> Vec<(PathBuf, &'static str)> {
+    fn stead_probes(self) -> Vec<(PathBuf, &'static str)> {
         match self {
             Self::Flat => [
                 ("stead-system.sh", "host-system"),
@@ -283,8 +283,8 @@ impl Layout {
     }
 }
 
-impl Shared {
-    fn below(&self, driver: &str) -> PathBuf {
+impl SharedFile {
+    fn path_for(&self, driver: &str) -> PathBuf {
         Path::new("im").join(format!("{driver}{}", self.suffix)).join(self.file)
     }
 }
@@ -294,19 +294,19 @@ impl Shared {
 /// # Errors
 /// Fails if the layout is unknown or a required file is missing. These checks are relaxed for an existing installation,
 /// because Stead's first release did not make them and must remain upgradable.
-pub fn look(remotes: &Path) -> Result<Found, InstallError> {
+pub fn inspect(remotes: &Path) -> Result<Inspection, InstallError> {
     let installed = LAYOUTS.into_iter().find(|layout| {
         let probes = remotes.join("im/lxd-probes.d");
         layout
-            .own()
+            .stead_probes()
             .iter()
-            .any(|(file, _)| fs::read_to_string(probes.join(file)).is_ok_and(|t| t.contains(MARK)))
+            .any(|(file, _)| fs::read_to_string(probes.join(file)).is_ok_and(|t| t.contains(MARKER)))
     });
     let layout = detect(remotes).or(installed).ok_or_else(|| InstallError::NoRemotes(remotes.to_owned()))?;
-    let found = look_as(remotes, layout);
-    let is_missing = |shared: &&Shared| shared.always && !found.sources.iter().any(|(s, _)| s == *shared);
+    let found = inspect_with_layout(remotes, layout);
+    let is_missing = |shared: &&SharedFile| shared.required && !found.sources.iter().any(|(s, _)| s == *shared);
     match layout.shared().iter().find(is_missing).filter(|_| installed.is_none()) {
-        Some(Shared { file, suffix, .. }) => {
+        Some(SharedFile { file, suffix, .. }) => {
             Err(InstallError::Missing { remotes: remotes.to_owned(), file, suffix })
         }
         None => Ok(found),
@@ -314,22 +314,22 @@ pub fn look(remotes: &Path) -> Result<Found, InstallError> {
 }
 
 /// Locates OpenNebula's shared files, assuming the given layout. Problems are reported as warnings.
-pub fn look_as(remotes: &Path, layout: Layout) -> Found {
-    let mut found = Found { layout, sources: Vec::new(), warnings: Vec::new() };
+pub fn inspect_with_layout(remotes: &Path, layout: Layout) -> Inspection {
+    let mut found = Inspection { layout, sources: Vec::new(), warnings: Vec::new() };
     if let Some(detected) = detect(remotes).filter(|detected| *detected != layout) {
-        let starter = detected.starter();
+        let starter = detected.entry_point();
         found
             .warnings
             .push(format!("the remotes contain {starter}, which will not run probes installed in the requested layout"));
     }
     for shared in layout.shared() {
         let name = Path::new(shared.file).file_name().unwrap_or_default();
-        let paths = REFERENCES.iter().map(|driver| shared.below(driver));
+        let paths = REFERENCES.iter().map(|driver| shared.path_for(driver));
         let mut paths =
             paths.chain(legacy::SOURCES.map(|directory| Path::new("im").join(directory).join(name)));
         match paths.find(|path| remotes.join(path).is_file()) {
             Some(path) => found.sources.push((*shared, path)),
-            None if shared.always => {
+            None if shared.required => {
                 found.warnings.push(format!("skipping the link to OpenNebula's {}: file not found", shared.file));
             }
             None => {}
@@ -339,11 +339,11 @@ pub fn look_as(remotes: &Path, layout: Layout) -> Found {
 }
 
 fn detect(remotes: &Path) -> Option<Layout> {
-    LAYOUTS.into_iter().find(|layout| remotes.join(layout.starter()).exists())
+    LAYOUTS.into_iter().find(|layout| remotes.join(layout.entry_point()).exists())
 }
 
 /// Returns the installation steps. `program` is the path of the `stead` binary on the hosts.
-pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
+pub fn plan(program: &Path, found: &Inspection) -> Vec<Step> {
     let layout = found.layout;
     let mut steps = Vec::new();
     for driver in [Driver::Lxd, Driver::Incus] {
@@ -353,13 +353,13 @@ pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
             steps.push(Step::Script { path, text: stub(program, script.name) });
         }
         let im = Path::new("im").join(format!("{}-probes.d", driver.name()));
-        for (file, words) in layout.own() {
-            steps.push(Step::Script { path: im.join(file), text: probe_stub(program, words) });
+        for (file, arguments) in layout.stead_probes() {
+            steps.push(Step::Script { path: im.join(file), text: probe_stub(program, arguments) });
         }
-        steps.extend(layout.replaced().iter().map(|file| Step::Aside { path: im.join(file) }));
+        steps.extend(layout.replaced().iter().map(|file| Step::Backup { path: im.join(file) }));
         steps.extend(layout.directories().iter().map(|d| Step::Directory { path: im.join(d) }));
         for (shared, to) in &found.sources {
-            steps.push(Step::Link { path: shared.below(driver.name()), to: to.clone() });
+            steps.push(Step::Link { path: shared.path_for(driver.name()), to: to.clone() });
         }
         // OpenNebula's PCI probe fails without this file, and that fails its entire probe group.
         let path = Path::new("etc/im").join(format!("{}-probes.d", driver.name())).join("pci.conf");
@@ -372,16 +372,16 @@ pub fn plan(program: &Path, found: &Found) -> Vec<Step> {
 
 /// Returns a script stub that forwards its arguments. The binary derives the driver name from `$0`.
 fn stub(program: &Path, name: &str) -> String {
-    format!("#!/bin/sh\n# {MARK}.\nexec {} one run --script \"$0\" {name} \"$@\"\n", word(program))
+    format!("#!/bin/sh\n# {MARKER}.\nexec {} one run --script \"$0\" {name} \"$@\"\n", quote_path(program))
 }
 
 /// Returns a probe stub. It drops the arguments that `run_probes` (5.8) or the monitoring client passes.
-fn probe_stub(program: &Path, words: &str) -> String {
-    format!("#!/bin/sh\n# {MARK}.\nexec {} one run --script \"$0\" {words}\n", word(program))
+fn probe_stub(program: &Path, arguments: &str) -> String {
+    format!("#!/bin/sh\n# {MARKER}.\nexec {} one run --script \"$0\" {arguments}\n", quote_path(program))
 }
 
 /// Quotes a path for the shell.
-fn word(path: &Path) -> String {
+fn quote_path(path: &Path) -> String {
     single_quoted(&path.to_string_lossy())
 }
 
@@ -442,7 +442,7 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
                     && fs::metadata(&path).is_ok_and(|m| m.permissions().mode() & 0o777 == 0o755);
                 !same && {
                     fs::create_dir_all(parent).at("create", parent)?;
-                    keep(remotes, step.path())?;
+                    back_up(remotes, step.path())?;
                     write(&path, text, 0o755)?;
                     true
                 }
@@ -453,9 +453,9 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
                     true
                 }
             }
-            Step::Aside { path } => {
-                if let Some(to) = keep(remotes, path)? {
-                    changed.push(Change::SetAside { from: remotes.join(path), to });
+            Step::Backup { path } => {
+                if let Some(to) = back_up(remotes, path)? {
+                    changed.push(Change::BackedUp { from: remotes.join(path), to });
                 }
                 false
             }
@@ -485,19 +485,19 @@ pub fn install(remotes: &Path, steps: &[Step]) -> Result<Vec<Change>, InstallErr
 /// Stops at the first I/O error.
 pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
     let mut removed = Vec::new();
-    for step in legacy::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(everything)) {
+    for step in legacy::steps().into_iter().chain(LAYOUTS.into_iter().flat_map(all_steps)) {
         let path = remotes.join(step.path());
         if step.is_installed(remotes) {
             fs::remove_file(&path).at("remove", &path)?;
             removed.push(path.clone());
         }
-        let kept = remotes.join(KEPT).join(step.path());
-        if kept.symlink_metadata().is_ok() && path.symlink_metadata().is_err() {
+        let backup = remotes.join(BACKUP_DIR).join(step.path());
+        if backup.symlink_metadata().is_ok() && path.symlink_metadata().is_err() {
             let parent = path.parent().unwrap_or(remotes);
-            fs::create_dir_all(parent).and_then(|()| fs::rename(&kept, &path)).at("restore", &path)?;
+            fs::create_dir_all(parent).and_then(|()| fs::rename(&backup, &path)).at("restore", &path)?;
         }
         // Remove directories that are now empty.
-        for emptied in [&path.join("x"), &path, &kept] {
+        for emptied in [&path.join("x"), &path, &backup] {
             let mut directory = emptied.parent();
             while let Some(d) = directory.filter(|d| *d != remotes && fs::remove_dir(d).is_ok()) {
                 directory = d.parent();
@@ -508,31 +508,31 @@ pub fn uninstall(remotes: &Path) -> Result<Vec<PathBuf>, InstallError> {
 }
 
 /// Returns every step that an installation with this layout could contain.
-fn everything(layout: Layout) -> Vec<Step> {
-    let sources = layout.shared().iter().map(|s| (*s, s.below(REFERENCES[0]))).collect();
-    plan(Path::new("stead"), &Found { layout, sources, warnings: Vec::new() })
+fn all_steps(layout: Layout) -> Vec<Step> {
+    let sources = layout.shared().iter().map(|s| (*s, s.path_for(REFERENCES[0]))).collect();
+    plan(Path::new("stead"), &Inspection { layout, sources, warnings: Vec::new() })
 }
 
 /// Moves a file to the backup directory, unless Stead installed it. Returns the new path.
-fn keep(remotes: &Path, path: &Path) -> Result<Option<PathBuf>, InstallError> {
+fn back_up(remotes: &Path, path: &Path) -> Result<Option<PathBuf>, InstallError> {
     let at = remotes.join(path);
-    let ours = fs::read_to_string(&at).is_ok_and(|t| t.contains(MARK));
-    if ours || at.symlink_metadata().is_err() {
+    let is_stead_file = fs::read_to_string(&at).is_ok_and(|t| t.contains(MARKER));
+    if is_stead_file || at.symlink_metadata().is_err() {
         return Ok(None);
     }
-    let kept = remotes.join(KEPT).join(path);
-    let parent = kept.parent().unwrap_or(remotes);
+    let backup = remotes.join(BACKUP_DIR).join(path);
+    let parent = backup.parent().unwrap_or(remotes);
     fs::create_dir_all(parent).at("create", parent)?;
-    fs::rename(&at, &kept).at("back up", at)?;
-    Ok(Some(kept))
+    fs::rename(&at, &backup).at("back up", at)?;
+    Ok(Some(backup))
 }
 
 fn write(path: &Path, text: &str, mode: u32) -> Result<(), PathError> {
-    let beside =
+    let temporary =
         path.with_file_name(format!(".{}.new", path.file_name().unwrap_or_default().to_string_lossy()));
-    fs::write(&beside, text)
-        .and_then(|()| fs::set_permissions(&beside, fs::Permissions::from_mode(mode)))
-        .and_then(|()| fs::rename(&beside, path))
+    fs::write(&temporary, text)
+        .and_then(|()| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
+        .and_then(|()| fs::rename(&temporary, path))
         .at("write", path)
 }
 
@@ -557,7 +557,7 @@ mod tests {
     }
 
     /// Lists the executables in a probe directory. OpenNebula runs all of them, in name order.
-    fn run(probes: &Path) -> Vec<String> {
+    fn executables(probes: &Path) -> Vec<String> {
         let is_run = |path: &String| {
             fs::metadata(probes.join(path)).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0)
         };
@@ -579,12 +579,12 @@ mod tests {
             "5.12" | "6.6" => (Layout::Grouped, true),
             _ => (Layout::Grouped, false),
         };
-        script(&root.join(layout.starter()), "OpenNebula's");
+        script(&root.join(layout.entry_point()), "OpenNebula's");
         let hypervisors: &[&str] = if lxd { &["kvm", "lxd"] } else { &["kvm", "lxc"] };
         for hypervisor in hypervisors {
             for shared in layout.shared() {
-                if shared.always || version == "5.10" || version == "7.4" {
-                    script(&root.join(shared.below(hypervisor)), shared.file);
+                if shared.required || version == "5.10" || version == "7.4" {
+                    script(&root.join(shared.path_for(hypervisor)), shared.file);
                 }
             }
         }
@@ -602,14 +602,14 @@ mod tests {
     }
 
     #[test]
-    fn in_every_releases_layout_one_probe_tells_each_thing_and_what_is_installed_goes_without_a_trace() {
+    fn install_avoids_duplicate_probes_and_uninstall_restores_every_layout() {
         for version in ["5.8", "5.10", "5.12", "6.6", "6.10", "7.4"] {
             let remotes = tempfile::tempdir().unwrap();
             let root = remotes.path();
             let layout = release(root, version);
             let before = contents(root);
 
-            let found = look(root).unwrap();
+            let found = inspect(root).unwrap();
             assert_eq!(found.layout, layout, "{version}");
             let steps = plan(Path::new("/usr/bin/stead"), &found);
             let changed = install(root, &steps).unwrap();
@@ -618,29 +618,29 @@ mod tests {
             for change in &changed {
                 match change {
                     Change::Installed(path) => assert!(path.exists(), "{version}: {}", path.display()),
-                    Change::SetAside { from, to } => assert!(!from.exists() && to.exists()),
+                    Change::BackedUp { from, to } => assert!(!from.exists() && to.exists()),
                 }
             }
             let installed = contents(root);
             assert_eq!(install(root, &steps).unwrap(), Vec::new(), "a second install must change nothing");
             assert_eq!(contents(root), installed);
             // Both drivers run the same probes, and none of OpenNebula's replaced probes remain.
-            let probes = run(&root.join("im/lxd-probes.d"));
-            assert_eq!(probes, run(&root.join("im/incus-probes.d")), "{version}");
+            let probes = executables(&root.join("im/lxd-probes.d"));
+            assert_eq!(probes, executables(&root.join("im/incus-probes.d")), "{version}");
             let shared: Vec<&str> = found.sources.iter().map(|(s, _)| s.file).collect();
-            let ours: Vec<&String> = probes.iter().filter(|p| !shared.contains(&p.as_str())).collect();
-            assert_eq!(ours.len(), layout.own().len(), "{version}: {ours:?}");
-            for probe in ours {
+            let stead_probes: Vec<&String> = probes.iter().filter(|p| !shared.contains(&p.as_str())).collect();
+            assert_eq!(stead_probes.len(), layout.stead_probes().len(), "{version}: {stead_probes:?}");
+            for probe in stead_probes {
                 let text = fs::read_to_string(root.join("im/lxd-probes.d").join(probe)).unwrap();
-                assert!(text.contains(MARK), "{probe} was not installed by Stead");
+                assert!(text.contains(MARKER), "{probe} was not installed by Stead");
             }
             assert_eq!(probes.iter().any(|p| p.contains("nfs_automounted")), version == "7.4");
             for driver in ["lxd", "incus"] {
-                assert_eq!(run(&root.join(format!("im/{driver}.d"))).len(), 2, "{version}: the monitoring client must have two files");
+                assert_eq!(executables(&root.join(format!("im/{driver}.d"))).len(), 2, "{version}: the monitoring client must have two files");
                 assert!(root.join(format!("etc/im/{driver}-probes.d/pci.conf")).exists());
                 assert!(root.join(format!("etc/vmm/{driver}/lxdrc")).exists());
-                for wanted in layout.directories() {
-                    assert!(root.join(format!("im/{driver}-probes.d")).join(wanted).is_dir(), "{wanted}");
+                for directory in layout.directories() {
+                    assert!(root.join(format!("im/{driver}-probes.d")).join(directory).is_dir(), "{directory}");
                 }
             }
             // Upgrading OpenNebula reinstalls its own scripts.
@@ -661,30 +661,30 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_linked_is_an_error() {
+    fn missing_required_file_is_an_error() {
         let remotes = tempfile::tempdir().unwrap();
         let root = remotes.path();
-        assert!(look(root).unwrap_err().to_string().contains("is not an OpenNebula remotes directory"));
+        assert!(inspect(root).unwrap_err().to_string().contains("is not an OpenNebula remotes directory"));
         for version in ["5.8", "7.4"] {
             let remotes = tempfile::tempdir().unwrap();
             let root = remotes.path();
             let layout = release(root, version);
             for shared in layout.shared() {
                 // A copy in any one hypervisor's directory is sufficient.
-                fs::remove_file(root.join(shared.below("kvm"))).unwrap_or_default();
-                let other = root.join(shared.below("lxc"));
+                fs::remove_file(root.join(shared.path_for("kvm"))).unwrap_or_default();
+                let other = root.join(shared.path_for("lxc"));
                 assert_eq!(
-                    look(root).is_ok(),
-                    !shared.always || other.exists(),
+                    inspect(root).is_ok(),
+                    !shared.required || other.exists(),
                     "{version}: {}",
                     shared.file
                 );
                 fs::remove_file(other).unwrap_or_default();
-                match look(root) {
-                    Ok(_) => assert!(!shared.always, "{version}: {}", shared.file),
+                match inspect(root) {
+                    Ok(_) => assert!(!shared.required, "{version}: {}", shared.file),
                     Err(error) => assert!(error.to_string().contains(shared.file), "{error}"),
                 }
-                script(&root.join(shared.below("kvm")), shared.file);
+                script(&root.join(shared.path_for("kvm")), shared.file);
             }
         }
     }
@@ -712,10 +712,10 @@ mod tests {
                 LXDRC.split("\n\n").filter(|part| !part.contains("shutdown_timeout")).collect();
             script(&root.join("etc/vmm/lxd/lxdrc"), &old.join("\n\n"));
             if upgrade {
-                let found = look(root).unwrap();
+                let found = inspect(root).unwrap();
                 assert!(found.warnings.iter().any(|warning| warning.contains("pci.rb")), "{found:?}");
                 install(root, &plan(Path::new("/new"), &found)).unwrap();
-                assert_eq!(run(&beacon), ["date.sh"]);
+                assert_eq!(executables(&beacon), ["date.sh"]);
                 assert_eq!(fs::read_to_string(root.join("etc/vmm/lxd/lxdrc")).unwrap(), LXDRC);
                 assert!(!contents(root).iter().any(|(_, text)| text.contains("'/old'")));
             }
@@ -725,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn stubs_pass_on_what_they_get() {
+    fn stubs_forward_arguments() {
         insta::assert_snapshot!(stub(Path::new("/opt/it's/stead"), "deploy"), @r#"
         #!/bin/sh
         # Installed by stead one install.

@@ -189,8 +189,8 @@ impl Reader<'_> {
         &self,
         key: &str,
         value: Value,
-        least: u64,
-        most: u64,
+        min: u64,
+        max: u64,
         expected: &'static str,
     ) -> Result<T, LxdrcError> {
         let number = match &value {
@@ -198,7 +198,7 @@ impl Reader<'_> {
             Value::String(text) => text.parse().ok(),
             _ => None,
         };
-        let number = number.filter(|n| (least..=most).contains(n)).and_then(|n| T::try_from(n).ok());
+        let number = number.filter(|n| (min..=max).contains(n)).and_then(|n| T::try_from(n).ok());
         number.ok_or_else(|| self.error(key, &value, expected))
     }
 
@@ -230,7 +230,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn as_opennebula_writes_it() {
+    fn parses_opennebula_syntax() {
         let text = "# VNC\n:vnc:\n  :command: /bin/bash -l\n  :width: 1024\n  :height: 768\n  :timeout: 0\n  :colour: green\n\n:datastore_location: /srv/one//datastores\n:filesystem: xfs\n:countermeasures: off\n";
         let (rc, unknown) = parse("lxdrc", text).unwrap();
         assert_eq!(unknown, ["vnc.colour", "countermeasures"]);
@@ -249,16 +249,16 @@ mod tests {
 
     #[test]
     fn invalid_values_are_reported() {
-        let told = |text: &str| parse("lxdrc", text).unwrap_err().to_string();
-        insta::assert_snapshot!(told(":vnc:\n  :width: wide\n"), @r#"lxdrc: :vnc.width: is "wide", not pixels, 80 to 4096"#);
-        insta::assert_snapshot!(told(":datastore_location: ../x\n"), @r#"lxdrc: :datastore_location: is "../x", not an absolute path without .."#);
-        insta::assert_snapshot!(told(":filesystem: ntfs\n"), @r#"lxdrc: :filesystem: is "ntfs", not ext4, xfs or btrfs"#);
-        insta::assert_snapshot!(told("- a\n"), @r#"lxdrc: :: is ["a"], not a map of keys"#);
-        assert!(told(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
+        let error = |text: &str| parse("lxdrc", text).unwrap_err().to_string();
+        insta::assert_snapshot!(error(":vnc:\n  :width: wide\n"), @r#"lxdrc: :vnc.width: is "wide", not pixels, 80 to 4096"#);
+        insta::assert_snapshot!(error(":datastore_location: ../x\n"), @r#"lxdrc: :datastore_location: is "../x", not an absolute path without .."#);
+        insta::assert_snapshot!(error(":filesystem: ntfs\n"), @r#"lxdrc: :filesystem: is "ntfs", not ext4, xfs or btrfs"#);
+        insta::assert_snapshot!(error("- a\n"), @r#"lxdrc: :: is ["a"], not a map of keys"#);
+        assert!(error(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in "[:a-z\n \\[\\]{}0-9&*!-]{0,120}") { let _ = parse("lxdrc", &text); }
+        fn parser_never_panics(text in "[:a-z\n \\[\\]{}0-9&*!-]{0,120}") { let _ = parse("lxdrc", &text); }
     }
 }

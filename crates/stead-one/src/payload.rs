@@ -74,6 +74,6 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes: Vec<u8>) { let _ = decode(bytes); }
+        fn decoder_never_panics(bytes: Vec<u8>) { let _ = decode(bytes); }
     }
 }

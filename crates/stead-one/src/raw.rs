@@ -17,7 +17,7 @@ pub enum RawError {
         found: &'static str,
     },
     #[error("RAW sets {0:?} more than once")]
-    Twice(String),
+    DuplicateKey(String),
 }
 
 /// Parses the DATA attribute of a RAW section into instance settings.
@@ -34,7 +34,7 @@ pub fn parse(data: &str) -> Result<Config, RawError> {
             Value::Object(Map { .. }) => return Err(RawError::Value { key, found: "an object" }),
         };
         if config.contains_key(&key) {
-            return Err(RawError::Twice(key));
+            return Err(RawError::DuplicateKey(key));
         }
         config.insert(key, text);
     }
@@ -70,7 +70,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_manuals_example() {
+    fn parses_the_example_from_the_opennebula_manual() {
         let config = parse(r#""boot.autostart": "true", "limits.processes": "10000""#).unwrap();
         assert_eq!(
             config,
@@ -89,11 +89,11 @@ mod tests {
         assert!(matches!(parse(r#""a": "1"} , {"b": "2""#), Err(RawError::Json(_))));
         assert!(matches!(parse(r#""a": {"b": 1}"#), Err(RawError::Value { .. })));
         assert!(matches!(parse(r#""a": null"#), Err(RawError::Value { .. })));
-        assert!(matches!(parse(r#""a": "1", "a": "2""#), Err(RawError::Twice(_))));
+        assert!(matches!(parse(r#""a": "1", "a": "2""#), Err(RawError::DuplicateKey(_))));
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in ".{0,200}") { let _ = parse(&text); }
+        fn parser_never_panics(text in ".{0,200}") { let _ = parse(&text); }
     }
 }

@@ -7,21 +7,21 @@
 use std::{fmt::Display, io::Write};
 
 /// The marker line before a failure message.
-pub(crate) const FAILURE_BEGINS: &str = "ERROR MESSAGE --8<------";
+pub(crate) const ERROR_BEGIN_MARKER: &str = "ERROR MESSAGE --8<------";
 /// The marker line after a failure message.
-pub(crate) const FAILURE_ENDS: &str = "ERROR MESSAGE ------>8--";
+pub(crate) const ERROR_END_MARKER: &str = "ERROR MESSAGE ------>8--";
 /// Longer log lines are truncated.
 const MAX_LINE_CHARS: usize = 4000;
 
 /// A script's exit status. Exit code 42 is never used, because OpenNebula takes it to mean that the scripts are not
 /// installed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ScriptStatus {
     Success,
     Failure,
 }
 
-impl Ending {
+impl ScriptStatus {
     /// Returns the process exit code.
     pub fn code(self) -> u8 {
         match self {
@@ -33,7 +33,7 @@ impl Ending {
 
 pub struct Log<'a> {
     script: &'static str,
-    to: Box<dyn Write + 'a>,
+    writer: Box<dyn Write + 'a>,
 }
 
 impl std::fmt::Debug for Log<'_> {
@@ -44,8 +44,8 @@ impl std::fmt::Debug for Log<'_> {
 
 impl<'a> Log<'a> {
     /// Creates a log that prefixes each line with `script`. The writer is stderr, except in tests.
-    pub fn new(script: &'static str, to: impl Write + 'a) -> Self {
-        Self { script, to: Box::new(to) }
+    pub fn new(script: &'static str, writer: impl Write + 'a) -> Self {
+        Self { script, writer: Box::new(writer) }
     }
     pub fn info(&mut self, text: impl Display) {
         self.line("INFO", &text.to_string());
@@ -61,13 +61,13 @@ impl<'a> Log<'a> {
     pub fn failure(&mut self, error: &(dyn std::error::Error + 'static)) {
         let text = stead_os::chain(error);
         self.line("ERROR", &text);
-        let _ = writeln!(self.to, "{FAILURE_BEGINS}\n{}\n{FAILURE_ENDS}", one_line(&text));
-        let _ = self.to.flush();
+        let _ = writeln!(self.writer, "{ERROR_BEGIN_MARKER}\n{}\n{ERROR_END_MARKER}", one_line(&text));
+        let _ = self.writer.flush();
     }
 
     fn line(&mut self, level: &str, text: &str) {
         // Ignore write errors, since there is nowhere else to report them.
-        let _ = writeln!(self.to, "{level}: {}: {}", self.script, one_line(text));
+        let _ = writeln!(self.writer, "{level}: {}: {}", self.script, one_line(text));
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
     struct Outer(#[source] std::io::Error);
 
     #[test]
-    fn a_failure_is_said_in_both_forms() {
+    fn failure_is_written_in_both_forms() {
         let mut out = Vec::new();
         let mut log = Log::new("deploy", &mut out);
         log.info("begins");
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_42() {
-        assert_eq!([Ending::Success.code(), Ending::Failure.code()], [0, 1]);
+    fn exit_code_is_never_42() {
+        assert_eq!([ScriptStatus::Success.code(), ScriptStatus::Failure.code()], [0, 1]);
     }
 }

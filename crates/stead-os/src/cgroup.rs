@@ -90,13 +90,13 @@ pub fn hierarchies(mounts: &[Mount]) -> Vec<Hierarchy> {
 /// The child writes `0` to each `cgroup.procs` between fork and exec, so the program and its descendants are in the
 /// cgroups from the start.
 #[derive(Debug, Default)]
-pub struct Entrance {
+pub struct CgroupHandles {
     groups: Vec<File>,
     /// Whether to ignore cgroups that reject the process.
-    lenient: bool,
+    best_effort: bool,
 }
 
-impl Entrance {
+impl CgroupHandles {
     /// Opens the given cgroups. Fails if one does not exist or is not writable.
     pub fn open(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, PathError> {
         let open = |group: &Path| {
@@ -104,14 +104,14 @@ impl Entrance {
             File::options().write(true).open(&procs).at("open", &procs)
         };
         let groups = groups.into_iter().map(|g| open(g.as_ref())).collect::<Result<_, _>>()?;
-        Ok(Self { groups, lenient: false })
+        Ok(Self { groups, best_effort: false })
     }
 
     /// Like [`CgroupHandles::open`], but skips cgroups that cannot be opened or joined, such as an unconfigured v1
     /// controller.
-    pub fn where_possible(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
+    pub fn open_best_effort(groups: impl IntoIterator<Item = impl AsRef<Path>>) -> Self {
         let open = |group: &Path| File::options().write(true).open(group.join("cgroup.procs")).ok();
-        Self { groups: groups.into_iter().filter_map(|g| open(g.as_ref())).collect(), lenient: true }
+        Self { groups: groups.into_iter().filter_map(|g| open(g.as_ref())).collect(), best_effort: true }
     }
 
     /// Moves the calling process into the cgroups. This only writes to open descriptors, so it is safe between fork and
@@ -122,7 +122,7 @@ impl Entrance {
     pub fn enter(&self) -> rustix::io::Result<()> {
         for group in &self.groups {
             match rustix::io::write(group, b"0") {
-                Err(e) if !self.lenient => return Err(e),
+                Err(e) if !self.best_effort => return Err(e),
                 _ => {}
             }
         }
@@ -145,11 +145,11 @@ impl Entrance {
 ///
 /// The kernel may reject a controller that is bound to v1, or if the cgroup has processes. That does not affect the
 /// other controllers.
-pub fn hand_down(group: &Path, wanted: impl Fn(&str) -> bool) {
+pub fn enable_controllers(group: &Path, select: impl Fn(&str) -> bool) {
     let Ok(controllers) = fs::read_to_string(group.join("cgroup.controllers")) else { return };
     let control = group.join("cgroup.subtree_control");
     let enabled = fs::read_to_string(&control).unwrap_or_default();
-    for controller in controllers.split_whitespace().filter(|c| wanted(c)) {
+    for controller in controllers.split_whitespace().filter(|c| select(c)) {
         if !enabled.split_whitespace().any(|e| e == controller) {
             // Write them one at a time, because the kernel applies a line atomically.
             let _ = fs::write(&control, format!("+{controller}"));
@@ -158,15 +158,15 @@ pub fn hand_down(group: &Path, wanted: impl Fn(&str) -> bool) {
 }
 
 /// The leaf cgroup that [`move_processes_to_leaf`] uses. liblxc strips this name from cgroup paths.
-const FOR_PROCESSES: &str = "init.scope";
+const LEAF: &str = "init.scope";
 
 /// Moves the processes of a v2 cgroup into a child cgroup. A cgroup that has processes cannot enable controllers for
 /// its children.
 ///
 /// # Errors
 /// Fails if the child cannot be created or the calling process cannot be moved.
-pub fn vacate(group: &Path) -> Result<(), PathError> {
-    let child = group.join(FOR_PROCESSES);
+pub fn move_processes_to_leaf(group: &Path) -> Result<(), PathError> {
+    let child = group.join(LEAF);
     fs::create_dir_all(&child).at("create cgroup", &child)?;
     let procs = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
     for pid in procs.split_whitespace().filter(|pid| *pid != "0") {
@@ -185,14 +185,14 @@ pub fn vacate(group: &Path) -> Result<(), PathError> {
 /// relative to the hierarchy's root, and is empty on a host or inside a cgroup namespace.
 ///
 /// This matters for privileged containers, to which runtimes such as containerd expose the host's entire hierarchy.
-pub fn own(first_process: &str) -> PathBuf {
-    let path = first_process.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
+pub fn container_root(init_cgroups: &str) -> PathBuf {
+    let path = init_cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let path = Path::new(path);
     if path.components().any(|part| !matches!(part, Component::Normal(_))) {
         return PathBuf::new();
     }
     // PID 1 may have moved itself into the leaf cgroup, as systemd does.
-    let own = if path.ends_with(FOR_PROCESSES) { path.parent().unwrap_or(path) } else { path };
+    let own = if path.ends_with(LEAF) { path.parent().unwrap_or(path) } else { path };
     own.to_owned()
 }
 
@@ -208,11 +208,11 @@ pub fn memory_limit_files(groups: &str, mounts: &[Mount]) -> Vec<PathBuf> {
             _ if controllers.split(',').any(|c| c == "memory") => ("cgroup", "memory.limit_in_bytes"),
             _ => continue,
         };
-        let shows_it = |mount: &&Mount| {
+        let has_memory_controller = |mount: &&Mount| {
             mount.filesystem == filesystem
                 && (controllers.is_empty() || mount.super_options.iter().any(|o| o == "memory"))
         };
-        for mount in mounts.iter().filter(shows_it) {
+        for mount in mounts.iter().filter(has_memory_controller) {
             // A runtime may mount only the container's cgroup while /proc still shows the host's path.
             let below = Path::new(group).strip_prefix(&mount.root).unwrap_or(Path::new(""));
             files.extend(below.ancestors().map(|group| mount.at.join(group).join(file)));
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_limited_by_the_own_group_and_those_above_it() {
+    fn memory_limits_include_ancestors() {
         let files = |groups: &str, mounts: &str| {
             let files = memory_limit_files(groups, &mountinfo::parse(mounts.as_bytes()));
             files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>()
@@ -350,16 +350,16 @@ mod tests {
         assert_eq!(raw(processes(&top)), [7, 8]);
         assert_eq!(raw(processes_below(&top)), [7, 8, 9]);
         assert!(subtree(&dir.path().join("none")).is_empty());
-        let error = Entrance::open([top.join("none")]).unwrap_err();
+        let error = CgroupHandles::open([top.join("none")]).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
-        let entrance = Entrance::where_possible([top.join("none"), top.clone()]);
+        let entrance = CgroupHandles::open_best_effort([top.join("none"), top.clone()]);
         assert_eq!((entrance.groups.len(), entrance.enter()), (1, Ok(())));
         assert_eq!(fs::read_to_string(top.join("cgroup.procs")).unwrap(), "0\n8\n");
     }
 
     #[test]
-    fn a_container_divides_its_own_group() {
-        let own = |text: &str| own(text).display().to_string();
+    fn container_root_comes_from_pid_1() {
+        let own = |text: &str| container_root(text).display().to_string();
         assert_eq!(own("1:name=systemd:/x\n0::/init.scope\n"), "");
         assert_eq!(own("0::/\n"), "");
         assert_eq!(own("0::/../../a\n"), "");
@@ -370,15 +370,15 @@ mod tests {
     }
 
     #[test]
-    fn controllers_are_handed_down_one_by_one() {
+    fn controllers_are_enabled_one_at_a_time() {
         let dir = tempfile::tempdir().unwrap();
         let control = dir.path().join("cgroup.subtree_control");
         // cgroup v1 has none of these files.
-        hand_down(dir.path(), |_| true);
+        enable_controllers(dir.path(), |_| true);
         assert!(!control.exists());
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory pids\n").unwrap();
         fs::write(&control, "cpu\n").unwrap();
-        hand_down(dir.path(), |c| c != "pids");
+        enable_controllers(dir.path(), |c| c != "pids");
         assert_eq!(fs::read_to_string(&control).unwrap(), "+memory");
     }
 }

@@ -55,7 +55,7 @@ const SHOWN_CHARS: usize = 2000;
 /// Maximum length of the command line in an error. Some programs take a hundred arguments.
 const SHOWN_LINE_CHARS: usize = 200;
 /// How long to wait for a killed program to exit. It takes longer only if it is stuck in the kernel.
-const KILL_PATIENCE: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from running a program.
 #[derive(Debug, thiserror::Error)]
@@ -76,36 +76,36 @@ pub enum CommandError {
         source: io::Error,
     },
     /// The program exited with a failure status or was killed by a signal.
-    #[error("{command} failed ({status}){}", after_colon(said))]
+    #[error("{command} failed ({status}){}", after_colon(output))]
     Failed {
         /// The command line.
         command: String,
         /// Exit code or signal.
         status: String,
         /// The last lines of output.
-        said: String,
+        output: String,
     },
     /// The program exceeded its timeout and was killed.
-    #[error("{command} timed out after {} s and was killed{}", after.as_secs_f32(), after_colon(said))]
+    #[error("{command} timed out after {} s and was killed{}", after.as_secs_f32(), after_colon(output))]
     TimedOut {
         /// The command line.
         command: String,
         /// The timeout.
         after: Duration,
         /// The last lines of output.
-        said: String,
+        output: String,
     },
     /// The program exceeded its output limit and was killed.
     #[error("{command} printed more than {limit_bytes} bytes and was killed")]
-    TooMuch {
+    OutputTooLarge {
         /// The command line.
         command: String,
         limit_bytes: usize,
     },
 }
 
-fn after_colon(said: &str) -> String {
-    if said.is_empty() { String::new() } else { format!(": {said}") }
+fn after_colon(output: &str) -> String {
+    if output.is_empty() { String::new() } else { format!(": {output}") }
 }
 
 /// A command to run. Unlike [`Command`], it can be cloned, compared and shown in a plan.
@@ -266,7 +266,7 @@ impl Program {
         }
         if let Some(root) = root {
             let root =
-                CString::new(root.as_os_str().as_bytes()).map_err(|e| self.not_run("start", e.into()))?;
+                CString::new(root.as_os_str().as_bytes()).map_err(|e| self.io_error("start", e.into()))?;
             // SAFETY: only async-signal-safe calls are allowed between fork and exec. The closure makes two system
             // calls with C strings that were built before the fork; it does not allocate or lock.
             #[allow(unsafe_code)]
@@ -298,29 +298,29 @@ impl Program {
         // Use a new process group, so that killing the program also kills its children.
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         change(&mut command);
-        let mut child = command.spawn().map_err(|e| self.not_run("start", e))?;
-        let watched = Watch::of(&child, self.output_bytes)
-            .and_then(|mut watch| Ok((watch.until(&child, Instant::now() + self.timeout)?, watch)));
+        let mut child = command.spawn().map_err(|e| self.io_error("start", e))?;
+        let watched = Monitor::new(&child, self.output_bytes)
+            .and_then(|mut watch| Ok((watch.run_until(&child, Instant::now() + self.timeout)?, watch)));
         let (end, watch) = match watched {
             Ok(done) => done,
             Err(e) => {
                 kill(&mut child);
-                return Err(self.not_run("read the output of", e));
+                return Err(self.io_error("read the output of", e));
             }
         };
         match end {
-            End::Exited => {}
-            End::TooMuch => {
+            Outcome::Exited => {}
+            Outcome::OutputTooLarge => {
                 kill(&mut child);
-                return Err(CommandError::TooMuch { command: self.line(), limit_bytes: self.output_bytes });
+                return Err(CommandError::OutputTooLarge { command: self.line(), limit_bytes: self.output_bytes });
             }
-            End::Late => {
+            Outcome::TimedOut => {
                 kill(&mut child);
-                let said = said(&watch.stderr, &watch.stdout);
-                return Err(CommandError::TimedOut { command: self.line(), after: self.timeout, said });
+                let output = output_tail(&watch.stderr, &watch.stdout);
+                return Err(CommandError::TimedOut { command: self.line(), after: self.timeout, output });
             }
         }
-        let status = child.wait().map_err(|e| self.not_run("wait for", e))?;
+        let status = child.wait().map_err(|e| self.io_error("wait for", e))?;
         match status.code() {
             Some(code) if self.accepted.contains(&code) => {
                 Ok(Output { code, stdout: watch.stdout, stderr: watch.stderr })
@@ -331,7 +331,7 @@ impl Program {
 
     /// Builds the error for a failed run that the caller managed itself.
     pub fn failed(&self, status: impl fmt::Display, stderr: &[u8], stdout: &[u8]) -> CommandError {
-        CommandError::Failed { command: self.line(), status: status.to_string(), said: said(stderr, stdout) }
+        CommandError::Failed { command: self.line(), status: status.to_string(), output: output_tail(stderr, stdout) }
     }
 
     pub fn name(&self) -> String {
@@ -339,7 +339,7 @@ impl Program {
     }
 
     /// Builds the error for a program that could not be started or monitored.
-    pub fn not_run(&self, operation: &'static str, source: io::Error) -> CommandError {
+    pub fn io_error(&self, operation: &'static str, source: io::Error) -> CommandError {
         CommandError::Io { operation, program: self.name(), source }
     }
 }
@@ -351,7 +351,7 @@ pub fn find(name: impl AsRef<OsStr>) -> Option<PathBuf> {
 
 /// Like [`find`], but searches this process's `PATH` first. Use it for programs of which users install a newer version
 /// than the system's.
-pub fn find_own(name: impl AsRef<OsStr>) -> Option<PathBuf> {
+pub fn find_preferring_user_path(name: impl AsRef<OsStr>) -> Option<PathBuf> {
     let own = std::env::var_os("PATH").unwrap_or_default();
     let mut dirs = std::env::split_paths(&own).filter(|dir| dir.is_absolute());
     dirs.find_map(|dir| find(dir.join(name.as_ref()))).or_else(|| find(name))
@@ -375,7 +375,7 @@ fn find_in(root: Option<&Path>, name: &OsStr) -> Option<PathBuf> {
 }
 
 /// Returns the last lines of stderr, or of stdout if stderr is empty.
-pub fn said(stderr: &[u8], stdout: &[u8]) -> String {
+pub fn output_tail(stderr: &[u8], stdout: &[u8]) -> String {
     let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     let text = Some(text(stderr)).filter(|t| !t.is_empty()).unwrap_or_else(|| text(stdout));
     let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|l| !l.is_empty()).collect();
@@ -389,37 +389,37 @@ fn kill(child: &mut Child) {
     let pid = Pid::from_child(child);
     let _ = kill_process_group(pid, Signal::KILL);
     let _ = child.kill();
-    let deadline = Instant::now() + KILL_PATIENCE;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     if let Ok(pidfd) = pidfd_open(pid, PidfdFlags::empty()) {
         let mut fds = [PollFd::new(&pidfd, PollFlags::IN)];
-        while matches!(poll(&mut fds, Some(&until(deadline))), Err(Errno::INTR)) {}
+        while matches!(poll(&mut fds, Some(&time_until(deadline))), Err(Errno::INTR)) {}
     }
     // A program that is stuck in the kernel is left to become a zombie.
     let _ = child.try_wait();
 }
 
-fn until(deadline: Instant) -> Timespec {
+fn time_until(deadline: Instant) -> Timespec {
     let left = deadline.saturating_duration_since(Instant::now());
     Timespec { tv_sec: left.as_secs().try_into().unwrap_or(i64::MAX), tv_nsec: left.subsec_nanos().into() }
 }
 
 /// Why monitoring a program stopped.
-enum End {
+enum Outcome {
     Exited,
-    Late,
-    TooMuch,
+    TimedOut,
+    OutputTooLarge,
 }
 
 /// Collects the output of a running program.
-struct Watch {
+struct Monitor {
     pidfd: rustix::fd::OwnedFd,
     stdout: Vec<u8>,
     stderr: Vec<u8>,
     limit_bytes: usize,
 }
 
-impl Watch {
-    fn of(child: &Child, limit_bytes: usize) -> io::Result<Self> {
+impl Monitor {
+    fn new(child: &Child, limit_bytes: usize) -> io::Result<Self> {
         for pipe in pipes(child).into_iter().flatten() {
             fcntl_setfl(pipe, fcntl_getfl(pipe)? | OFlags::NONBLOCK)?;
         }
@@ -429,13 +429,13 @@ impl Watch {
 
     /// Reads output until the program exits or exceeds a limit. Uses poll(2), because the caller may be in a namespace
     /// where it cannot create threads.
-    fn until(&mut self, child: &Child, deadline: Instant) -> io::Result<End> {
+    fn run_until(&mut self, child: &Child, deadline: Instant) -> io::Result<Outcome> {
         let [mut stdout, mut stderr] = pipes(child);
         loop {
             let (exited, timed_out) = {
                 let mut fds = vec![PollFd::new(&self.pidfd, PollFlags::IN)];
                 fds.extend(stdout.iter().chain(&stderr).map(|pipe| PollFd::new(pipe, PollFlags::IN)));
-                match poll(&mut fds, Some(&until(deadline))) {
+                match poll(&mut fds, Some(&time_until(deadline))) {
                     Err(Errno::INTR) => continue,
                     Err(e) => return Err(e.into()),
                     // Check for exit before reading, so that the pipes then hold all remaining output.
@@ -445,17 +445,17 @@ impl Watch {
             // Read one byte past the limit to detect that it was exceeded.
             read_available(&mut stdout, &mut self.stdout, self.limit_bytes.saturating_add(1))?;
             if self.stdout.len() > self.limit_bytes {
-                return Ok(End::TooMuch);
+                return Ok(Outcome::OutputTooLarge);
             }
             // Keep only the end of stderr.
             read_available(&mut stderr, &mut self.stderr, usize::MAX)?;
             let excess = self.stderr.len().saturating_sub(STDERR_BYTES);
             self.stderr.drain(..excess);
             if exited {
-                return Ok(End::Exited);
+                return Ok(Outcome::Exited);
             }
             if timed_out || Instant::now() >= deadline {
-                return Ok(End::Late);
+                return Ok(Outcome::TimedOut);
             }
         }
     }
@@ -476,8 +476,8 @@ fn read_available(pipe: &mut Option<BorrowedFd<'_>>, into: &mut Vec<u8>, most: u
         && into.len() < most
         && round < PIPE_BYTES
     {
-        let room = (most - into.len()).min(buffer.len());
-        match rustix::io::read(*fd, &mut buffer[..room]) {
+        let capacity = (most - into.len()).min(buffer.len());
+        match rustix::io::read(*fd, &mut buffer[..capacity]) {
             Ok(0) => *pipe = None,
             Ok(n) => {
                 into.extend_from_slice(&buffer[..n]);
@@ -529,8 +529,8 @@ mod tests {
         let error = sh("kill -9 $$").run().unwrap_err().to_string();
         assert!(error.ends_with("failed (signal: 9 (SIGKILL))"), "{error}");
         let long = sh("i=0; while [ $i -lt 40 ]; do echo line $i >&2; i=$((i+1)); done; exit 1");
-        let Err(CommandError::Failed { said, .. }) = long.run() else { panic!() };
-        assert!(said.starts_with("line 28\n") && said.ends_with("line 39"), "{said}");
+        let Err(CommandError::Failed { output, .. }) = long.run() else { panic!() };
+        assert!(output.starts_with("line 28\n") && output.ends_with("line 39"), "{output}");
         let many = Program::new("x").args(["äöü"; 100]).line();
         assert!(many.starts_with("x äöü äöü") && many.ends_with('…'), "{many}");
         assert_eq!(many.chars().count(), SHOWN_LINE_CHARS + 1);
@@ -547,7 +547,7 @@ mod tests {
         assert!(matches!(Program::new("/etc/passwd").run(), Err(CommandError::Missing { .. })));
         assert!(find("sh").is_some_and(|p| p.ends_with("sh")) && find("/no/sh").is_none());
         assert!(
-            find_own("sh").is_some_and(|p| p.ends_with("sh")) && find_own("stead-no-such-program").is_none()
+            find_preferring_user_path("sh").is_some_and(|p| p.ends_with("sh")) && find_preferring_user_path("stead-no-such-program").is_none()
         );
         let error = sh("true").directory("/no/such/directory").run().unwrap_err();
         assert!(matches!(error, CommandError::Io { operation: "start", .. }), "{error:?}");
@@ -568,33 +568,33 @@ mod tests {
 
     /// Runs a script that never exits and returns the timeout and the error. Retries with a longer timeout if a busy
     /// host killed the script before it printed anything.
-    fn killed_after_a_word(script: &str) -> (f64, CommandError) {
+    fn time_out_after_output(script: &str) -> (f64, CommandError) {
         let run = |seconds| sh(script).timeout(Duration::from_secs_f64(seconds)).run().unwrap_err();
         [0.5, 4.5, 60.5]
             .into_iter()
             .map(|seconds| (seconds, run(seconds)))
-            .find(|(_, error)| !matches!(error, CommandError::TimedOut { said, .. } if said.is_empty()))
+            .find(|(_, error)| !matches!(error, CommandError::TimedOut { output, .. } if output.is_empty()))
             .expect("the script prints before the longest timeout")
     }
 
     #[test]
-    fn output_is_bounded_and_whole() {
+    fn output_is_complete_up_to_the_limit() {
         let out = sh("head -c 300000 /dev/zero; head -c 300000 /dev/zero >&2").run().unwrap();
         assert_eq!((out.stdout.len(), out.stderr.len()), (300_000, STDERR_BYTES));
         assert_eq!(sh("printf 12345").output_limit(5).run().unwrap().stdout, b"12345");
         let error = sh("yes").output_limit(5).run().unwrap_err();
-        assert!(matches!(error, CommandError::TooMuch { limit_bytes: 5, .. }), "{error:?}");
+        assert!(matches!(error, CommandError::OutputTooLarge { limit_bytes: 5, .. }), "{error:?}");
         // This would never return without the bound on each read.
-        let (_, error) = killed_after_a_word("yes >&2");
-        assert!(matches!(&error, CommandError::TimedOut { said, .. } if said.ends_with("y\ny")), "{error:?}");
+        let (_, error) = time_out_after_output("yes >&2");
+        assert!(matches!(&error, CommandError::TimedOut { output, .. } if output.ends_with("y\ny")), "{error:?}");
     }
 
     #[test]
-    fn a_late_program_is_killed_with_its_children() {
+    fn timeout_kills_the_program_and_its_children() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
         let script = format!("sleep 1000 & echo $! >{}; echo waiting >&2; wait", file.display());
-        let (seconds, error) = killed_after_a_word(&script);
+        let (seconds, error) = time_out_after_output(&script);
         let expected = format!("timed out after {seconds} s and was killed: waiting");
         assert!(error.to_string().ends_with(&expected), "{error}");
         let pid = std::fs::read_to_string(file).unwrap();
@@ -616,7 +616,7 @@ mod tests {
     }
 
     #[test]
-    fn the_child_can_be_prepared() {
+    fn run_with_adjusts_the_command() {
         let out = sh("echo $0 $1").run_with(|c| {
             c.args(["zero", "one"]);
         });

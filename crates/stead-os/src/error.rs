@@ -92,13 +92,13 @@ mod tests {
     }
 
     #[test]
-    fn causes_follow_and_nothing_is_said_twice() {
-        let why = "No such file or directory (os error 2)";
+    fn causes_are_appended_without_repetition() {
+        let reason = "No such file or directory (os error 2)";
         assert_eq!(inner().kind(), io::ErrorKind::NotFound);
-        assert_eq!(chain(&inner()), format!("cannot read /a: {why}"));
-        assert_eq!(chain(&Outer::Start(inner())), format!("cannot start node n1: cannot read /a: {why}"));
-        assert_eq!(chain(&Outer::Through(inner())), format!("cannot read /a: {why}"));
-        assert_eq!(chain(&Outer::Quoting(inner())), format!("twice: cannot read /a: {why}"));
+        assert_eq!(chain(&inner()), format!("cannot read /a: {reason}"));
+        assert_eq!(chain(&Outer::Start(inner())), format!("cannot start node n1: cannot read /a: {reason}"));
+        assert_eq!(chain(&Outer::Through(inner())), format!("cannot read /a: {reason}"));
+        assert_eq!(chain(&Outer::Quoting(inner())), format!("twice: cannot read /a: {reason}"));
         assert_eq!(Chain(&inner()).to_string(), chain(&inner()));
     }
 }

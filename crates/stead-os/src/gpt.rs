@@ -15,7 +15,7 @@ const HEADER: usize = 92;
 /// Number of sectors in the partition entry array.
 const ENTRY_SECTORS: u64 = (ENTRIES * ENTRY) as u64 / SECTOR;
 /// Size of the primary GPT (header and entries), which starts at LBA 1.
-pub const COPY_BYTES: usize = (1 + ENTRY_SECTORS as usize) * SECTOR as usize;
+pub const PRIMARY_BYTES: usize = (1 + ENTRY_SECTORS as usize) * SECTOR as usize;
 /// Maximum length of a partition name, in UTF-16 code units.
 const NAME: usize = 36;
 
@@ -36,11 +36,11 @@ impl Guid {
 
     /// Builds a version 8 (custom) UUID from random or hashed bytes; see RFC 9562.
     pub fn from_random(bytes: [u8; 16]) -> Self {
-        let mut own = bytes;
+        let mut guid = bytes;
         // The version is in the top bits of the third field, which is little-endian on disk.
-        own[7] = own[7] & 0x0f | 0x80;
-        own[8] = own[8] & 0x3f | 0x80;
-        Self(own)
+        guid[7] = guid[7] & 0x0f | 0x80;
+        guid[8] = guid[8] & 0x3f | 0x80;
+        Self(guid)
     }
 }
 
@@ -79,10 +79,10 @@ pub enum GptError {
     Missing,
     /// A checksum does not match, or the table is truncated.
     #[error("the GUID partition table is corrupt")]
-    Damaged,
+    Corrupt,
     /// The header or the entry array has a non-standard size or position.
     #[error("the GUID partition table has an unsupported layout")]
-    Unusual,
+    Unsupported,
 }
 
 impl Table {
@@ -97,20 +97,20 @@ impl Table {
             || number(header, 84, 4) != ENTRY as u64
             || number(header, 72, 8) != 2
         {
-            return Err(GptError::Unusual);
+            return Err(GptError::Unsupported);
         }
         let mut blank = header.to_vec();
         blank[16..20].fill(0);
-        let entries = copy.get(SECTOR as usize..COPY_BYTES).ok_or(GptError::Damaged)?;
+        let entries = copy.get(SECTOR as usize..PRIMARY_BYTES).ok_or(GptError::Corrupt)?;
         if u64::from(crc32(&blank)) != number(header, 16, 4)
             || u64::from(crc32(entries)) != number(header, 88, 4)
         {
-            return Err(GptError::Damaged);
+            return Err(GptError::Corrupt);
         }
         let partitions = (1..).zip(entries.chunks_exact(ENTRY)).filter(|(_, e)| e[..16] != [0; 16]);
         Ok(Self {
             disk: guid(header, 56),
-            sectors: number(header, 32, 8).checked_add(1).ok_or(GptError::Damaged)?,
+            sectors: number(header, 32, 8).checked_add(1).ok_or(GptError::Corrupt)?,
             partitions: partitions.map(|(number, entry)| partition(number, entry)).collect(),
         })
     }
@@ -127,7 +127,7 @@ impl Table {
     }
 
     /// Serializes the primary GPT, which starts at LBA 1.
-    pub fn first_copy(&self) -> Vec<u8> {
+    pub fn primary(&self) -> Vec<u8> {
         let entries = self.entries();
         let mut copy = self.header(&entries, 1, self.sectors.saturating_sub(1), 2);
         copy.extend(entries);
@@ -135,7 +135,7 @@ impl Table {
     }
 
     /// Serializes the backup GPT at the end of the disk. Also returns its starting LBA.
-    pub fn second_copy(&self) -> (u64, Vec<u8>) {
+    pub fn backup(&self) -> (u64, Vec<u8>) {
         let mut copy = self.entries();
         let at = self.last_usable() + 1;
         let header = self.header(&copy, self.sectors.saturating_sub(1), 1, at);
@@ -144,7 +144,7 @@ impl Table {
     }
 
     /// Returns the protective MBR: a single partition that covers the disk. Write it at offset 446 of the first sector.
-    pub fn protective(&self) -> [u8; 66] {
+    pub fn protective_mbr(&self) -> [u8; 66] {
         let mut table = [0; 66];
         let sectors = u32::try_from(self.sectors.saturating_sub(1)).unwrap_or(u32::MAX);
         // Not bootable, type 0xEE, from head 0 sector 2 to the maximum CHS address.
@@ -173,15 +173,15 @@ impl Table {
     }
 
     /// Serializes a header, padded to one sector.
-    fn header(&self, entries: &[u8], own: u64, other: u64, entries_at: u64) -> Vec<u8> {
+    fn header(&self, entries: &[u8], my_lba: u64, alternate_lba: u64, entries_at: u64) -> Vec<u8> {
         let mut header = vec![0; SECTOR as usize];
         let mut put = |at: usize, bytes: &[u8]| header[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, b"EFI PART");
         // Revision 1.0.
         put(8, &[0, 0, 1, 0]);
         put(12, &(HEADER as u32).to_le_bytes());
-        put(24, &own.to_le_bytes());
-        put(32, &other.to_le_bytes());
+        put(24, &my_lba.to_le_bytes());
+        put(32, &alternate_lba.to_le_bytes());
         put(40, &(2 + ENTRY_SECTORS).to_le_bytes());
         put(48, &self.last_usable().to_le_bytes());
         put(56, &self.disk.0);
@@ -243,44 +243,44 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_is_the_usual_one() {
+    fn crc32_matches_the_check_value() {
         assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
     }
 
     #[test]
-    fn a_table_is_read_as_it_was_written() {
+    fn round_trips() {
         let table = table(100_000);
-        let copy = table.first_copy();
-        assert_eq!(copy.len(), COPY_BYTES);
+        let copy = table.primary();
+        assert_eq!(copy.len(), PRIMARY_BYTES);
         assert_eq!(Table::parse(&copy).as_ref(), Ok(&table));
         assert_eq!((table.free_from(), table.last_usable()), (8192, 99_966));
-        let (at, second) = table.second_copy();
+        let (at, second) = table.backup();
         assert_eq!((at, at + second.len() as u64 / SECTOR), (99_967, 100_000));
         // The primary and the backup have the same entries.
         assert_eq!(second[..ENTRIES * ENTRY], copy[SECTOR as usize..]);
     }
 
     #[test]
-    fn damage_is_seen() {
-        let copy = table(100_000).first_copy();
-        for at in [9, 40, 60, 600, COPY_BYTES - 1] {
+    fn corruption_is_detected() {
+        let copy = table(100_000).primary();
+        for at in [9, 40, 60, 600, PRIMARY_BYTES - 1] {
             let mut damaged = copy.clone();
             damaged[at] ^= 1;
-            assert_eq!(Table::parse(&damaged), Err(GptError::Damaged), "byte {at}");
+            assert_eq!(Table::parse(&damaged), Err(GptError::Corrupt), "byte {at}");
         }
-        assert_eq!(Table::parse(&[0; COPY_BYTES]), Err(GptError::Missing));
-        assert_eq!(Table::parse(&copy[..600]), Err(GptError::Damaged));
+        assert_eq!(Table::parse(&[0; PRIMARY_BYTES]), Err(GptError::Missing));
+        assert_eq!(Table::parse(&copy[..600]), Err(GptError::Corrupt));
     }
 
     #[test]
-    fn identifiers_say_that_they_are_made_up() {
+    fn guids_have_version_8() {
         let Guid(bytes) = Guid::from_random([0xff; 16]);
         assert_eq!((bytes[7], bytes[8]), (0x8f, 0xbf));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes in proptest::collection::vec(any::<u8>(), 0..600), head: bool) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..600), head: bool) {
             let mut copy = bytes;
             if head && copy.len() > 8 {
                 copy[..8].copy_from_slice(b"EFI PART");

@@ -58,7 +58,7 @@ pub fn read() -> Result<Vec<Mount>, PathError> {
 
 /// Returns the mount that contains `path`: the most recent one on the longest matching mount point. Symlinks are not
 /// resolved.
-pub fn holding<'m>(mounts: &'m [Mount], path: &Path) -> Option<&'m Mount> {
+pub fn containing<'m>(mounts: &'m [Mount], path: &Path) -> Option<&'m Mount> {
     mounts.iter().filter(|m| path.starts_with(&m.at)).max_by_key(|m| m.at.components().count())
 }
 
@@ -164,7 +164,7 @@ mod tests {
             b"1 0 8:1 / / rw - ext4 /dev/a rw\n2 1 8:2 / /var/lib rw - ext4 /dev/b rw\n\
             3 2 8:3 / /var/lib rw - ext4 /dev/c rw\n4 1 8:4 / /var/libre rw - ext4 /dev/d rw\n",
         );
-        let on = |path: &str| holding(&mounts, Path::new(path)).map(|m| m.id);
+        let on = |path: &str| containing(&mounts, Path::new(path)).map(|m| m.id);
         assert_eq!(
             [on("/var/lib/x"), on("/var"), on("/var/libre"), on("x")],
             [Some(3), Some(1), Some(4), None]
@@ -182,12 +182,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             prop_assert!(parse(&bytes).len() <= bytes.split(|b| *b == b'\n').count());
         }
 
         #[test]
-        fn what_the_kernel_escapes_is_read_back(
+        fn escaped_fields_round_trip(
             at in proptest::collection::vec(any::<u8>(), 0..40),
             source in proptest::collection::vec(any::<u8>(), 0..40),
             optional in proptest::collection::vec("(shared|master|propagate_from):[0-9]{1,3}", 0..4),

@@ -18,24 +18,24 @@ pub const UMASK: u32 = 0o022;
 const NOFILE: Rlimit = Rlimit { current: Some(1024), maximum: Some(1 << 20) };
 /// All other resource limits. `None` means unlimited. Engines pass these on to instances, which cgroups limit instead.
 const LIMITS: [(Resource, Rlimit); 13] = [
-    (Resource::Cpu, FREE),
-    (Resource::Fsize, FREE),
-    (Resource::Data, FREE),
+    (Resource::Cpu, UNLIMITED),
+    (Resource::Fsize, UNLIMITED),
+    (Resource::Data, UNLIMITED),
     (Resource::Stack, Rlimit { current: Some(8 << 20), maximum: None }),
     // Disable core dumps unless a service raises the limit.
     (Resource::Core, Rlimit { current: Some(0), maximum: None }),
-    (Resource::Rss, FREE),
-    (Resource::Nproc, FREE),
-    (Resource::Memlock, FREE),
-    (Resource::As, FREE),
-    (Resource::Locks, FREE),
-    (Resource::Sigpending, FREE),
+    (Resource::Rss, UNLIMITED),
+    (Resource::Nproc, UNLIMITED),
+    (Resource::Memlock, UNLIMITED),
+    (Resource::As, UNLIMITED),
+    (Resource::Locks, UNLIMITED),
+    (Resource::Sigpending, UNLIMITED),
     (Resource::Msgqueue, Rlimit { current: Some(819_200), maximum: Some(819_200) }),
-    (Resource::Rttime, FREE),
+    (Resource::Rttime, UNLIMITED),
 ];
-const FREE: Rlimit = Rlimit { current: None, maximum: None };
+const UNLIMITED: Rlimit = Rlimit { current: None, maximum: None };
 /// Allows neither real-time priority nor negative niceness.
-const NONE: Rlimit = Rlimit { current: Some(0), maximum: Some(0) };
+const ZERO: Rlimit = Rlimit { current: Some(0), maximum: Some(0) };
 
 /// Resets only the umask, for commands that should otherwise keep the user's process state.
 pub fn set_umask() {
@@ -43,7 +43,7 @@ pub fn set_umask() {
 }
 
 /// Raises the soft limit on open files to the hard limit.
-pub fn allow_files() {
+pub fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
@@ -71,14 +71,14 @@ pub unsafe fn extend_path() {
 ///
 /// Call this before starting any thread, because some settings are per thread. Settings that require privileges or that
 /// the kernel lacks are skipped.
-pub fn become_known() {
+pub fn reset() {
     set_umask();
-    for (resource, wanted) in LIMITS.into_iter().chain([
+    for (resource, limit_value) in LIMITS.into_iter().chain([
         (Resource::Nofile, NOFILE),
-        (Resource::Nice, NONE),
-        (Resource::Rtprio, NONE),
+        (Resource::Nice, ZERO),
+        (Resource::Rtprio, ZERO),
     ]) {
-        if setrlimit(resource, wanted).is_err() {
+        if setrlimit(resource, limit_value).is_err() {
             // Raising a hard limit requires CAP_SYS_RESOURCE, which root in a container may lack.
             let hard = getrlimit(resource).maximum;
             let within = |limit: Option<u64>| match (limit, hard) {
@@ -87,29 +87,29 @@ pub fn become_known() {
             };
             let _ = setrlimit(
                 resource,
-                Rlimit { current: within(wanted.current), maximum: within(wanted.maximum) },
+                Rlimit { current: within(limit_value.current), maximum: within(limit_value.maximum) },
             );
         }
     }
-    signals();
+    reset_signals();
     let _ = setpriority_process(None, 0);
     let _ = std::fs::write("/proc/self/oom_score_adj", "0");
     // The kernel ignores CPUs that do not exist.
     let mut all = CpuSet::new();
     (0..CpuSet::MAX_CPU).for_each(|cpu| all.set(cpu));
     let _ = sched_setaffinity(None, &all);
-    scheduling();
+    reset_scheduling();
     if geteuid().is_root() {
         let _ = set_thread_groups(&[]);
         let _ = set_thread_res_gid(Gid::ROOT, Gid::ROOT, Gid::ROOT);
         let _ = rustix::thread::set_capabilities_secure_bits(rustix::thread::CapabilitiesSecureBits::empty());
         let _ = rustix::thread::clear_ambient_capability_set();
-        keyring();
+        new_session_keyring();
     }
 }
 
 /// Restores the default action of every signal and unblocks all signals.
-fn signals() {
+fn reset_signals() {
     for signal in 1..=libc::SIGRTMAX() {
         if signal == libc::SIGKILL || signal == libc::SIGSTOP || signal == libc::SIGPIPE {
             // The standard library ignores SIGPIPE, and restores the default in child processes.
@@ -128,21 +128,21 @@ fn signals() {
 }
 
 /// Blocks SIGTERM, SIGHUP and SIGINT. The mask is inherited across exec. Safe to call between fork and exec.
-pub fn block_ends() {
+pub fn block_termination_signals() {
     // SAFETY: sigemptyset initializes the set before it is used, and all calls are async-signal-safe
     // (signal-safety(7)).
     unsafe {
-        let mut ends = std::mem::zeroed();
-        libc::sigemptyset(&raw mut ends);
+        let mut signals = std::mem::zeroed();
+        libc::sigemptyset(&raw mut signals);
         for signal in [libc::SIGTERM, libc::SIGHUP, libc::SIGINT] {
-            libc::sigaddset(&raw mut ends, signal);
+            libc::sigaddset(&raw mut signals, signal);
         }
-        libc::sigprocmask(libc::SIG_BLOCK, &raw const ends, std::ptr::null_mut());
+        libc::sigprocmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut());
     }
 }
 
 /// Resets the CPU scheduling policy, I/O priority, NUMA policy, transparent huge page setting and personality.
-fn scheduling() {
+fn reset_scheduling() {
     const IOPRIO_WHO_PROCESS: libc::c_long = 1;
     let ordinary = libc::sched_param { sched_priority: 0 };
     // SAFETY: each call takes integers or a pointer to a value that outlives it, and none writes to this process's
@@ -162,7 +162,7 @@ fn scheduling() {
 }
 
 /// Joins a new session keyring, which drops access to the keys of the caller's session.
-fn keyring() {
+fn new_session_keyring() {
     const KEYCTL_JOIN_SESSION_KEYRING: libc::c_long = 1;
     // SAFETY: with a null name, the call reads no memory and creates an anonymous keyring.
     unsafe { libc::syscall(libc::SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, 0 as libc::c_long) };

@@ -20,7 +20,7 @@ const TAG_BYTES: usize = 4;
 
 /// A classic BPF instruction (`struct sock_filter`), as printed by `tcpdump -ddd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FilterStep {
+pub struct BpfInstruction {
     /// The opcode.
     pub code: u16,
     /// Number of instructions to skip if the condition is true.
@@ -74,7 +74,7 @@ impl PacketSocket {
     ///
     /// # Errors
     /// Fails if the interface does not exist, the filter is invalid, or the caller lacks CAP_NET_RAW.
-    pub fn open(link: u32, filter: &[FilterStep]) -> io::Result<Self> {
+    pub fn open(link: u32, filter: &[BpfInstruction]) -> io::Result<Self> {
         // Use protocol 0, so that no frame arrives before the filter is attached.
         // SAFETY: the call takes only integers.
         let fd = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, 0) };
@@ -88,7 +88,7 @@ impl PacketSocket {
         // This is not permitted in a user namespace, where the default size applies.
         let _ = socket.set(libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &QUEUE_BYTES);
         if !filter.is_empty() {
-            let step = |s: &FilterStep| libc::sock_filter { code: s.code, jt: s.jt, jf: s.jf, k: s.k };
+            let step = |s: &BpfInstruction| libc::sock_filter { code: s.code, jt: s.jt, jf: s.jf, k: s.k };
             let mut steps: Vec<libc::sock_filter> = filter.iter().map(step).collect();
             let length = u16::try_from(steps.len()).map_err(|_| io::Error::from(Errno::INVAL))?;
             // The kernel copies the instructions during the call.
@@ -125,8 +125,8 @@ impl PacketSocket {
     pub fn receive<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Packet<'b>> {
         assert!(buffer.len() > ADDRESSES_BYTES + TAG_BYTES, "a buffer of {} bytes is too small for a frame", buffer.len());
         // Reserve space to reinsert a VLAN tag that the kernel stripped.
-        let room = &mut buffer[TAG_BYTES..];
-        let mut into = libc::iovec { iov_base: room.as_mut_ptr().cast(), iov_len: room.len() };
+        let data = &mut buffer[TAG_BYTES..];
+        let mut into = libc::iovec { iov_base: data.as_mut_ptr().cast(), iov_len: data.len() };
         // Use `u64` to align the control messages.
         let mut control = [0_u64; 32];
         // SAFETY: both structs contain only integers and pointers, so all zeros is a valid value.
@@ -141,7 +141,7 @@ impl PacketSocket {
         // SAFETY: every buffer that `message` points to outlives the call and has the stated size.
         let length = unsafe { libc::recvmsg(self.0.as_raw_fd(), &raw mut message, libc::MSG_TRUNC) };
         let Ok(length) = usize::try_from(length) else { return Err(io::Error::last_os_error()) };
-        let (auxdata, at) = notes(&message);
+        let (auxdata, at) = read_control_messages(&message);
         let taken = length.min(buffer.len() - TAG_BYTES);
         let (bytes, length) = if auxdata.status & HAS_TAG != 0 && taken >= ADDRESSES_BYTES {
             buffer.copy_within(TAG_BYTES..TAG_BYTES + ADDRESSES_BYTES, 0);
@@ -170,15 +170,15 @@ impl AsFd for PacketSocket {
 }
 
 /// Reads the VLAN tag and the timestamp from a frame's control messages.
-fn notes(message: &libc::msghdr) -> (Auxdata, Duration) {
+fn read_control_messages(message: &libc::msghdr) -> (Auxdata, Duration) {
     let (mut auxdata, mut at) = (Auxdata::default(), Duration::ZERO);
     // SAFETY: the kernel filled in the message, so each header is complete and its data has the type that the header
     // specifies. The data may be unaligned, so it is read with `read_unaligned`.
     unsafe {
         let mut header = libc::CMSG_FIRSTHDR(message);
-        while let Some(note) = header.as_ref() {
+        while let Some(cmsg) = header.as_ref() {
             let data = libc::CMSG_DATA(header);
-            match (note.cmsg_level, note.cmsg_type) {
+            match (cmsg.cmsg_level, cmsg.cmsg_type) {
                 (libc::SOL_PACKET, PACKET_AUXDATA) => auxdata = data.cast::<Auxdata>().read_unaligned(),
                 (libc::SOL_SOCKET, libc::SCM_TIMESTAMPNS) => {
                     let time = data.cast::<libc::timespec>().read_unaligned();

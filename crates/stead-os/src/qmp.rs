@@ -52,13 +52,13 @@ pub enum QmpError {
     },
     /// QEMU returned an error.
     #[error("QEMU rejected {command}: {refusal}")]
-    Refused {
+    Rejected {
         command: &'static str,
-        refusal: Refusal,
+        refusal: ErrorResponse,
     },
     /// The response does not have the expected type.
     #[error("cannot parse QEMU's response to {command}")]
-    Answer {
+    InvalidResponse {
         command: &'static str,
         #[source]
         source: serde_json::Error,
@@ -68,7 +68,7 @@ pub enum QmpError {
 /// The error object in a QMP response.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[error("{desc} ({class})")]
-pub struct Refusal {
+pub struct ErrorResponse {
     /// `GenericError`, `CommandNotFound`, `DeviceNotActive`, `DeviceNotFound` or `KVMMissingCap`.
     pub class: String,
     /// A human-readable description.
@@ -80,7 +80,7 @@ pub trait Command: Serialize {
     /// The command's name in the protocol.
     const NAME: &'static str;
     /// The type of the `return` value.
-    type Answer: DeserializeOwned;
+    type Response: DeserializeOwned;
 }
 
 /// The empty response of a command that returns nothing.
@@ -92,7 +92,7 @@ macro_rules! commands {
     ($($command:ident: $name:literal => $answer:ty,)+) => {
         $(impl Command for $command {
             const NAME: &'static str = $name;
-            type Answer = $answer;
+            type Response = $answer;
         })+
     };
 }
@@ -100,18 +100,18 @@ macro_rules! commands {
 commands! {
     SystemPowerdown: "system_powerdown" => Done,
     Cont: "cont" => Done,
-    QueryStatus: "query-status" => Running,
+    QueryStatus: "query-status" => StatusInfo,
     Stop: "stop" => Done,
     Quit: "quit" => Done,
     MigrateSetCapabilities: "migrate-set-capabilities" => Done,
     MigrateSetParameters: "migrate-set-parameters" => Done,
     Migrate: "migrate" => Done,
     MigrateIncoming: "migrate-incoming" => Done,
-    QueryMigrate: "query-migrate" => Migration,
+    QueryMigrate: "query-migrate" => MigrationInfo,
     Balloon: "balloon" => Done,
     BlockResize: "block_resize" => Done,
     BlockSetIoThrottle: "block_set_io_throttle" => Done,
-    QueryBlockstats: "query-blockstats" => Vec<BlockUse>,
+    QueryBlockstats: "query-blockstats" => Vec<BlockStats>,
     QueryChardev: "query-chardev" => Vec<Chardev>,
     ObjectAdd: "object-add" => Done,
     ObjectDel: "object-del" => Done,
@@ -141,7 +141,7 @@ pub struct QueryStatus {}
 
 /// The response to `query-status`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Running {
+pub struct StatusInfo {
     /// A `RunState` from QEMU's QAPI schema, such as `running`, or `postmigrate` after the state has been saved.
     pub status: String,
 }
@@ -198,7 +198,7 @@ pub struct QueryMigrate {}
 /// The response to `query-migrate`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub struct Migration {
+pub struct MigrationInfo {
     /// `completed`, `failed`, `cancelled` or an intermediate state. `None` if no migration has started.
     pub status: Option<String>,
     /// The error message of a failed migration.
@@ -246,13 +246,13 @@ pub struct QueryBlockstats {}
 
 /// The I/O statistics of one block device since the VM started.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct BlockUse {
-    pub stats: BlockBytes,
+pub struct BlockStats {
+    pub stats: BlockDeviceStats,
 }
 
 /// The byte counters of a block device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub struct BlockBytes {
+pub struct BlockDeviceStats {
     pub rd_bytes: u64,
     pub wr_bytes: u64,
 }
@@ -357,10 +357,10 @@ pub enum Message {
     /// The first line of a connection.
     Greeting,
     /// The response to a command.
-    Answer {
+    Response {
         /// The command's ID, or `None` if QEMU could not parse the command.
         id: Option<u64>,
-        result: Result<Value, Refusal>,
+        result: Result<Value, ErrorResponse>,
     },
     Event(Event),
     /// An unrecognized line, which the protocol requires clients to ignore.
@@ -379,7 +379,7 @@ pub fn parse(line: &[u8]) -> Message {
         data: Value,
         #[serde(default, rename = "return", deserialize_with = "present")]
         answer: Option<Value>,
-        error: Option<Refusal>,
+        error: Option<ErrorResponse>,
     }
     /// Distinguishes `"return": null` from a missing key.
     fn present<'de, D: serde::Deserializer<'de>>(d: D) -> Result<Option<Value>, D::Error> {
@@ -389,8 +389,8 @@ pub fn parse(line: &[u8]) -> Message {
     let id = line.id.as_ref().and_then(Value::as_u64);
     match (line.event, line.error, line.answer) {
         (Some(name), _, _) => Message::Event(Event { name, data: line.data }),
-        (None, Some(refusal), _) => Message::Answer { id, result: Err(refusal) },
-        (None, None, Some(answer)) => Message::Answer { id, result: Ok(answer) },
+        (None, Some(refusal), _) => Message::Response { id, result: Err(refusal) },
+        (None, None, Some(answer)) => Message::Response { id, result: Ok(answer) },
         (None, None, None) if line.greeting.is_some() => Message::Greeting,
         (None, None, None) => Message::Unknown,
     }
@@ -414,10 +414,10 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     /// Commands awaiting a response, by ID. Cleared when the connection closes.
-    waiting: HashMap<u64, oneshot::Sender<Result<Value, Refusal>>>,
+    waiting: HashMap<u64, oneshot::Sender<Result<Value, ErrorResponse>>>,
     next_id: u64,
     events: VecDeque<Event>,
-    ended: bool,
+    closed: bool,
 }
 
 impl Shared {
@@ -437,8 +437,8 @@ impl Qmp {
     ///
     /// # Errors
     /// Fails if the socket's directory does not exist, nothing listens in time, or the peer is not QEMU.
-    pub async fn connect(socket: &Path, patience: Duration) -> Result<Self, QmpError> {
-        let deadline = Instant::now() + patience;
+    pub async fn connect(socket: &Path, time_limit: Duration) -> Result<Self, QmpError> {
+        let deadline = Instant::now() + time_limit;
         let stream = socket::connect(socket, deadline).await.map_err(PathError::new("connect to", socket))?;
         let (reading, writing) = stream.into_split();
         let mut lines = BufReader::new(reading);
@@ -454,19 +454,19 @@ impl Qmp {
     }
 
     /// Sends a command and waits up to `time_limit` for the response. Commands may be executed concurrently.
-    pub async fn execute<C: Command>(&self, command: &C, patience: Duration) -> Result<C::Answer, QmpError> {
-        let answer = match timeout(patience, self.ask(command)).await {
+    pub async fn execute<C: Command>(&self, command: &C, time_limit: Duration) -> Result<C::Response, QmpError> {
+        let answer = match timeout(time_limit, self.request(command)).await {
             Ok(answer) => answer?,
-            Err(_) => return Err(QmpError::TimedOut { command: C::NAME, after: patience }),
+            Err(_) => return Err(QmpError::TimedOut { command: C::NAME, after: time_limit }),
         };
-        serde_json::from_value(answer).map_err(|source| QmpError::Answer { command: C::NAME, source })
+        serde_json::from_value(answer).map_err(|source| QmpError::InvalidResponse { command: C::NAME, source })
     }
 
-    async fn ask<C: Command>(&self, command: &C) -> Result<Value, QmpError> {
+    async fn request<C: Command>(&self, command: &C) -> Result<Value, QmpError> {
         let closed = || QmpError::Closed { command: C::NAME };
         let (id, answer) = {
             let mut state = self.shared.lock();
-            if state.ended {
+            if state.closed {
                 return Err(closed());
             }
             let (sender, answer) = oneshot::channel();
@@ -476,13 +476,13 @@ impl Qmp {
             (id, answer)
         };
         // Unregister the command even if the caller drops this future.
-        let _forget = Forget { shared: &self.shared, id };
+        let _pending = PendingGuard { shared: &self.shared, id };
         let mut line = json!({ "execute": C::NAME, "arguments": command, "id": id }).to_string();
         line.push('\n');
         self.writer.lock().await.write_all(line.as_bytes()).await.map_err(|_| closed())?;
         match answer.await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(refusal)) => Err(QmpError::Refused { command: C::NAME, refusal }),
+            Ok(Err(refusal)) => Err(QmpError::Rejected { command: C::NAME, refusal }),
             Err(_) => Err(closed()),
         }
     }
@@ -496,7 +496,7 @@ impl Qmp {
                 if let Some(event) = state.events.pop_front() {
                     return Some(event);
                 }
-                if state.ended {
+                if state.closed {
                     return None;
                 }
             }
@@ -506,12 +506,12 @@ impl Qmp {
 }
 
 /// Removes a command from the pending map on drop.
-struct Forget<'s> {
+struct PendingGuard<'s> {
     shared: &'s Shared,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.shared.lock().waiting.remove(&self.id);
     }
@@ -539,19 +539,19 @@ async fn read(mut lines: BufReader<OwnedReadHalf>, shared: Arc<Shared>) {
                 drop(state);
                 shared.changed.notify_waiters();
             }
-            Message::Answer { id: Some(id), result } => {
+            Message::Response { id: Some(id), result } => {
                 if let Some(waiting) = shared.lock().waiting.remove(&id) {
                     let _ = waiting.send(result);
                 }
             }
-            Message::Answer { id: None, .. } | Message::Greeting | Message::Unknown => {}
+            Message::Response { id: None, .. } | Message::Greeting | Message::Unknown => {}
         }
     }
     // The write half is still open. Shut it down, so that QEMU does not block on a client that has stopped reading.
     let stream: &UnixStream = lines.get_ref().as_ref();
     let _ = rustix::net::shutdown(stream, rustix::net::Shutdown::Both);
     let mut state = shared.lock();
-    state.ended = true;
+    state.closed = true;
     state.waiting.clear();
     drop(state);
     shared.changed.notify_waiters();
@@ -584,11 +584,11 @@ mod tests {
     use proptest::prelude::*;
     use tokio::net::UnixListener;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
     const GREETING: &str = r#"{"QMP": {"version": {"qemu": {"major": 10}}, "capabilities": ["oob"]}}"#;
 
     #[test]
-    fn lines_are_understood() {
+    fn lines_are_parsed() {
         assert_eq!(parse(GREETING.as_bytes()), Message::Greeting);
         let event =
             br#"{"timestamp": {"seconds": 1}, "event": "SHUTDOWN", "data": {"reason": "guest-reset"}}"#;
@@ -598,14 +598,14 @@ mod tests {
             parse(br#"{"event": "STOP"}"#),
             Message::Event(Event { name: "STOP".into(), data: Value::Null })
         );
-        let answer = |id, value| Message::Answer { id, result: Ok(value) };
+        let answer = |id, value| Message::Response { id, result: Ok(value) };
         assert_eq!(parse(br#"{"return": {}, "id": 3}"#), answer(Some(3), json!({})));
         assert_eq!(parse(br#"{"return": null}"#), answer(None, Value::Null));
-        let refusal = Refusal { class: "GenericError".into(), desc: "no".into() };
+        let refusal = ErrorResponse { class: "GenericError".into(), desc: "no".into() };
         assert_eq!(refusal.to_string(), "no (GenericError)");
         assert_eq!(
             parse(br#"{"error": {"class": "GenericError", "desc": "no"}, "id": 4}"#),
-            Message::Answer { id: Some(4), result: Err(refusal) }
+            Message::Response { id: Some(4), result: Err(refusal) }
         );
         for strange in ["{", "", "[]", "{}", r#"{"error": 1}"#, r#"{"id": 1}"#] {
             assert_eq!(parse(strange.as_bytes()), Message::Unknown, "{strange}");
@@ -614,7 +614,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_line_is_answered(line: Vec<u8>) { let _ = parse(&line); }
+        fn arbitrary_lines_do_not_panic(line: Vec<u8>) { let _ = parse(&line); }
     }
 
     /// A fake QEMU that the test scripts.
@@ -624,10 +624,10 @@ mod tests {
     }
 
     impl Peer {
-        async fn says(&mut self, text: &str) {
+        async fn send(&mut self, text: &str) {
             self.writer.write_all(text.as_bytes()).await.unwrap();
         }
-        async fn hears(&mut self) -> Value {
+        async fn receive(&mut self) -> Value {
             let mut line = Vec::new();
             assert!(read_line(&mut self.lines, &mut line).await.unwrap(), "the client disconnected");
             serde_json::from_slice(&line).unwrap()
@@ -643,7 +643,7 @@ mod tests {
         let short = dir.path().join("link");
         std::os::unix::fs::symlink(&deep, &short).unwrap();
         let (socket, bound) = (deep.join("qmp"), short.join("qmp"));
-        let connecting = tokio::spawn(async move { Qmp::connect(&socket, PATIENCE).await });
+        let connecting = tokio::spawn(async move { Qmp::connect(&socket, TIMEOUT).await });
         // Let the client try first, as it does when QEMU has only just started.
         tokio::task::yield_now().await;
         let listener = UnixListener::bind(bound).unwrap();
@@ -652,28 +652,28 @@ mod tests {
         let mut peer = Peer { lines: BufReader::new(reading), writer };
         // Split the greeting, as a socket may.
         let (first, second) = GREETING.split_at(11);
-        peer.says(first).await;
+        peer.send(first).await;
         tokio::task::yield_now().await;
-        peer.says(&format!("{second}\r\n")).await;
-        assert_eq!(peer.hears().await, json!({"execute": "qmp_capabilities", "arguments": {}, "id": 0}));
-        peer.says("{\"return\": {}, \"id\": 0}\n").await;
+        peer.send(&format!("{second}\r\n")).await;
+        assert_eq!(peer.receive().await, json!({"execute": "qmp_capabilities", "arguments": {}, "id": 0}));
+        peer.send("{\"return\": {}, \"id\": 0}\n").await;
         (connecting.await.unwrap().unwrap(), peer, dir)
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn answers_find_their_commands_and_events_are_kept() {
+    async fn responses_are_matched_by_id_and_events_are_queued() {
         let (qmp, mut peer, _dir) = pair().await;
         let grow = BlockResize { node_name: "disk".into(), size: 1 << 30 };
         let (refused, pressed, ()) =
-            tokio::join!(qmp.execute(&grow, PATIENCE), qmp.execute(&SystemPowerdown {}, PATIENCE), async {
-                let first = peer.hears().await;
+            tokio::join!(qmp.execute(&grow, TIMEOUT), qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
+                let first = peer.receive().await;
                 assert_eq!(first["arguments"], json!({"node-name": "disk", "size": 1 << 30}));
-                let second = peer.hears().await;
+                let second = peer.receive().await;
                 assert_eq!(second["execute"], "system_powerdown");
-                peer.says("{\"event\": \"POWERDOWN\"}\n{\"new in\": \"QEMU 99\"}\n").await;
-                peer.says(&format!("{}\n", json!({"return": {}, "id": second["id"]}))).await;
+                peer.send("{\"event\": \"POWERDOWN\"}\n{\"new in\": \"QEMU 99\"}\n").await;
+                peer.send(&format!("{}\n", json!({"return": {}, "id": second["id"]}))).await;
                 let error = json!({"class": "DeviceNotFound", "desc": "there is no disk"});
-                peer.says(&format!("{}\n", json!({"error": error, "id": first["id"]}))).await;
+                peer.send(&format!("{}\n", json!({"error": error, "id": first["id"]}))).await;
             });
         assert_eq!(pressed.unwrap(), Done {});
         assert_eq!(
@@ -681,30 +681,30 @@ mod tests {
             "QEMU rejected block_resize: there is no disk (DeviceNotFound)"
         );
         assert_eq!(qmp.event().await.unwrap().name, "POWERDOWN");
-        peer.says("{\"event\": \"SHUTDOWN\", \"data\": {\"reason\": \"guest-shutdown\"}}\n").await;
+        peer.send("{\"event\": \"SHUTDOWN\", \"data\": {\"reason\": \"guest-shutdown\"}}\n").await;
         drop(peer);
         // Queued events can still be read after the connection has closed.
         assert_eq!(qmp.event().await.unwrap().data["reason"], "guest-shutdown");
         assert_eq!(qmp.event().await, None);
-        let error = qmp.execute(&SystemPowerdown {}, PATIENCE).await.unwrap_err();
+        let error = qmp.execute(&SystemPowerdown {}, TIMEOUT).await.unwrap_err();
         assert_eq!(error.to_string(), "the connection to QEMU closed before it responded to system_powerdown");
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn late_answers_and_lost_connections_are_errors_and_a_late_answer_is_dropped() {
+    async fn timeouts_and_disconnects_are_errors_and_late_responses_are_dropped() {
         let (qmp, mut peer, _dir) = pair().await;
         let late = qmp.execute(&SystemPowerdown {}, Duration::from_millis(20)).await.unwrap_err();
         assert!(matches!(late, QmpError::TimedOut { command: "system_powerdown", .. }), "{late:?}");
-        let asked = peer.hears().await;
-        let (answer, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, PATIENCE), async {
-            let again = peer.hears().await;
+        let request = peer.receive().await;
+        let (answer, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
+            let again = peer.receive().await;
             let error = json!({"class": "GenericError", "desc": "late"});
-            peer.says(&format!("{}\n", json!({"error": error, "id": asked["id"]}))).await;
-            peer.says(&format!("{}\n", json!({"return": {}, "id": again["id"]}))).await;
+            peer.send(&format!("{}\n", json!({"error": error, "id": request["id"]}))).await;
+            peer.send(&format!("{}\n", json!({"return": {}, "id": again["id"]}))).await;
         });
         assert_eq!(answer.unwrap(), Done {});
-        let (closed, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, PATIENCE), async {
-            peer.hears().await;
+        let (closed, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
+            peer.receive().await;
             drop(peer);
         });
         assert!(matches!(closed, Err(QmpError::Closed { .. })), "{closed:?}");
@@ -714,12 +714,12 @@ mod tests {
     async fn only_the_newest_events_are_kept_and_endless_lines_end_the_connection() {
         let (qmp, mut peer, _dir) = pair().await;
         for n in 0..MAX_EVENTS + 10 {
-            peer.says(&format!("{{\"event\": \"E{n}\"}}\n")).await;
+            peer.send(&format!("{{\"event\": \"E{n}\"}}\n")).await;
         }
         // The response follows the events, so they have all been read when it arrives.
-        let (done, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, PATIENCE), async {
-            let id = peer.hears().await["id"].clone();
-            peer.says(&format!("{}\n", json!({"return": {}, "id": id}))).await;
+        let (done, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
+            let id = peer.receive().await["id"].clone();
+            peer.send(&format!("{}\n", json!({"return": {}, "id": id}))).await;
         });
         done.unwrap();
         assert_eq!(qmp.event().await.unwrap().name, "E10");
@@ -739,14 +739,14 @@ mod tests {
         let expected =
             format!("cannot connect to {}: No such file or directory (os error 2)", socket.display());
         assert_eq!(crate::chain(&error), expected);
-        for (says, why) in
+        for (reply, reason) in
             [("HTTP/1.1 400\n", "unexpected first line"), ("{\"QMP\"", "the connection closed")]
         {
             let listener = UnixListener::bind(&socket).unwrap();
-            let (answer, ()) = tokio::join!(Qmp::connect(&socket, PATIENCE), async {
-                listener.accept().await.unwrap().0.write_all(says.as_bytes()).await.unwrap();
+            let (answer, ()) = tokio::join!(Qmp::connect(&socket, TIMEOUT), async {
+                listener.accept().await.unwrap().0.write_all(reply.as_bytes()).await.unwrap();
             });
-            assert_eq!(answer.unwrap_err().to_string(), format!("did not receive a QMP greeting from QEMU: {why}"));
+            assert_eq!(answer.unwrap_err().to_string(), format!("did not receive a QMP greeting from QEMU: {reason}"));
             std::fs::remove_file(&socket).unwrap();
         }
         let _silent = UnixListener::bind(&socket).unwrap();

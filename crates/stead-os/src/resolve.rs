@@ -8,7 +8,7 @@ use std::{
 /// Makes a path absolute and resolves the symlinks in its longest existing prefix.
 pub fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let resolve = |there: &Path| Some(fs::canonicalize(there).ok()?.join(path.strip_prefix(there).ok()?));
+    let resolve = |existing: &Path| Some(fs::canonicalize(existing).ok()?.join(path.strip_prefix(existing).ok()?));
     path.ancestors().find_map(resolve).unwrap_or_else(|| path.clone())
 }
 
@@ -19,9 +19,9 @@ mod tests {
     #[test]
     fn a_path_is_resolved_as_far_as_it_exists() {
         let dir = tempfile::tempdir().unwrap();
-        let there = fs::canonicalize(dir.path()).unwrap();
-        std::os::unix::fs::symlink(&there, dir.path().join("link")).unwrap();
-        assert_eq!(resolved(&dir.path().join("link/none/file")), there.join("none/file"));
-        assert_eq!(resolved(&there), there);
+        let existing = fs::canonicalize(dir.path()).unwrap();
+        std::os::unix::fs::symlink(&existing, dir.path().join("link")).unwrap();
+        assert_eq!(resolved(&dir.path().join("link/none/file")), existing.join("none/file"));
+        assert_eq!(resolved(&existing), existing);
     }
 }

@@ -49,7 +49,7 @@ pub enum RouteError {
 
 impl RouteError {
     /// Returns a hint on how to allow the connection from the host's network namespace.
-    pub fn remedy(&self) -> Option<String> {
+    pub fn hint(&self) -> Option<String> {
         match self {
             Self::DefaultRoute(address) => Some(format!(
                 "give this host an address in that network or a specific route to it; if the default route \
@@ -62,9 +62,9 @@ impl RouteError {
     }
 
     /// Converts this into an [`io::Error`] with the hint appended, for callers that cannot report a separate hint.
-    pub fn with_remedy(self) -> io::Error {
-        match self.remedy() {
-            Some(remedy) => io::Error::new(io::ErrorKind::NetworkUnreachable, format!("{self}; {remedy}")),
+    pub fn into_io_error_with_hint(self) -> io::Error {
+        match self.hint() {
+            Some(hint) => io::Error::new(io::ErrorKind::NetworkUnreachable, format!("{self}; {hint}")),
             None => self.into(),
         }
     }
@@ -230,8 +230,8 @@ mod tests {
             let refused = check(address, "10.8.0.0/24").unwrap_err();
             assert!(matches!(refused, RouteError::DefaultRoute(_)), "{address}: {refused}");
             // Following the hint must allow the address.
-            let remedy = refused.remedy().unwrap();
-            let routed = parse_networks(remedy.rsplit_once('=').unwrap().1).unwrap();
+            let hint = refused.hint().unwrap();
+            let routed = parse_networks(hint.rsplit_once('=').unwrap().1).unwrap();
             routes.check(address.parse().unwrap(), &routed).unwrap();
         }
         assert!(matches!(check("10.3.0.1", "10.0.0.0/8"), Err(RouteError::NoRoute(_))));

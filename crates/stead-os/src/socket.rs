@@ -8,7 +8,7 @@ use tokio::{
 };
 
 /// Delay between attempts. Programs create their sockets within milliseconds of starting.
-const PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Connects to a Unix socket, retrying until `deadline`. The path may exceed the 107-byte limit of `sockaddr_un`.
 ///
@@ -24,7 +24,7 @@ pub async fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream>
         match UnixStream::connect(&path).await {
             Ok(stream) => return Ok(stream),
             Err(e) if Instant::now() >= deadline => return Err(e),
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -97,7 +97,7 @@ impl Breach {
 
     /// Explains why the violation remains. `proof` is the result of the exhaustive search, if one ran.
     pub fn refusal(self, state: &State<'_>, proof: Option<Verdict>) -> Refusal {
-        let (verdict, why) = match self.impossible(state) {
+        let (verdict, why) = match self.impossibility_proof(state) {
             Some(why) => (Verdict::Impossible, why),
             None => (proof.unwrap_or(Verdict::NotFound), self.hint(state)),
         };
@@ -105,7 +105,7 @@ impl Breach {
     }
 
     /// Returns the reason the violation can never be repaired, if that is provable without a search.
-    fn impossible(self, state: &State<'_>) -> Option<String> {
+    fn impossibility_proof(self, state: &State<'_>) -> Option<String> {
         let p = state.p;
         match self {
             Self::Misplaced(i) => {
@@ -138,7 +138,7 @@ impl Breach {
                 }
                 let excess = state.used[at] - p.usable[at];
                 // Another member may stay as overloaded as it initially was, so count that as available capacity.
-                let begin = promised_at_the_beginning(p, r);
+                let begin = initial_usage(p, r);
                 let free: u128 = (0..p.members.len())
                     .filter(|other| *other != m as usize)
                     .map(|other| (other * p.width() + r as usize, begin[other]))
@@ -185,11 +185,11 @@ impl Breach {
             }
             Self::Group(g) => {
                 let group = &state.p.groups[g as usize];
-                let alone = group
+                let conflicting = group
                     .instances
                     .iter()
                     .find(|i| group.mode == GroupMode::Compact || state.mates(g, state.at[**i as usize]) > 1);
-                match (group.mode, alone) {
+                match (group.mode, conflicting) {
                     (GroupMode::Spread, Some(i)) => why::no_room(state, *i as usize, false),
                     _ => "no member has enough capacity for the entire group".to_owned(),
                 }
@@ -208,12 +208,12 @@ impl Breach {
 }
 
 /// Returns the amount of resource `r` committed on each member in the initial placement.
-fn promised_at_the_beginning(p: &Problem<'_>, r: u32) -> Vec<u64> {
-    let mut promised = vec![0; p.members.len()];
+fn initial_usage(p: &Problem<'_>, r: u32) -> Vec<u64> {
+    let mut committed = vec![0; p.members.len()];
     for (i, m) in p.start.iter().enumerate() {
-        promised[*m as usize] += p.demand_of(i)[r as usize];
+        committed[*m as usize] += p.demand_of(i)[r as usize];
     }
-    promised
+    committed
 }
 
 /// Returns true if the member could hold `demand` after all movable instances were moved off it.
@@ -238,7 +238,7 @@ fn stuck(state: &State<'_>, m: u32) -> Vec<usize> {
 
 /// Returns the members on which an instance can end up: its eligible members, its current member and its initial
 /// member.
-fn places<'a>(state: &'a State<'_>, i: u32) -> impl Iterator<Item = usize> + 'a {
+fn possible_members<'a>(state: &'a State<'_>, i: u32) -> impl Iterator<Item = usize> + 'a {
     let p = state.p;
     let there = [state.at[i as usize] as usize, p.start[i as usize] as usize];
     let movable = p.fixed[i as usize].is_none();
@@ -259,7 +259,7 @@ fn domains_impossible(state: &State<'_>, g: u32) -> Option<String> {
         return Some("two of the group's instances share a failure domain and cannot be moved".to_owned());
     }
     let domains: std::collections::BTreeSet<u32> =
-        instances.iter().flat_map(|i| places(state, *i)).map(|m| p.domain[m]).collect();
+        instances.iter().flat_map(|i| possible_members(state, *i)).map(|m| p.domain[m]).collect();
     (domains.len() < instances.len()).then(|| {
         format!(
             "the group has {} instances, but its eligible members span only {} failure domains",
@@ -274,7 +274,7 @@ fn group_impossible(state: &State<'_>, g: u32) -> Option<String> {
     let group = &p.groups[g as usize];
     let fixed = || group.instances.iter().filter(|i| p.fixed[**i as usize].is_some());
     let is_there = |i: u32, m: usize| [state.at[i as usize], p.start[i as usize]].contains(&(m as u32));
-    let places = |i: u32| places(state, i);
+    let places = |i: u32| possible_members(state, i);
     match group.mode {
         GroupMode::Spread => {
             let mut held: Vec<u32> = fixed().map(|i| state.at[*i as usize]).collect();

@@ -16,16 +16,16 @@ use std::{cmp::Ordering, collections::BTreeSet};
 /// How many of a member's items are considered at a time.
 const WINDOW: usize = 64;
 /// How many of the least loaded members are tried first as move targets.
-const MOVES: usize = 12;
+const MOVE_TARGETS: usize = 12;
 /// How many of the least loaded members are tried first as swap partners.
-const EXCHANGES: usize = 6;
+const SWAP_TARGETS: usize = 6;
 /// How many of the least loaded members take part in a multi-move search. [`MULTI_MOVE_STEPS`] limits that search.
-const TOGETHER: usize = 5;
-const TOGETHER_STEPS: u32 = 200;
+const MULTI_MOVE_MEMBERS: usize = 5;
+const MULTI_MOVE_STEPS: u32 = 200;
 /// The minimum gain of a step if the policy sets none. It is much larger than floating-point rounding error.
-const LEAST_GAIN: f64 = 1e-6;
+const MIN_GAIN: f64 = 1e-6;
 /// How many of the other member's items are considered for a swap.
-const CROWD: usize = 256;
+const MAX_SWAP_ITEMS: usize = 256;
 
 /// A candidate move or swap.
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +40,7 @@ struct Candidate {
 }
 
 /// The items that may leave a member, and the reusable buffers for matching them.
-type Sought<'a> = (&'a Leaving<'a>, &'a mut Fit);
+type MatchInput<'a> = (&'a Leaving<'a>, &'a mut Fit);
 
 /// Balancing state. A member for which no step was found is skipped until its load changes.
 #[derive(Debug)]
@@ -64,7 +64,7 @@ impl Balance {
         let policy = state.p.policy;
         Self {
             goal: f64::from(policy.tolerance_percent) / 100.0,
-            least_gain: (f64::from(policy.least_gain_percent) / 100.0).max(LEAST_GAIN),
+            least_gain: (f64::from(policy.least_gain_percent) / 100.0).max(MIN_GAIN),
             max_displaced: policy.max_moves.unwrap_or(usize::MAX),
             items: Items::new(state),
             now: 1,
@@ -109,10 +109,10 @@ impl Balance {
                     continue;
                 };
                 let step = self.relieve(state, d, m);
-                if step.is_none() && self.relieve_together(state, d, m) {
+                if step.is_none() && self.relieve_with_multi_move(state, d, m) {
                     progress = true;
-                } else if let Some(step) = step.or_else(|| self.anywhere(state, d, m)) {
-                    self.carry_out(state, step);
+                } else if let Some(step) = step.or_else(|| self.first_improvement(state, d, m)) {
+                    self.apply(state, step);
                     progress = true;
                 } else {
                     stuck.insert(m);
@@ -124,7 +124,7 @@ impl Balance {
     /// Tries to bring member `m` within the tolerance with a combination of moves, and returns true on success. The
     /// search includes the members with the most spare capacity in `m`'s scarcest resource, and keeps them within the
     /// tolerance too.
-    fn relieve_together(&mut self, state: &mut State<'_>, d: usize, m: u32) -> bool {
+    fn relieve_with_multi_move(&mut self, state: &mut State<'_>, d: usize, m: u32) -> bool {
         if self.max_displaced != usize::MAX {
             return false;
         }
@@ -136,7 +136,7 @@ impl Balance {
         };
         let others = state.levels.basins[d].members.iter().copied().filter(|b| *b != m);
         let mut coldest: Vec<(i64, u32)> = others.map(|b| (key(state.over_in(b, r)), b)).collect();
-        let count = TOGETHER.min(coldest.len());
+        let count = MULTI_MOVE_MEMBERS.min(coldest.len());
         coldest.select_nth_unstable(count - 1);
         let members: Vec<u32> = std::iter::once(m).chain(coldest[..count].iter().map(|(_, b)| *b)).collect();
         let before = state.over[m as usize];
@@ -144,7 +144,7 @@ impl Balance {
         // Verify the gain. Limits are rounded to integer units, so a member can satisfy its limit while still being
         // above the goal.
         let found =
-            search.any(state, &self.items, TOGETHER_STEPS) && state.over[m as usize] <= before - LEAST_GAIN;
+            search.any(state, &self.items, MULTI_MOVE_STEPS) && state.over[m as usize] <= before - MIN_GAIN;
         if found {
             self.touch_since(state, mark);
         } else {
@@ -156,13 +156,13 @@ impl Balance {
     /// Finds the best move or swap between member `m` and one of the least loaded members.
     fn relieve(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let coldest: Vec<u32> =
-            state.by_over[d].iter().map(|(_, b)| *b).filter(|b| *b != m).take(MOVES.max(EXCHANGES)).collect();
-        self.look_up(state, m);
-        coldest.iter().take(EXCHANGES).for_each(|to| self.look_up(state, *to));
-        let leaving = Leaving::new(state, m, self.table(m), WINDOW, self.enough(state, m));
+            state.by_over[d].iter().map(|(_, b)| *b).filter(|b| *b != m).take(MOVE_TARGETS.max(SWAP_TARGETS)).collect();
+        self.refresh_table(state, m);
+        coldest.iter().take(SWAP_TARGETS).for_each(|to| self.refresh_table(state, *to));
+        let leaving = Leaving::new(state, m, self.table(m), WINDOW, self.threshold(state, m));
         let mut fit = Fit::default();
         let mut moved: Option<Candidate> = None;
-        for to in coldest.iter().take(MOVES) {
+        for to in coldest.iter().take(MOVE_TARGETS) {
             self.moves(state, *to, (&leaving, &mut fit), &mut moved);
         }
         let excess = state.over[m as usize] - self.goal;
@@ -171,8 +171,8 @@ impl Balance {
             return Some(best);
         }
         let mut exchanged: Option<Candidate> = None;
-        for to in coldest.iter().take(EXCHANGES) {
-            self.exchanges(state, m, *to, (&leaving, &mut fit), &mut exchanged);
+        for to in coldest.iter().take(SWAP_TARGETS) {
+            self.swaps(state, m, *to, (&leaving, &mut fit), &mut exchanged);
         }
         match (moved, exchanged) {
             (Some(a), Some(b)) => {
@@ -186,7 +186,7 @@ impl Balance {
     }
 
     /// Tries all members, least loaded first, and returns the first step that helps.
-    fn anywhere(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
+    fn first_improvement(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let tried = self.tried[m as usize];
         let again = self.changed[m as usize] <= tried;
         let fresh: Vec<u32> = state.by_over[d]
@@ -194,10 +194,10 @@ impl Balance {
             .map(|(_, b)| *b)
             .filter(|b| *b != m && (!again || self.changed[*b as usize] > tried))
             .collect();
-        fresh.iter().for_each(|to| self.look_up(state, *to));
+        fresh.iter().for_each(|to| self.refresh_table(state, *to));
         // The cached table is truncated only on members with very many items.
-        let more = (self.table(m).len() == CROWD).then(|| ItemTable::new(state, &self.items, m, usize::MAX));
-        let enough = self.enough(state, m);
+        let more = (self.table(m).len() == MAX_SWAP_ITEMS).then(|| ItemTable::new(state, &self.items, m, usize::MAX));
+        let enough = self.threshold(state, m);
         let leaving = Leaving::new(state, m, more.as_ref().unwrap_or(self.table(m)), usize::MAX, enough);
         let mut fit = Fit::default();
         let mut found = None;
@@ -209,7 +209,7 @@ impl Balance {
             }
         }
         for to in fresh {
-            self.exchanges(state, m, to, (&leaving, &mut fit), &mut found);
+            self.swaps(state, m, to, (&leaving, &mut fit), &mut found);
             if found.is_some() {
                 return found;
             }
@@ -219,10 +219,10 @@ impl Balance {
     }
 
     /// Rebuilds a member's cached item table if it is out of date.
-    fn look_up(&mut self, state: &State<'_>, m: u32) {
+    fn refresh_table(&mut self, state: &State<'_>, m: u32) {
         let (looked_up, table) = &mut self.tables[m as usize];
         if *looked_up < self.changed[m as usize] {
-            *table = ItemTable::new(state, &self.items, m, CROWD);
+            *table = ItemTable::new(state, &self.items, m, MAX_SWAP_ITEMS);
             *looked_up = self.now;
         }
     }
@@ -232,7 +232,7 @@ impl Balance {
     }
 
     /// Searches for moves to member `to` and updates `best`.
-    fn moves(&self, state: &State<'_>, to: u32, (leaving, fit): Sought<'_>, best: &mut Option<Candidate>) {
+    fn moves(&self, state: &State<'_>, to: u32, (leaving, fit): MatchInput<'_>, best: &mut Option<Candidate>) {
         fit.singles(state, leaving, to, |item, over| {
             let found = Candidate { item, to, other: None, over, cost: self.items.cost(state.p, item) };
             if self.is_better(&found, best)
@@ -247,12 +247,12 @@ impl Balance {
 
     /// Searches for swaps between `m` and `to` and updates `best`. The incoming item only adds load to `m`, so the
     /// outgoing move must help on its own.
-    fn exchanges(
+    fn swaps(
         &self,
         state: &State<'_>,
         m: u32,
         to: u32,
-        (leaving, fit): Sought<'_>,
+        (leaving, fit): MatchInput<'_>,
         best: &mut Option<Candidate>,
     ) {
         let p = state.p;
@@ -262,7 +262,7 @@ impl Balance {
             }
             let cost = self.items.cost(p, item) + self.items.cost(p, other);
             let found = Candidate { item, to, other: Some(other), over, cost };
-            if self.is_better(&found, best) && self.possible(state, m, item, to, other) {
+            if self.is_better(&found, best) && self.can_swap(state, m, item, to, other) {
                 *best = Some(found);
             }
             true
@@ -270,7 +270,7 @@ impl Balance {
     }
 
     /// Returns true if a swap is allowed and there is capacity for at least one of its moves to go first.
-    fn possible(&self, state: &State<'_>, m: u32, item: Item, to: u32, other: Item) -> bool {
+    fn can_swap(&self, state: &State<'_>, m: u32, item: Item, to: u32, other: Item) -> bool {
         let p = state.p;
         let (out, back) = (self.items.demand(p, item), self.items.demand(p, other));
         let group = |item| match self.items.parts(p, item) {
@@ -293,7 +293,7 @@ impl Balance {
             && self.affordable(state, &[(item, to), (other, m)])
     }
 
-    fn carry_out(&mut self, state: &mut State<'_>, step: Candidate) {
+    fn apply(&mut self, state: &mut State<'_>, step: Candidate) {
         let (from, mark) = (self.items.at(state, step.item), state.journal.len());
         match step.other {
             Some(other) if !self.items.can_go(state, step.item, step.to) => {
@@ -318,9 +318,9 @@ impl Balance {
 
     /// Returns the highest resulting excess for which a step is worthwhile. The step must either achieve the policy's
     /// minimum gain or bring the member within the tolerance.
-    fn enough(&self, state: &State<'_>, m: u32) -> f64 {
+    fn threshold(&self, state: &State<'_>, m: u32) -> f64 {
         let now = state.over[m as usize];
-        (now - self.least_gain).max(self.goal.min(now - LEAST_GAIN))
+        (now - self.least_gain).max(self.goal.min(now - MIN_GAIN))
     }
 
     /// Returns true if these moves keep the plan within `max_moves`.
@@ -367,11 +367,11 @@ impl Balance {
     /// improves.
     pub fn prune(&mut self, state: &mut State<'_>) {
         let mark = state.journal.len();
-        self.send_home(state);
+        self.revert_moves(state);
         self.touch_since(state, mark);
     }
 
-    fn send_home(&self, state: &mut State<'_>) {
+    fn revert_moves(&self, state: &mut State<'_>) {
         let p = state.p;
         let mut displaced: Vec<u32> =
             (0..p.instances.len() as u32).filter(|i| state.at[*i as usize] != p.start[*i as usize]).collect();
@@ -400,12 +400,12 @@ impl Balance {
             }
             // `j` moved from `home` to `at`. If some `i` moved onto `home`, send `i` to `at` instead and leave `j`
             // where it was.
-            let stead = came[home as usize]
+            let substitute = came[home as usize]
                 .iter()
                 .copied()
                 .take(WINDOW)
-                .find(|i| state.at[*i as usize] == home && self.can_stand_in(state, *i, j));
-            if let Some(i) = stead {
+                .find(|i| state.at[*i as usize] == home && self.can_substitute(state, *i, j));
+            if let Some(i) = substitute {
                 let first = if state.can_go(i, at) { (i, at, j, home) } else { (j, home, i, at) };
                 state.go(first.0, first.1);
                 state.go(first.2, first.3);
@@ -414,11 +414,11 @@ impl Balance {
     }
 
     /// Returns true if `i` can take the place of `j`, so that `j` can return to its initial member.
-    fn can_stand_in(&self, state: &State<'_>, i: u32, j: u32) -> bool {
+    fn can_substitute(&self, state: &State<'_>, i: u32, j: u32) -> bool {
         let p = state.p;
         let (home, at) = (state.at[i as usize], state.at[j as usize]);
         let (out, back) = (p.demand_of(i as usize), p.demand_of(j as usize));
-        if p.start[i as usize] == at || !state.may_go(i, at) || !self.possible(state, home, i, at, j) {
+        if p.start[i as usize] == at || !state.may_go(i, at) || !self.can_swap(state, home, i, at, j) {
             return false;
         }
         let after = (

@@ -12,17 +12,17 @@ use crate::{
 
 /// The step budget for searching an entire balancing set, to be divided by its member count. This takes a few tens of
 /// milliseconds.
-const WHOLE: u32 = 200_000;
+const FULL_SEARCH_BUDGET: u32 = 200_000;
 /// The step budget for searching one neighbourhood, in a small and in a large balancing set.
-const PART: [u32; 2] = [1_000, 100];
+const NEIGHBOURHOOD_STEPS: [u32; 2] = [1_000, 100];
 /// The number of members in a neighbourhood.
-const FEW: usize = 4;
+const NEIGHBOURHOOD_SIZE: usize = 4;
 /// In balancing sets up to this size, every combination of three members is also searched.
-const ANY_THREE: usize = 12;
+const MAX_MEMBERS_FOR_TRIPLES: usize = 12;
 /// Maximum number of neighbourhood searches per balancing set.
-const PARTS: usize = 2_000;
+const MAX_NEIGHBOURHOODS: usize = 2_000;
 /// The number of bisection steps between the current peak and the goal.
-const PEAKS: usize = 6;
+const PEAK_BISECTIONS: usize = 6;
 
 /// Lowers the highest excess in each balancing set that is small enough to search in full.
 pub fn lower(state: &mut State<'_>) {
@@ -36,12 +36,12 @@ pub fn lower(state: &mut State<'_>) {
         }
         let peak = |state: &State<'_>| region.iter().map(|m| state.over[*m as usize]).fold(goal, f64::max);
         let (mut low, mut next) = (goal, goal);
-        for _ in 0..PEAKS {
+        for _ in 0..PEAK_BISECTIONS {
             let high = peak(state);
             if next > high - gain && next > goal || high <= goal {
                 break;
             }
-            let steps = WHOLE / region.len() as u32;
+            let steps = FULL_SEARCH_BUDGET / region.len() as u32;
             if !Search::new(state, &items, &region, |_| next).any(state, &items, steps) {
                 low = next;
             }
@@ -64,13 +64,13 @@ pub fn save(state: &mut State<'_>) {
             search.cheaper(state, &items, steps)
         };
         if members.len() <= MEMBERS {
-            save_in(state, &members, WHOLE / members.len() as u32);
+            save_in(state, &members, FULL_SEARCH_BUDGET / members.len() as u32);
         }
-        let steps = PART[usize::from(members.len() > ANY_THREE)];
-        let mut left = PARTS;
-        while members.len() > FEW && left > 0 {
+        let steps = NEIGHBOURHOOD_STEPS[usize::from(members.len() > MAX_MEMBERS_FOR_TRIPLES)];
+        let mut left = MAX_NEIGHBOURHOODS;
+        while members.len() > NEIGHBOURHOOD_SIZE && left > 0 {
             let mut saved = false;
-            for region in regions(state, &items, &members) {
+            for region in neighbourhoods(state, &items, &members) {
                 saved |= left > 0 && save_in(state, &region, steps);
                 left = left.saturating_sub(1);
             }
@@ -86,22 +86,22 @@ pub fn save(state: &mut State<'_>) {
 fn limits(state: &State<'_>) -> Vec<f64> {
     let policy = state.p.policy;
     let goal = f64::from(policy.tolerance_percent) / 100.0;
-    let bearable = if policy.max_moves.is_some() { goal } else { goal.max(BEARABLE) };
+    let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(BEARABLE) };
     let peak = |d: u32| {
         let last = state.by_over[d as usize].last();
         last.map_or(goal, |(_, m)| state.over[*m as usize].max(goal))
     };
     let peaks: Vec<f64> = (0..state.by_over.len() as u32).map(peak).collect();
-    let of = |(m, basin): (usize, &Option<u32>)| match basin {
+    let of = |(m, set): (usize, &Option<u32>)| match set {
         None => f64::INFINITY,
-        Some(d) => peaks[*d as usize].min(bearable.max(state.over[m])),
+        Some(d) => peaks[*d as usize].min(acceptable.max(state.over[m])),
     };
     state.levels.basin.iter().enumerate().map(of).collect()
 }
 
 /// Returns the neighbourhoods to search. Each has one member that instances left, plus the members that received most
 /// of them.
-fn regions(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
+fn neighbourhoods(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
     let mut went: std::collections::BTreeMap<u32, Vec<u32>> = std::collections::BTreeMap::new();
     for (item, home) in members.iter().flat_map(|m| displaced(state, items, *m)) {
         went.entry(home).or_default().push(items.at(state, item));
@@ -113,11 +113,11 @@ fn regions(state: &State<'_>, items: &Items, members: &[u32]) -> Vec<Vec<u32>> {
             let mut counted: Vec<(usize, u32)> =
                 hosts.chunk_by(|a, b| a == b).map(|same| (same.len(), same[0])).collect();
             counted.sort_unstable_by(|a, b| b.cmp(a));
-            std::iter::once(home).chain(counted.into_iter().take(FEW - 1).map(|(_, m)| m)).collect()
+            std::iter::once(home).chain(counted.into_iter().take(NEIGHBOURHOOD_SIZE - 1).map(|(_, m)| m)).collect()
         })
         .collect();
     all.retain(|region| region.len() > 1);
-    if members.len() <= ANY_THREE {
+    if members.len() <= MAX_MEMBERS_FOR_TRIPLES {
         for (n, a) in members.iter().enumerate() {
             for (n, b) in members.iter().enumerate().skip(n + 1) {
                 all.extend(members[n + 1..].iter().map(|c| vec![*a, *b, *c]));

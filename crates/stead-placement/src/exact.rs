@@ -10,10 +10,10 @@ use crate::{
 use std::collections::{HashMap, HashSet, VecDeque};
 
 /// Maximum number of placements to search, which takes about half a second.
-const PLACEMENTS: usize = 100_000;
+const MAX_PLACEMENTS: usize = 100_000;
 /// A placement is encoded in a `u64` with four bits per instance, which limits both instances and members to 16.
-const INSTANCES: usize = 16;
-const MEMBERS: usize = 16;
+const MAX_INSTANCES: usize = 16;
+const MAX_MEMBERS: usize = 16;
 
 #[derive(Debug)]
 pub struct Exact {
@@ -38,7 +38,7 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
         n => n + 1,
     };
     let most = movable.iter().try_fold(1usize, |most, i| most.checked_mul(places(i)))?;
-    if most > PLACEMENTS || movable.len() > INSTANCES || p.members.len() > MEMBERS {
+    if most > MAX_PLACEMENTS || movable.len() > MAX_INSTANCES || p.members.len() > MAX_MEMBERS {
         return None;
     }
     let begin = breaches(state);
@@ -50,7 +50,7 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
     let mut came: HashMap<u64, Option<(u64, Step)>> = HashMap::from([(origin, None)]);
     let mut queue = VecDeque::from([origin]);
     let mut repairable = HashSet::new();
-    let mut best = (weight(state, &begin), origin, begin.clone());
+    let mut best = (severity(state, &begin), origin, begin.clone());
     while let Some(now) = queue.pop_front() {
         arrange(state, &movable, now);
         let left = breaches(state);
@@ -58,8 +58,8 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
         // The first placement found with a given severity needs the fewest moves. It must not add or worsen a
         // violation.
         let no_worse = |v: &Breach| before.get(v).is_some_and(|amount| v.amount(state) <= *amount);
-        if left.iter().all(no_worse) && weight(state, &left) < best.0 {
-            best = (weight(state, &left), now, left);
+        if left.iter().all(no_worse) && severity(state, &left) < best.0 {
+            best = (severity(state, &left), now, left);
         }
         for (n, i) in movable.iter().enumerate() {
             for to in p.classes[p.class[*i as usize] as usize].enter.iter() {
@@ -85,8 +85,8 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
 }
 
 /// Ranks a set of violations by count, then by total amount.
-fn weight(state: &State<'_>, breaches: &[Breach]) -> (usize, u64) {
-    (breaches.len(), breaches.iter().map(|a| a.amount(state)).sum())
+fn severity(state: &State<'_>, violations: &[Breach]) -> (usize, u64) {
+    (violations.len(), violations.iter().map(|a| a.amount(state)).sum())
 }
 
 /// Applies the placement that `code` encodes.

@@ -122,14 +122,14 @@ impl ItemTable {
     }
 
     /// Returns the `(demand, index)` pairs whose demand for `resource` is between `least` and `most`.
-    fn asking(&self, resource: usize, least: f64, most: f64) -> &[(f64, u32)] {
+    fn in_range(&self, resource: usize, least: f64, most: f64) -> &[(f64, u32)] {
         let all = &self.sorted[resource * self.len()..][..self.len()];
-        let begin = all.partition_point(|(asked, _)| *asked < least);
-        let end = all[begin..].partition_point(|(asked, _)| *asked <= most);
+        let begin = all.partition_point(|(amount, _)| *amount < least);
+        let end = all[begin..].partition_point(|(amount, _)| *amount <= most);
         &all[begin..][..end]
     }
 
-    fn of(&self, n: u32) -> &[Lanes] {
+    fn demand_of(&self, n: u32) -> &[Lanes] {
         &self.demand[n as usize * self.chunks..][..self.chunks]
     }
 }
@@ -143,26 +143,26 @@ pub struct Leaving<'a> {
     least: Vec<Lanes>,
     here: Slopes,
     /// The highest acceptable excess.
-    enough: f64,
+    threshold: f64,
 }
 
 impl<'a> Leaving<'a> {
     /// Selects from the first `limit` items of member `m`.
-    pub fn new(state: &State<'_>, m: u32, table: &'a ItemTable, limit: usize, enough: f64) -> Self {
+    pub fn new(state: &State<'_>, m: u32, table: &'a ItemTable, limit: usize, threshold: f64) -> Self {
         let mut here = Slopes::default();
         here.set(state, m);
         let mut least = vec![[f64::INFINITY; LANES]; table.chunks];
         let mut items = Vec::new();
         for (item, out) in table.items().take(limit) {
             let left = here.over_with(-1.0, out);
-            if left <= enough {
+            if left <= threshold {
                 for (least, out) in least.iter_mut().zip(out) {
                     *least = std::array::from_fn(|r| least[r].min(out[r]));
                 }
                 items.push((item, left, out));
             }
         }
-        Self { items, least, here, enough }
+        Self { items, least, here, threshold }
     }
 }
 
@@ -187,12 +187,12 @@ impl Fit {
         mut found: impl FnMut(Item, f64),
     ) {
         self.there.set(state, to);
-        if self.there.over_with(1.0, &leaving.least) > leaving.enough {
+        if self.there.over_with(1.0, &leaving.least) > leaving.threshold {
             return;
         }
         for (item, left, out) in &leaving.items {
             let over = left.max(self.there.over_with(1.0, out));
-            if over <= leaving.enough {
+            if over <= leaving.threshold {
                 found(*item, over);
             }
         }
@@ -208,15 +208,15 @@ impl Fit {
         theirs: &ItemTable,
         mut found: impl FnMut(Item, Item, f64) -> bool,
     ) {
-        let (here, enough) = (&leaving.here, leaving.enough);
+        let (here, threshold) = (&leaving.here, leaving.threshold);
         self.there.set(state, to);
         self.least.clear();
         self.most.clear();
         let (mut possible, mut narrow) = (true, (f64::INFINITY, 0));
         for c in 0..theirs.chunks {
             let (a, b) = ((&here.slope[c], &here.over[c]), (&self.there.slope[c], &self.there.over[c]));
-            let least: Lanes = std::array::from_fn(|r| (b.1[r] - enough) / b.0[r] - SLACK);
-            let most: Lanes = std::array::from_fn(|r| (enough - a.1[r]) / a.0[r] + SLACK);
+            let least: Lanes = std::array::from_fn(|r| (b.1[r] - threshold) / b.0[r] - SLACK);
+            let most: Lanes = std::array::from_fn(|r| (threshold - a.1[r]) / a.0[r] + SLACK);
             for r in 0..LANES {
                 possible &= least[r] <= most[r];
                 let part = (most[r] - least[r]) / (theirs.most[c][r] - theirs.least[c][r]);
@@ -236,14 +236,14 @@ impl Fit {
             if self.outside(out, &theirs.most, &theirs.least) {
                 continue;
             }
-            let asked = out[narrow / LANES][narrow % LANES];
-            for (_, n) in theirs.asking(narrow, asked + margin.0, asked + margin.1) {
-                let back = theirs.of(*n);
+            let amount = out[narrow / LANES][narrow % LANES];
+            for (_, n) in theirs.in_range(narrow, amount + margin.0, amount + margin.1) {
+                let back = theirs.demand_of(*n);
                 if self.outside(out, back, back) {
                     continue;
                 }
                 let over = here.over_after(-1.0, out, back).max(self.there.over_after(1.0, out, back));
-                if over <= enough && !found(*item, theirs.items[*n as usize], over) {
+                if over <= threshold && !found(*item, theirs.items[*n as usize], over) {
                     break;
                 }
             }

@@ -150,9 +150,9 @@ impl Items {
                 (self.pairs_change(state, item, m), key(over), m)
             })
         };
-        let basin = enter.iter().find_map(|m| state.levels.basin[m]);
+        let set = enter.iter().find_map(|m| state.levels.basin[m]);
         let grouped = p.group[first as usize].is_some();
-        if let (Some(d), false) = (basin, grouped) {
+        if let (Some(d), false) = (set, grouped) {
             let near = state.by_over[d as usize].iter().take(NEAREST).filter_map(|(_, m)| score(*m)).min();
             if let Some((_, _, m)) = near {
                 return Some(m);

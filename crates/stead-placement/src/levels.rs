@@ -11,7 +11,7 @@ pub const PPM: u128 = 1_000_000;
 /// it.
 const LARGEST: usize = 16;
 /// The pigeonhole bound considers up to this many instances per member.
-const PIGEONS: usize = 8;
+const MAX_PER_MEMBER: usize = 8;
 /// Maximum number of instance classes that the class bound considers.
 const CLASSES: usize = 64;
 
@@ -59,20 +59,20 @@ impl Levels {
                 }
             }
         }
-        let mut basins: Vec<Basin> = Vec::new();
-        let mut basin = vec![None; n];
+        let mut sets: Vec<Basin> = Vec::new();
+        let mut set_of = vec![None; n];
         let mut of_root = vec![None; n];
         for m in (0..n).filter(|m| p.receives[*m]) {
             let root = find(&mut parent, m as u32) as usize;
             let d = *of_root[root].get_or_insert_with(|| {
-                basins.push(Basin { members: Vec::new(), scale_ppm: 0 });
-                basins.len() as u32 - 1
+                sets.push(Basin { members: Vec::new(), scale_ppm: 0 });
+                sets.len() as u32 - 1
             });
-            basins[d as usize].members.push(m as u32);
-            basin[m] = Some(d);
+            sets[d as usize].members.push(m as u32);
+            set_of[m] = Some(d);
         }
-        let (mut fixed, mut certain) = (vec![0u64; n * width], vec![0u64; n * width]);
-        let mut total = vec![0u128; basins.len() * width];
+        let (mut fixed, mut immovable) = (vec![0u64; n * width], vec![0u64; n * width]);
+        let mut total = vec![0u128; sets.len() * width];
         for (i, home) in home.iter().enumerate() {
             let at =
                 home.map_or_else(|| p.classes[p.class[i] as usize].enter.iter().next(), |m| Some(m as usize));
@@ -80,10 +80,10 @@ impl Levels {
             for (r, d) in p.demand_of(i).iter().enumerate() {
                 if home.is_some() {
                     fixed[at * width + r] += d;
-                    certain[at * width + r] += if p.fixed[i].is_some() { *d } else { 0 };
+                    immovable[at * width + r] += if p.fixed[i].is_some() { *d } else { 0 };
                 }
-                if let Some(basin) = basin[at] {
-                    total[basin as usize * width + r] += u128::from(*d);
+                if let Some(set_of) = set_of[at] {
+                    total[set_of as usize * width + r] += u128::from(*d);
                 }
             }
         }
@@ -97,7 +97,7 @@ impl Levels {
                 Resource::Disk(_) => w.disk.into(),
             })
             .collect();
-        let mut levels = Self { basins, basin, even_ppm: vec![0; n * width], fixed, certain, home, weight };
+        let mut levels = Self { basins: sets, basin: set_of, even_ppm: vec![0; n * width], fixed, certain: immovable, home, weight };
         levels.fill(p, &total);
         levels
     }
@@ -116,12 +116,12 @@ impl Levels {
                     .map(|at| (p.usable[at], self.fixed[at]))
                     .collect();
                 let total = total[d * width + r];
-                let room: u128 = counted.iter().map(|(usable, _)| u128::from(*usable)).sum();
-                if room == 0 {
+                let capacity: u128 = counted.iter().map(|(usable, _)| u128::from(*usable)).sum();
+                if capacity == 0 {
                     continue;
                 }
                 let level = water_level_ppm(&counted, total);
-                scale = scale.max(u128::from(self.weight[r]) * (total * PPM / room) / 100);
+                scale = scale.max(u128::from(self.weight[r]) * (total * PPM / capacity) / 100);
                 for m in &members {
                     let at = *m as usize * width + r;
                     if counts(p.usable[at]) {
@@ -163,11 +163,11 @@ impl Levels {
         u64::try_from(over).unwrap_or(u64::MAX)
     }
 
-    fn in_scale(&self, d: usize, overhang_ppm: u64) -> u64 {
+    fn in_scale(&self, d: usize, excess_ppm: u64) -> u64 {
         match self.basins[d].scale_ppm {
             0 => PPM as u64,
             scale => {
-                u64::try_from(PPM + u128::from(overhang_ppm) * PPM / u128::from(scale)).unwrap_or(u64::MAX)
+                u64::try_from(PPM + u128::from(excess_ppm) * PPM / u128::from(scale)).unwrap_or(u64::MAX)
             }
         }
     }
@@ -187,7 +187,7 @@ impl Levels {
                     .filter(|i| self.basin[p.start[*i] as usize] == Some(d as u32))
                     .collect();
                 let over =
-                    self.large(p, &inside).max(self.pigeons(p, d, &inside)).max(self.classes(p, &inside));
+                    self.large_instance_bound(p, &inside).max(self.pigeonhole_bound(p, d, &inside)).max(self.class_bound(p, &inside));
                 self.in_scale(d, over)
             })
             .max()
@@ -195,7 +195,7 @@ impl Levels {
     }
 
     /// Computes the bound that follows from each large instance having to be on some member.
-    fn large(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
+    fn large_instance_bound(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut most = 0;
         for r in 0..width {
@@ -225,7 +225,7 @@ impl Levels {
     }
 
     /// Computes the pigeonhole bound: with more instances than members, some instances must share a member.
-    fn pigeons(&self, p: &Problem<'_>, d: usize, inside: &[usize]) -> u64 {
+    fn pigeonhole_bound(&self, p: &Problem<'_>, d: usize, inside: &[usize]) -> u64 {
         let (width, members) = (p.width(), &self.basins[d].members);
         let mut most = 0;
         for r in 0..width {
@@ -238,7 +238,7 @@ impl Levels {
             let even = holes.iter().map(|m| self.even_ppm[at(m)]).max().unwrap_or(0);
             let mut sizes: Vec<u64> = inside.iter().map(|i| p.demand_of(*i)[r]).filter(|s| *s > 0).collect();
             sizes.sort_unstable_by(|a, b| b.cmp(a));
-            for each in 1..=PIGEONS {
+            for each in 1..=MAX_PER_MEMBER {
                 // With `count` instances, at least one member must hold `each + 1` of them.
                 let count = each * holes.len() + 1;
                 if holes.is_empty() || sizes.len() < count {
@@ -252,7 +252,7 @@ impl Levels {
     }
 
     /// Computes the bound that follows from instances that are restricted to a subset of the members.
-    fn classes(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
+    fn class_bound(&self, p: &Problem<'_>, inside: &[usize]) -> u64 {
         let width = p.width();
         let mut seen: Vec<usize> = inside.iter().map(|i| p.class[*i] as usize).collect();
         seen.sort_unstable();
@@ -270,7 +270,7 @@ impl Levels {
                 }
                 let slots: Vec<usize> =
                     members.iter().map(|m| m * width + r).filter(|at| counts(p.usable[*at])).collect();
-                let room: u128 = slots.iter().map(|at| u128::from(p.usable[*at])).sum();
+                let capacity: u128 = slots.iter().map(|at| u128::from(p.usable[*at])).sum();
                 let total: u128 = slots.iter().map(|at| u128::from(self.certain[*at])).sum::<u128>()
                     + inside
                         .iter()
@@ -279,11 +279,11 @@ impl Levels {
                         .sum::<u128>();
                 let even: u128 =
                     slots.iter().map(|at| u128::from(p.usable[*at]) * u128::from(self.even_ppm[*at])).sum();
-                if room == 0 {
+                if capacity == 0 {
                     continue;
                 }
                 // The highest excess is at least the mean. Subtract one because utilisation is rounded down.
-                let mean = ((total * PPM).saturating_sub(even) / room).saturating_sub(1);
+                let mean = ((total * PPM).saturating_sub(even) / capacity).saturating_sub(1);
                 most = most.max(self.over(r, u64::try_from(mean).unwrap_or(u64::MAX), 0));
             }
         }

@@ -30,19 +30,19 @@ pub fn loads(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> BTreeMap<Memb
     let width = problem.width();
     let goes: BTreeMap<_, _> = plan.moves.iter().map(|m| (&m.instance, &m.to)).collect();
     let numbers: BTreeMap<_, _> = problem.members.iter().enumerate().map(|(n, m)| (&m.name, n)).collect();
-    let mut promised = vec![(0, 0); problem.usable.len()];
+    let mut committed = vec![(0, 0); problem.usable.len()];
     for (i, instance) in problem.instances.iter().enumerate() {
         let from = problem.start[i] as usize;
         let to = goes.get(&instance.workload.id).and_then(|to| numbers.get(to)).copied().unwrap_or(from);
         for (r, demand) in problem.demand[i * width..(i + 1) * width].iter().enumerate() {
-            promised[from * width + r].0 += demand;
-            promised[to * width + r].1 += demand;
+            committed[from * width + r].0 += demand;
+            committed[to * width + r].1 += demand;
         }
     }
     let of_member = |(n, name): (usize, MemberName)| {
         let loads = problem.resources.iter().enumerate().filter_map(|(r, resource)| {
             let at = n * width + r;
-            let ((now, planned), usable) = (promised[at], problem.usable[at]);
+            let ((now, planned), usable) = (committed[at], problem.usable[at]);
             (usable != UNCOUNTED).then(|| Load { resource: resource.clone(), now, planned, usable })
         });
         (name, loads.collect())
@@ -56,7 +56,7 @@ mod tests {
     use crate::plan;
 
     #[test]
-    fn what_leaves_one_member_arrives_at_another() {
+    fn a_move_shifts_load_from_source_to_target() {
         let json = r#"{"members":[
             {"name":"a","architectures":["x86_64"],"state":"online","schedulable":"all","memory_mib":4096,"cpu_milli":4000},
             {"name":"b","architectures":["x86_64"],"state":"online","schedulable":"all","memory_mib":4096,"cpu_milli":4000},

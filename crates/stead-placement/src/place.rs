@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, HashMap};
 
 /// The step budget of the exhaustive search that runs when the greedy pass cannot place every instance. It takes at
 /// most about a second.
-const CHOICES: u32 = 300_000;
+const MAX_SEARCH_STEPS: u32 = 300_000;
 
 /// Larger batches skip the exhaustive search, because it would exhaust its budget before revisiting the first few
 /// units.
-const LOTS: usize = 64;
+const MAX_SEARCH_UNITS: usize = 64;
 
 /// The member chosen for a new instance.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,16 +83,16 @@ pub fn place(snapshot: &Snapshot, policy: &Policy, batch: &[Workload]) -> Result
 
 /// Instances that must be placed together: either a single instance or an entire strictly compact group.
 #[derive(Debug)]
-struct Lot {
+struct Unit {
     /// Indices into the batch.
-    of: Vec<usize>,
+    instances: Vec<usize>,
     demand: Vec<u64>,
     group: Option<usize>,
-    enter: Bits,
+    eligible: Bits,
 }
 
 #[derive(Debug)]
-struct Mates {
+struct GroupState {
     mode: GroupMode,
     strength: GroupStrength,
     domains: GroupStrength,
@@ -103,9 +103,9 @@ struct Batch<'p> {
     p: &'p Problem<'p>,
     new: Vec<&'p Workload>,
     settings_of: Vec<InstanceSettings>,
-    lots: Vec<Lot>,
+    units: Vec<Unit>,
     used: Vec<u64>,
-    groups: Vec<Mates>,
+    groups: Vec<GroupState>,
     findings: Vec<Finding>,
 }
 
@@ -127,13 +127,13 @@ impl<'p> Batch<'p> {
             p,
             new,
             settings_of,
-            lots: Vec::new(),
+            units: Vec::new(),
             used: state.used.clone(),
             groups: Vec::new(),
             findings,
         };
         let group_of = batch.gather_groups();
-        batch.gather_lots(&group_of);
+        batch.gather_units(&group_of);
         batch
     }
 
@@ -150,13 +150,13 @@ impl<'p> Batch<'p> {
                 })
             })
             .collect();
-        let mut said: Vec<(Option<GroupMode>, [Option<GroupStrength>; 2])> =
+        let mut explicit: Vec<(Option<GroupMode>, [Option<GroupStrength>; 2])> =
             vec![(None, [None; 2]); number.len()];
         let mut on: Vec<BTreeMap<usize, u64>> = vec![BTreeMap::new(); number.len()];
         let mut note = |g: usize, own: &InstanceSettings| {
-            said[g].0 = [said[g].0, own.mode].into_iter().flatten().min();
-            for (said, own) in said[g].1.iter_mut().zip([own.strength, own.domains]) {
-                *said = [*said, own].into_iter().flatten().min();
+            explicit[g].0 = [explicit[g].0, own.mode].into_iter().flatten().min();
+            for (explicit, own) in explicit[g].1.iter_mut().zip([own.strength, own.domains]) {
+                *explicit = [*explicit, own].into_iter().flatten().min();
             }
         };
         for (own, g) in self.settings_of.iter().zip(&group_of) {
@@ -172,10 +172,10 @@ impl<'p> Batch<'p> {
             }
         }
         let default = self.p.policy.group;
-        self.groups = said
+        self.groups = explicit
             .into_iter()
             .zip(on)
-            .map(|((mode, [strength, domains]), on)| Mates {
+            .map(|((mode, [strength, domains]), on)| GroupState {
                 mode: mode.unwrap_or(default.mode),
                 strength: strength.unwrap_or(default.strength),
                 domains: domains.unwrap_or(default.domains),
@@ -185,19 +185,19 @@ impl<'p> Batch<'p> {
         group_of
     }
 
-    fn gather_lots(&mut self, group_of: &[Option<usize>]) {
+    fn gather_units(&mut self, group_of: &[Option<usize>]) {
         let p = self.p;
         let (classes, class) =
             problem::classes(p.policy, &p.members, self.new.iter().copied().zip(self.settings_of.iter()));
         let mut whole: HashMap<usize, usize> = HashMap::new();
         for (n, w) in self.new.iter().enumerate() {
-            let asked = p.policy.asked(w, Amounts::default());
+            let commitment = p.policy.asked(w, Amounts::default());
             let demand: Vec<u64> = p
                 .resources
                 .iter()
                 .map(|r| match r {
-                    Resource::Memory => asked.memory_mib,
-                    Resource::Cpu => asked.cpu_milli,
+                    Resource::Memory => commitment.memory_mib,
+                    Resource::Cpu => commitment.cpu_milli,
                     Resource::Disk(pool) => w.disk_mib.get(pool).copied().unwrap_or(0),
                 })
                 .collect();
@@ -207,75 +207,75 @@ impl<'p> Batch<'p> {
                     == (GroupMode::Compact, GroupStrength::Strict)
             };
             if let Some(g) = group_of[n].filter(strict) {
-                if let Some(lot) = whole.get(&g) {
-                    let lot: &mut Lot = &mut self.lots[*lot];
-                    lot.of.push(n);
-                    lot.demand.iter_mut().zip(&demand).for_each(|(sum, d)| *sum += d);
-                    lot.enter = lot.enter.and(enter);
+                if let Some(unit) = whole.get(&g) {
+                    let unit: &mut Unit = &mut self.units[*unit];
+                    unit.instances.push(n);
+                    unit.demand.iter_mut().zip(&demand).for_each(|(sum, d)| *sum += d);
+                    unit.eligible = unit.eligible.and(enter);
                     continue;
                 }
-                whole.insert(g, self.lots.len());
+                whole.insert(g, self.units.len());
             }
-            self.lots.push(Lot { of: vec![n], demand, group: group_of[n], enter: enter.clone() });
+            self.units.push(Unit { instances: vec![n], demand, group: group_of[n], eligible: enter.clone() });
         }
         let largest: Vec<u64> = (0..p.width())
             .map(|r| (0..p.members.len()).map(|m| p.usable[m * p.width() + r]).max().unwrap_or(0))
             .collect();
-        let size = |lot: &Lot| lot.demand.iter().zip(&largest).map(|(d, l)| utilisation_ppm(*d, *l)).max();
-        self.lots.sort_by_key(|lot| (std::cmp::Reverse(size(lot)), lot.of[0]));
+        let size = |unit: &Unit| unit.demand.iter().zip(&largest).map(|(d, l)| utilisation_ppm(*d, *l)).max();
+        self.units.sort_by_key(|unit| (std::cmp::Reverse(size(unit)), unit.instances[0]));
     }
 
     /// Returns true if the unit can be placed on member `m` now.
-    fn takes(&self, lot: &Lot, m: usize) -> bool {
-        lot.enter.has(m) && self.has_room(lot, m) && self.group_allows(lot, m)
+    fn takes(&self, unit: &Unit, m: usize) -> bool {
+        unit.eligible.has(m) && self.has_capacity(unit, m) && self.group_allows(unit, m)
     }
 
-    fn has_room(&self, lot: &Lot, m: usize) -> bool {
+    fn has_capacity(&self, unit: &Unit, m: usize) -> bool {
         let base = m * self.p.width();
-        lot.demand
+        unit.demand
             .iter()
             .enumerate()
             .all(|(r, d)| *d == 0 || self.used[base + r].saturating_add(*d) <= self.p.usable[base + r])
     }
 
-    fn group_allows(&self, lot: &Lot, m: usize) -> bool {
-        let Some(mates) = lot.group.map(|g| &self.groups[g]) else { return true };
-        if (mates.mode, mates.domains) == (GroupMode::Spread, GroupStrength::Strict)
-            && self.within(mates, m) > 0
+    fn group_allows(&self, unit: &Unit, m: usize) -> bool {
+        let Some(group_state) = unit.group.map(|g| &self.groups[g]) else { return true };
+        if (group_state.mode, group_state.domains) == (GroupMode::Spread, GroupStrength::Strict)
+            && self.within(group_state, m) > 0
         {
             return false;
         }
-        match (mates.strength, mates.mode) {
+        match (group_state.strength, group_state.mode) {
             (GroupStrength::Preferred, _) => true,
-            (GroupStrength::Strict, GroupMode::Spread) => !mates.on.contains_key(&m),
-            (GroupStrength::Strict, GroupMode::Compact) => mates.on.keys().all(|at| *at == m),
+            (GroupStrength::Strict, GroupMode::Spread) => !group_state.on.contains_key(&m),
+            (GroupStrength::Strict, GroupMode::Compact) => group_state.on.keys().all(|at| *at == m),
         }
     }
 
     /// Counts the group's instances in member `m`'s failure domain.
-    fn within(&self, mates: &Mates, m: usize) -> u64 {
+    fn within(&self, group_state: &GroupState, m: usize) -> u64 {
         let domain = self.p.domain[m];
-        mates.on.iter().filter(|(at, _)| self.p.domain[**at] == domain).map(|(_, n)| n).sum()
+        group_state.on.iter().filter(|(at, _)| self.p.domain[**at] == domain).map(|(_, n)| n).sum()
     }
 
     /// Scores a candidate member; lower is better. Compares group preference, the most used resource, total utilisation
     /// and then the name.
-    fn score(&self, lot: &Lot, m: usize) -> (PairsChange, u64, u64, usize) {
-        let pairs = lot.group.map_or((0, 0), |g| {
-            let mates = &self.groups[g];
-            let there = mates.on.get(&m).copied().unwrap_or(0).cast_signed();
-            match mates.mode {
-                GroupMode::Spread => (self.within(mates, m).cast_signed(), there),
+    fn score(&self, unit: &Unit, m: usize) -> (PairsChange, u64, u64, usize) {
+        let pairs = unit.group.map_or((0, 0), |g| {
+            let group_state = &self.groups[g];
+            let there = group_state.on.get(&m).copied().unwrap_or(0).cast_signed();
+            match group_state.mode {
+                GroupMode::Spread => (self.within(group_state, m).cast_signed(), there),
                 GroupMode::Compact => (0, -there),
             }
         });
-        let (scarcest, all) = self.level(lot, m);
+        let (scarcest, all) = self.level(unit, m);
         (pairs, scarcest, all, m)
     }
 
     /// Returns the maximum and the sum of a member's weighted utilisations with the unit added. Pools that the unit
     /// does not use are ignored.
-    fn level(&self, lot: &Lot, m: usize) -> (u64, u64) {
+    fn level(&self, unit: &Unit, m: usize) -> (u64, u64) {
         let (p, base) = (self.p, m * self.p.width());
         let w = p.policy.weight_percent;
         let mut levels = (0, 0u64);
@@ -283,28 +283,28 @@ impl<'p> Batch<'p> {
             let weight = match resource {
                 Resource::Memory => w.memory,
                 Resource::Cpu => w.cpu,
-                Resource::Disk(pool) if self.new[lot.of[0]].disk_mib.contains_key(pool) => w.disk,
+                Resource::Disk(pool) if self.new[unit.instances[0]].disk_mib.contains_key(pool) => w.disk,
                 Resource::Disk(_) => continue,
             };
             let usable = p.usable[base + r];
             if usable == UNCOUNTED {
                 continue;
             }
-            let ppm = utilisation_ppm(self.used[base + r] + lot.demand[r], usable);
+            let ppm = utilisation_ppm(self.used[base + r] + unit.demand[r], usable);
             let level = u64::try_from(u128::from(weight) * u128::from(ppm) / 100).unwrap_or(u64::MAX);
             levels = (levels.0.max(level), levels.1.saturating_add(level));
         }
         levels
     }
 
-    fn put(&mut self, lot: usize, m: usize, back: bool) {
-        let (width, lot) = (self.p.width(), &self.lots[lot]);
-        for (r, d) in lot.demand.iter().enumerate() {
+    fn put(&mut self, unit: usize, m: usize, back: bool) {
+        let (width, unit) = (self.p.width(), &self.units[unit]);
+        for (r, d) in unit.demand.iter().enumerate() {
             let used = &mut self.used[m * width + r];
             *used = if back { *used - d } else { *used + d };
         }
-        if let Some(g) = lot.group {
-            let (on, n) = (&mut self.groups[g].on, lot.of.len() as u64);
+        if let Some(g) = unit.group {
+            let (on, n) = (&mut self.groups[g].on, unit.instances.len() as u64);
             let there = on.entry(m).or_default();
             *there = if back { *there - n } else { *there + n };
             if *there == 0 {
@@ -316,12 +316,12 @@ impl<'p> Batch<'p> {
     fn run(mut self) -> Placement {
         let members = self.p.members.len();
         // Check whether each unit fits individually, ignoring the rest of the batch.
-        let alone: Vec<bool> = self.lots.iter().map(|lot| (0..members).any(|m| self.takes(lot, m))).collect();
-        let placeable: Vec<usize> = (0..self.lots.len()).filter(|n| alone[*n]).collect();
-        let mut at: Vec<Option<usize>> = vec![None; self.lots.len()];
+        let fits_individually: Vec<bool> = self.units.iter().map(|unit| (0..members).any(|m| self.takes(unit, m))).collect();
+        let placeable: Vec<usize> = (0..self.units.len()).filter(|n| fits_individually[*n]).collect();
+        let mut at: Vec<Option<usize>> = vec![None; self.units.len()];
         for n in &placeable {
-            let lot = &self.lots[*n];
-            let best = (0..members).filter(|m| self.takes(lot, *m)).min_by_key(|m| self.score(lot, *m));
+            let unit = &self.units[*n];
+            let best = (0..members).filter(|m| self.takes(unit, *m)).min_by_key(|m| self.score(unit, *m));
             if let Some(m) = best {
                 self.put(*n, m, false);
                 at[*n] = Some(m);
@@ -332,8 +332,8 @@ impl<'p> Batch<'p> {
             let greedy = at.clone();
             self.take_back(&at);
             at.fill(None);
-            let mut choices = if placeable.len() <= LOTS { CHOICES } else { 0 };
-            if choices == 0 || !self.all(&placeable, &mut at, &mut choices) {
+            let mut choices = if placeable.len() <= MAX_SEARCH_UNITS { MAX_SEARCH_STEPS } else { 0 };
+            if choices == 0 || !self.backtrack(&placeable, &mut at, &mut choices) {
                 if choices == 0 {
                     verdict = Verdict::NotFound;
                 }
@@ -345,7 +345,7 @@ impl<'p> Batch<'p> {
                 }
             }
         }
-        self.result(&at, &alone, verdict)
+        self.result(&at, &fits_individually, verdict)
     }
 
     fn take_back(&mut self, at: &[Option<usize>]) {
@@ -357,11 +357,11 @@ impl<'p> Batch<'p> {
     }
 
     /// Places all `units` by backtracking. Returns false if that is impossible or the step budget runs out.
-    fn all(&mut self, lots: &[usize], at: &mut [Option<usize>], choices: &mut u32) -> bool {
-        let Some((first, rest)) = lots.split_first() else { return true };
-        let lot = &self.lots[*first];
+    fn backtrack(&mut self, units: &[usize], at: &mut [Option<usize>], choices: &mut u32) -> bool {
+        let Some((first, rest)) = units.split_first() else { return true };
+        let unit = &self.units[*first];
         let mut places: Vec<_> =
-            (0..self.p.members.len()).filter(|m| self.takes(lot, *m)).map(|m| self.score(lot, m)).collect();
+            (0..self.p.members.len()).filter(|m| self.takes(unit, *m)).map(|m| self.score(unit, m)).collect();
         places.sort_unstable();
         for (_, _, _, m) in places {
             if *choices == 0 {
@@ -370,7 +370,7 @@ impl<'p> Batch<'p> {
             *choices -= 1;
             self.put(*first, m, false);
             at[*first] = Some(m);
-            if self.all(rest, at, choices) {
+            if self.backtrack(rest, at, choices) {
                 return true;
             }
             self.put(*first, m, true);
@@ -379,25 +379,25 @@ impl<'p> Batch<'p> {
         false
     }
 
-    fn result(mut self, at: &[Option<usize>], alone: &[bool], together: Verdict) -> Placement {
+    fn result(mut self, at: &[Option<usize>], fits_individually: &[bool], together: Verdict) -> Placement {
         let (mut placed, mut refused) = (Vec::new(), Vec::new());
         // Save the usage including the batch. Units that do not fit even individually are explained without it.
         let with_batch = self.used.clone();
-        for (n, lot) in self.lots.iter().enumerate() {
+        for (n, unit) in self.units.iter().enumerate() {
             if let Some(m) = at[n] {
                 // The unit is already included in the member's usage, so pass a zero demand.
                 let level_ppm = self
                     .level(
-                        &Lot {
-                            demand: vec![0; lot.demand.len()],
-                            of: lot.of.clone(),
+                        &Unit {
+                            demand: vec![0; unit.demand.len()],
+                            instances: unit.instances.clone(),
                             group: None,
-                            enter: Bits::default(),
+                            eligible: Bits::default(),
                         },
                         m,
                     )
                     .0;
-                placed.extend(lot.of.iter().map(|i| Placed {
+                placed.extend(unit.instances.iter().map(|i| Placed {
                     instance: self.new[*i].id.clone(),
                     member: self.p.members[m].name.clone(),
                     level_ppm,
@@ -405,17 +405,17 @@ impl<'p> Batch<'p> {
             }
         }
         self.take_back(at);
-        for (n, lot) in self.lots.iter().enumerate() {
+        for (n, unit) in self.units.iter().enumerate() {
             if at[n].is_none() {
-                let (verdict, used) = match alone[n] {
+                let (verdict, used) = match fits_individually[n] {
                     true => (together, &with_batch),
                     false => (Verdict::Impossible, &self.used),
                 };
-                let why = self.why(lot, used, alone[n]);
-                refused.extend(lot.of.iter().map(|i| Refused {
+                let reason = self.explain(unit, used, fits_individually[n]);
+                refused.extend(unit.instances.iter().map(|i| Refused {
                     instance: self.new[*i].id.clone(),
                     verdict,
-                    why: why.clone(),
+                    why: reason.clone(),
                 }));
             }
         }
@@ -425,15 +425,15 @@ impl<'p> Batch<'p> {
     }
 
     /// Explains why no member can accept the unit when `used` is committed.
-    fn why(&self, lot: &Lot, used: &[u64], alone: bool) -> String {
+    fn explain(&self, unit: &Unit, used: &[u64], fits_individually: bool) -> String {
         let p = self.p;
-        let (w, roles) = (self.new[lot.of[0]], &self.settings_of[lot.of[0]].roles);
+        let (w, roles) = (self.new[unit.instances[0]], &self.settings_of[unit.instances[0]].roles);
         let mut reasons: BTreeMap<Hindrance, Vec<&str>> = BTreeMap::new();
         let mut open = Vec::new();
         for (m, member) in p.members.iter().enumerate() {
             let first = problem::hindrances(p.policy, member, w, roles).into_iter().next();
             match first.or_else(|| problem::closed(member, w)) {
-                Some(why) => reasons.entry(why).or_default().push(&member.name.0),
+                Some(reason) => reasons.entry(reason).or_default().push(&member.name.0),
                 None => open.push(m),
             }
         }
@@ -441,25 +441,25 @@ impl<'p> Batch<'p> {
             UNCOUNTED => UNCOUNTED,
             usable => usable.saturating_sub(used[m * p.width() + r]),
         };
-        let group = lot.group.map(|g| &self.groups[g]);
+        let group = unit.group.map(|g| &self.groups[g]);
         let across = group.is_some_and(|g| (g.mode, g.domains) == (GroupMode::Spread, GroupStrength::Strict));
         let strict = group.filter(|g| g.strength == GroupStrength::Strict);
-        let why = match (why::lacking(p, &open, &lot.demand, &free), strict) {
+        let reason = match (why::lacking(p, &open, &unit.demand, &free), strict) {
             _ if open.is_empty() => "no member is eligible for the instance".to_owned(),
             (Some(lacking), _) => lacking,
             (None, _) if across => {
                 "every failure domain with enough capacity already has an instance of the same group".to_owned()
             }
-            (None, Some(Mates { mode: GroupMode::Spread, .. })) => {
+            (None, Some(GroupState { mode: GroupMode::Spread, .. })) => {
                 "every member with enough capacity already has an instance of the same strictly spread group".to_owned()
             }
-            (None, Some(Mates { on, .. })) if on.len() > 1 => {
+            (None, Some(GroupState { on, .. })) if on.len() > 1 => {
                 "the instance's strictly compact group is already split across several members".to_owned()
             }
             (None, Some(_)) => "the member that hosts the instance's strictly compact group does not have enough capacity".to_owned(),
             (None, None) => "no member has enough capacity".to_owned(),
         };
-        let batch = if alone { " after the rest of the batch is placed" } else { "" };
-        format!("{why}{batch}{}", why::hindered(&reasons))
+        let batch = if fits_individually { " after the rest of the batch is placed" } else { "" };
+        format!("{reason}{batch}{}", why::hindered(&reasons))
     }
 }

@@ -22,10 +22,10 @@ use std::collections::BTreeSet;
 
 /// Maximum number of rounds through all phases. Each round starts from the previous result, and the second one usually
 /// changes nothing.
-const ROUNDS: usize = 32;
+const MAX_ROUNDS: usize = 32;
 
 /// When a plan is truncated to `max_moves`, each of the last this many moves is considered as the end of the plan.
-const LAST: usize = 64;
+const TRUNCATION_CANDIDATES: usize = 64;
 
 /// Computes the moves that repair violations and balance the cluster.
 ///
@@ -35,7 +35,7 @@ pub fn plan(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, SnapshotError>
     snapshot.check()?;
     let p = Problem::new(snapshot, policy);
     let levels = Levels::new(&p);
-    Ok(Planner { p: &p, levels: &levels, begin: Vec::new(), exact: None }.run())
+    Ok(Planner { p: &p, levels: &levels, initial_violations: Vec::new(), exact: None }.run())
 }
 
 /// The state of one planning run.
@@ -44,7 +44,7 @@ struct Planner<'p> {
     p: &'p Problem<'p>,
     levels: &'p Levels,
     /// The violations in the initial placement.
-    begin: Vec<Breach>,
+    initial_violations: Vec<Breach>,
     /// The result of the exhaustive search from the initial placement, if it ran.
     exact: Option<Exact>,
 }
@@ -52,42 +52,42 @@ struct Planner<'p> {
 impl<'p> Planner<'p> {
     fn run(mut self) -> Plan {
         let p = self.p;
-        self.begin = breaches(&State::new(p, self.levels, &p.start));
+        self.initial_violations = breaches(&State::new(p, self.levels, &p.start));
         let (mut at, mut steps) = (p.start.clone(), Vec::new());
-        for round in 0..ROUNDS {
+        for round in 0..MAX_ROUNDS {
             // Plan as if from scratch, because a moved instance may not be movable from its new member.
             let here = p.begun_at(&at);
-            let Some(more) = round_from(&here, self.levels, (round == 0).then_some(&mut self.exact)) else {
+            let Some(more) = run_round(&here, self.levels, (round == 0).then_some(&mut self.exact)) else {
                 break;
             };
             more.iter().for_each(|(i, _, to)| at[*i as usize] = *to);
             steps.extend(more);
-            (at, steps) = self.fewer(at, steps);
+            (at, steps) = self.minimise_moves(at, steps);
             if p.policy.max_moves.is_some_and(|most| steps.len() >= most) {
                 break;
             }
         }
         if let Some(most) = p.policy.max_moves {
-            self.cut(&mut steps, most);
+            self.truncate(&mut steps, most);
         }
         self.report(&steps)
     }
 
     /// Searches for an equally good placement that is cheaper to reach. Returns the chosen placement and the moves that
     /// lead to it.
-    fn fewer(&self, at: Vec<u32>, steps: Vec<Step>) -> (Vec<u32>, Vec<Step>) {
+    fn minimise_moves(&self, at: Vec<u32>, steps: Vec<Step>) -> (Vec<u32>, Vec<Step>) {
         let p = self.p;
         let begin = || State::new(p, self.levels, &p.start);
         let cost = |steps: &[Step]| -> u64 { steps.iter().map(|(i, ..)| p.cost[*i as usize] + 1).sum() };
         let mut state = State::new(p, self.levels, &at);
-        let standing = Standing::of(&state);
+        let score = Standing::of(&state);
         economy::save(&mut state);
         // If no direct order exists, fall back to the order in which the planner found the moves, which is always
         // valid.
         let steps =
             schedule::schedule(&mut begin(), &at).unwrap_or_else(|| schedule::shorten(&mut begin(), steps));
         let after = Standing::of(&state);
-        if state.at != at && after.is_as_good(&standing) && after.may_follow(&Standing::of(&begin())) {
+        if state.at != at && after.is_as_good(&score) && after.may_follow(&Standing::of(&begin())) {
             let saved =
                 schedule::schedule(&mut begin(), &state.at).filter(|saved| cost(saved) < cost(&steps));
             if let Some(saved) = saved {
@@ -98,17 +98,17 @@ impl<'p> Planner<'p> {
     }
 
     /// Truncates the plan to the best prefix of at most `max` moves, preferring the shorter of equally good prefixes.
-    fn cut(&self, steps: &mut Vec<Step>, most: usize) {
-        if steps.len() <= most {
+    fn truncate(&self, steps: &mut Vec<Step>, max: usize) {
+        if steps.len() <= max {
             return;
         }
-        steps.truncate(most);
+        steps.truncate(max);
         let mut state = State::new(self.p, self.levels, &self.p.start);
         let (mut best, mut count) = (Standing::of(&state), 0);
         for n in 0..steps.len() {
             let (i, _, to) = steps[n];
             state.put(i, to);
-            if n + LAST >= steps.len() && self.is_no_worse(&state) {
+            if n + TRUNCATION_CANDIDATES >= steps.len() && self.is_no_worse(&state) {
                 let now = Standing::of(&state);
                 if now.is_better(&best) {
                     (best, count) = (now, n + 1);
@@ -122,28 +122,28 @@ impl<'p> Planner<'p> {
     /// split during a plan, but not at its end.
     fn is_no_worse(&self, state: &State<'_>) -> bool {
         let begin = State::new(self.p, self.levels, &self.p.start);
-        breaches(state).into_iter().all(|a| self.begin.contains(&a) && a.amount(state) <= a.amount(&begin))
+        breaches(state).into_iter().all(|a| self.initial_violations.contains(&a) && a.amount(state) <= a.amount(&begin))
     }
 
     fn report(&self, steps: &[Step]) -> Plan {
         let p = self.p;
         let mut state = State::new(p, self.levels, &p.start);
-        let violations = self.begin.iter().map(|a| a.violation(&state)).collect();
+        let violations = self.initial_violations.iter().map(|a| a.violation(&state)).collect();
         let pairs = |state: &State<'_>| -> Vec<Pairs> {
             (0..p.groups.len() as u32).map(|g| state.violating_pairs(g)).collect()
         };
         let pairs_before = pairs(&state);
-        let mut gauge = Gauge::new(&state);
-        let before_ppm = gauge.imbalance_ppm();
+        let mut tracker = ImbalanceTracker::new(&state);
+        let before_ppm = tracker.imbalance_ppm();
         let after = schedule::dependencies(steps);
         let mut moves = Vec::with_capacity(steps.len());
         for ((i, from, to), after) in steps.iter().zip(after) {
             let n = *i as usize;
             let reasons = self.reasons(&state, *i, *from, *to);
             let (before, from_before, to_before) =
-                (gauge.imbalance_ppm(), level_ppm(&state, *from), level_ppm(&state, *to));
+                (tracker.imbalance_ppm(), level_ppm(&state, *from), level_ppm(&state, *to));
             state.put(*i, *to);
-            gauge.update(&state, [*from, *to]);
+            tracker.update(&state, [*from, *to]);
             moves.push(Move {
                 instance: p.instances[n].workload.id.clone(),
                 from: p.members[*from as usize].name.clone(),
@@ -153,7 +153,7 @@ impl<'p> Planner<'p> {
                 at_least_mib: p.instances[n].at_least_mib,
                 reasons,
                 imbalance_before_ppm: before,
-                imbalance_after_ppm: gauge.imbalance_ppm(),
+                imbalance_after_ppm: tracker.imbalance_ppm(),
                 from_level_ppm: (from_before, level_ppm(&state, *from)),
                 to_level_ppm: (to_before, level_ppm(&state, *to)),
                 after,
@@ -184,7 +184,7 @@ impl<'p> Planner<'p> {
             let id = |i: u32| p.instances[i as usize].workload.id.clone();
             findings.push(Finding::Terraform { instances: managed.into_iter().map(id).collect() });
         }
-        let after_ppm = gauge.imbalance_ppm();
+        let after_ppm = tracker.imbalance_ppm();
         let bound_ppm = self.levels.bound_ppm(p);
         Plan {
             moves,
@@ -198,12 +198,12 @@ impl<'p> Planner<'p> {
         }
     }
 
-    fn refusal(&self, state: &State<'_>, breach: Breach, moves: usize) -> Refusal {
-        let proof = self.exact.as_ref().map(|exact| match exact.repairable.contains(&breach) {
+    fn refusal(&self, state: &State<'_>, id: Breach, moves: usize) -> Refusal {
+        let proof = self.exact.as_ref().map(|exact| match exact.repairable.contains(&id) {
             true => Verdict::AtOdds,
             false => Verdict::Impossible,
         });
-        let mut refusal = breach.refusal(state, proof);
+        let mut refusal = id.refusal(state, proof);
         if refusal.verdict != Verdict::Impossible && self.p.policy.max_moves.is_some_and(|most| moves >= most)
         {
             refusal.verdict = Verdict::NotFound;
@@ -252,7 +252,7 @@ impl<'p> Planner<'p> {
 ///
 /// If `exact` is given and the heuristics leave violations in a small cluster, the exhaustive search also runs and its
 /// result is stored there.
-fn round_from(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>>) -> Option<Vec<Step>> {
+fn run_round(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>>) -> Option<Vec<Step>> {
     let mut state = State::new(p, levels, &p.start);
     let before = Standing::of(&state);
     if !breaches(&state).is_empty() {
@@ -296,12 +296,12 @@ fn level_ppm(state: &State<'_>, m: u32) -> u64 {
 
 /// Tracks the imbalance incrementally as instances move.
 #[derive(Debug)]
-struct Gauge {
+struct ImbalanceTracker {
     of: Vec<u64>,
     largest: BTreeSet<(u64, u32)>,
 }
 
-impl Gauge {
+impl ImbalanceTracker {
     fn new(state: &State<'_>) -> Self {
         let of: Vec<u64> = (0..state.p.members.len())
             .map(|m| state.levels.imbalance_ppm(state.p, m, state.used_of(m)))

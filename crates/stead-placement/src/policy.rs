@@ -180,7 +180,7 @@ impl Policy {
     /// Fails on syntax errors, unknown keys and out-of-range values. The error includes the file, line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
         let policy: Self = text::from_yaml(file, yaml)?;
-        policy.check().map_err(|(key, message)| SpecError::about(file, yaml, key, message))?;
+        policy.check().map_err(|(key, message)| SpecError::for_key(file, yaml, key, message))?;
         Ok(policy)
     }
 
@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_keys_and_nonsense_are_refused() {
+    fn unknown_keys_and_invalid_values_are_rejected() {
         let error = |yaml| Policy::from_yaml("p.yaml", yaml).unwrap_err().to_string();
         assert!(error("tolerance: 3\n").contains("unknown key \"tolerance\""), "{}", error("tolerance: 3\n"));
         assert_eq!(

@@ -66,7 +66,7 @@ fn round(amount: u64, unit: u64) -> f64 {
 pub struct Bits(Vec<u64>);
 
 impl Bits {
-    fn none(members: usize) -> Self {
+    fn empty(members: usize) -> Self {
         Self(vec![0; members.div_ceil(64)])
     }
     fn insert(&mut self, m: usize) {
@@ -249,7 +249,7 @@ impl<'a> Problem<'a> {
         }
         for (i, own) in settings_of.iter().enumerate() {
             let must_leave = problem.must_leave_now(i);
-            let fixed = problem.why_fixed(i, own, must_leave);
+            let fixed = problem.immovable_reason(i, own, must_leave);
             problem.must_leave.push(must_leave);
             problem.fixed.push(fixed);
             problem.findings.extend(own.bad.iter().map(|(key, value)| Finding::BadSetting {
@@ -264,15 +264,15 @@ impl<'a> Problem<'a> {
 
     /// Returns a copy of the problem with `at` as the initial placement.
     pub fn begun_at(&self, at: &[u32]) -> Self {
-        let mut there = self.clone();
-        there.start = at.to_vec();
+        let mut problem = self.clone();
+        problem.start = at.to_vec();
         for i in (0..at.len()).filter(|i| at[*i] != self.start[*i]) {
-            let must_leave = there.must_leave_now(i);
-            there.must_leave[i] = must_leave;
-            there.fixed[i] =
-                there.why_fixed(i, &InstanceSettings::of(&self.instances[i].workload), must_leave);
+            let must_leave = problem.must_leave_now(i);
+            problem.must_leave[i] = must_leave;
+            problem.fixed[i] =
+                problem.immovable_reason(i, &InstanceSettings::of(&self.instances[i].workload), must_leave);
         }
-        there
+        problem
     }
 
     /// Returns the number of resources, which is the row width of the per-resource tables.
@@ -315,11 +315,11 @@ impl<'a> Problem<'a> {
                 && !self.classes[self.class[i] as usize].stay.has(m))
     }
 
-    fn why_fixed(&self, i: usize, own: &InstanceSettings, must_leave: bool) -> Option<Fixed> {
+    fn immovable_reason(&self, i: usize, own: &InstanceSettings, must_leave: bool) -> Option<Fixed> {
         let (instance, m) = (self.instances[i], self.start[i] as usize);
         let member = self.members[m];
         let drained = self.policy.drain.contains(&member.name);
-        let enter = &self.classes[self.class[i] as usize].enter;
+        let eligible = &self.classes[self.class[i] as usize].enter;
         match (instance.pinned, own.pinned, instance.migration) {
             (true, _, _) => return Some(Fixed::Pinned),
             (_, true, _) => return Some(Fixed::PinnedBySetting),
@@ -346,10 +346,10 @@ impl<'a> Problem<'a> {
             return Some(Fixed::Downtime(downtime));
         }
         // The engine's scheduler would not choose this member, so the instance was placed there manually.
-        if !must_leave && !enter.has(m) {
+        if !must_leave && !eligible.has(m) {
             return Some(Fixed::ByHand);
         }
-        let elsewhere = enter.len() - usize::from(enter.has(m));
+        let elsewhere = eligible.len() - usize::from(eligible.has(m));
         (elsewhere == 0).then_some(Fixed::NowhereElse)
     }
 
@@ -363,15 +363,15 @@ impl<'a> Problem<'a> {
         for (id, instances) in groups {
             let number = self.groups.len() as u32;
             instances.iter().for_each(|i| self.group[*i as usize] = Some(number));
-            let mode = agreed(settings_of, &instances, |w| w.mode);
-            let strength = agreed(settings_of, &instances, |w| w.strength);
-            let domains = agreed(settings_of, &instances, |w| w.domains);
-            for (key, said) in [
+            let mode = resolve_group_setting(settings_of, &instances, |w| w.mode);
+            let strength = resolve_group_setting(settings_of, &instances, |w| w.strength);
+            let domains = resolve_group_setting(settings_of, &instances, |w| w.domains);
+            for (key, setters) in [
                 (settings::GROUP_MODE, mode.map(|(_, a, b)| (a, b))),
                 (settings::GROUP_STRENGTH, strength.map(|(_, a, b)| (a, b))),
                 (settings::GROUP_DOMAINS, domains.map(|(_, a, b)| (a, b))),
             ] {
-                if let Some((one, other)) = said.filter(|(a, b)| a != b) {
+                if let Some((one, other)) = setters.filter(|(a, b)| a != b) {
                     self.findings.push(Finding::GroupDisagrees {
                         group: id.clone(),
                         key: key.to_owned(),
@@ -396,14 +396,14 @@ impl<'a> Problem<'a> {
 ///
 /// Returns the value, an instance that sets it, and an instance that disagrees (the same instance if none does).
 /// Returns `None` if no instance sets a value.
-fn agreed<T: Ord + Copy>(
+fn resolve_group_setting<T: Ord + Copy>(
     settings_of: &[InstanceSettings],
     instances: &[u32],
     of: impl Fn(&InstanceSettings) -> Option<T>,
 ) -> Option<(T, u32, u32)> {
-    let said = || instances.iter().filter_map(|i| of(&settings_of[*i as usize]).map(|v| (v, *i)));
-    let (least, one) = said().min()?;
-    let other = said().find(|(v, _)| *v != least).map_or(one, |(_, i)| i);
+    let values = || instances.iter().filter_map(|i| of(&settings_of[*i as usize]).map(|v| (v, *i)));
+    let (least, one) = values().min()?;
+    let other = values().find(|(v, _)| *v != least).map_or(one, |(_, i)| i);
     Some((least, one, other))
 }
 
@@ -488,29 +488,29 @@ pub fn usable(policy: &Policy, m: &Member, resource: &Resource) -> u64 {
 
 /// Returns the reasons that a member is unsuitable for a workload, ignoring capacity and the member's state.
 pub fn hindrances(policy: &Policy, m: &Member, w: &Workload, roles: &BTreeSet<String>) -> Vec<Hindrance> {
-    let mut why = Vec::new();
+    let mut reasons = Vec::new();
     if !m.architectures.contains(&w.architecture) {
-        why.push(Hindrance::Architecture(w.architecture.clone()));
+        reasons.push(Hindrance::Architecture(w.architecture.clone()));
     }
     if w.kind == InstanceKind::VirtualMachine && !m.virtual_machines {
-        why.push(Hindrance::VirtualMachines);
+        reasons.push(Hindrance::VirtualMachines);
     }
-    why.extend(
+    reasons.extend(
         w.cluster_group
             .iter()
             .filter(|g| !m.cluster_groups.contains(*g))
             .cloned()
             .map(Hindrance::ClusterGroup),
     );
-    why.extend(roles.difference(&m.roles).cloned().map(Hindrance::RoleMissing));
-    why.extend(m.roles.intersection(&policy.avoid_roles).cloned().map(Hindrance::RoleAvoided));
-    why.extend(w.disk_mib.keys().filter(|p| !m.pools_mib.contains_key(*p)).cloned().map(Hindrance::Pool));
-    why.extend(w.networks.difference(&m.networks).cloned().map(Hindrance::Network));
+    reasons.extend(roles.difference(&m.roles).cloned().map(Hindrance::RoleMissing));
+    reasons.extend(m.roles.intersection(&policy.avoid_roles).cloned().map(Hindrance::RoleAvoided));
+    reasons.extend(w.disk_mib.keys().filter(|p| !m.pools_mib.contains_key(*p)).cloned().map(Hindrance::Pool));
+    reasons.extend(w.networks.difference(&m.networks).cloned().map(Hindrance::Network));
     if policy.drain.contains(&m.name) {
-        why.push(Hindrance::Drained);
+        reasons.push(Hindrance::Drained);
     }
-    why.extend(w.barred.get(&m.name).cloned().map(Hindrance::Barred));
-    why
+    reasons.extend(w.barred.get(&m.name).cloned().map(Hindrance::Barred));
+    reasons
 }
 
 /// Returns the reason that the member's state or scheduler setting excludes the workload, if any.
@@ -558,16 +558,16 @@ pub fn classes<'a>(
         let next = classes.len() as u32;
         let number = *known.entry(key).or_insert(next);
         if number == next {
-            let (mut enter, mut stay) = (Bits::none(members.len()), Bits::none(members.len()));
+            let (mut eligible, mut stay) = (Bits::empty(members.len()), Bits::empty(members.len()));
             for (n, m) in members.iter().enumerate() {
                 if hindrances(policy, m, w, &own.roles).is_empty() {
                     stay.insert(n);
                     if closed(m, w).is_none() {
-                        enter.insert(n);
+                        eligible.insert(n);
                     }
                 }
             }
-            classes.push(Class { enter, stay });
+            classes.push(Class { enter: eligible, stay });
         }
         of.push(number);
     }

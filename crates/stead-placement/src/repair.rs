@@ -51,7 +51,7 @@ fn misplaced(state: &mut State<'_>) {
         let items = Items::new(state);
         match state.group_of(i).filter(|(_, g)| g.strictly_compact()) {
             Some((g, _)) => drop(gather(state, g)),
-            None => drop(settle(state, &items, i, None, DEPTH)),
+            None => drop(relocate(state, &items, i, None, DEPTH)),
         }
     }
 }
@@ -71,7 +71,7 @@ fn size(state: &State<'_>, i: u32) -> u64 {
 }
 
 /// Moves an item to any member except `not`, freeing capacity there if necessary. Returns true on success.
-fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, depth: u32) -> bool {
+fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, depth: u32) -> bool {
     if let Some(to) = items.best_target(state, item, not) {
         items.go(state, item, to);
         return true;
@@ -82,15 +82,15 @@ fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, de
     state.fuel -= 1;
     let from = items.at(state, item);
     let mut places: Vec<(u64, u32)> = (0..state.p.members.len() as u32)
-        .filter(|m| *m != from && Some(*m) != not && could_go(state, items, item, *m))
-        .map(|m| (lack(state, m, items.demand(state.p, item)), m))
+        .filter(|m| *m != from && Some(*m) != not && could_fit(state, items, item, *m))
+        .map(|m| (shortfall(state, m, items.demand(state.p, item)), m))
         .collect();
     places.sort_unstable();
     places.truncate(WIDTH);
     for (_, to) in places {
         let mark = state.journal.len();
         // Check again, because freeing capacity may have moved this item or other instances in its group.
-        if make_room(state, items, item, to, depth - 1)
+        if free_capacity(state, items, item, to, depth - 1)
             && items.at(state, item) == from
             && !items.tears(state, item, to)
         {
@@ -103,7 +103,7 @@ fn settle(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, de
 }
 
 /// Returns true if the item would fit on member `to` after all movable instances were moved off it.
-fn could_go(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
+fn could_fit(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
     let p = state.p;
     let enters = match items.parts(p, item) {
         crate::item::Parts::One(i) => p.may_enter(i as usize, to as usize),
@@ -122,7 +122,7 @@ fn could_go(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
 }
 
 /// Returns how much capacity member `m` lacks for `demand`, in parts per million, summed over all resources.
-fn lack(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
+fn shortfall(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
     let p = state.p;
     let usable = p.usable_of(m as usize);
     demand
@@ -137,7 +137,7 @@ fn lack(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
 }
 
 /// Moves other items off member `to` until `item` fits there. Returns true on success.
-fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u32) -> bool {
+fn free_capacity(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u32) -> bool {
     let p = state.p;
     for _ in 0..WIDTH {
         if items.can_go(state, item, to) {
@@ -146,9 +146,9 @@ fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u
         // First move the instances that conflict with the item's group rules. If there are none, move the item that
         // reduces the shortfall most, preferring the cheapest.
         let demand = items.demand(p, item);
-        let now = lack(state, to, demand);
+        let now = shortfall(state, to, demand);
         let mut others: Vec<(u64, u64, Item)> =
-            kept_apart(state, items, item, to).map(|o| (0, items.cost(p, o), o)).collect();
+            conflicting_instances(state, items, item, to).map(|o| (0, items.cost(p, o), o)).collect();
         if others.is_empty() {
             let leaves_less = |o: Item| {
                 let away = items.demand(p, o);
@@ -172,7 +172,7 @@ fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u
         }
         others.sort_unstable();
         others.truncate(WIDTH);
-        let gone = others.into_iter().any(|(_, _, o)| settle(state, items, o, Some(to), depth));
+        let gone = others.into_iter().any(|(_, _, o)| relocate(state, items, o, Some(to), depth));
         if !gone {
             return false;
         }
@@ -181,7 +181,7 @@ fn make_room(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u
 }
 
 /// Returns the movable instances whose group rules prevent the item from being placed on member `to`.
-fn kept_apart<'a>(
+fn conflicting_instances<'a>(
     state: &'a State<'_>,
     items: &Items,
     item: Item,
@@ -211,17 +211,17 @@ fn overloads(state: &mut State<'_>) {
         let mut leaving: (Option<usize>, Vec<Item>) = (None, Vec::new());
         let mut items = Items::new(state);
         while let Some(r) = overloaded(state, m).into_iter().find(|r| !stuck[*r]) {
-            let wanted = |o: &Item| items.demand(p, *o)[r];
+            let demand_of = |o: &Item| items.demand(p, *o)[r];
             if leaving.0 != Some(r) {
                 let mut all = items.on(state, m, usize::MAX);
-                all.retain(|o| wanted(o) > 0);
-                all.sort_unstable_by_key(|o| (wanted(o), Reverse(items.cost(p, *o)), *o));
+                all.retain(|o| demand_of(o) > 0);
+                all.sort_unstable_by_key(|o| (demand_of(o), Reverse(items.cost(p, *o)), *o));
                 leaving = (Some(r), all);
             }
             let at = m as usize * p.width() + r;
             let excess = state.used[at] - p.usable[at];
             // Prefer the smallest item that removes the overload on its own, otherwise the largest item.
-            let enough = leaving.1.partition_point(|o| wanted(o) < excess);
+            let enough = leaving.1.partition_point(|o| demand_of(o) < excess);
             let order: Vec<usize> =
                 (enough..leaving.1.len()).take(WIDTH).chain((0..enough).rev().take(2 * WIDTH)).collect();
             let direct = order.iter().copied().find(|n| {
@@ -234,8 +234,8 @@ fn overloads(state: &mut State<'_>) {
             }
             // No direct move exists. Try to free capacity on another member and, as a last resort, split a compact
             // group.
-            let moved = order.into_iter().any(|n| settle(state, &items, leaving.1[n], Some(m), DEPTH))
-                || torn(state, &items, m, r);
+            let moved = order.into_iter().any(|n| relocate(state, &items, leaving.1[n], Some(m), DEPTH))
+                || split_compact_group(state, &items, m, r);
             stuck[r] = !moved;
             if moved {
                 items = Items::new(state);
@@ -246,7 +246,7 @@ fn overloads(state: &mut State<'_>) {
 }
 
 /// Splits a compact group by moving one of its instances off overloaded member `m`.
-fn torn(state: &mut State<'_>, items: &Items, m: u32, r: usize) -> bool {
+fn split_compact_group(state: &mut State<'_>, items: &Items, m: u32, r: usize) -> bool {
     let p = state.p;
     let mut parts: Vec<u32> = state.on[m as usize]
         .iter()
@@ -255,7 +255,7 @@ fn torn(state: &mut State<'_>, items: &Items, m: u32, r: usize) -> bool {
         .filter(|i| state.group_of(*i).is_some_and(|(_, g)| g.mode == GroupMode::Compact))
         .collect();
     parts.sort_unstable();
-    parts.into_iter().any(|i| settle(state, items, i, Some(m), 0))
+    parts.into_iter().any(|i| relocate(state, items, i, Some(m), 0))
 }
 
 /// Returns the resources on which member `m` is overcommitted.
@@ -283,7 +283,7 @@ fn strict_groups(state: &mut State<'_>) {
                     let at = state.at[i as usize];
                     let near = || state.mates_within(g, state.p.domain[at as usize]) > 1;
                     if state.p.fixed[i as usize].is_none() && (state.mates(g, at) > 1 || across && near()) {
-                        settle(state, &items, i, None, DEPTH);
+                        relocate(state, &items, i, None, DEPTH);
                     }
                 }
             }
@@ -313,7 +313,7 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
                 demand.iter_mut().zip(p.demand_of(*i as usize)).for_each(|(sum, d)| *sum += d);
             }
             (
-                lack(state, m, &demand),
+                shortfall(state, m, &demand),
                 coming().map(|i| p.cost[*i as usize]).sum(),
                 crate::state::key(state.over[m as usize]),
                 m,
@@ -327,7 +327,7 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
         let items = Items::new(state);
         let together = group.instances.iter().all(|i| {
             state.at[*i as usize] == to
-                || (make_room(state, &items, *i, to, DEPTH - 1) && state.can_go(*i, to) && {
+                || (free_capacity(state, &items, *i, to, DEPTH - 1) && state.can_go(*i, to) && {
                     state.go(*i, to);
                     true
                 })
@@ -347,12 +347,12 @@ pub fn prefer(state: &mut State<'_>) {
         let before = state.journal.len();
         for g in 0..p.groups.len() as u32 {
             let group = &p.groups[g as usize];
-            let wanted = group.strength == GroupStrength::Preferred
+            let is_preferred = group.strength == GroupStrength::Preferred
                 || (group.mode == GroupMode::Spread && group.domains == GroupStrength::Preferred);
-            if !wanted || state.violating_pairs(g) == Pairs::default() {
+            if !is_preferred || state.violating_pairs(g) == Pairs::default() {
                 continue;
             }
-            if group.mode == GroupMode::Compact && gather_for_less(state, g) {
+            if group.mode == GroupMode::Compact && gather_if_better(state, g) {
                 continue;
             }
             let mut cheapest = group.instances.clone();
@@ -365,7 +365,7 @@ pub fn prefer(state: &mut State<'_>) {
                     state.go(i, to);
                 } else if group.mode == GroupMode::Spread && state.fuel > 0 {
                     state.fuel -= 1;
-                    exchange(state, &items, i);
+                    swap(state, &items, i);
                 }
             }
         }
@@ -376,7 +376,7 @@ pub fn prefer(state: &mut State<'_>) {
 }
 
 /// Swaps instance `i` with a smaller item on a member that suits its group better but is too full.
-fn exchange(state: &mut State<'_>, items: &Items, i: u32) {
+fn swap(state: &mut State<'_>, items: &Items, i: u32) {
     let (p, from) = (state.p, state.at[i as usize]);
     let out = p.demand_of(i as usize);
     let better = |to: &usize| state.may_go(i, *to as u32) && state.pairs_change(i, *to as u32) < (0, 0);
@@ -384,7 +384,7 @@ fn exchange(state: &mut State<'_>, items: &Items, i: u32) {
         .enter
         .iter()
         .filter(better)
-        .map(|to| (lack(state, to as u32, out), to as u32))
+        .map(|to| (shortfall(state, to as u32, out), to as u32))
         .collect();
     places.sort_unstable();
     places.truncate(2 * WIDTH);
@@ -407,7 +407,7 @@ fn exchange(state: &mut State<'_>, items: &Items, i: u32) {
 }
 
 /// Moves a group to one member, but only if that reduces the total number of violating pairs.
-fn gather_for_less(state: &mut State<'_>, g: u32) -> bool {
+fn gather_if_better(state: &mut State<'_>, g: u32) -> bool {
     let (mark, before) = (state.journal.len(), state.all_violating_pairs());
     if gather(state, g) && state.all_violating_pairs() < before {
         return true;

@@ -11,7 +11,7 @@ use std::collections::BinaryHeap;
 
 /// A move's priority. Misplaced instances go first, then instances on overloaded members, then those on the most loaded
 /// members. Ties go to the lowest index.
-type Urgency = (bool, bool, i64, std::cmp::Reverse<u32>);
+type Priority = (bool, bool, i64, std::cmp::Reverse<u32>);
 
 /// Returns a valid sequence of moves from the initial placement in `state` to `goal`, or `None` if none was found.
 pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
@@ -19,14 +19,14 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
     let pending: Vec<u32> =
         (0..goal.len() as u32).filter(|i| state.at[*i as usize] != goal[*i as usize]).collect();
     let mut left = pending.len();
-    let urgency = |state: &State<'_>, i: u32| -> Urgency {
+    let urgency = |state: &State<'_>, i: u32| -> Priority {
         let from = state.at[i as usize] as usize;
         let base = from * p.width();
         let overloaded = (0..p.width()).any(|r| state.used[base + r] > p.usable[base + r]);
         let fullness = crate::state::key(state.over[from].max(-1.0));
         (is_misplaced(state, i as usize), overloaded, fullness, std::cmp::Reverse(i))
     };
-    let mut ready: BinaryHeap<(Urgency, u32)> = pending.iter().map(|i| (urgency(state, *i), *i)).collect();
+    let mut ready: BinaryHeap<(Priority, u32)> = pending.iter().map(|i| (urgency(state, *i), *i)).collect();
     // The instances that are waiting for capacity on each member.
     let mut waiting: Vec<Vec<u32>> = vec![Vec::new(); p.members.len()];
     let mut detours = pending.len();
@@ -76,7 +76,7 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
 }
 
 /// Maximum number of moves to simulate while shortening a plan, which takes a few tens of milliseconds.
-const TRIED: usize = 300_000;
+const MAX_SIMULATED_MOVES: usize = 300_000;
 
 /// Shortens a sequence of moves by sending an instance that moves several times directly to its final member, where
 /// possible. `state` must hold the initial placement and is left unchanged.
@@ -89,8 +89,8 @@ pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
         often.sort_by_key(|i| (std::cmp::Reverse(state.p.cost[*i as usize]), *i));
         let shorter = often.into_iter().flat_map(|i| [(i, true), (i, false)]).find_map(|(i, late)| {
             tried += steps.len();
-            let candidate = at_once(&steps, i, late);
-            (tried <= TRIED && is_possible(state, &candidate)).then_some(candidate)
+            let candidate = merge_moves(&steps, i, late);
+            (tried <= MAX_SIMULATED_MOVES && is_possible(state, &candidate)).then_some(candidate)
         });
         match shorter {
             Some(shorter) => steps = shorter,
@@ -100,7 +100,7 @@ pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
 }
 
 /// Merges all moves of instance `i` into one, placed at its last move if `late` is set and at its first otherwise.
-fn at_once(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
+fn merge_moves(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
     let of_it = || steps.iter().enumerate().filter(|(_, (j, ..))| *j == i);
     let (Some((first, (_, from, _))), Some((last, (_, _, to)))) = (of_it().next(), of_it().next_back())
     else {

@@ -21,13 +21,13 @@ const TARGETS: usize = 8;
 struct Unit {
     item: Item,
     /// A bit mask of the members that the item may move to.
-    may: u64,
+    allowed: u64,
     home: Option<usize>,
     /// The cost of moving the item off its initial member. It is at least 1, so that fewer moves win even if they copy
     /// no data.
     price: u64,
     /// Units with the same key, cost and demand are interchangeable. `None` if the unit is unique.
-    like: Option<(u32, u32)>,
+    symmetry_key: Option<(u32, u32)>,
     /// True if the current branch has already moved or fixed this unit.
     decided: bool,
 }
@@ -49,7 +49,7 @@ pub struct Search {
     on: Vec<Vec<usize>>,
     cost: u64,
     /// The cost bound. Only solutions that cost less than this are accepted.
-    below: u64,
+    cost_bound: u64,
     found: Option<Vec<usize>>,
     steps: u32,
 }
@@ -70,7 +70,7 @@ impl Search {
             at: Vec::new(),
             on: vec![Vec::new(); members.len()],
             cost: 0,
-            below: 0,
+            cost_bound: 0,
             found: None,
             steps: 0,
         };
@@ -84,16 +84,16 @@ impl Search {
                 search.used.push(*used);
             }
             for item in items.on(state, *m, usize::MAX) {
-                let (first, alone) = match items.parts(p, item) {
+                let (first, ungrouped) = match items.parts(p, item) {
                     Parts::One(i) => (i, p.group[i as usize].is_none()),
                     Parts::Group(instances) => (instances[0], false),
                 };
-                if let Some(g) = p.group[first as usize].filter(|_| !alone)
+                if let Some(g) = p.group[first as usize].filter(|_| !ungrouped)
                     && !groups.insert(g)
                 {
                     continue;
                 }
-                let may = |to: &u32| match alone {
+                let may = |to: &u32| match ungrouped {
                     true => p.may_enter(first as usize, *to as usize),
                     false => {
                         items.may_go(state, item, *to)
@@ -108,10 +108,10 @@ impl Search {
                 search.demand.extend(items.demand(p, item));
                 search.units.push(Unit {
                     item,
-                    may,
+                    allowed: may,
                     home: home.and_then(|home| members.iter().position(|m| *m == home)),
                     price: items.cost(p, item) + 1,
-                    like: home.filter(|_| alone).map(|home| (p.class[first as usize], home)),
+                    symmetry_key: home.filter(|_| ungrouped).map(|home| (p.class[first as usize], home)),
                     decided: false,
                 });
             }
@@ -123,20 +123,20 @@ impl Search {
     /// search starts with the moved items back on their initial members. Returns true on success.
     pub fn cheaper(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         for u in 0..self.units.len() {
-            if let Some(home) = self.units[u].home.filter(|home| self.units[u].may >> home & 1 == 1) {
+            if let Some(home) = self.units[u].home.filter(|home| self.units[u].allowed >> home & 1 == 1) {
                 // Keeping the unit on its current member must remain an option.
-                self.units[u].may |= 1 << self.at[u];
-                self.below += self.units[u].price;
+                self.units[u].allowed |= 1 << self.at[u];
+                self.cost_bound += self.units[u].price;
                 self.put(u, home);
             }
         }
-        self.below > 0 && self.run(state, items, steps, false)
+        self.cost_bound > 0 && self.run(state, items, steps, false)
     }
 
     /// Applies the first solution found within `steps` steps, in an order in which each move fits. Returns true on
     /// success.
     pub fn any(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
-        self.below = u64::MAX;
+        self.cost_bound = u64::MAX;
         self.run(state, items, steps, true)
     }
 
@@ -182,37 +182,37 @@ impl Search {
         self.steps -= 1;
         let (m, r, excess) = match self.fullest() {
             Fullest::None => {
-                self.below = self.cost;
+                self.cost_bound = self.cost;
                 self.found = Some(self.at.clone());
                 if any {
                     self.steps = 0;
                 }
                 return;
             }
-            Fullest::NoRoom => return,
-            Fullest::Is(m, r, excess) => (m, r, excess),
+            Fullest::Infeasible => return,
+            Fullest::Member(m, r, excess) => (m, r, excess),
         };
-        if self.least_cost().is_none_or(|more| self.cost + more >= self.below) {
+        if self.least_cost().is_none_or(|more| self.cost + more >= self.cost_bound) {
             return;
         }
-        let asked = |u: usize| self.demand[u * self.width + r];
-        let free = self.on[m].iter().copied().filter(|u| !self.units[*u].decided && asked(*u) > 0);
+        let demand_of = |u: usize| self.demand[u * self.width + r];
+        let free = self.on[m].iter().copied().filter(|u| !self.units[*u].decided && demand_of(*u) > 0);
         // Try the smallest units that remove the excess on their own first, then the others from largest to smallest.
         let mut leaving: Vec<(bool, u64, u64, usize)> = free
-            .map(|u| match asked(u) {
+            .map(|u| match demand_of(u) {
                 enough if enough >= excess => (false, enough, self.price(u), u),
                 less => (true, u64::MAX - less, self.price(u), u),
             })
             .collect();
         leaving.sort_unstable();
-        let mut rest: u64 = leaving.iter().map(|(_, _, _, u)| asked(*u)).sum();
+        let mut rest: u64 = leaving.iter().map(|(_, _, _, u)| demand_of(*u)).sum();
         let mut decided = Vec::with_capacity(leaving.len());
         for (_, _, _, u) in leaving {
             if rest < excess || self.steps == 0 {
                 break;
             }
             rest -= self.demand[u * self.width + r];
-            let tried = decided.iter().any(|other| self.alike(*other, u));
+            let tried = decided.iter().any(|other| self.interchangeable(*other, u));
             self.units[u].decided = true;
             decided.push(u);
             if tried {
@@ -220,7 +220,7 @@ impl Search {
             }
             let price = self.price(u);
             for to in self.targets(u) {
-                if self.cost + price >= self.below || self.steps == 0 {
+                if self.cost + price >= self.cost_bound || self.steps == 0 {
                     break;
                 }
                 self.put(u, to);
@@ -241,31 +241,31 @@ impl Search {
     }
 
     /// Returns true if moving either unit leads to equivalent placements.
-    fn alike(&self, a: usize, b: usize) -> bool {
+    fn interchangeable(&self, a: usize, b: usize) -> bool {
         let (x, y) = (&self.units[a], &self.units[b]);
         let demand = |u: usize| &self.demand[u * self.width..][..self.width];
-        x.like.is_some() && x.like == y.like && x.price == y.price && demand(a) == demand(b)
+        x.symmetry_key.is_some() && x.symmetry_key == y.symmetry_key && x.price == y.price && demand(a) == demand(b)
     }
 
     /// Finds the member and resource that are furthest over their limit, in relative terms.
     fn fullest(&self) -> Fullest {
         let (mut most, mut found) = (0.0, Fullest::None);
         for r in 0..self.width {
-            let (mut excess, mut room) = (0u64, 0u64);
+            let (mut excess, mut spare) = (0u64, 0u64);
             for n in 0..self.members.len() {
                 let (used, cap) = (self.used[n * self.width + r], self.caps[n * self.width + r]);
                 if used > cap {
                     excess += used - cap;
                     let part = (used - cap) as f64 / (cap + 1) as f64;
                     if part > most {
-                        (most, found) = (part, Fullest::Is(n, r, used - cap));
+                        (most, found) = (part, Fullest::Member(n, r, used - cap));
                     }
                 } else if self.closed >> n & 1 == 0 {
-                    room = room.saturating_add(cap - used);
+                    spare = spare.saturating_add(cap - used);
                 }
             }
-            if excess > room {
-                return Fullest::NoRoom;
+            if excess > spare {
+                return Fullest::Infeasible;
             }
         }
         found
@@ -283,10 +283,10 @@ impl Search {
                 }
                 let (mut largest, mut sum, mut cheapest) = (0, 0u64, u64::MAX);
                 for u in self.on[n].iter().copied().filter(|u| !self.units[*u].decided) {
-                    let asked = self.demand[u * self.width + r];
-                    if asked > 0 {
+                    let demand = self.demand[u * self.width + r];
+                    if demand > 0 {
                         (largest, sum, cheapest) =
-                            (asked.max(largest), sum + asked, cheapest.min(self.price(u)));
+                            (demand.max(largest), sum + demand, cheapest.min(self.price(u)));
                     }
                 }
                 if sum < excess {
@@ -302,7 +302,7 @@ impl Search {
     /// Returns the best targets for a unit. Members that would stay within their limits come first, least loaded first.
     fn targets(&self, u: usize) -> Vec<usize> {
         let demand = &self.demand[u * self.width..][..self.width];
-        let may = self.units[u].may & !self.closed;
+        let may = self.units[u].allowed & !self.closed;
         let mut targets: Vec<(i64, i64, usize)> = (0..self.members.len())
             .filter(|to| may >> to & 1 == 1 && *to != self.at[u])
             .map(|to| {
@@ -327,7 +327,7 @@ enum Fullest {
     /// Every member is within its limits.
     None,
     /// The members do not have enough spare capacity in total.
-    NoRoom,
+    Infeasible,
     /// The member, the resource, and the amount by which it exceeds its limit.
-    Is(usize, usize, u64),
+    Member(usize, usize, u64),
 }

@@ -353,7 +353,7 @@ impl Snapshot {
     /// # Errors
     /// Fails if the text is malformed or inconsistent. The error includes the file, line and key where known.
     pub fn from_json(file: &str, json: &str) -> Result<Self, SpecError> {
-        let snapshot: Self = text::from_json_within(file, json, MAX_JSON_BYTES)?;
+        let snapshot: Self = text::from_json_with_limit(file, json, MAX_JSON_BYTES)?;
         snapshot.check().map_err(|e| SpecError {
             file: file.to_owned(),
             line: None,
@@ -374,7 +374,7 @@ impl Snapshot {
         too_many("instances", self.instances.len(), MAX_INSTANCES)?;
         let mut names = BTreeSet::new();
         for m in &self.members {
-            good_name("member", &m.name.0)?;
+            check_name("member", &m.name.0)?;
             if !names.insert(&m.name) {
                 return Err(SnapshotError::Twice { what: "member", name: m.name.0.clone() });
             }
@@ -424,8 +424,8 @@ impl Workload {
     /// # Errors
     /// Returns the first problem found.
     pub fn check(&self) -> Result<(), SnapshotError> {
-        good_name("instance", &self.id.name)?;
-        good_name("project", &self.id.project)?;
+        check_name("instance", &self.id.name)?;
+        check_name("project", &self.id.project)?;
         bounded("limits.memory", &self.id, self.limits.memory_mib.unwrap_or(0))?;
         bounded("limits.cpu", &self.id, self.limits.cpu_milli.unwrap_or(0))?;
         self.disk_mib.values().try_for_each(|size| bounded("disk_mib", &self.id, *size))
@@ -436,7 +436,7 @@ fn too_many(what: &'static str, count: usize, limit: usize) -> Result<(), Snapsh
     if count > limit { Err(SnapshotError::TooMany { what, count, limit }) } else { Ok(()) }
 }
 
-fn good_name(what: &'static str, name: &str) -> Result<(), SnapshotError> {
+fn check_name(what: &'static str, name: &str) -> Result<(), SnapshotError> {
     if name.is_empty() || name.len() > MAX_NAME_BYTES {
         return Err(SnapshotError::BadName { what, name: name.chars().take(80).collect() });
     }

@@ -11,7 +11,7 @@ use crate::{
 pub const BEARABLE: f64 = 0.5;
 
 /// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
-const STEP: i64 = 100_000;
+const RESOLUTION: i64 = 100_000;
 
 /// The quality of a placement. Lower values are better.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,21 +31,21 @@ impl Standing {
         let policy = state.p.policy;
         let goal = key(f64::from(policy.tolerance_percent) / 100.0);
         // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
-        let bearable = if policy.max_moves.is_some() { goal } else { goal.max(key(BEARABLE)) };
+        let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(key(BEARABLE)) };
         let descending = |mut all: Vec<i64>| {
             all.sort_unstable_by(|a, b| b.cmp(a));
             all
         };
         let peaks = state.by_over.iter().filter_map(|members| members.last());
         let crowded = state.by_over.iter().flat_map(|members| {
-            members.iter().rev().map(|(over, _)| *over).take_while(|over| *over > bearable)
+            members.iter().rev().map(|(over, _)| *over).take_while(|over| *over > acceptable)
         });
         let imbalance = |m: usize| state.levels.imbalance_ppm(state.p, m, state.used_of(m));
         Self {
             rules: (left.len(), left.iter().map(|a| a.amount(state)).sum(), state.all_violating_pairs()),
             balance: (
-                descending(peaks.map(|(over, _)| (*over).max(goal) / STEP).collect()),
-                descending(crowded.map(|over| over / STEP).collect()),
+                descending(peaks.map(|(over, _)| (*over).max(goal) / RESOLUTION).collect()),
+                descending(crowded.map(|over| over / RESOLUTION).collect()),
             ),
             imbalance_ppm: (0..state.p.members.len()).map(imbalance).max().unwrap_or(0),
         }
@@ -57,8 +57,8 @@ impl Standing {
     }
 
     /// Returns true if this placement is at least as good as `other`.
-    pub fn is_as_good(&self, as_this: &Self) -> bool {
-        (&self.rules, &self.balance) <= (&as_this.rules, &as_this.balance)
+    pub fn is_as_good(&self, other: &Self) -> bool {
+        (&self.rules, &self.balance) <= (&other.rules, &other.balance)
     }
 
     /// Returns true if a plan that starts at `begin` may end here. Unless violations or groups change, the imbalance

@@ -30,7 +30,7 @@ pub struct State<'p> {
     /// The committed amount per member and resource.
     pub used: Vec<u64>,
     /// For each group, the members that host its instances and the count on each.
-    mates: Vec<Vec<(u32, u32)>>,
+    group_counts: Vec<Vec<(u32, u32)>>,
     /// Each member's excess over its fair share, relative to the mean utilisation of its balancing set. Negative if the
     /// member is below its share.
     pub over: Vec<f64>,
@@ -74,7 +74,7 @@ impl<'p> State<'p> {
             at: at.to_vec(),
             on: vec![Vec::new(); n],
             used: vec![0; n * width],
-            mates: vec![Vec::new(); p.groups.len()],
+            group_counts: vec![Vec::new(); p.groups.len()],
             over: vec![f64::NEG_INFINITY; n],
             by_over: vec![BTreeSet::new(); levels.basins.len()],
             slope,
@@ -90,7 +90,7 @@ impl<'p> State<'p> {
                 state.used[m * width + r] += d;
             }
             if let Some(g) = p.group[i] {
-                state.count_mate(g, m as u32, 1);
+                state.update_group_count(g, m as u32, 1);
             }
         }
         for m in 0..n {
@@ -162,23 +162,23 @@ impl<'p> State<'p> {
 
     /// Counts group `g`'s instances on member `m`.
     pub fn mates(&self, g: u32, m: u32) -> u32 {
-        self.mates[g as usize].iter().find(|(at, _)| *at == m).map_or(0, |(_, n)| *n)
+        self.group_counts[g as usize].iter().find(|(at, _)| *at == m).map_or(0, |(_, n)| *n)
     }
 
     /// Counts group `g`'s instances in a failure domain.
     pub fn mates_within(&self, g: u32, domain: u32) -> u32 {
-        let within = self.mates[g as usize].iter().filter(|(m, _)| self.p.domain[*m as usize] == domain);
+        let within = self.group_counts[g as usize].iter().filter(|(m, _)| self.p.domain[*m as usize] == domain);
         within.map(|(_, n)| n).sum()
     }
 
     /// Returns the members that host group `g`'s instances, with the count on each.
     pub fn spread_of(&self, g: u32) -> &[(u32, u32)] {
-        &self.mates[g as usize]
+        &self.group_counts[g as usize]
     }
 
     /// Counts the pairs that violate group `g`'s mode.
     pub fn violating_pairs(&self, g: u32) -> Pairs {
-        let counts = self.mates[g as usize].iter().map(|(m, n)| (self.p.domain[*m as usize], u64::from(*n)));
+        let counts = self.group_counts[g as usize].iter().map(|(m, n)| (self.p.domain[*m as usize], u64::from(*n)));
         self.p.groups[g as usize].violating_pairs(counts)
     }
 
@@ -264,8 +264,8 @@ impl<'p> State<'p> {
             self.used[b * width + r] += d;
         }
         if let Some(g) = self.p.group[i] {
-            self.count_mate(g, from, -1);
-            self.count_mate(g, to, 1);
+            self.update_group_count(g, from, -1);
+            self.update_group_count(g, to, 1);
         }
         for m in [a, b] {
             let over = self.over_with(m, None, None);
@@ -278,8 +278,8 @@ impl<'p> State<'p> {
         }
     }
 
-    fn count_mate(&mut self, g: u32, m: u32, change: i32) {
-        let mates = &mut self.mates[g as usize];
+    fn update_group_count(&mut self, g: u32, m: u32, change: i32) {
+        let mates = &mut self.group_counts[g as usize];
         match mates.iter().position(|(at, _)| *at == m) {
             Some(n) => {
                 mates[n].1 = mates[n].1.saturating_add_signed(change);

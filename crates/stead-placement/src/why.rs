@@ -22,7 +22,7 @@ pub fn free(state: &State<'_>, m: usize, r: usize) -> u64 {
 
 /// Formats a demand, such as `4 GiB of memory and 2 CPUs`.
 pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
-    let asked: Vec<String> = demand
+    let parts: Vec<String> = demand
         .iter()
         .zip(&p.resources)
         .filter(|(d, _)| **d > 0)
@@ -31,7 +31,7 @@ pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
             r => format!("{} of {r}", r.show(*d)),
         })
         .collect();
-    if asked.is_empty() { "nothing".to_owned() } else { asked.join(" and ") }
+    if parts.is_empty() { "nothing".to_owned() } else { parts.join(" and ") }
 }
 
 /// Explains why no member has capacity for instance `i`, naming the scarcest resource and the member that has the most
@@ -54,7 +54,7 @@ pub fn no_room(state: &State<'_>, i: usize, certain: bool) -> String {
                 .to_owned()
         })
         + if certain { ", even if all movable instances were moved away" } else { "" }
-        + &elsewhere(p, i)
+        + &ineligible_members(p, i)
 }
 
 /// Describes the resource that `members` lack and the member that has the most of it free. Returns `None` if any member
@@ -98,19 +98,19 @@ pub fn lacking(
 
 /// Explains why no other member is eligible for instance `i`.
 pub fn nowhere(p: &Problem<'_>, i: usize) -> String {
-    format!("no other member is eligible for the instance{}", elsewhere(p, i))
+    format!("no other member is eligible for the instance{}", ineligible_members(p, i))
 }
 
 /// Lists the members that are not eligible for instance `i`, grouped by reason.
-fn elsewhere(p: &Problem<'_>, i: usize) -> String {
+fn ineligible_members(p: &Problem<'_>, i: usize) -> String {
     let workload = &p.instances[i].workload;
     let roles = InstanceSettings::of(workload).roles;
     let mut reasons: BTreeMap<Hindrance, Vec<&str>> = BTreeMap::new();
     for (m, member) in p.members.iter().enumerate() {
         if m != p.start[i] as usize {
             let first = problem::hindrances(p.policy, member, workload, &roles).into_iter().next();
-            if let Some(why) = first.or_else(|| problem::closed(member, workload)) {
-                reasons.entry(why).or_default().push(&member.name.0);
+            if let Some(reason) = first.or_else(|| problem::closed(member, workload)) {
+                reasons.entry(reason).or_default().push(&member.name.0);
             }
         }
     }
@@ -121,11 +121,11 @@ fn elsewhere(p: &Problem<'_>, i: usize) -> String {
 pub fn hindered(reasons: &BTreeMap<Hindrance, Vec<&str>>) -> String {
     reasons
         .iter()
-        .map(|(why, names)| {
+        .map(|(reason, names)| {
             let named = names[..names.len().min(NAMED)].join(", ");
             match names.len().checked_sub(NAMED).filter(|n| *n > 0) {
-                None => format!("; {named}: {why}"),
-                Some(more) => format!("; {named} and {more} more: {why}"),
+                None => format!("; {named}: {reason}"),
+                Some(more) => format!("; {named} and {more} more: {reason}"),
             }
         })
         .collect()

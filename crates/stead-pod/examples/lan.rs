@@ -20,27 +20,27 @@ use std::{
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
 use stead_model::{ClusterName, NodeName};
 use stead_pod::lan::{self, Event, Options};
-use stead_switch::{Server, frame::announced};
+use stead_switch::{Server, frame::length_prefix};
 use tokio::sync::watch;
 
 const FRAME_BYTES: usize = 1500;
 /// Frames per write, and the number of such batches in flight.
-const AT_ONCE: usize = 64;
+const BATCH_FRAMES: usize = 64;
 const BATCHES: usize = 5;
 const ONE_WAY: Duration = Duration::from_secs(3);
 const ROUND_TRIPS: u32 = 10_000;
 
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Returns a length-prefixed frame from machine `from` to machine `to`.
 fn frame(from: u8, to: u8) -> Vec<u8> {
     let mut frame = vec![0; FRAME_BYTES];
     frame[..12].copy_from_slice(&[2, 0, 0, 0, 0, to, 2, 0, 0, 0, 0, from]);
-    [&announced(&frame)[..], &frame].concat()
+    [&length_prefix(&frame)[..], &frame].concat()
 }
 
 /// Returns CPU time in nanoseconds by thread name.
-fn busy_ns() -> Result<BTreeMap<String, f64>, Failed> {
+fn busy_ns() -> Result<BTreeMap<String, f64>, BoxError> {
     let mut busy = BTreeMap::new();
     for task in fs::read_dir("/proc/self/task")? {
         let task = task?.path();
@@ -56,7 +56,7 @@ fn busy_ns() -> Result<BTreeMap<String, f64>, Failed> {
     Ok(busy)
 }
 
-fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> Result<(), Failed> {
+fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> Result<(), BoxError> {
     let (to_b, to_a, mut got) = (frame(1, 2), frame(2, 1), vec![0; FRAME_BYTES + 4]);
     let mut round_trip = || {
         a.write_all(&to_b)?;
@@ -66,28 +66,28 @@ fn measure<S: Read + Write + Send + 'static>(what: &str, mut a: S, mut b: S) -> 
     };
     // Warm up, so that the switches learn both MAC addresses.
     round_trip()?;
-    let began = Instant::now();
+    let start_time = Instant::now();
     (0..ROUND_TRIPS).try_for_each(|_| round_trip())?;
-    let round_trip_us = began.elapsed().as_secs_f64() * 1e6 / f64::from(ROUND_TRIPS);
+    let round_trip_us = start_time.elapsed().as_secs_f64() * 1e6 / f64::from(ROUND_TRIPS);
 
-    let (before, began) = (busy_ns()?, Instant::now());
+    let (before, start_time) = (busy_ns()?, Instant::now());
     let (arrived, may_send) = sync_channel(BATCHES);
     (0..BATCHES).try_for_each(|_| arrived.send(()))?;
     let sender = Builder::new().name("sender".to_owned()).spawn(move || {
-        let batch = to_b.repeat(AT_ONCE);
+        let batch = to_b.repeat(BATCH_FRAMES);
         // Runs until the receiver drops the channel.
         may_send.iter().try_for_each(|()| a.write_all(&batch))
     })?;
-    let mut batch = vec![0; (FRAME_BYTES + 4) * AT_ONCE];
+    let mut batch = vec![0; (FRAME_BYTES + 4) * BATCH_FRAMES];
     let mut bytes = 0;
     loop {
         b.read_exact(&mut batch)?;
-        bytes += FRAME_BYTES * AT_ONCE;
-        if arrived.send(()).is_err() || began.elapsed() >= ONE_WAY {
+        bytes += FRAME_BYTES * BATCH_FRAMES;
+        if arrived.send(()).is_err() || start_time.elapsed() >= ONE_WAY {
             break;
         }
     }
-    let took = began.elapsed().as_secs_f64();
+    let took = start_time.elapsed().as_secs_f64();
     let busy = busy_ns()?;
     println!("{what}: round trip {round_trip_us:.0} µs; {:.2} Gbit/s", bytes as f64 * 8.0 / 1e9 / took);
     for (thread, ns) in busy {
@@ -108,8 +108,8 @@ fn start(
     dir: &Path,
     listen: SocketAddr,
     peers: watch::Receiver<BTreeSet<SocketAddr>>,
-    say: impl Fn(Event) + Send + Sync + 'static,
-) -> Result<PathBuf, Failed> {
+    on_event: impl Fn(Event) + Send + Sync + 'static,
+) -> Result<PathBuf, BoxError> {
     let (node, now, switch) = (NodeName::new(name)?, OffsetDateTime::now_utc(), dir.join(name));
     let server = Server::bind(&switch, stead_switch::Options { size: 4, seed: Some(1) })?;
     Builder::new().name(format!("switch {name}")).spawn(move || server.run(|_| {}))?;
@@ -120,14 +120,14 @@ fn start(
         client: ca.issue_client(name, now)?,
         name: node,
     };
-    Builder::new().name(format!("tunnel {name}")).spawn(move || -> Result<(), Failed> {
+    Builder::new().name(format!("tunnel {name}")).spawn(move || -> Result<(), BoxError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(lan::run(options, peers, say))?)
+        Ok(runtime.block_on(lan::run(options, peers, on_event))?)
     })?;
     Ok(switch)
 }
 
-fn main() -> Result<(), Failed> {
+fn main() -> Result<(), BoxError> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let a = TcpStream::connect(listener.local_addr()?)?;
     let b = listener.accept()?.0;
@@ -144,12 +144,12 @@ fn main() -> Result<(), Failed> {
     let mut switches = Vec::new();
     for (name, listen) in ["n1", "n2"].into_iter().zip(addresses) {
         let sender = sender.clone();
-        let say = move |event: Event| {
+        let on_event = move |event: Event| {
             if let Event::Connected { .. } = event {
                 let _ = sender.send(());
             }
         };
-        switches.push(start(&ca, name, dir.path(), listen, set.clone(), say)?);
+        switches.push(start(&ca, name, dir.path(), listen, set.clone(), on_event)?);
     }
     (0..2).try_for_each(|_| connected.recv())?;
     measure("LAN", UnixStream::connect(&switches[0])?, UnixStream::connect(&switches[1])?)?;

@@ -4,12 +4,12 @@
 
 use crate::{
     error::PodError,
-    health::View,
+    health::NodeHealth,
     kubernetes::Kubernetes,
-    membership::Say,
+    membership::Log,
     memory::{self, Usage},
     plan::Plan,
-    volume::{self, Growing},
+    volume::{self, DiskWatcher},
 };
 use std::{
     fs,
@@ -32,108 +32,108 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-const GLANCE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A machine paused on a full disk retries every 3 s. After this long without a pause, the disk has free space again.
-const ROOM_AGAIN: Duration = Duration::from_secs(10);
-const GROWTH: Duration = Duration::from_secs(15);
-const MEMORY: Duration = Duration::from_secs(1);
+const SPACE_RECOVERY_DELAY: Duration = Duration::from_secs(10);
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_secs(15);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The machine to monitor, and the destinations for its events.
 #[derive(Clone, Copy)]
-pub(crate) struct Attendant<'a> {
+pub(crate) struct Monitor<'a> {
     pub plan: &'a Plan,
     pub machine: &'a Detached,
     pub disks: &'a [PathBuf],
-    pub view: &'a watch::Sender<View>,
+    pub view: &'a watch::Sender<NodeHealth>,
     pub kubernetes: Option<&'a Kubernetes>,
-    pub say: Say<'a>,
+    pub log: Log<'a>,
 }
 
-impl Attendant<'_> {
+impl Monitor<'_> {
     /// Monitors the machine until it stops.
-    pub async fn until_it_ends(self) {
+    pub async fn run(self) {
         tokio::select! {
-            () = self.ended() => {}
-            () = self.watch_room() => {}
+            () = self.exited() => {}
+            () = self.watch_disk_space() => {}
             () = self.grow() => {}
             () = self.watch_memory() => {}
         }
     }
 
     /// Logs `text` and publishes it as a Kubernetes event.
-    fn report(self, reason: &str, text: String, is_trouble: bool) {
+    fn report(self, reason: &str, text: String, is_warning: bool) {
         if let Some(kubernetes) = self.kubernetes {
-            kubernetes.tell(reason, &text, is_trouble);
+            kubernetes.publish_event(reason, &text, is_warning);
         }
-        (self.say)(text);
+        (self.log)(text);
     }
 
-    async fn ended(self) {
+    async fn exited(self) {
         // A transient error reading the state files does not mean that the machine has stopped.
         while match self.machine.summary() {
             Ok(summary) => matches!(summary.phase, Phase::Starting | Phase::Running),
             Err(e) => !matches!(e, ClusterError::NoMachine(_)),
         } {
-            sleep(GLANCE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Reports when a volume fills up and when it has free space again. Never returns.
-    async fn watch_room(self) {
-        let mut short_at: Option<Instant> = None;
+    async fn watch_disk_space(self) {
+        let mut full_at: Option<Instant> = None;
         loop {
-            sleep(GLANCE).await;
-            let stands = supervise::no_room(self.machine.dir()).exists();
-            if stands {
-                self.view.send_modify(|view| view.stood_still = Some(Instant::now()));
+            sleep(POLL_INTERVAL).await;
+            let is_paused = supervise::disk_full_marker(self.machine.dir()).exists();
+            if is_paused {
+                self.view.send_modify(|view| view.last_paused = Some(Instant::now()));
             }
             // In nested mode the machine is not paused: writes to the loop device fail instead.
             let is_nested = self.plan.mode == PodMode::Nested;
-            if stands || (is_nested && self.disks.iter().any(|disk| volume::is_full(disk))) {
-                if short_at.replace(Instant::now()).is_none() {
-                    self.report("VolumeFull", self.no_room(stands), true);
+            if is_paused || (is_nested && self.disks.iter().any(|disk| volume::is_full(disk))) {
+                if full_at.replace(Instant::now()).is_none() {
+                    self.report("VolumeFull", self.volume_full_message(is_paused), true);
                 }
-            } else if short_at.take_if(|at| at.elapsed() > ROOM_AGAIN).is_some() {
+            } else if full_at.take_if(|at| at.elapsed() > SPACE_RECOVERY_DELAY).is_some() {
                 self.report("VolumeHasRoom", "the node's volumes have free space again".to_owned(), false);
             }
         }
     }
 
-    fn no_room(self, stands: bool) -> String {
+    fn volume_full_message(self, is_paused: bool) -> String {
         let full = self.disks.iter().filter(|disk| volume::is_full(disk));
         let full: Vec<String> = full.map(|disk| disk.display().to_string()).collect();
         // With thin provisioning or quotas, no volume appears full.
         let disks = if full.is_empty() { "a disk".to_owned() } else { full.join(" and ") };
-        let then = match stands {
+        let consequence = match is_paused {
             true => "the node is paused until space is freed",
             false => "the node cannot write to it",
         };
-        format!("the volume that holds {disks} is full, and {then}; expand the volume")
+        format!("the volume that holds {disks} is full, and {consequence}; expand the volume")
     }
 
     /// Grows the machine's disks when their volumes are expanded. Never returns.
     async fn grow(self) {
-        let mut watched: Vec<Growing> = self.disks.iter().flat_map(|disk| Growing::new(disk)).collect();
+        let mut watched: Vec<DiskWatcher> = self.disks.iter().flat_map(|disk| DiskWatcher::new(disk)).collect();
         loop {
-            sleep(GROWTH).await;
+            sleep(VOLUME_POLL_INTERVAL).await;
             for disk in &mut watched {
-                let told = match disk.look().at("resize", &disk.path) {
+                let notified = match disk.poll().at("resize", &disk.path) {
                     Ok(None) => continue,
                     Ok(Some(size)) => {
                         self.report("DiskGrown", format!("resized {} to {size}", disk.path.display()), false);
-                        self.show_size(&disk.path).await
+                        self.notify_resize(&disk.path).await
                     }
                     Err(e) => Err(e.into()),
                 };
-                if let Err(e) = told {
-                    (self.say)(format!("cannot notify the node of the new disk size, which takes effect at its next restart: {}", chain(&e)));
+                if let Err(e) = notified {
+                    (self.log)(format!("cannot notify the node of the new disk size, which takes effect at its next restart: {}", chain(&e)));
                 }
             }
         }
     }
 
     /// Notifies the node that a disk was resized.
-    async fn show_size(self, disk: &Path) -> Result<(), PodError> {
+    async fn notify_resize(self, disk: &Path) -> Result<(), PodError> {
         if self.plan.mode == PodMode::Nested {
             return Ok(loops::find(disk)?
                 .iter()
@@ -148,22 +148,22 @@ impl Attendant<'_> {
         if !self.plan.has_balloon {
             return pending().await;
         }
-        let (mut taken, mut failed) = (Bytes(0), None);
+        let (mut current, mut last_error) = (Bytes(0), None);
         loop {
-            sleep(MEMORY).await;
-            let Some(usage) = Usage::observe().filter(|usage| usage.is_near() || taken.0 > 0) else {
+            sleep(MEMORY_POLL_INTERVAL).await;
+            let Some(usage) = Usage::observe().filter(|usage| usage.is_near_limit() || current.0 > 0) else {
                 continue;
             };
-            let Some((memory, resident)) = self.machines_memory() else { continue };
-            let wanted = usage.balloon(memory, resident);
-            if !memory::is_worth(taken, wanted) {
+            let Some((memory, resident)) = self.vm_memory() else { continue };
+            let target = usage.balloon(memory, resident);
+            if !memory::should_resize(current, target) {
                 continue;
             }
-            let left = Bytes(memory.0 - wanted.0);
+            let left = Bytes(memory.0 - target.0);
             let (used, limit) = (usage.used.0 >> 20, usage.limit.0 >> 20);
             let state = format!("memory pressure: the pod uses {used} MiB of its {limit} MiB limit");
-            match self.machine.adjust(&Adjustment { balloon: Some(wanted), ..Adjustment::default() }).await {
-                Ok(()) if wanted > taken => {
+            match self.machine.adjust(&Adjustment { balloon: Some(target), ..Adjustment::default() }).await {
+                Ok(()) if target > current => {
                     let text = format!(
                         "{state}; reduced the node to {} MiB of {} MiB; raise the pod's memory limit or \
                          lower the node's memory",
@@ -176,23 +176,23 @@ impl Attendant<'_> {
                     self.report("MemoryReturned", format!("returned memory to the node, which now has {} MiB", left.0 >> 20), false)
                 }
                 Err(e) => {
-                    let why = chain(&e);
-                    if failed.replace(why.clone()).as_ref() != Some(&why) {
+                    let error = chain(&e);
+                    if last_error.replace(error.clone()).as_ref() != Some(&error) {
                         self.report(
                             "MemoryPressure",
-                            format!("{state}; cannot reclaim memory from the node: {why}"),
+                            format!("{state}; cannot reclaim memory from the node: {error}"),
                             true,
                         );
                     }
                     continue;
                 }
             }
-            taken = wanted;
+            current = target;
         }
     }
 
     /// Returns the VM's configured memory and how much of it is resident.
-    fn machines_memory(self) -> Option<(Bytes, Bytes)> {
+    fn vm_memory(self) -> Option<(Bytes, Bytes)> {
         let summary = self.machine.summary().ok()?;
         let (memory, pid) = summary.memory.zip(summary.pid)?;
         let smaps = fs::read_to_string(format!("/proc/{pid}/smaps")).ok()?;

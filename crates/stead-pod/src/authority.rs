@@ -11,11 +11,11 @@ use stead_os::PathContext;
 /// File names in the CA directory. They match the keys of a `kubernetes.io/tls` Secret.
 const FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
-const LOCK: &str = ".lock";
+const LOCK_FILE: &str = ".lock";
 
-fn read(folder: &Path, cluster: &ClusterName) -> Result<ClusterCa, PodError> {
+fn read(dir: &Path, cluster: &ClusterName) -> Result<ClusterCa, PodError> {
     let read = |name: &str| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         fs::read_to_string(&path).at("read", &path)
     };
     Ok(ClusterCa::from_pem(cluster, &read(FILES[0])?, &read(FILES[1])?)?)
@@ -24,33 +24,33 @@ fn read(folder: &Path, cluster: &ClusterName) -> Result<ClusterCa, PodError> {
 /// Loads the CA from `dir`, or creates it there. Also returns whether it was created.
 ///
 /// Pods that share the directory may call this concurrently.
-pub fn ensure(folder: &Path, cluster: &ClusterName) -> Result<(ClusterCa, bool), PodError> {
+pub fn ensure(dir: &Path, cluster: &ClusterName) -> Result<(ClusterCa, bool), PodError> {
     // The certificate is written last, so its presence means that the CA is complete.
-    let is_there = || folder.join(FILES[0]).exists();
-    if is_there() {
-        return Ok((read(folder, cluster)?, false));
+    let exists = || dir.join(FILES[0]).exists();
+    if exists() {
+        return Ok((read(dir, cluster)?, false));
     }
-    fs::create_dir_all(folder).at("create", folder)?;
-    let lock = folder.join(LOCK);
+    fs::create_dir_all(dir).at("create", dir)?;
+    let lock = dir.join(LOCK_FILE);
     let _lock = Lock::wait(&lock).at("write", &lock)?;
-    if is_there() {
-        return Ok((read(folder, cluster)?, false));
+    if exists() {
+        return Ok((read(dir, cluster)?, false));
     }
     // Keep a key without a certificate: it was left by a crash or put there by the user.
-    let key = folder.join(FILES[1]);
+    let key = dir.join(FILES[1]);
     if key.exists() {
         fs::rename(&key, key.with_extension("key.old")).at("rename", &key)?;
     }
-    let made = new(cluster)?;
-    for (name, text) in [(FILES[1], made.key_pem()), (FILES[0], made.certificate_pem().to_owned())] {
-        let path = folder.join(name);
+    let ca = generate(cluster)?;
+    for (name, text) in [(FILES[1], ca.key_pem()), (FILES[0], ca.certificate_pem().to_owned())] {
+        let path = dir.join(name);
         stead_files::write(&path, text.as_bytes(), Durability::Durable).at("write", &path)?;
     }
-    Ok((made, true))
+    Ok((ca, true))
 }
 
 /// Creates a CA in memory.
-pub fn new(cluster: &ClusterName) -> Result<ClusterCa, PodError> {
+pub fn generate(cluster: &ClusterName) -> Result<ClusterCa, PodError> {
     Ok(ClusterCa::create(cluster, OffsetDateTime::now_utc())?)
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn pods_that_begin_at_once_have_one_authority() {
+    fn concurrent_pods_share_one_ca() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = ClusterName::new("stead").unwrap();
         let ensure = || ensure(&dir.path().join("authority"), &cluster).unwrap();

@@ -17,13 +17,13 @@ pub struct Facts {
     /// The host name, which ends in the pod's ordinal.
     pub hostname: String,
     /// Has CAP_SYS_ADMIN, which is needed to mount and to create namespaces.
-    pub is_administrator: bool,
+    #[serde(rename = "is_administrator")] pub has_sys_admin: bool,
     /// Has CAP_NET_ADMIN.
-    pub changes_network: bool,
+    #[serde(rename = "changes_network")] pub has_net_admin: bool,
     /// The cgroup file system is writable.
-    pub writes_cgroups: bool,
+    #[serde(rename = "writes_cgroups")] pub has_writable_cgroups: bool,
     /// The pod runs in a user namespace (`hostUsers: false`).
-    pub has_own_users: bool,
+    #[serde(rename = "has_own_users")] pub has_user_namespace: bool,
     /// The lowest memory limit of the enclosing cgroups, if it is below the host's memory.
     pub memory_limit: Option<Bytes>,
     /// Access to `/dev/kvm`.
@@ -57,12 +57,12 @@ pub enum Access {
 
 impl Access {
     /// Tries to open `device`.
-    pub fn of(device: &Path) -> Self {
+    pub fn probe(device: &Path) -> Self {
         let Err(e) = fs::File::options().read(true).write(true).open(device) else { return Self::Opens };
         match (Errno::from_io_error(&e), fs::metadata(device)) {
             (_, Err(_)) => Self::Missing,
             (Some(Errno::PERM), _) => Self::Cgroup,
-            (Some(Errno::ACCESS), Ok(about)) => Self::Mode { group: about.gid() },
+            (Some(Errno::ACCESS), Ok(metadata)) => Self::Mode { group: metadata.gid() },
             _ => Self::NoDriver,
         }
     }
@@ -72,22 +72,22 @@ impl Access {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Seccomp {
     /// unshare(2).
-    pub refuses_namespaces: bool,
+    #[serde(rename = "refuses_namespaces")] pub blocks_unshare: bool,
     /// pivot_root(2). Detectable only with CAP_SYS_ADMIN, because otherwise the kernel returns the same error as the
     /// filter.
-    pub refuses_new_root: bool,
+    #[serde(rename = "refuses_new_root")] pub blocks_pivot_root: bool,
 }
 
 impl Seccomp {
     /// Makes harmless system calls that return EPERM or ENOSYS only if a filter blocks them.
     #[allow(unsafe_code)]
-    fn probe(is_administrator: bool) -> Self {
-        let is_refused = |answer| matches!(answer, Err(Errno::PERM | Errno::NOSYS));
+    fn probe(has_sys_admin: bool) -> Self {
+        let is_blocked = |result| matches!(result, Err(Errno::PERM | Errno::NOSYS));
         // SAFETY: without flags nothing is unshared.
         let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::empty()) };
         Self {
-            refuses_namespaces: is_refused(unshared),
-            refuses_new_root: is_administrator && is_refused(rustix::process::pivot_root("", "")),
+            blocks_unshare: is_blocked(unshared),
+            blocks_pivot_root: has_sys_admin && is_blocked(rustix::process::pivot_root("", "")),
         }
     }
 }
@@ -101,25 +101,25 @@ impl Facts {
         let total = system.totalram * u64::from(system.mem_unit);
         Self {
             hostname: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-            is_administrator: capabilities & SYS_ADMIN != 0,
-            changes_network: capabilities & NET_ADMIN != 0,
-            writes_cgroups: ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"].iter().any(|cgroup| {
+            has_sys_admin: capabilities & SYS_ADMIN != 0,
+            has_net_admin: capabilities & NET_ADMIN != 0,
+            has_writable_cgroups: ["/sys/fs/cgroup", "/sys/fs/cgroup/memory"].iter().any(|cgroup| {
                 rustix::fs::access(*cgroup, rustix::fs::Access::WRITE_OK).is_ok()
                     && Path::new(cgroup).join("cgroup.procs").exists()
             }),
-            has_own_users: fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| is_own(&map)),
+            has_user_namespace: fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| is_user_namespace(&map)),
             memory_limit: memory::limit().filter(|limit| limit.0 < total),
-            kvm: Access::of(Path::new("/dev/kvm")),
-            tun: Access::of(Path::new("/dev/net/tun")),
+            kvm: Access::probe(Path::new("/dev/kvm")),
+            tun: Access::probe(Path::new("/dev/net/tun")),
             seccomp: Seccomp::probe(capabilities & SYS_ADMIN != 0),
-            network_obstacles: kernel_net::obstacles(),
+            network_obstacles: kernel_net::unmet_requirements(),
             host: backend::observe(state_dir),
         }
     }
 }
 
 /// Returns whether a `uid_map` differs from the identity mapping of the initial user namespace.
-fn is_own(map: &str) -> bool {
+fn is_user_namespace(map: &str) -> bool {
     !map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
@@ -134,9 +134,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_of_its_own_are_seen() {
-        assert!(!is_own("         0          0 4294967295\n"));
-        assert!(is_own("         0     131072      65536\n"));
+    fn user_namespace_is_detected() {
+        assert!(!is_user_namespace("         0          0 4294967295\n"));
+        assert!(is_user_namespace("         0     131072      65536\n"));
     }
 
     #[test]

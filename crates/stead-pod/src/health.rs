@@ -28,55 +28,55 @@ use tokio::{
 };
 
 /// The liveness probe fails if the agent has not responded for this long.
-const SILENCE: Duration = Duration::from_secs(60);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a member stays ready after losing quorum.
-const PEERS_PATIENCE: Duration = Duration::from_secs(600);
+const QUORUM_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// How long a pause counts as current. A machine paused on a full disk resumes briefly every 3 s to retry.
-const STANDSTILL: Duration = Duration::from_secs(5);
-const REQUEST: Duration = Duration::from_secs(10);
+const PAUSE_WINDOW: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The port is unauthenticated, and each connection uses a file descriptor and a buffer.
-const CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 /// The smallest buffer size that hyper accepts.
-const HEAD_BYTES: usize = 8192;
+const MAX_HEADER_BYTES: usize = 8192;
 
 /// The most recent observations of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct View {
+pub struct NodeHealth {
     /// The time of the agent's last response.
-    pub answered: Option<Instant>,
+    pub last_response: Option<Instant>,
     /// The engine status in that response.
     pub engine: Option<EngineStatus>,
     /// The engine has been a member or has waited for peers at least once.
     pub has_started: bool,
     /// The last time that the engine was an online member.
-    pub was_online: Option<Instant>,
+    pub last_online: Option<Instant>,
     /// The member's instances may still be on other members, so a rolling update must wait.
-    pub is_returning: bool,
+    pub is_restoring: bool,
     /// The engine was upgraded and is waiting for the other members, which are only upgraded once this pod is ready.
-    pub awaits_versions: bool,
+    pub awaits_peer_upgrade: bool,
     /// The last time that the machine was seen paused on a full volume.
-    pub stood_still: Option<Instant>,
+    pub last_paused: Option<Instant>,
 }
 
-impl View {
+impl NodeHealth {
     /// Returns whether the machine is paused on a full volume.
-    fn stands_still(&self, now: Instant) -> bool {
-        self.stood_still.is_some_and(|at| now.saturating_duration_since(at) < STANDSTILL)
+    fn is_paused(&self, now: Instant) -> bool {
+        self.last_paused.is_some_and(|at| now.saturating_duration_since(at) < PAUSE_WINDOW)
     }
 
     /// Records an engine status received from the agent.
-    pub fn take(&mut self, engine: EngineStatus, now: Instant) {
-        self.answered = Some(now);
+    pub fn update(&mut self, engine: EngineStatus, now: Instant) {
+        self.last_response = Some(now);
         self.has_started |= !matches!(engine.state, EngineState::Starting | EngineState::Failed);
         if engine.state == EngineState::Online {
-            self.was_online = Some(now);
+            self.last_online = Some(now);
         }
         self.engine = Some(engine);
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Question {
+pub enum Probe {
     Started,
     /// Fails only if a restart could help.
     Alive,
@@ -86,8 +86,8 @@ pub enum Question {
     Quorum,
 }
 
-impl Question {
-    fn of(path: &str) -> Option<Self> {
+impl Probe {
+    fn from_path(path: &str) -> Option<Self> {
         match path {
             "/startupz" => Some(Self::Started),
             "/livez" | "/liveness" | "/healthz" => Some(Self::Alive),
@@ -99,44 +99,44 @@ impl Question {
 }
 
 /// Evaluates a probe. The error is the reason to report in the response body.
-pub fn judge(question: Question, view: &View, now: Instant) -> Result<(), String> {
+pub fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), String> {
     // Time spent paused does not count: a restart would not free space and would lose pending writes.
-    let heard = view.answered.map(|at| view.stood_still.map_or(at, |stood| stood.max(at)));
+    let heard = health.last_response.map(|at| health.last_paused.map_or(at, |paused| paused.max(at)));
     let silence = heard.map(|at| now.saturating_duration_since(at));
-    match (question, silence) {
-        (Question::Ready | Question::Quorum, _) if view.stands_still(now) => {
+    match (probe, silence) {
+        (Probe::Ready | Probe::Quorum, _) if health.is_paused(now) => {
             Err("a volume is full; the node is paused until space is freed".to_owned())
         }
         // An agent that has never responded is still starting. The startup probe limits how long that may take.
-        (Question::Alive, None) => Ok(()),
-        (Question::Alive, Some(silence)) if silence < SILENCE => Ok(()),
-        (_, Some(silence)) if silence >= SILENCE => {
+        (Probe::Alive, None) => Ok(()),
+        (Probe::Alive, Some(silence)) if silence < AGENT_TIMEOUT => Ok(()),
+        (_, Some(silence)) if silence >= AGENT_TIMEOUT => {
             Err(format!("the node's agent has not responded for {} s", silence.as_secs()))
         }
-        (Question::Started, _) if view.has_started => Ok(()),
-        (Question::Started | Question::Ready, _) if view.awaits_versions => Ok(()),
-        (_, _) => match &view.engine {
-            Some(engine) if engine.state == EngineState::Online => match question {
-                Question::Ready if view.is_returning => Err("the member's instances are still being restored".to_owned()),
+        (Probe::Started, _) if health.has_started => Ok(()),
+        (Probe::Started | Probe::Ready, _) if health.awaits_peer_upgrade => Ok(()),
+        (_, _) => match &health.engine {
+            Some(engine) if engine.state == EngineState::Online => match probe {
+                Probe::Ready if health.is_restoring => Err("the member's instances are still being restored".to_owned()),
                 _ => Ok(()),
             },
             Some(engine)
-                if question == Question::Ready
+                if probe == Probe::Ready
                     && engine.state == EngineState::Offline
-                    && view
-                        .was_online
-                        .is_some_and(|then| now.saturating_duration_since(then) < PEERS_PATIENCE) =>
+                    && health
+                        .last_online
+                        .is_some_and(|then| now.saturating_duration_since(then) < QUORUM_GRACE_PERIOD) =>
             {
                 Ok(())
             }
-            Some(engine) => Err(about(engine)),
+            Some(engine) => Err(describe(engine)),
             None => Err("the node is starting".to_owned()),
         },
     }
 }
 
 /// Describes the engine's state for a probe response.
-pub fn about(engine: &EngineStatus) -> String {
+pub fn describe(engine: &EngineStatus) -> String {
     let state = match engine.state {
         EngineState::Starting => "is starting",
         EngineState::Waiting => "is waiting for a member to join through",
@@ -151,60 +151,60 @@ pub fn about(engine: &EngineStatus) -> String {
 }
 
 /// Serves probe requests until the future is dropped.
-pub async fn serve(listener: TcpListener, view: watch::Receiver<View>) {
-    let mut open = HandshakeLimiter::new(CONNECTIONS);
+pub async fn serve(listener: TcpListener, health: watch::Receiver<NodeHealth>) {
+    let mut open = HandshakeLimiter::new(MAX_CONNECTIONS);
     loop {
         let Ok((stream, from)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (view, seat) = (view.clone(), open.admit(from.ip()));
+        let (health, seat) = (health.clone(), open.admit(from.ip()));
         tokio::spawn(async move {
             let service = service_fn(|request| {
-                let answer = answer(&request, &view.borrow());
+                let answer = respond(&request, &health.borrow());
                 async { Ok::<_, Infallible>(answer) }
             });
             let connection = hyper::server::conn::http1::Builder::new()
                 .keep_alive(false)
-                .max_buf_size(HEAD_BYTES)
+                .max_buf_size(MAX_HEADER_BYTES)
                 .serve_connection(TokioIo::new(stream), service);
-            seat.run(timeout(REQUEST, connection)).await;
+            seat.run(timeout(REQUEST_TIMEOUT, connection)).await;
         });
     }
 }
 
 /// Renders the metrics in the Prometheus text format.
-fn metrics(view: &View, now: Instant) -> String {
+fn metrics(health: &NodeHealth, now: Instant) -> String {
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, labels: &str, value: f64| {
         let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} gauge\n{name}{labels} {value}\n");
     };
-    for (question, name) in [
-        (Question::Started, "started"),
-        (Question::Alive, "alive"),
-        (Question::Ready, "ready"),
-        (Question::Quorum, "quorum"),
+    for (probe, name) in [
+        (Probe::Started, "started"),
+        (Probe::Alive, "alive"),
+        (Probe::Ready, "ready"),
+        (Probe::Quorum, "quorum"),
     ] {
-        let holds = judge(question, view, now).is_ok();
+        let succeeds = evaluate(probe, health, now).is_ok();
         gauge(
             &format!("stead_pod_{name}"),
             "Whether the probe of the same name succeeds.",
             "",
-            f64::from(u8::from(holds)),
+            f64::from(u8::from(succeeds)),
         );
     }
-    let stands = f64::from(u8::from(view.stands_still(now)));
-    gauge("stead_pod_waits_for_room", "Whether the node is paused because a volume is full.", "", stands);
-    if let Some(answered) = view.answered {
+    let paused = f64::from(u8::from(health.is_paused(now)));
+    gauge("stead_pod_waits_for_room", "Whether the node is paused because a volume is full.", "", paused);
+    if let Some(answered) = health.last_response {
         let silence = now.saturating_duration_since(answered).as_secs_f64();
         gauge("stead_agent_silence_seconds", "Seconds since the node's agent last responded.", "", silence);
     }
-    if let Some(engine) = &view.engine {
+    if let Some(engine) = &health.engine {
         let state = serde_json::to_value(engine.state).unwrap_or_default();
         let version = label_value(engine.version.as_deref().unwrap_or_default());
         let labels = format!("{{kind=\"{}\",version=\"{version}\",state={state}}}", engine.kind);
         gauge("stead_engine", "The engine's kind, version and state.", &labels, 1.0);
-        let leads = f64::from(u8::from(engine.leads));
+        let leads = f64::from(u8::from(engine.is_leader));
         gauge("stead_engine_leads", "Whether this member is the database leader.", "", leads);
     }
     text
@@ -215,17 +215,17 @@ fn label_value(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
-fn answer<B>(request: &Request<B>, view: &View) -> Response<Full<Bytes>> {
+fn respond<B>(request: &Request<B>, health: &NodeHealth) -> Response<Full<Bytes>> {
     let path = request.uri().path();
-    let (status, text) = match Question::of(path) {
-        None if path == "/metrics" => (StatusCode::OK, metrics(view, Instant::now())),
+    let (status, text) = match Probe::from_path(path) {
+        None if path == "/metrics" => (StatusCode::OK, metrics(health, Instant::now())),
         None => (
             StatusCode::NOT_FOUND,
             "not found; available paths are /startupz, /livez, /readyz, /quorumz and /metrics\n".to_owned(),
         ),
-        Some(question) => match judge(question, view, Instant::now()) {
+        Some(probe) => match evaluate(probe, health, Instant::now()) {
             Ok(()) => (StatusCode::NO_CONTENT, String::new()),
-            Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")),
+            Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n")),
         },
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
@@ -236,7 +236,7 @@ fn answer<B>(request: &Request<B>, view: &View) -> Response<Full<Bytes>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Question::{Alive, Quorum, Ready, Started};
+    use Probe::{Alive, Quorum, Ready, Started};
     use stead_model::EngineKind;
 
     fn engine(state: EngineState) -> EngineStatus {
@@ -245,66 +245,66 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn idle_connections_make_way_for_a_probe() {
+    async fn idle_connections_are_evicted_for_a_probe() {
         use tokio::{
             io::{AsyncReadExt, AsyncWriteExt},
             net::TcpStream,
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (_view, seen) = watch::channel(View::default());
+        let (_view, seen) = watch::channel(NodeHealth::default());
         tokio::spawn(serve(listener, seen));
         let mut idle = Vec::new();
-        for _ in 0..CONNECTIONS {
+        for _ in 0..MAX_CONNECTIONS {
             idle.push(TcpStream::connect(address).await.unwrap());
         }
-        let (mut probe, mut said) = (TcpStream::connect(address).await.unwrap(), String::new());
+        let (mut probe, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
         probe.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await.unwrap();
-        probe.read_to_string(&mut said).await.unwrap();
-        assert!(said.contains(" 204 "), "{said}");
+        probe.read_to_string(&mut response).await.unwrap();
+        assert!(response.contains(" 204 "), "{response}");
         // The oldest connection was closed before the probe was served.
         let oldest = idle.remove(0).into_std().unwrap();
         assert_eq!(std::io::Read::read(&mut &oldest, &mut [0]).unwrap(), 0);
     }
 
     #[test]
-    fn a_node_that_waits_for_room_lives_and_is_not_ready() {
+    fn paused_node_is_alive_but_not_ready() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut view = View::default();
-        view.take(engine(EngineState::Online), start);
-        view.stood_still = Some(at(3600));
-        assert_eq!([Started, Alive].map(|question| judge(question, &view, at(3601))), [Ok(()), Ok(())]);
-        assert!(judge(Ready, &view, at(3601)).unwrap_err().contains("volume is full"));
-        assert!(metrics(&view, at(3601)).contains("stead_pod_waits_for_room 1\n"));
+        let mut health = NodeHealth::default();
+        health.update(engine(EngineState::Online), start);
+        health.last_paused = Some(at(3600));
+        assert_eq!([Started, Alive].map(|probe| evaluate(probe, &health, at(3601))), [Ok(()), Ok(())]);
+        assert!(evaluate(Ready, &health, at(3601)).unwrap_err().contains("volume is full"));
+        assert!(metrics(&health, at(3601)).contains("stead_pod_waits_for_room 1\n"));
         // After resuming, the agent has a full minute to respond.
-        assert!(judge(Alive, &view, at(3630)).is_ok() && judge(Alive, &view, at(3661)).is_err());
+        assert!(evaluate(Alive, &health, at(3630)).is_ok() && evaluate(Alive, &health, at(3661)).is_err());
     }
 
     #[test]
-    fn a_member_without_quorum_lives_however_long() {
+    fn member_without_quorum_stays_alive() {
         let start = Instant::now();
-        let mut view = View::default();
-        let all = |view: &View, after: u64| {
+        let mut health = NodeHealth::default();
+        let all = |health: &NodeHealth, after: u64| {
             [Started, Alive, Ready, Quorum]
-                .map(|question| judge(question, view, start + Duration::from_secs(after)).is_ok())
+                .map(|probe| evaluate(probe, health, start + Duration::from_secs(after)).is_ok())
         };
-        assert_eq!(all(&view, 3600), [false, true, false, false]);
-        view.take(engine(EngineState::Starting), start);
-        assert_eq!(all(&view, 1), [false, true, false, false]);
-        view.take(engine(EngineState::Online), start);
-        assert_eq!(all(&view, 1), [true; 4]);
+        assert_eq!(all(&health, 3600), [false, true, false, false]);
+        health.update(engine(EngineState::Starting), start);
+        assert_eq!(all(&health, 1), [false, true, false, false]);
+        health.update(engine(EngineState::Online), start);
+        assert_eq!(all(&health, 1), [true; 4]);
         // A peer is being replaced.
-        view.take(engine(EngineState::Offline), start + Duration::from_secs(60));
-        assert_eq!(all(&view, 65), [true, true, true, false]);
+        health.update(engine(EngineState::Offline), start + Duration::from_secs(60));
+        assert_eq!(all(&health, 65), [true, true, true, false]);
         for hour in 1..5 {
-            view.take(engine(EngineState::Offline), start + Duration::from_secs(hour * 3600));
-            assert_eq!(all(&view, hour * 3600 + 5), [true, true, false, false]);
+            health.update(engine(EngineState::Offline), start + Duration::from_secs(hour * 3600));
+            assert_eq!(all(&health, hour * 3600 + 5), [true, true, false, false]);
         }
-        let text = metrics(&view, start + Duration::from_secs(4 * 3600 + 5));
+        let text = metrics(&health, start + Duration::from_secs(4 * 3600 + 5));
         assert!(text.contains("stead_pod_ready 0\n") && text.contains("state=\"offline\"} 1\n"), "{text}");
         // The agent stops responding.
-        assert_eq!(all(&view, 5 * 3600), [false; 4]);
+        assert_eq!(all(&health, 5 * 3600), [false; 4]);
     }
 
     #[test]

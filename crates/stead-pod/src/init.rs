@@ -7,14 +7,14 @@ use tokio::{
     sync::mpsc,
 };
 
-const PASSED_ON: [(SignalKind, Signal); 4] = [
+const FORWARDED_SIGNALS: [(SignalKind, Signal); 4] = [
     (SignalKind::terminate(), Signal::TERM),
     (SignalKind::interrupt(), Signal::INT),
     (SignalKind::hangup(), Signal::HUP),
     (SignalKind::quit(), Signal::QUIT),
 ];
 
-pub fn is_first() -> bool {
+pub fn is_pid1() -> bool {
     std::process::id() == 1
 }
 
@@ -22,21 +22,21 @@ pub fn is_first() -> bool {
 ///
 /// # Errors
 /// Fails if /proc is not mounted.
-pub fn again() -> io::Result<Command> {
+pub fn reexec_command() -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(std::env::args_os().skip(1));
     Ok(command)
 }
 
 /// Runs `command` and returns its exit code, or 128 plus the signal number if it was killed.
-pub async fn watch_over(command: &mut Command) -> io::Result<i32> {
+pub async fn run_child(command: &mut Command) -> io::Result<i32> {
     // Install the handlers before spawning, so that no signal is missed.
-    let mut deaths = signal(SignalKind::child())?;
-    let (sender, mut wishes) = mpsc::channel(PASSED_ON.len());
-    for (kind, number) in PASSED_ON {
-        let (mut heard, sender) = (signal(kind)?, sender.clone());
+    let mut sigchld = signal(SignalKind::child())?;
+    let (sender, mut signals) = mpsc::channel(FORWARDED_SIGNALS.len());
+    for (kind, number) in FORWARDED_SIGNALS {
+        let (mut stream, sender) = (signal(kind)?, sender.clone());
         tokio::spawn(
-            async move { while heard.recv().await.is_some() && sender.send(number).await.is_ok() {} },
+            async move { while stream.recv().await.is_some() && sender.send(number).await.is_ok() {} },
         );
     }
     let child = Pid::from_child(&command.spawn()?);
@@ -49,8 +49,8 @@ pub async fn watch_over(command: &mut Command) -> io::Result<i32> {
             }
         }
         tokio::select! {
-            _ = deaths.recv() => {}
-            Some(wish) = wishes.recv() => drop(kill_process(child, wish)),
+            _ = sigchld.recv() => {}
+            Some(received) = signals.recv() => drop(kill_process(child, received)),
         }
     }
 }

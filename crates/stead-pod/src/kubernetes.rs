@@ -3,7 +3,7 @@
 //! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but that is
 //! unavailable to a first pod that has lost its disk while all other pods are down.
 
-use crate::{error::PodError, membership::Say};
+use crate::{error::PodError, membership::Log};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
@@ -33,21 +33,21 @@ use stead_model::{NodeName, pod::LAN_PORT};
 use tokio::sync::watch;
 
 /// Kubernetes rejects events with a longer note.
-const NOTE_BYTES: usize = 1024;
+const MAX_NOTE_BYTES: usize = 1024;
 /// The EndpointSlice label that names the owning Service.
-const SERVICE: &str = "kubernetes.io/service-name";
+const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// The controller name reported in events.
 const MANAGER: &str = "stead";
 /// Environment variable with the pod's UID, which links events to the pod. Set by the chart.
-const UID: &str = "POD_UID";
+const UID_VAR: &str = "POD_UID";
 
 /// Environment variable with the pod's name. Set by the chart.
-const NAME: &str = "POD_NAME";
+const NAME_VAR: &str = "POD_NAME";
 
 /// ConfigMap value for a full member.
 const MEMBER: &str = "member";
 /// ConfigMap value for a pod that is about to join.
-const JOINS: &str = "joins";
+const JOINING: &str = "joins";
 /// ConfigMap value for a member whose instances were evacuated until it returns.
 const EVACUATED: &str = "evacuated";
 
@@ -62,18 +62,18 @@ pub struct Kubernetes {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fewer {
+pub struct ScaleDown {
     /// The new replica count.
     pub replicas: u32,
     /// The termination grace period: the time from SIGTERM to SIGKILL.
-    pub period: Duration,
+    pub grace_period: Duration,
 }
 
 /// The contents of the membership ConfigMap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Noted(BTreeMap<String, String>);
+pub struct MemberRecords(BTreeMap<String, String>);
 
-impl Noted {
+impl MemberRecords {
     /// Returns all members except `name`.
     pub fn others(&self, name: &NodeName) -> Vec<String> {
         self.0.keys().filter(|other| *other != name.as_str()).cloned().collect()
@@ -81,7 +81,7 @@ impl Noted {
     /// Fails if a newer release recorded a state for `name` that this release does not recognize and so must not
     /// overwrite.
     pub fn check(&self, name: &NodeName) -> Result<(), NewerFormat> {
-        match self.0.get(name.as_str()).filter(|state| ![JOINS, MEMBER, EVACUATED].contains(&state.as_str()))
+        match self.0.get(name.as_str()).filter(|state| ![JOINING, MEMBER, EVACUATED].contains(&state.as_str()))
         {
             Some(state) => Err(NewerFormat::Content {
                 format: "membership ConfigMap",
@@ -92,18 +92,18 @@ impl Noted {
     }
     /// Returns whether `name` has finished joining.
     pub fn is_member(&self, name: &NodeName) -> bool {
-        self.0.get(name.as_str()).is_some_and(|word| word != JOINS)
+        self.0.get(name.as_str()).is_some_and(|state| state != JOINING)
     }
     /// Returns whether the instances of `name` were evacuated to other members.
     pub fn is_evacuated(&self, name: &NodeName) -> bool {
-        self.0.get(name.as_str()).is_some_and(|word| word == EVACUATED)
+        self.0.get(name.as_str()).is_some_and(|state| state == EVACUATED)
     }
 }
 
 /// The state recorded for a pod in the membership ConfigMap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Note {
-    Joins,
+pub enum MemberState {
+    Joining,
     Member,
     /// A member whose instances run on other members until it returns.
     Evacuated,
@@ -116,28 +116,28 @@ impl Kubernetes {
     ///
     /// # Errors
     /// Fails if this process is not running in that pod of a StatefulSet.
-    pub fn find(name: &NodeName) -> Result<Self, PodError> {
-        let no = |why: String| PodError::Refused(format!("peers.services: {why}"));
-        if let Ok(own) = std::env::var(NAME)
-            && own != name.as_str()
+    pub fn in_cluster(name: &NodeName) -> Result<Self, PodError> {
+        let invalid = |why: String| PodError::Refused(format!("peers.services: {why}"));
+        if let Ok(pod_name) = std::env::var(NAME_VAR)
+            && pod_name != name.as_str()
         {
-            return Err(no(format!(
-                "pod {own} has the host name {name}, which belongs to another cluster member"
+            return Err(invalid(format!(
+                "pod {pod_name} has the host name {name}, which belongs to another cluster member"
             )));
         }
         let config = Config::incluster()
-            .map_err(|e| no(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e))))?;
+            .map_err(|e| invalid(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e))))?;
         let namespace = config.default_namespace.clone();
-        let client = Client::try_from(config).map_err(asked("create the Kubernetes client"))?;
+        let client = Client::try_from(config).map_err(api_error("create the Kubernetes client"))?;
         let Some((set, _)) = name.as_str().rsplit_once('-') else {
-            return Err(no(format!("{name} is not a StatefulSet pod: its name has no ordinal")));
+            return Err(invalid(format!("{name} is not a StatefulSet pod: its name has no ordinal")));
         };
         let pod = ObjectReference {
             api_version: Some("v1".to_owned()),
             kind: Some("Pod".to_owned()),
             name: Some(name.to_string()),
             namespace: Some(namespace),
-            uid: std::env::var(UID).ok(),
+            uid: std::env::var(UID_VAR).ok(),
             ..ObjectReference::default()
         };
         let reporter = Reporter { controller: MANAGER.to_owned(), instance: Some(name.to_string()) };
@@ -147,25 +147,25 @@ impl Kubernetes {
 
     /// Watches the pod addresses behind `services` and publishes each change to `found`. Keeps the last addresses while
     /// the API server is unreachable. Never returns.
-    pub async fn follow(
+    pub async fn watch_peers(
         &self,
         services: &[String],
         found: &watch::Sender<BTreeSet<SocketAddr>>,
-        say: Say<'_>,
+        log: Log<'_>,
     ) {
         let slices: Api<EndpointSlice> = Api::default_namespaced(self.client.clone());
-        let those = watcher::Config::default().labels(&format!("{SERVICE} in ({})", services.join(",")));
+        let selector = watcher::Config::default().labels(&format!("{SERVICE_LABEL} in ({})", services.join(",")));
         let (known, writer) = reflector::store();
-        let mut changes = pin!(reflector(writer, watcher(slices, those)).default_backoff());
+        let mut changes = pin!(reflector(writer, watcher(slices, selector)).default_backoff());
         let mut last = None;
         while let Some(change) = changes.next().await {
-            let why = change.err().map(|e| {
+            let error = change.err().map(|e| {
                 format!("cannot watch the endpoints of {}: {}", services.join(", "), stead_os::chain(&e))
             });
-            if let Some(why) = why.as_ref().filter(|_| why != last) {
-                say(why.clone());
+            if let Some(error) = error.as_ref().filter(|_| error != last) {
+                log(error.clone());
             }
-            last = why;
+            last = error;
             let slices = known.state();
             let addresses = addresses(slices.iter().map(AsRef::as_ref));
             found.send_if_modified(|old| {
@@ -177,26 +177,26 @@ impl Kubernetes {
     }
 
     /// Reads the membership ConfigMap.
-    pub async fn noted(&self) -> Result<Noted, PodError> {
+    pub async fn member_records(&self) -> Result<MemberRecords, PodError> {
         let map = self
             .members()
             .get(&self.set)
             .await
-            .map_err(asked("read the membership ConfigMap of this StatefulSet"))?;
-        Ok(Noted(map.data.unwrap_or_default()))
+            .map_err(api_error("read the membership ConfigMap of this StatefulSet"))?;
+        Ok(MemberRecords(map.data.unwrap_or_default()))
     }
 
     /// Records the state of `member` in the membership ConfigMap.
-    pub async fn note(&self, member: &NodeName, what: Note) -> Result<(), PodError> {
-        let word = match what {
-            Note::Joins => Some(JOINS),
-            Note::Member => Some(MEMBER),
-            Note::Evacuated => Some(EVACUATED),
-            Note::None => None,
+    pub async fn record(&self, member: &NodeName, new_state: MemberState) -> Result<(), PodError> {
+        let state = match new_state {
+            MemberState::Joining => Some(JOINING),
+            MemberState::Member => Some(MEMBER),
+            MemberState::Evacuated => Some(EVACUATED),
+            MemberState::None => None,
         };
-        let patch = Patch::Merge(json!({ "data": { member.as_str(): word } }));
-        let made = self.members().patch(&self.set, &PatchParams::default(), &patch).await;
-        made.map(drop).map_err(asked("update the membership ConfigMap of this StatefulSet"))
+        let patch = Patch::Merge(json!({ "data": { member.as_str(): state } }));
+        let result = self.members().patch(&self.set, &PatchParams::default(), &patch).await;
+        result.map(drop).map_err(api_error("update the membership ConfigMap of this StatefulSet"))
     }
 
     fn members(&self) -> Api<ConfigMap> {
@@ -205,9 +205,9 @@ impl Kubernetes {
 
     /// Returns the new size if the StatefulSet was scaled down to exclude ordinal `replica`. Deleting the StatefulSet
     /// does not count as a scale-down.
-    pub async fn scaled_away(&self, replica: u32) -> Result<Option<Fewer>, PodError> {
+    pub async fn scale_down(&self, replica: u32) -> Result<Option<ScaleDown>, PodError> {
         let sets: Api<StatefulSet> = Api::default_namespaced(self.client.clone());
-        let set = sets.get_opt(&self.set).await.map_err(asked("read this pod's StatefulSet"))?;
+        let set = sets.get_opt(&self.set).await.map_err(api_error("read this pod's StatefulSet"))?;
         let Some(spec) = set.filter(|set| set.metadata.deletion_timestamp.is_none()).and_then(|set| set.spec)
         else {
             return Ok(None);
@@ -216,18 +216,18 @@ impl Kubernetes {
         let seconds = spec.template.spec.and_then(|pod| pod.termination_grace_period_seconds);
         let period = Duration::from_secs(seconds.unwrap_or_default().unsigned_abs());
         // Scaling to zero pauses the cluster and keeps its members.
-        Ok((replicas > 0 && replica >= replicas).then_some(Fewer { replicas, period }))
+        Ok((replicas > 0 && replica >= replicas).then_some(ScaleDown { replicas, grace_period: period }))
     }
 
     /// Publishes an event for the pod in the background. Failures are ignored.
-    pub fn tell(&self, reason: &str, note: &str, is_trouble: bool) {
+    pub fn publish_event(&self, reason: &str, note: &str, is_warning: bool) {
         // Make the action unique, or events that differ only in their note would be merged into one series.
         let action =
             format!("{reason}-{:08x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(note) as u32);
         let event = Event {
-            type_: if is_trouble { EventType::Warning } else { EventType::Normal },
+            type_: if is_warning { EventType::Warning } else { EventType::Normal },
             reason: reason.to_owned(),
-            note: Some(note[..note.floor_char_boundary(NOTE_BYTES)].to_owned()),
+            note: Some(note[..note.floor_char_boundary(MAX_NOTE_BYTES)].to_owned()),
             action,
             secondary: None,
         };
@@ -237,24 +237,24 @@ impl Kubernetes {
 }
 
 /// Creates the Secret that holds the cluster CA if it does not exist. Returns whether it was created.
-pub async fn ensure_authority(
+pub async fn ensure_ca_secret(
     secret: &str,
-    make: impl FnOnce() -> Result<ClusterCa, PodError>,
+    generate: impl FnOnce() -> Result<ClusterCa, PodError>,
 ) -> Result<bool, PodError> {
     let config = Config::incluster()
         .map_err(|e| PodError::Refused(format!("not running in a Kubernetes pod: {}", stead_os::chain(&e))))?;
     let secrets: Api<Secret> =
-        Api::default_namespaced(Client::try_from(config).map_err(asked("create the Kubernetes client"))?);
-    if secrets.get_opt(secret).await.map_err(asked("read the CA Secret"))?.is_some() {
+        Api::default_namespaced(Client::try_from(config).map_err(api_error("create the Kubernetes client"))?);
+    if secrets.get_opt(secret).await.map_err(api_error("read the CA Secret"))?.is_some() {
         return Ok(false);
     }
-    let made = make()?;
+    let ca = generate()?;
     let new = Secret {
         metadata: ObjectMeta { name: Some(secret.to_owned()), ..ObjectMeta::default() },
         type_: Some("kubernetes.io/tls".to_owned()),
         string_data: Some(BTreeMap::from([
-            ("tls.crt".to_owned(), made.certificate_pem().to_owned()),
-            ("tls.key".to_owned(), made.key_pem()),
+            ("tls.crt".to_owned(), ca.certificate_pem().to_owned()),
+            ("tls.key".to_owned(), ca.key_pem()),
         ])),
         ..Secret::default()
     };
@@ -262,11 +262,11 @@ pub async fn ensure_authority(
         Ok(_) => Ok(true),
         // Another pod created it first.
         Err(kube::Error::Api(status)) if status.is_already_exists() => Ok(false),
-        Err(e) => Err(asked("create the CA Secret")(e)),
+        Err(e) => Err(api_error("create the CA Secret")(e)),
     }
 }
 
-fn asked(what: &'static str) -> impl Fn(kube::Error) -> PodError {
+fn api_error(what: &'static str) -> impl Fn(kube::Error) -> PodError {
     move |source| PodError::Kubernetes { what, source: Box::new(source) }
 }
 
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_with_two_families_is_one_peer() {
+    fn dual_stack_pod_is_one_peer() {
         let four = slice("IPv4", &[("a-0", "10.0.0.1"), ("a-1", "10.0.0.2")]);
         let six = slice("IPv6", &[("a-0", "fd00::1"), ("a-2", "fd00::3")]);
         let found: Vec<String> =
@@ -316,7 +316,7 @@ mod tests {
     fn an_unknown_state_counts_as_a_member_and_is_not_replaced() {
         let [old, new] = ["lab-0", "lab-1"].map(|name| NodeName::new(name).unwrap());
         let noted =
-            Noted([(old.to_string(), MEMBER.to_owned()), (new.to_string(), "later".to_owned())].into());
+            MemberRecords([(old.to_string(), MEMBER.to_owned()), (new.to_string(), "later".to_owned())].into());
         assert!(noted.check(&old).is_ok() && noted.is_member(&new));
         assert!(noted.check(&new).unwrap_err().to_string().ends_with("upgrade Stead"));
     }

@@ -3,10 +3,10 @@
 
 use crate::{
     error::PodError,
-    health::View,
-    kubernetes::{Kubernetes, Note},
+    health::NodeHealth,
+    kubernetes::{Kubernetes, MemberState},
     peers, versions,
-    volume::Past,
+    volume::History,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,40 +28,40 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Generous, to allow for an overloaded host.
-const ANSWER: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long pod 0 waits for its peers to report whether a cluster already exists.
-const OTHERS: Duration = Duration::from_secs(600);
+const PEER_TIMEOUT: Duration = Duration::from_secs(600);
 
-const LEAVE_AGAIN: Duration = Duration::from_secs(10);
+const LEAVE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a pod with an existing disk waits to read the membership ConfigMap.
-const NOTES: Duration = Duration::from_secs(60);
+const CONFIGMAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The peers that have a tunnel to this pod, with their addresses.
 pub type Peers = BTreeMap<NodeName, IpAddr>;
 
 /// Writes a line to the pod's log.
-pub type Say<'a> = &'a (dyn Fn(String) + Send + Sync);
+pub type Log<'a> = &'a (dyn Fn(String) + Send + Sync);
 
 /// Decides whether the node bootstraps or joins the cluster, using the membership ConfigMap.
 ///
 /// Only pod 0 ever bootstraps, and only if no other recorded pod can have a cluster, since pod 0 may have lost its
 /// disk. Retries for as long as the API server is unavailable.
-pub async fn role_as_noted(
+pub async fn role_from_configmap(
     replica: u32,
-    past: Past,
+    history: History,
     own: &Client,
     kubernetes: &Kubernetes,
     peers: &watch::Receiver<Peers>,
-    say: Say<'_>,
+    log: Log<'_>,
 ) -> EngineRole {
     let name = own.node();
-    let was_member = match past {
-        Past::Member => true,
-        Past::None => false,
-        Past::Unknown => match timeout(NOTES, answer(|| kubernetes.noted())).await {
-            Ok(noted) => noted.is_member(name),
+    let was_member = match history {
+        History::Member => true,
+        History::None => false,
+        History::Unknown => match timeout(CONFIGMAP_TIMEOUT, retry(|| kubernetes.member_records())).await {
+            Ok(recorded) => recorded.is_member(name),
             // An existing member ignores its role, and a pod that was about to join must not bootstrap.
             Err(_) => return EngineRole::Join,
         },
@@ -69,25 +69,25 @@ pub async fn role_as_noted(
     if was_member {
         return if replica == 0 { EngineRole::Init } else { EngineRole::Join };
     }
-    let mut told = None;
+    let mut last_message = None;
     loop {
-        let asked = async {
+        let query = async {
             // Without its disk, this pod is no longer a member.
-            kubernetes.note(name, Note::None).await?;
-            Ok::<_, PodError>(kubernetes.noted().await?.others(name))
+            kubernetes.record(name, MemberState::None).await?;
+            Ok::<_, PodError>(kubernetes.member_records().await?.others(name))
         };
-        let wait = match asked.await {
+        let message = match query.await {
             Ok(_) if replica != 0 => return EngineRole::Join,
             Ok(others) => {
                 let (connected, mut states) = (peers.borrow().clone(), BTreeMap::new());
                 for (peer, address) in &connected {
-                    if let Ok(Ok(state)) = timeout(ANSWER, look(own, peer, *address)).await {
+                    if let Ok(Ok(state)) = timeout(AGENT_TIMEOUT, peer_state(own, peer, *address)).await {
                         states.insert(peer.to_string(), state);
                     }
                 }
                 let others = match first_role(&others, &states) {
                     Ok(EngineRole::Join) => {
-                        say("another pod is already a member; joining its cluster".to_owned());
+                        log("another pod is already a member; joining its cluster".to_owned());
                         return EngineRole::Join;
                     }
                     Ok(role) => return role,
@@ -100,11 +100,11 @@ pub async fn role_as_noted(
             }
             Err(e) => stead_os::chain(&e),
         };
-        if told.as_ref() != Some(&wait) {
-            say(wait.clone());
-            told = Some(wait);
+        if last_message.as_ref() != Some(&message) {
+            log(message.clone());
+            last_message = Some(message);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -115,24 +115,24 @@ pub async fn role_as_noted(
 /// # Errors
 /// Returns the pods that may have a cluster if the role cannot be decided yet.
 fn first_role<'n>(
-    noted: &'n [String],
+    recorded: &'n [String],
     states: &BTreeMap<String, EngineState>,
 ) -> Result<EngineRole, Vec<&'n str>> {
     if states.values().copied().any(is_member) {
         return Ok(EngineRole::Join);
     }
-    let unknown = noted.iter().filter(|other| states.get(*other) != Some(&EngineState::Waiting));
+    let unknown = recorded.iter().filter(|other| states.get(*other) != Some(&EngineState::Waiting));
     let unknown: Vec<&str> = unknown.map(String::as_str).collect();
     if unknown.is_empty() { Ok(EngineRole::Init) } else { Err(unknown) }
 }
 
 /// Retries a request until it succeeds.
-async fn answer<T>(ask: impl AsyncFn() -> Result<T, PodError>) -> T {
+async fn retry<T>(request: impl AsyncFn() -> Result<T, PodError>) -> T {
     loop {
-        if let Ok(answer) = ask().await {
-            return answer;
+        if let Ok(value) = request().await {
+            return value;
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -150,34 +150,34 @@ pub fn is_member(state: EngineState) -> bool {
 ///
 /// # Errors
 /// Fails if some peers do not report their state in time.
-pub async fn role(
+pub async fn role_from_peers(
     replica: u32,
-    past: Past,
+    history: History,
     client: &Client,
     (listed, peers): (&watch::Receiver<BTreeSet<SocketAddr>>, &watch::Receiver<Peers>),
-    say: Say<'_>,
+    log: Log<'_>,
 ) -> Result<EngineRole, String> {
     if replica != 0 {
         return Ok(EngineRole::Join);
     }
     // Only a recorded membership counts: a formatted disk may belong to a pod that was killed before it joined.
-    if past == Past::Member {
+    if history == History::Member {
         return Ok(EngineRole::Init);
     }
-    let deadline = Instant::now() + OTHERS;
-    let mut told = false;
+    let deadline = Instant::now() + PEER_TIMEOUT;
+    let mut logged = false;
     loop {
         let others = peers.borrow().clone();
         let listed = listed.borrow().clone();
         let known =
-            |address: &IpAddr| peers::is_own(*address) || others.values().any(|other| other == address);
-        let strangers = listed.iter().map(SocketAddr::ip).filter(|address| !known(address));
-        let mut unknown: Vec<String> = strangers.map(|address| address.to_string()).collect();
+            |address: &IpAddr| peers::is_local_address(*address) || others.values().any(|other| other == address);
+        let unconnected = listed.iter().map(SocketAddr::ip).filter(|address| !known(address));
+        let mut unknown: Vec<String> = unconnected.map(|address| address.to_string()).collect();
         for (name, address) in &others {
-            match look(client, name, *address).await {
+            match peer_state(client, name, *address).await {
                 Ok(EngineState::Waiting) => {}
                 Ok(state) if is_member(state) => {
-                    say(format!("{name} is already a member; joining its cluster"));
+                    log(format!("{name} is already a member; joining its cluster"));
                     return Ok(EngineRole::Join);
                 }
                 _ => unknown.push(name.to_string()),
@@ -188,20 +188,20 @@ pub async fn role(
         }
         if Instant::now() > deadline {
             // An existing member ignores its role, so joining is safe.
-            if past == Past::Unknown {
+            if history == History::Unknown {
                 return Ok(EngineRole::Join);
             }
             return Err(format!("cannot determine whether a cluster already exists: no response from {}", unknown.join(" and ")));
         }
-        if !std::mem::replace(&mut told, true) {
-            say(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
+        if !std::mem::replace(&mut logged, true) {
+            log(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(client: &Client, name: &NodeName, address: IpAddr) -> Result<EngineState, ClientError> {
-    let agent = client.beside(name, SocketAddr::new(address, AGENT_PORT))?;
+async fn peer_state(client: &Client, name: &NodeName, address: IpAddr) -> Result<EngineState, ClientError> {
+    let agent = client.for_node(name, SocketAddr::new(address, AGENT_PORT))?;
     agent.engine().await.map(|engine| engine.state)
 }
 
@@ -217,103 +217,103 @@ pub struct Member<'a> {
     pub peers: &'a watch::Receiver<Peers>,
     /// `None` outside Kubernetes.
     pub kubernetes: Option<&'a Kubernetes>,
-    pub say: Say<'a>,
+    pub log: Log<'a>,
 }
 
 /// Watches the engine, and joins the cluster when the engine is ready to. Never returns.
-pub async fn keep(member: Member<'_>, view: &watch::Sender<View>) {
-    view.send_modify(|view| view.is_returning = member.kubernetes.is_some());
+pub async fn maintain(member: Member<'_>, health: &watch::Sender<NodeHealth>) {
+    health.send_modify(|health| health.is_restoring = member.kubernetes.is_some());
     // Run concurrently: a join takes minutes under emulation, and the health probes must stay up to date.
-    tokio::join!(watch_engine(member, view), take_part(member, view), versions::watch(member, view));
+    tokio::join!(watch_engine(member, health), reconcile_membership(member, health), versions::watch(member, health));
 }
 
-async fn watch_engine(Member { own, kubernetes, say, .. }: Member<'_>, view: &watch::Sender<View>) {
-    let (mut last, mut told_until, mut warned) = (None, None, Vec::new());
+async fn watch_engine(Member { own, kubernetes, log, .. }: Member<'_>, health: &watch::Sender<NodeHealth>) {
+    let (mut last, mut reported_until, mut warned) = (None, None, Vec::new());
     loop {
         // Use the node's cached status, to avoid querying the engine twice.
         if let Ok(Ok(NodeStatus { engine: Some(mut status), timeline, rescue, unmet, .. })) =
-            timeout(ANSWER, own.status()).await
+            timeout(AGENT_TIMEOUT, own.status()).await
         {
             // In rescue mode the engine never starts, and an operator has to intervene.
-            if let Some(why) = rescue {
-                (status.state, status.detail) = (EngineState::Failed, Some(why));
+            if let Some(reason) = rescue {
+                (status.state, status.detail) = (EngineState::Failed, Some(reason));
             }
             // Publish these as events only, because the node already logged them to its console.
             if let Some(kubernetes) = kubernetes {
-                pressure_after(&timeline, &mut told_until)
-                    .for_each(|event| kubernetes.tell("MemoryPressure", event, true));
+                pressure_after(&timeline, &mut reported_until)
+                    .for_each(|event| kubernetes.publish_event("MemoryPressure", event, true));
                 unmet
                     .iter()
                     .filter(|warning| !warned.contains(*warning))
-                    .for_each(|warning| kubernetes.tell("NodeWarning", warning, true));
+                    .for_each(|warning| kubernetes.publish_event("NodeWarning", warning, true));
                 warned = unmet;
             }
             let state = status.state;
             if last != Some(state) {
                 let detail = status.detail.as_ref().map_or(String::new(), |detail| format!(" ({detail})"));
-                let text = format!("{} is {}{detail}", status.kind, word(state));
+                let text = format!("{} is {}{detail}", status.kind, describe_state(state));
                 if let Some(kubernetes) = kubernetes {
-                    let is_trouble = matches!(state, EngineState::Offline | EngineState::Failed);
-                    kubernetes.tell(&format!("Engine{state:?}"), &text, is_trouble);
+                    let is_warning = matches!(state, EngineState::Offline | EngineState::Failed);
+                    kubernetes.publish_event(&format!("Engine{state:?}"), &text, is_warning);
                 }
-                say(text);
+                log(text);
                 last = Some(state);
             }
-            view.send_modify(|view| view.take(status, Instant::now()));
+            health.send_modify(|health| health.update(status, Instant::now()));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the memory pressure events after `reported_until`, and advances it.
 fn pressure_after<'t>(
     timeline: &'t [TimelineEvent],
-    told_until: &mut Option<u64>,
+    reported_until: &mut Option<u64>,
 ) -> impl Iterator<Item = &'t str> + use<'t> {
-    let before = *told_until;
-    *told_until = timeline.last().map(|event| event.at_ms).max(before);
+    let before = *reported_until;
+    *reported_until = timeline.last().map(|event| event.at_ms).max(before);
     let new = timeline.iter().filter(move |event| before.is_none_or(|before| event.at_ms > before));
     new.filter(|event| event.kind == EventKind::Pressure).map(|event| event.event.as_str())
 }
 
-async fn take_part(member: Member<'_>, view: &watch::Sender<View>) {
-    let Member { own, peers, kubernetes, say, .. } = member;
-    let (mut troubles, mut noted_as) = (BTreeMap::new(), None);
+async fn reconcile_membership(member: Member<'_>, health: &watch::Sender<NodeHealth>) {
+    let Member { own, peers, kubernetes, log, .. } = member;
+    let (mut last_errors, mut recorded_state) = (BTreeMap::new(), None);
     // Failed steps are retried forever, so log an error only when it changes.
-    let mut complain = |about: &NodeName, why: String| {
-        if troubles.insert(about.clone(), why.clone()).as_ref() != Some(&why) {
-            say(why);
+    let mut log_once = |about: &NodeName, reason: String| {
+        if last_errors.insert(about.clone(), reason.clone()).as_ref() != Some(&reason) {
+            log(reason);
         }
     };
     loop {
-        sleep(LOOK).await;
-        let Some(state) = view.borrow().engine.as_ref().map(|engine| engine.state) else { continue };
+        sleep(POLL_INTERVAL).await;
+        let Some(state) = health.borrow().engine.as_ref().map(|engine| engine.state) else { continue };
         let is_waiting = state == EngineState::Waiting;
         // Record the pod before it joins. A needless record only delays pod 0, but a missing one could make it
         // bootstrap a second cluster.
         let note = match state {
-            EngineState::Waiting => Some(Note::Joins),
-            state => is_member(state).then_some(Note::Member),
+            EngineState::Waiting => Some(MemberState::Joining),
+            state => is_member(state).then_some(MemberState::Member),
         };
         if let Some((kubernetes, note)) = kubernetes.zip(note)
-            && noted_as != Some(note)
+            && recorded_state != Some(note)
         {
-            match noted(own, state, note, kubernetes).await {
+            match record_state(own, state, note, kubernetes).await {
                 Ok(true) => {
-                    noted_as = Some(note);
-                    view.send_modify(|view| view.is_returning = false);
+                    recorded_state = Some(note);
+                    health.send_modify(|health| health.is_restoring = false);
                 }
                 Ok(false) => {}
-                Err(why) => complain(own.node(), why),
+                Err(reason) => log_once(own.node(), reason),
             }
         }
-        if is_waiting && (kubernetes.is_none() || noted_as == Some(Note::Joins)) {
+        if is_waiting && (kubernetes.is_none() || recorded_state == Some(MemberState::Joining)) {
             let others = peers.borrow().clone();
             for (name, address) in &others {
                 match join(member, name, *address).await {
                     Ok(true) => break,
                     Ok(false) => {}
-                    Err(e) => complain(name, format!("cannot join through {name}: {}", stead_os::chain(&e))),
+                    Err(e) => log_once(name, format!("cannot join through {name}: {}", stead_os::chain(&e))),
                 }
             }
         }
@@ -322,82 +322,82 @@ async fn take_part(member: Member<'_>, view: &watch::Sender<View>) {
 
 /// Records this pod's state, first restoring its instances if it was evacuated. Returns `false` if that has to wait for
 /// quorum.
-async fn noted(
+async fn record_state(
     own: &Client,
     state: EngineState,
-    note: Note,
+    note: MemberState,
     kubernetes: &Kubernetes,
 ) -> Result<bool, String> {
     let name = own.node();
-    let noted = kubernetes.noted().await.map_err(|e| stead_os::chain(&e))?;
-    noted.check(name).map_err(|e| e.to_string())?;
-    if noted.is_evacuated(name) {
+    let recorded = kubernetes.member_records().await.map_err(|e| stead_os::chain(&e))?;
+    recorded.check(name).map_err(|e| e.to_string())?;
+    if recorded.is_evacuated(name) {
         if state == EngineState::Offline {
             return Ok(false);
         }
         // Restore even if the member appears online: a failed or interrupted restore can leave it in that state.
         let restore = RestoreMemberRequest { member: name.clone(), address: None };
-        let through = own.restore_member(&restore).await;
-        through.map_err(|e| format!("cannot restore evacuated instances: {}", stead_os::chain(&e)))?;
+        let restored = own.restore_member(&restore).await;
+        restored.map_err(|e| format!("cannot restore evacuated instances: {}", stead_os::chain(&e)))?;
     }
-    kubernetes.note(name, note).await.map_err(|e| stead_os::chain(&e))?;
+    kubernetes.record(name, note).await.map_err(|e| stead_os::chain(&e))?;
     Ok(true)
 }
 
 /// Joins the cluster through `peer`. Returns `false` if the peer is not an online member.
 async fn join(member: Member<'_>, peer: &NodeName, address: IpAddr) -> Result<bool, ClientError> {
-    let Member { own, engine, is_ephemeral, say, .. } = member;
-    let through = own.beside(peer, SocketAddr::new(address, AGENT_PORT))?;
+    let Member { own, engine, is_ephemeral, log, .. } = member;
+    let through = own.for_node(peer, SocketAddr::new(address, AGENT_PORT))?;
     if !matches!(through.engine().await?.state, EngineState::Online | EngineState::Evacuated) {
         return Ok(false);
     }
-    say(format!("joining through {peer}"));
+    log(format!("joining through {peer}"));
     // Only an ephemeral pod replaces an existing member. A persistent volume may come back, so its member must be
     // removed manually.
-    let asked = JoinTokenRequest {
+    let request = JoinTokenRequest {
         member: own.node().clone(),
         address: Some(engine),
         control_plane: false,
         replaces: is_ephemeral,
     };
-    let token = through.join_token(&asked).await?;
+    let token = through.join_token(&request).await?;
     own.join(&JoinRequest { token }).await?;
     Ok(true)
 }
 
 /// How a member leaves the cluster when its pod terminates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leave {
+pub enum LeaveMode {
     /// Moves its instances to other members until it returns.
-    ForAWhile,
+    Evacuate,
     /// Moves its instances to other members and removes the member.
-    ForGood,
+    Remove,
 }
 
 /// Evacuates this pod's member, and also removes it if `mode` is [`LeaveMode::Remove`].
 ///
 /// # Errors
 /// Fails if no other member is online or an instance cannot be moved. Some instances may have moved by then.
-pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, how: Leave) -> Result<(), String> {
-    let mut why = "no other member is online".to_owned();
+pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveMode) -> Result<(), String> {
+    let mut reason = "no other member is online".to_owned();
     for (peer, address) in peers {
-        if !look(own, peer, *address).await.is_ok_and(|state| state == EngineState::Online) {
+        if !peer_state(own, peer, *address).await.is_ok_and(|state| state == EngineState::Online) {
             continue;
         }
-        let through = own.beside(peer, SocketAddr::new(*address, AGENT_PORT)).map_err(|e| e.to_string())?;
+        let through = own.for_node(peer, SocketAddr::new(*address, AGENT_PORT)).map_err(|e| e.to_string())?;
         let request = RemoveMemberRequest {
             member: own.node().clone(),
             address: Some(engine),
             force: false,
             if_unused: false,
-            stays: how == Leave::ForAWhile,
+            drain_only: mode == LeaveMode::Evacuate,
         };
         match through.remove_member(&request).await {
             Ok(()) => return Ok(()),
-            Err(e) => why = stead_os::chain(&e),
+            Err(e) => reason = stead_os::chain(&e),
         }
     }
-    Err(why)
+    Err(reason)
 }
 
 /// Removes the member after a scale-down to `staying` replicas, retrying until `timeout`. Returns whether it was
@@ -405,36 +405,36 @@ pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, how: Leave) 
 ///
 /// Pods leave one at a time, highest ordinal first, because each removal takes a voter out of the cluster's database.
 /// `on_error` is called whenever the error changes.
-pub async fn leave_for_good(
+pub async fn remove_after_scale_down(
     own: &Client,
     engine: SocketAddr,
     peers: &watch::Receiver<Peers>,
-    (staying, patience): (u32, Duration),
-    failed: impl Fn(&str),
+    (staying, timeout): (u32, Duration),
+    on_error: impl Fn(&str),
 ) -> bool {
-    let number = |name: &NodeName| pod::replica(name.as_str());
-    let (begun, mut told) = (Instant::now(), None);
+    let ordinal = |name: &NodeName| pod::replica(name.as_str());
+    let (started, mut last_error) = (Instant::now(), None);
     // Wait at most half the time, so that one stuck pod does not block the others.
-    while peers.borrow().keys().any(|peer| number(peer) > number(own.node()))
-        && begun.elapsed() < patience / 2
+    while peers.borrow().keys().any(|peer| ordinal(peer) > ordinal(own.node()))
+        && started.elapsed() < timeout / 2
     {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     loop {
         let mut others = peers.borrow().clone();
-        others.retain(|peer, _| number(peer) < Some(staying));
-        let Err(why) = leave(own, engine, &others, Leave::ForGood).await else { return true };
-        if told.replace(why.clone()).as_ref() != Some(&why) {
-            failed(&why);
+        others.retain(|peer, _| ordinal(peer) < Some(staying));
+        let Err(reason) = leave(own, engine, &others, LeaveMode::Remove).await else { return true };
+        if last_error.replace(reason.clone()).as_ref() != Some(&reason) {
+            on_error(&reason);
         }
-        if begun.elapsed() + LEAVE_AGAIN >= patience {
+        if started.elapsed() + LEAVE_RETRY_INTERVAL >= timeout {
             return false;
         }
-        sleep(LEAVE_AGAIN).await;
+        sleep(LEAVE_RETRY_INTERVAL).await;
     }
 }
 
-fn word(state: EngineState) -> &'static str {
+fn describe_state(state: EngineState) -> &'static str {
     match state {
         EngineState::Starting => "starting",
         EngineState::Waiting => "waiting for a member to join through",
@@ -452,11 +452,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_pod_begins_a_cluster_only_when_no_other_can_have_one() {
+    fn pod_zero_bootstraps_only_if_no_peer_can_have_a_cluster() {
         use EngineState::{Offline, Starting, Waiting};
-        let noted = ["a-1", "a-2"].map(str::to_owned);
+        let recorded = ["a-1", "a-2"].map(str::to_owned);
         let role = |states: &[EngineState]| {
-            first_role(&noted, &noted.iter().cloned().zip(states.to_vec()).collect())
+            first_role(&recorded, &recorded.iter().cloned().zip(states.to_vec()).collect())
         };
         assert_eq!(first_role(&[], &BTreeMap::new()), Ok(EngineRole::Init));
         // Pod 0 started last.
@@ -467,18 +467,18 @@ mod tests {
     }
 
     #[test]
-    fn steps_against_a_lack_of_memory_are_told_once() {
+    fn memory_pressure_events_are_reported_once() {
         let event = |at_ms, kind, text: &str| TimelineEvent { at_ms, kind, event: text.into() };
         let mut timeline =
             vec![event(5, EventKind::Pressure, "reclaimed"), event(9, EventKind::Engine, "online")];
         let mut until = None;
-        let mut told = |timeline: &[TimelineEvent]| {
+        let mut reported = |timeline: &[TimelineEvent]| {
             pressure_after(timeline, &mut until).map(str::to_owned).collect::<Vec<_>>()
         };
-        assert_eq!(told(&timeline), ["reclaimed"]);
-        assert!(told(&timeline).is_empty());
+        assert_eq!(reported(&timeline), ["reclaimed"]);
+        assert!(reported(&timeline).is_empty());
         timeline.push(event(12, EventKind::Pressure, "stopped c1"));
-        assert_eq!(told(&timeline), ["stopped c1"]);
-        assert!(told(&[]).is_empty() && told(&timeline).is_empty());
+        assert_eq!(reported(&timeline), ["stopped c1"]);
+        assert!(reported(&[]).is_empty() && reported(&timeline).is_empty());
     }
 }

@@ -28,11 +28,11 @@ pub struct Usage {
 impl Usage {
     /// Returns the usage of the enclosing cgroup with the least headroom, or `None` if none has a limit.
     pub fn observe() -> Option<Self> {
-        Self::around().into_iter().min_by_key(Self::room)
+        Self::enclosing().into_iter().min_by_key(Self::headroom)
     }
 
     /// Returns the usage of every enclosing cgroup that has a limit.
-    fn around() -> Vec<Self> {
+    fn enclosing() -> Vec<Self> {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
         Self::read(Path::new("/sys/fs/cgroup"), &own)
     }
@@ -50,13 +50,13 @@ impl Usage {
         };
         let groups: Vec<_> = own.lines().filter_map(group).collect();
         // If a container has its own cgroup mounted as the root, only that one is found.
-        let around = groups
+        let enclosing = groups
             .iter()
             .flat_map(|(group, root)| group.ancestors().take_while(move |at| at.starts_with(root)));
-        around.filter_map(Self::of).collect()
+        enclosing.filter_map(Self::from_cgroup).collect()
     }
 
-    fn of(group: &Path) -> Option<Self> {
+    fn from_cgroup(group: &Path) -> Option<Self> {
         let read = |file: &str| fs::read_to_string(group.join(file)).ok();
         let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
         let limits = ["memory.high", "memory.max", "memory.limit_in_bytes"].into_iter().filter_map(number);
@@ -72,13 +72,13 @@ impl Usage {
         Some(Self { limit: Bytes(limit), used: Bytes(all.saturating_sub(cache)) })
     }
 
-    fn room(&self) -> u64 {
+    fn headroom(&self) -> u64 {
         self.limit.0.saturating_sub(self.used.0)
     }
 
     /// Returns whether usage is close enough to the limit to consider inflating the balloon.
-    pub fn is_near(&self) -> bool {
-        self.room() < (self.limit.0 / 8).max(3 * RESERVE.0)
+    pub fn is_near_limit(&self) -> bool {
+        self.headroom() < (self.limit.0 / 8).max(3 * RESERVE.0)
     }
 
     /// Returns the balloon size that keeps the pod under its limit even if the guest uses all its remaining memory.
@@ -88,19 +88,19 @@ impl Usage {
     pub fn balloon(&self, memory: Bytes, resident: Bytes) -> Bytes {
         let others = self.used.0.saturating_sub(resident.0);
         let allowed = self.limit.0.saturating_sub(others + RESERVE.0);
-        let most = memory.0 / 2 / STEP.0 * STEP.0;
-        Bytes(memory.0.saturating_sub(allowed).next_multiple_of(STEP.0).min(most))
+        let max = memory.0 / 2 / STEP.0 * STEP.0;
+        Bytes(memory.0.saturating_sub(allowed).next_multiple_of(STEP.0).min(max))
     }
 }
 
 /// Returns the lowest memory limit of the enclosing cgroups.
 pub fn limit() -> Option<Bytes> {
-    Usage::around().iter().map(|usage| usage.limit).min()
+    Usage::enclosing().iter().map(|usage| usage.limit).min()
 }
 
 /// Returns whether to resize the balloon. It shrinks only by two steps or more, to avoid flapping.
-pub fn is_worth(taken: Bytes, wanted: Bytes) -> bool {
-    wanted > taken || wanted.0 + STEP.0 < taken.0
+pub fn should_resize(current: Bytes, target: Bytes) -> bool {
+    target > current || target.0 + STEP.0 < current.0
 }
 
 /// Returns how much of the guest's `memory` is resident, from the QEMU process's `/proc/PID/smaps`.
@@ -118,7 +118,7 @@ pub fn resident(smaps: &str, memory: Bytes) -> Option<Bytes> {
         } else {
             // Check the permissions in the mapping's header line, because the translation cache may be as large as
             // guest memory.
-            is_data = line.split(' ').nth(1).is_some_and(|rights| rights.starts_with("rw-"));
+            is_data = line.split(' ').nth(1).is_some_and(|permissions| permissions.starts_with("rw-"));
         }
     }
     None
@@ -130,7 +130,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_cgroup_with_least_room_counts() {
+    fn cgroup_with_least_headroom_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let write = |group: &str, files: &[(&str, &str)]| {
             let group = dir.path().join(group);
@@ -140,7 +140,7 @@ mod tests {
         let read = |own| {
             Usage::read(dir.path(), own)
                 .into_iter()
-                .min_by_key(Usage::room)
+                .min_by_key(Usage::headroom)
                 .map(|usage| (usage.limit.0, usage.used.0))
         };
         let stat =
@@ -163,10 +163,10 @@ mod tests {
     }
 
     #[test]
-    fn the_machines_memory_is_found_among_qemus_mappings() {
-        let mapping = |rights: &str, size: u64, resident: u64| {
+    fn guest_memory_is_found_in_smaps() {
+        let mapping = |permissions: &str, size: u64, resident: u64| {
             format!(
-                "7f00-7f40 {rights} 0 00:00 0\nSize: {size} kB\nKernelPageSize: 4 kB\nRss: {resident} kB\nVmFlags: rd\n"
+                "7f00-7f40 {permissions} 0 00:00 0\nSize: {size} kB\nKernelPageSize: 4 kB\nRss: {resident} kB\nVmFlags: rd\n"
             )
         };
         let smaps =
@@ -181,11 +181,11 @@ mod tests {
         fn a_balloon_keeps_the_machine_below_the_limit(limit in 512u64..8192, memory in 512u64..8192, others in 0u64..512, share in 0u64..=100) {
             let resident = memory * share / 100;
             let usage = Usage { limit: Bytes::mib(limit), used: Bytes::mib(others + resident) };
-            let taken = usage.balloon(Bytes::mib(memory), Bytes::mib(resident)).0 >> 20;
-            let at_worst = memory - taken + others + (RESERVE.0 >> 20);
-            prop_assert!(taken <= memory / 2);
-            prop_assert!(at_worst <= limit || taken + (STEP.0 >> 20) > memory / 2);
-            prop_assert!(taken == 0 || at_worst + (STEP.0 >> 20) > limit);
+            let current = usage.balloon(Bytes::mib(memory), Bytes::mib(resident)).0 >> 20;
+            let at_worst = memory - current + others + (RESERVE.0 >> 20);
+            prop_assert!(current <= memory / 2);
+            prop_assert!(at_worst <= limit || current + (STEP.0 >> 20) > memory / 2);
+            prop_assert!(current == 0 || at_worst + (STEP.0 >> 20) > limit);
         }
     }
 }

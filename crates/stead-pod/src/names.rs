@@ -19,47 +19,47 @@ use tokio::{
 };
 
 /// The directory on the node where dnsmasq reads hosts files.
-pub const FOLDER: &str = "/run/lan/hosts";
-const FILE: &str = "instances";
+pub const HOSTS_DIR: &str = "/run/lan/hosts";
+const HOSTS_FILE: &str = "instances";
 /// Minimum interval between instance listings, each of which involves every member.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval grows to this multiple of the last listing's duration.
-const REST: u32 = 5;
+const BACKOFF_FACTOR: u32 = 5;
 /// A request can hang if the engine restarts or a member disappears.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// An unchanged hosts file is sent again at this interval, in case the node has restarted.
-const REMEMBERS: Duration = Duration::from_secs(60);
+const RESEND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the hosts file on all nodes up to date whenever this pod has the lowest name. Never returns.
-pub async fn follow(own: &Client, lan: &[IpNet], peers: &watch::Receiver<Peers>) {
-    let (mut told, mut pause) = (BTreeMap::new(), LOOK);
+pub async fn sync(own: &Client, lan: &[IpNet], peers: &watch::Receiver<Peers>) {
+    let (mut sent, mut pause) = (BTreeMap::new(), POLL_INTERVAL);
     loop {
         sleep(pause).await;
         let peers = peers.borrow().clone();
         if peers.keys().any(|peer| peer < own.node()) {
-            told.clear();
+            sent.clear();
             continue;
         }
-        let asked = Instant::now();
-        let answer = timeout(PATIENCE, own.instances()).await;
-        pause = LOOK.max(asked.elapsed() * REST).min(PATIENCE);
+        let started = Instant::now();
+        let answer = timeout(TIMEOUT, own.instances()).await;
+        pause = POLL_INTERVAL.max(started.elapsed() * BACKOFF_FACTOR).min(TIMEOUT);
         if let Ok(Ok(instances)) = answer {
-            tell(own, &peers, &hosts(&instances, lan), &mut told).await;
+            distribute(own, &peers, &hosts(&instances, lan), &mut sent).await;
         }
     }
 }
 
 /// Writes the hosts file to every node whose copy may be out of date.
-async fn tell(own: &Client, peers: &Peers, text: &str, told: &mut BTreeMap<NodeName, (String, Instant)>) {
-    let others = peers.iter().map(|(peer, address)| own.beside(peer, SocketAddr::new(*address, AGENT_PORT)));
+async fn distribute(own: &Client, peers: &Peers, text: &str, sent: &mut BTreeMap<NodeName, (String, Instant)>) {
+    let others = peers.iter().map(|(peer, address)| own.for_node(peer, SocketAddr::new(*address, AGENT_PORT)));
     for node in std::iter::once(Ok(own.clone())).chain(others).flatten() {
         let name = node.node().clone();
-        if told.get(&name).is_some_and(|(last, at)| last == text && at.elapsed() < REMEMBERS) {
+        if sent.get(&name).is_some_and(|(last, at)| last == text && at.elapsed() < RESEND_INTERVAL) {
             continue;
         }
-        match timeout(PATIENCE, write(&node, text)).await {
-            Ok(Ok(())) => drop(told.insert(name, (text.to_owned(), Instant::now()))),
-            _ => drop(told.remove(&name)),
+        match timeout(TIMEOUT, write(&node, text)).await {
+            Ok(Ok(())) => drop(sent.insert(name, (text.to_owned(), Instant::now()))),
+            _ => drop(sent.remove(&name)),
         }
     }
 }
@@ -82,10 +82,10 @@ async fn write(own: &Client, text: &str) -> Result<(), ClientError> {
     let mut header = tar::Header::new_gnu();
     header.set_size(text.len() as u64);
     header.set_mode(0o644);
-    let made = tar.append_data(&mut header, FILE, text.as_bytes()).and_then(|()| tar.into_inner());
+    let archive = tar.append_data(&mut header, HOSTS_FILE, text.as_bytes()).and_then(|()| tar.into_inner());
     // Writing to a `Vec` cannot fail.
-    let made = made.unwrap_or_default();
-    own.put_files(FOLDER, &mut made.as_slice()).await
+    let archive = archive.unwrap_or_default();
+    own.put_files(HOSTS_DIR, &mut archive.as_slice()).await
 }
 
 #[cfg(test)]

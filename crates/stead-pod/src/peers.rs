@@ -1,6 +1,6 @@
 //! Discovers peers by resolving DNS names, such as that of a headless Service.
 
-use crate::membership::Say;
+use crate::membership::Log;
 use hickory_resolver::{TokioResolver, net::NetError};
 use std::{
     collections::BTreeSet,
@@ -10,14 +10,14 @@ use std::{
 use stead_model::pod::LAN_PORT;
 use tokio::{sync::watch, time::sleep};
 
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Resolves `names` periodically and publishes changes to `found`. Keeps the last addresses if resolution fails or
 /// returns none. Never returns.
-pub async fn follow(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>>, say: Say<'_>) {
+pub async fn watch_dns(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>>, log: Log<'_>) {
     let mut last = None;
     loop {
-        let why = match ask(names).await {
+        let warning = match resolve(names).await {
             Ok((addresses, unknown)) => {
                 found.send_if_modified(|old| {
                     !addresses.is_empty() && addresses != *old && {
@@ -29,16 +29,16 @@ pub async fn follow(names: &[String], found: &watch::Sender<BTreeSet<SocketAddr>
             }
             Err(e) => Some(format!("cannot resolve {}: {e}", names.join(" and "))),
         };
-        if let Some(why) = why.as_ref().filter(|_| why != last) {
-            say(why.clone());
+        if let Some(warning) = warning.as_ref().filter(|_| warning != last) {
+            log(warning.clone());
         }
-        last = why;
-        sleep(ASK_EVERY).await;
+        last = warning;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the resolved addresses, and the names that did not resolve.
-async fn ask(names: &[String]) -> Result<(BTreeSet<SocketAddr>, Vec<&str>), NetError> {
+async fn resolve(names: &[String]) -> Result<(BTreeSet<SocketAddr>, Vec<&str>), NetError> {
     // Use a new resolver each time, to avoid caching and to pick up changes to /etc/resolv.conf.
     let resolver = TokioResolver::builder_tokio()?.build()?;
     let (mut addresses, mut unknown, mut failed) = (BTreeSet::new(), Vec::new(), None);
@@ -60,7 +60,7 @@ async fn ask(names: &[String]) -> Result<(BTreeSet<SocketAddr>, Vec<&str>), NetE
 }
 
 /// Returns whether `address` belongs to this pod.
-pub fn is_own(address: IpAddr) -> bool {
+pub fn is_local_address(address: IpAddr) -> bool {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     // Connecting a UDP socket sends nothing. It only selects the route and source address.
     let chosen = UdpSocket::bind(any).and_then(|socket| {
@@ -75,8 +75,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_knows_its_own_address() {
-        assert!(is_own([127, 0, 0, 1].into()));
-        assert!(!is_own([203, 0, 113, 7].into()));
+    fn local_address_is_recognized() {
+        assert!(is_local_address([127, 0, 0, 1].into()));
+        assert!(!is_local_address([203, 0, 113, 7].into()));
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     error::PodError,
     facts::Facts,
     names,
-    preflight::{self, backend_of},
+    preflight::{self, backend_for},
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::Serialize;
@@ -29,11 +29,11 @@ use stead_model::{
 /// The serials that the image expects for its two disks.
 pub const SERIALS: [&str; 2] = ["data", "storage"];
 /// Minimum size of a pod's DHCP range.
-const LEAST_LEASES: u32 = 16;
+const MIN_LEASES: u32 = 16;
 /// `cluster.offline_threshold` in seconds for emulated members. The engines' default is 20.
-const EMULATED_SILENCE: &str = "90";
+const EMULATED_OFFLINE_THRESHOLD: &str = "90";
 /// Networks that the LAN must not overlap.
-const TAKEN: [(Ipv4Net, &str); 5] = [
+const RESERVED_NETWORKS: [(Ipv4Net, &str); 5] = [
     (Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1), "which is the node's egress network"),
     (Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8), "which is reserved"),
     (Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8), "which is the loopback network"),
@@ -42,9 +42,9 @@ const TAKEN: [(Ipv4Net, &str); 5] = [
 ];
 /// Memory for QEMU and the pod's own processes, including the balloon's reserve. Excludes guest memory and the
 /// translation cache.
-const BESIDES: Bytes = Bytes::mib(192);
+const MEMORY_OVERHEAD: Bytes = Bytes::mib(192);
 /// The minimum that an engine needs.
-const LEAST_MEMORY: Bytes = Bytes::mib(256);
+const MIN_MEMORY: Bytes = Bytes::mib(256);
 /// Number of DHCP ranges that the upper half of a large LAN is divided into. The last one contains the broadcast
 /// address and is unused.
 pub(crate) const PODS: u32 = 512;
@@ -61,7 +61,7 @@ pub struct Plan {
     /// Never `auto`.
     pub mode: PodMode,
     /// Preferred modes that were rejected, with the reasons.
-    pub passed_over: Vec<PassedOver>,
+    #[serde(rename = "passed_over")] pub rejected_modes: Vec<RejectedMode>,
     /// Warnings about limitations of the chosen mode in this pod.
     pub drawbacks: Vec<String>,
     pub memory: Memory,
@@ -79,19 +79,19 @@ pub struct Plan {
 
 /// Where a machine with user-mode networking publishes its engine port. A relay forwards the pod's port here, so that
 /// clients never see a connection reset.
-pub(crate) const BEHIND_RELAY: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8486);
+pub(crate) const RELAY_TARGET: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8486);
 
 /// A mode that the pod cannot use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PassedOver {
+pub struct RejectedMode {
     pub mode: PodMode,
     /// The unmet requirements.
-    pub lacks: Vec<String>,
+    #[serde(rename = "lacks")] pub missing: Vec<String>,
 }
 
-impl fmt::Display for PassedOver {
+impl fmt::Display for RejectedMode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "mode {}: {}", self.mode, self.lacks.join("; "))
+        write!(f, "mode {}: {}", self.mode, self.missing.join("; "))
     }
 }
 
@@ -114,31 +114,31 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
     };
     let overlaps =
         |other: &Ipv4Net| other.contains(&file.lan.network()) || file.lan.contains(&other.network());
-    if let Some((taken, by)) = TAKEN.iter().find(|(other, _)| overlaps(other)) {
+    if let Some((reserved, description)) = RESERVED_NETWORKS.iter().find(|(other, _)| overlaps(other)) {
         return Err(PodError::Refused(format!(
-            "lan: {} overlaps with {}, {by}; choose another subnet",
+            "lan: {} overlaps with {}, {description}; choose another subnet",
             file.lan,
-            taken.trunc()
+            reserved.trunc()
         )));
     }
     let (address, leases) = addresses(file.lan, replica).ok_or_else(|| {
-        let room = (0..=PODS).take_while(|n| addresses(file.lan, *n).is_some()).count();
+        let capacity = (0..=PODS).take_while(|n| addresses(file.lan, *n).is_some()).count();
         let fix =
             if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
         PodError::Refused(format!(
-            "lan: {} fits only {room} pods, but {name} is pod number {}; {fix}",
+            "lan: {} fits only {capacity} pods, but {name} is pod number {}; {fix}",
             file.lan,
             replica + 1
         ))
     })?;
-    let (mode, passed_over) = choose(file.mode, facts)?;
+    let (mode, rejected_modes) = choose_mode(file.mode, facts)?;
     Ok(Plan {
         name,
         replica,
         cluster: file.cluster.clone(),
         image,
         mode,
-        passed_over,
+        rejected_modes,
         drawbacks: preflight::drawbacks(mode, facts),
         memory: memory(file.memory, mode, facts.memory_limit),
         has_balloon: facts.memory_limit.is_some() && mode != PodMode::Nested,
@@ -150,40 +150,40 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
 }
 
 /// Returns the first usable mode, and the modes that were rejected before it.
-fn choose(wanted: PodMode, facts: &Facts) -> Result<(PodMode, Vec<PassedOver>), PodError> {
-    let mut passed_over = Vec::new();
-    let candidates = match wanted {
+fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<RejectedMode>), PodError> {
+    let mut rejected_modes = Vec::new();
+    let candidates = match requested {
         PodMode::Auto => vec![PodMode::Vm, PodMode::Nested, PodMode::Emulate],
         mode => vec![mode],
     };
     for mode in candidates {
-        let lacks = preflight::lacks(mode, facts);
-        if lacks.is_empty() {
-            return Ok((mode, passed_over));
+        let missing = preflight::unmet_requirements(mode, facts);
+        if missing.is_empty() {
+            return Ok((mode, rejected_modes));
         }
-        passed_over.push(PassedOver { mode, lacks });
+        rejected_modes.push(RejectedMode { mode, missing });
     }
-    let why: Vec<String> = passed_over.iter().map(PassedOver::to_string).collect();
-    Err(PodError::Refused(format!("cannot run a node in this pod: {}", why.join("; "))))
+    let reasons: Vec<String> = rejected_modes.iter().map(RejectedMode::to_string).collect();
+    Err(PodError::Refused(format!("cannot run a node in this pod: {}", reasons.join("; "))))
 }
 
 /// Resolves the node's memory. A percentage refers to the pod's limit, and is capped to leave memory for QEMU.
-fn memory(wanted: Memory, mode: PodMode, limit: Option<Bytes>) -> Memory {
-    let (Memory::Percent(_), Some(limit)) = (wanted, limit) else { return wanted };
-    let room_mib = limit.0.saturating_sub(BESIDES.0) >> 20;
+fn memory(requested: Memory, mode: PodMode, limit: Option<Bytes>) -> Memory {
+    let (Memory::Percent(_), Some(limit)) = (requested, limit) else { return requested };
+    let available_mib = limit.0.saturating_sub(MEMORY_OVERHEAD.0) >> 20;
     let fits = match mode {
         PodMode::Nested => limit,
         // The translation cache can grow to a quarter of guest memory.
-        _ if mode.is_emulated() => Bytes::mib(room_mib * 4 / 5),
-        _ => Bytes::mib(room_mib),
+        _ if mode.is_emulated() => Bytes::mib(available_mib * 4 / 5),
+        _ => Bytes::mib(available_mib),
     };
-    Memory::Amount(wanted.of(limit).min(fits).max(LEAST_MEMORY))
+    Memory::Amount(requested.resolve(limit).min(fits).max(MIN_MEMORY))
 }
 
 /// Returns a pod's address and DHCP range. Pods use the lower half of the LAN, and instances the upper half.
 fn addresses(lan: Ipv4Net, replica: u32) -> Option<(Ipv4Net, [Ipv4Addr; 2])> {
     let (first, half) = (u32::from(lan.network()), 1u32 << (31 - lan.prefix_len()));
-    let share = (half / PODS).max(LEAST_LEASES);
+    let share = (half / PODS).max(MIN_LEASES);
     let begin = half.checked_add(replica.checked_mul(share)?)?;
     // Exclude the broadcast address.
     if begin.checked_add(share)? >= 2 * half || replica + 1 >= half {
@@ -217,16 +217,16 @@ pub enum Lan {
 impl Plan {
     /// Returns the machine file for the pod's node.
     pub fn machine(&self, file: &PodFile, lan: &Lan, volumes: [PathBuf; 2]) -> MachineFile {
-        let (way, kind, mtu) = match lan {
+        let (egress, kind, mtu) = match lan {
             Lan::Switch(socket) => (NicKind::User, NicKind::Switch(socket.clone()), None),
             Lan::Kernel { mtu } => (
-                NicKind::Tap(kernel_net::WAY.to_owned()),
-                NicKind::Tap(kernel_net::LAN.to_owned()),
+                NicKind::Tap(kernel_net::EGRESS_TAP.to_owned()),
+                NicKind::Tap(kernel_net::LAN_TAP.to_owned()),
                 Some(*mtu),
             ),
         };
         let has_taps = matches!(lan, Lan::Kernel { .. });
-        let way = NicWord { kind: way, mtu: mtu.and_then(kernel_net::way_mtu), ..NicWord::default() };
+        let egress = NicWord { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicWord::default() };
         let lan = NicWord { kind, mtu, address: Some(self.address), ..NicWord::default() };
         let publish = |listen: (Ipv4Addr, u16), port| PublishWord {
             listen: SocketAddr::from(listen),
@@ -234,15 +234,15 @@ impl Plan {
             udp: false,
         };
         let [engine, agent] = self.ports;
-        let published = vec![publish(BEHIND_RELAY, engine), publish((Ipv4Addr::UNSPECIFIED, agent), agent)];
+        let published = vec![publish(RELAY_TARGET, engine), publish((Ipv4Addr::UNSPECIFIED, agent), agent)];
         MachineFile {
             name: Some(self.name.clone()),
             image: Some(self.image.clone()),
-            backend: backend_of(self.mode).map_or(BackendChoice::Auto, BackendChoice::Fixed),
+            backend: backend_for(self.mode).map_or(BackendChoice::Auto, BackendChoice::Fixed),
             cpus: Some(file.cpus),
             memory: Some(self.memory),
             disks: volumes.map(|path| DiskWord { path, ..DiskWord::default() }).to_vec(),
-            nics: Some(vec![way, lan]),
+            nics: Some(vec![egress, lan]),
             // With taps, the kernel's NAT rules forward the ports.
             publish: if has_taps { Vec::new() } else { published },
             grace: Some(file.grace),
@@ -269,7 +269,7 @@ impl Plan {
     fn preseed(&self, file: &PodFile) -> Value {
         let mut settings = file.preseed();
         if self.mode.is_emulated() && settings.pointer("/config/cluster.offline_threshold").is_none() {
-            settings["config"]["cluster.offline_threshold"] = EMULATED_SILENCE.into();
+            settings["config"]["cluster.offline_threshold"] = EMULATED_OFFLINE_THRESHOLD.into();
         }
         settings
     }
@@ -307,10 +307,10 @@ impl Plan {
             self.address.netmask(),
             // No IPv6 default route is advertised, because egress is IPv4 only.
             self.address_v6.network(),
-            names::FOLDER,
+            names::HOSTS_DIR,
         );
         let mut steps = vec![
-            onboot("lan", words(&format!("mkdir -p {}", names::FOLDER))),
+            onboot("lan", words(&format!("mkdir -p {}", names::HOSTS_DIR))),
             onboot("lan rules", vec!["nft".to_owned(), rules]),
         ];
         steps.extend(self.has_balloon.then(|| onboot("balloon", words("modprobe virtio_balloon"))));
@@ -350,37 +350,37 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_peers_is_the_first_whatever_its_name() {
-        let made = plan(&PodFile::default(), &facts("web-7d9f-24567"), "incus-node".parse().unwrap());
-        assert_eq!(made.unwrap().replica, 0);
+    fn pod_without_peers_is_pod_zero() {
+        let planned = plan(&PodFile::default(), &facts("web-7d9f-24567"), "incus-node".parse().unwrap());
+        assert_eq!(planned.unwrap().replica, 0);
     }
 
     #[test]
-    fn a_lan_keeps_clear_of_other_networks() {
+    fn lan_must_not_overlap_reserved_networks() {
         for lan in ["10.0.0.0/16", "10.0.2.0/24", "127.1.0.0/16", "240.0.0.0/8"] {
-            let said = plan(&with_peers(lan), &facts("a-0"), "incus-node".parse().unwrap()).unwrap_err();
-            assert!(said.to_string().contains("overlaps"), "{said}");
+            let message = plan(&with_peers(lan), &facts("a-0"), "incus-node".parse().unwrap()).unwrap_err();
+            assert!(message.to_string().contains("overlaps"), "{message}");
         }
     }
 
     #[test]
-    fn a_pod_that_may_nothing_is_emulated_and_says_why() {
-        let made =
+    fn unprivileged_pod_is_emulated_and_lists_rejected_modes() {
+        let planned =
             plan(&with_peers("10.212.0.0/16"), &facts("stead-2"), "incus-node".parse().unwrap()).unwrap();
-        assert_eq!((made.mode, made.replica), (PodMode::Emulate, 2));
-        assert_eq!(made.address.to_string(), "10.212.0.3/16");
-        let modes: Vec<PodMode> = made.passed_over.iter().map(|one| one.mode).collect();
+        assert_eq!((planned.mode, planned.replica), (PodMode::Emulate, 2));
+        assert_eq!(planned.address.to_string(), "10.212.0.3/16");
+        let modes: Vec<PodMode> = planned.rejected_modes.iter().map(|one| one.mode).collect();
         assert_eq!(modes, [PodMode::Vm, PodMode::Nested]);
         let vm = PodFile { mode: PodMode::Vm, ..PodFile::default() };
-        let said = plan(&vm, &facts("stead-2"), "incus-node".parse().unwrap()).unwrap_err().to_string();
-        assert!(said.contains("virtualisation"), "{said}");
+        let message = plan(&vm, &facts("stead-2"), "incus-node".parse().unwrap()).unwrap_err().to_string();
+        assert!(message.contains("virtualisation"), "{message}");
         let tap = PodFile { mode: PodMode::EmulateTap, ..PodFile::default() };
-        let said = plan(&tap, &facts("stead-2"), "incus-node".parse().unwrap()).unwrap_err().to_string();
-        assert!(said.contains("NET_ADMIN") && said.contains("/dev/net/tun"), "{said}");
+        let message = plan(&tap, &facts("stead-2"), "incus-node".parse().unwrap()).unwrap_err().to_string();
+        assert!(message.contains("NET_ADMIN") && message.contains("/dev/net/tun"), "{message}");
     }
 
     #[test]
-    fn a_share_of_the_limit_leaves_room_for_qemu() {
+    fn memory_percentage_allows_for_qemu_overhead() {
         let of = |percent, mode| memory(Memory::Percent(percent), mode, Some(Bytes::mib(2000)));
         let modes = [PodMode::Nested, PodMode::Vm, PodMode::Emulate];
         let amounts = |all: [u64; 3]| all.map(|mib| Memory::Amount(Bytes::mib(mib)));
@@ -390,10 +390,10 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_has_the_pods_mtu() {
-        let made = plan(&PodFile::default(), &facts("stead-2"), "incus-node".parse().unwrap()).unwrap();
+    fn egress_nic_has_the_pods_mtu() {
+        let planned = plan(&PodFile::default(), &facts("stead-2"), "incus-node".parse().unwrap()).unwrap();
         let mtus = |mtu| {
-            let machine = made.machine(&PodFile::default(), &Lan::Kernel { mtu }, Default::default());
+            let machine = planned.machine(&PodFile::default(), &Lan::Kernel { mtu }, Default::default());
             machine.nics().iter().map(|nic| nic.mtu).collect::<Vec<_>>()
         };
         assert_eq!((mtus(1380), mtus(8930)), (vec![Some(1450), Some(1380)], vec![None, Some(8930)]));
@@ -401,14 +401,14 @@ mod tests {
 
     /// Keep these numbers in sync with docs/pod.md and the chart.
     #[test]
-    fn a_lan_has_room_for_so_many_pods() {
-        for (prefix, room) in [(24, 7), (22, 31), (20, 127), (19, 255), (18, 511), (16, 511), (8, 511)] {
+    fn lan_capacity_matches_the_docs() {
+        for (prefix, capacity) in [(24, 7), (22, 31), (20, 127), (19, 255), (18, 511), (16, 511), (8, 511)] {
             let file = with_peers(&format!("100.0.0.0/{prefix}"));
             let pod = |number| plan(&file, &facts(&format!("stead-{number}")), "incus-node".parse().unwrap());
-            assert_eq!(pod(room - 1).unwrap().replica, room - 1);
-            let said = pod(room).unwrap_err().to_string();
-            assert!(said.contains(&format!("fits only {room} pods")), "{said}");
-            assert_eq!(said.contains("larger"), room < 511, "{said}");
+            assert_eq!(pod(capacity - 1).unwrap().replica, capacity - 1);
+            let message = pod(capacity).unwrap_err().to_string();
+            assert!(message.contains(&format!("fits only {capacity} pods")), "{message}");
+            assert_eq!(message.contains("larger"), capacity < 511, "{message}");
         }
     }
 

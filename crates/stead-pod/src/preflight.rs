@@ -9,62 +9,62 @@ use stead_machine::backend;
 use stead_model::{cluster::Backend, pod::PodMode};
 
 /// The fix that makes the pod's user the owner of its devices.
-pub(crate) const OWNERSHIP: &str = "set device_ownership_from_security_context = true in containerd or CRI-O";
+pub(crate) const DEVICE_OWNERSHIP_HINT: &str = "set device_ownership_from_security_context = true in containerd or CRI-O";
 
 /// Returns the backend for `mode`. It must support forwarding the pod's ports to the node.
-pub(crate) fn backend_of(mode: PodMode) -> Option<Backend> {
+pub(crate) fn backend_for(mode: PodMode) -> Option<Backend> {
     let has_kernel = mode != PodMode::Nested;
-    backend::ALL.iter().copied().find(|one| one.has_kernel() == has_kernel && backend::has_way_in(*one))
+    backend::ALL.iter().copied().find(|one| one.has_kernel() == has_kernel && backend::has_management_nic(*one))
 }
 
 /// Returns the unmet requirements of `mode`, each with its fix.
-pub(crate) fn lacks(mode: PodMode, facts: &Facts) -> Vec<String> {
-    let Some(backend) = backend_of(mode) else {
+pub(crate) fn unmet_requirements(mode: PodMode, facts: &Facts) -> Vec<String> {
+    let Some(backend) = backend_for(mode) else {
         return vec!["this build of Stead has no backend for this mode".to_owned()];
     };
     if mode == PodMode::Nested {
         // Report only the root cause if there is one, because the backend's own checks fail as a result of it.
-        return nested(facts)
-            .map_or_else(|| backend::obstacles(backend, &facts.host), |why| vec![why.to_owned()]);
+        return nested_blocker(facts)
+            .map_or_else(|| backend::unmet_requirements(backend, &facts.host), |reason| vec![reason.to_owned()]);
     }
     let programs = backend::tools(backend).iter().filter(|tool| !facts.host.has(tool.name));
-    let mut lacks: Vec<String> = programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
+    let mut missing: Vec<String> = programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
     if !mode.is_emulated() {
-        lacks.extend(kvm(facts));
+        missing.extend(kvm_blocker(facts));
     }
     if mode.has_taps() {
-        if !facts.changes_network {
-            lacks.push("the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned());
+        if !facts.has_net_admin {
+            missing.push("the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned());
         }
-        lacks.extend(tun(facts.tun));
-        lacks.extend(facts.network_obstacles.iter().cloned());
+        missing.extend(tun_blocker(facts.tun));
+        missing.extend(facts.network_obstacles.iter().cloned());
     }
-    lacks
+    missing
 }
 
 /// Returns warnings for a mode that is usable but degraded in this pod.
 pub(crate) fn drawbacks(mode: PodMode, facts: &Facts) -> Vec<String> {
     let has_passt = matches!(mode, PodMode::Vm | PodMode::Emulate);
-    let why = "seccomp blocks the user namespace that passt needs, as the default profiles of Docker, containerd and \
+    let reason = "seccomp blocks the user namespace that passt needs, as the default profiles of Docker, containerd and \
      CRI-O do; falling back to QEMU's user networking, which is slower and has no IPv6; set the seccomp \
      profile to Unconfined to use passt";
-    Vec::from_iter((has_passt && facts.seccomp.refuses_namespaces).then(|| why.to_owned()))
+    Vec::from_iter((has_passt && facts.seccomp.blocks_unshare).then(|| reason.to_owned()))
 }
 
 /// Returns the outermost restriction that prevents nested mode.
-fn nested(facts: &Facts) -> Option<&'static str> {
-    if facts.has_own_users {
+fn nested_blocker(facts: &Facts) -> Option<&'static str> {
+    if facts.has_user_namespace {
         Some(
             "the pod runs in a user namespace (hostUsers: false), where disks and squashfs cannot be \
              mounted; use a privileged pod with hostUsers: true",
         )
-    } else if !facts.is_administrator {
+    } else if !facts.has_sys_admin {
         Some("the pod lacks the SYS_ADMIN capability; make it privileged")
-    } else if facts.seccomp.refuses_namespaces || facts.seccomp.refuses_new_root {
+    } else if facts.seccomp.blocks_unshare || facts.seccomp.blocks_pivot_root {
         Some(
             "seccomp blocks unshare or pivot_root; make the pod privileged, or set its seccomp profile to Unconfined",
         )
-    } else if !facts.writes_cgroups {
+    } else if !facts.has_writable_cgroups {
         Some(
             "/sys/fs/cgroup is read-only; make the pod privileged, set cgroup_writable in containerd 2.1, \
              or add the annotation io.kubernetes.cri-o.cgroup2-mount-hierarchy-rw for CRI-O",
@@ -74,7 +74,7 @@ fn nested(facts: &Facts) -> Option<&'static str> {
     }
 }
 
-fn kvm(facts: &Facts) -> Option<String> {
+fn kvm_blocker(facts: &Facts) -> Option<String> {
     if facts.host.cpu_virtualisation.is_none() {
         return Some("the CPU does not support hardware virtualisation".to_owned());
     }
@@ -87,13 +87,13 @@ fn kvm(facts: &Facts) -> Option<String> {
             format!("the device cgroup denies access to /dev/kvm, even with a hostPath volume; {plugin}")
         }
         Access::Mode { group } => format!(
-            "permission denied on /dev/kvm; add the pod's user to group {group} (chart value kvm.group), or {OWNERSHIP}"
+            "permission denied on /dev/kvm; add the pod's user to group {group} (chart value kvm.group), or {DEVICE_OWNERSHIP_HINT}"
         ),
         Access::NoDriver => "/dev/kvm has no driver; load kvm_intel or kvm_amd on the host".to_owned(),
     })
 }
 
-fn tun(access: Access) -> Option<String> {
+fn tun_blocker(access: Access) -> Option<String> {
     let plugin = "request it from a device plugin (chart value tun.resource), or pass --device /dev/net/tun to Docker or Podman";
     Some(match access {
         Access::Opens => return None,
@@ -104,7 +104,7 @@ fn tun(access: Access) -> Option<String> {
              1.20, or {plugin}"
         ),
         Access::Mode { group } => {
-            format!("permission denied on /dev/net/tun; add the pod's user to group {group}, or {OWNERSHIP}")
+            format!("permission denied on /dev/net/tun; add the pod's user to group {group}, or {DEVICE_OWNERSHIP_HINT}")
         }
         Access::NoDriver => "/dev/net/tun has no driver; load the tun module on the host".to_owned(),
     })
@@ -122,10 +122,10 @@ pub(crate) mod tests {
         let tools = tools.map(|tool| (tool.name.to_owned(), Some("/x".into())));
         Facts {
             hostname: hostname.to_owned(),
-            is_administrator: false,
-            changes_network: false,
-            writes_cgroups: false,
-            has_own_users: false,
+            has_sys_admin: false,
+            has_net_admin: false,
+            has_writable_cgroups: false,
+            has_user_namespace: false,
             memory_limit: None,
             kvm: Access::Missing,
             tun: Access::Missing,
@@ -137,38 +137,38 @@ pub(crate) mod tests {
 
     #[test]
     fn each_layer_is_named_with_its_fix() {
-        let mut able = Facts { changes_network: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
-        able.host.cpu_virtualisation = Some("vmx".to_owned());
-        (able.is_administrator, able.writes_cgroups) = (true, true);
-        assert_eq!((lacks(PodMode::VmTap, &able), nested(&able)), (Vec::new(), None));
-        let filter = Seccomp { refuses_namespaces: false, refuses_new_root: true };
-        let but = || able.clone();
+        let mut capable = Facts { has_net_admin: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
+        capable.host.cpu_virtualisation = Some("vmx".to_owned());
+        (capable.has_sys_admin, capable.has_writable_cgroups) = (true, true);
+        assert_eq!((unmet_requirements(PodMode::VmTap, &capable), nested_blocker(&capable)), (Vec::new(), None));
+        let filter = Seccomp { blocks_unshare: false, blocks_pivot_root: true };
+        let base = || capable.clone();
         for (mode, facts, layer, fix) in [
-            (PodMode::Vm, Facts { kvm: Access::Missing, ..but() }, "has no /dev/kvm", "kvm.resource"),
-            (PodMode::Vm, Facts { kvm: Access::Cgroup, ..but() }, "device cgroup", "kvm.resource"),
-            (PodMode::Vm, Facts { kvm: Access::Mode { group: 36 }, ..but() }, "permission denied", "group 36"),
-            (PodMode::Vm, Facts { kvm: Access::NoDriver, ..but() }, "no driver", "kvm_intel"),
+            (PodMode::Vm, Facts { kvm: Access::Missing, ..base() }, "has no /dev/kvm", "kvm.resource"),
+            (PodMode::Vm, Facts { kvm: Access::Cgroup, ..base() }, "device cgroup", "kvm.resource"),
+            (PodMode::Vm, Facts { kvm: Access::Mode { group: 36 }, ..base() }, "permission denied", "group 36"),
+            (PodMode::Vm, Facts { kvm: Access::NoDriver, ..base() }, "no driver", "kvm_intel"),
             (
                 PodMode::VmTap,
-                Facts { tun: Access::Cgroup, ..but() },
+                Facts { tun: Access::Cgroup, ..base() },
                 "device cgroup",
                 "runc 1.2.4 or crun 1.20",
             ),
-            (PodMode::VmTap, Facts { changes_network: false, ..but() }, "NET_ADMIN", "add the capability"),
-            (PodMode::Nested, Facts { has_own_users: true, ..but() }, "user namespace", "hostUsers: true"),
-            (PodMode::Nested, Facts { is_administrator: false, ..but() }, "SYS_ADMIN", "privileged"),
-            (PodMode::Nested, Facts { seccomp: filter, ..but() }, "seccomp", "Unconfined"),
-            (PodMode::Nested, Facts { writes_cgroups: false, ..but() }, "read-only", "cgroup_writable"),
+            (PodMode::VmTap, Facts { has_net_admin: false, ..base() }, "NET_ADMIN", "add the capability"),
+            (PodMode::Nested, Facts { has_user_namespace: true, ..base() }, "user namespace", "hostUsers: true"),
+            (PodMode::Nested, Facts { has_sys_admin: false, ..base() }, "SYS_ADMIN", "privileged"),
+            (PodMode::Nested, Facts { seccomp: filter, ..base() }, "seccomp", "Unconfined"),
+            (PodMode::Nested, Facts { has_writable_cgroups: false, ..base() }, "read-only", "cgroup_writable"),
         ] {
-            let said = lacks(mode, &facts);
+            let unmet = unmet_requirements(mode, &facts);
             assert!(
-                matches!(&said[..], [one] if one.contains(layer) && one.contains(fix)),
-                "{layer}: {said:?}"
+                matches!(&unmet[..], [one] if one.contains(layer) && one.contains(fix)),
+                "{layer}: {unmet:?}"
             );
         }
-        let confined = Facts { seccomp: Seccomp { refuses_namespaces: true, ..filter }, ..but() };
-        assert!(lacks(PodMode::Vm, &confined).is_empty());
+        let confined = Facts { seccomp: Seccomp { blocks_unshare: true, ..filter }, ..base() };
+        assert!(unmet_requirements(PodMode::Vm, &confined).is_empty());
         assert_eq!([PodMode::Vm, PodMode::VmTap].map(|mode| drawbacks(mode, &confined).len()), [1, 0]);
-        assert!(drawbacks(PodMode::Vm, &able).is_empty());
+        assert!(drawbacks(PodMode::Vm, &capable).is_empty());
     }
 }

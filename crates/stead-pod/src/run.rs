@@ -1,17 +1,17 @@
 //! Runs a pod: sets up its LAN, starts its machine, maintains membership and health probes, and shuts down.
 
 use crate::{
-    attend::Attendant,
+    attend::Monitor,
     authority,
     error::PodError,
     facts::Facts,
-    health::{self, View},
-    kubernetes::{Kubernetes, Note},
+    health::{self, NodeHealth},
+    kubernetes::{Kubernetes, MemberState},
     lan::{self, Event},
-    membership::{self, Leave, Peers},
+    membership::{self, LeaveMode, Peers},
     names, peers,
     plan::{self, Lan, Plan, SERIALS},
-    volume::{self, Owner, Past, Record},
+    volume::{self, Owner, History, Record},
 };
 use std::{
     collections::BTreeSet,
@@ -28,8 +28,8 @@ use stead_agent::{Client, DirectDialer, Identity, pki::OffsetDateTime};
 use stead_cluster::{
     Host,
     alone::{
-        container::Origin,
-        detached::{Detached, Phase, Request},
+        container::BootSource,
+        detached::{Detached, Phase, MachineRecord},
         member::Member,
     },
 };
@@ -58,14 +58,14 @@ const PORTS: usize = stead_switch::server::MAX_SIZE;
 const _: () = assert!(PORTS >= plan::PODS as usize, "the switch must have a port for each peer");
 /// The LAN's MTU over tunnels. Tunnels use TCP, so the pod network's MTU does not limit it.
 const TUNNEL_MTU: u16 = 1500;
-const GLANCE: Duration = Duration::from_millis(250);
+const CONSOLE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for the pod's own shutdown after the node has stopped. The chart adds the same amount to the grace period.
-const OWN_END: Duration = Duration::from_secs(30);
+const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
 /// How long pod 0 waits for the peer names to resolve.
-const LISTED: Duration = Duration::from_secs(120);
+const DNS_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Writes a line to the pod's log.
-pub type Say = Arc<dyn Fn(String) + Send + Sync>;
+pub type SharedLog = Arc<dyn Fn(String) + Send + Sync>;
 
 /// A planned pod, ready to run.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl Pod {
     ///
     /// # Errors
     /// Fails if the node image is missing or the pod cannot run the requested configuration.
-    pub fn find(host: &Host, file: PodFile) -> Result<Self, PodError> {
+    pub fn prepare(host: &Host, file: PodFile) -> Result<Self, PodError> {
         let facts = Facts::observe(&host.state_dir);
         let (image, engine) = image(host, file.image.as_ref())?;
         if let Some(kind) = file.engine_kind().filter(|kind| *kind != engine.kind) {
@@ -103,20 +103,20 @@ impl Pod {
         self,
         host: &Host,
         stop: impl Future<Output = ()>,
-        say: Say,
+        log: SharedLog,
         screen: impl Write + Send + 'static,
     ) -> Result<(), PodError> {
         let Self { file, plan, facts, engine } = &self;
-        plan.passed_over.iter().for_each(|one| say(format!("skipping {one}")));
-        plan.drawbacks.iter().for_each(|one| say(format!("warning: {one}")));
+        plan.rejected_modes.iter().for_each(|one| log(format!("skipping {one}")));
+        plan.drawbacks.iter().for_each(|one| log(format!("warning: {one}")));
         // Each tunnel uses three file descriptors.
-        stead_os::origin::allow_files();
+        stead_os::origin::raise_open_file_limit();
         let listener = relay::open(HEALTH_PORT, false).and_then(TcpListener::from_std);
         let listener = listener.at("listen on port 8080 for", Path::new("health"))?;
-        let (view, seen) = watch::channel(View::default());
+        let (view, seen) = watch::channel(NodeHealth::default());
         tokio::spawn(health::serve(listener, seen));
 
-        let place = host.own.join("pods").join(plan.name.as_str());
+        let place = host.user_dir.join("pods").join(plan.name.as_str());
         stead_files::private_dir(&place).at("create", &place)?;
         let switch = place.join("lan");
         let server = Server::bind(&switch, Options { size: PORTS, seed: None })?;
@@ -125,25 +125,25 @@ impl Pod {
         lan.spawn(move || server.run(drop)).at("start the switch at", &switch)?;
         let _lan = OnDrop(move || stopper.stop());
 
-        let (disks, past) = self.disks(&*say)?;
+        let (disks, history) = self.disks(&*log)?;
         let (agent, client) = self.identities()?;
         let kubernetes = match &file.peers {
-            Some(pod::Peers::Services(_)) => Some(Kubernetes::find(&plan.name)?),
+            Some(pod::Peers::Services(_)) => Some(Kubernetes::in_cluster(&plan.name)?),
             _ => None,
         };
-        let Peered { mut tasks, mut listed, peers } =
-            self.lan(&switch, &agent, &client, kubernetes.as_ref(), &say);
+        let Peering { mut tasks, mut listed, peers } =
+            self.lan(&switch, &agent, &client, kubernetes.as_ref(), &log);
         let lan = match plan.mode.has_taps() {
-            true => self.kernel_lan(&peers, &mut tasks, &say).await?,
+            true => self.kernel_lan(&peers, &mut tasks, &log).await?,
             false => {
                 let [engine, agent] = plan.ports;
                 tasks.spawn(async move {
-                    let relayed = relay(engine, false, plan::BEHIND_RELAY.into()).await;
+                    let relayed = relay(engine, false, plan::RELAY_TARGET.into()).await;
                     Ok(relayed.at("listen on port", Path::new(&engine.to_string()))?)
                 });
-                tasks.spawn(reach_by_v6(agent));
+                tasks.spawn(relay_ipv6(agent));
                 if file.peers.is_some() {
-                    say(format!("the LAN uses encrypted tunnels (MTU {TUNNEL_MTU})"));
+                    log(format!("the LAN uses encrypted tunnels (MTU {TUNNEL_MTU})"));
                 }
                 Lan::Switch(switch.clone())
             }
@@ -153,13 +153,13 @@ impl Pod {
         let role = async {
             if let Some(kubernetes) = &kubernetes {
                 return Ok(
-                    membership::role_as_noted(plan.replica, past, &own, kubernetes, &peers, &*say).await
+                    membership::role_from_configmap(plan.replica, history, &own, kubernetes, &peers, &*log).await
                 );
             }
             if let Some(peers) = &file.peers
                 && plan.replica == 0
-                && past != Past::Member
-                && timeout(LISTED, listed.wait_for(|listed| !listed.is_empty())).await.is_err()
+                && history != History::Member
+                && timeout(DNS_TIMEOUT, listed.wait_for(|listed| !listed.is_empty())).await.is_err()
             {
                 // Without DNS, pod 0 cannot rule out an existing cluster.
                 return Err(format!(
@@ -168,7 +168,7 @@ impl Pod {
                     peers.names().join(" or ")
                 ));
             }
-            membership::role(plan.replica, past, &own, (&listed, &peers), &*say).await
+            membership::role_from_peers(plan.replica, history, &own, (&listed, &peers), &*log).await
         };
         tokio::pin!(stop);
         let role = tokio::select! {
@@ -186,20 +186,20 @@ impl Pod {
         };
         // Require an explicit `ephemeral`, because a missing volume may be a configuration mistake.
         // The storage volume must be ephemeral too. Otherwise its instances are intact, and their records must be kept.
-        let is_ephemeral = file.data.ephemeral && disks[1].is_lost;
+        let is_ephemeral = file.data.ephemeral && disks[1].is_ephemeral;
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());
-        let origin = Origin::find(host, &machine, Path::new("/"), &mut drop)?;
+        let origin = BootSource::find(host, &machine, Path::new("/"), &mut drop)?;
         let request =
-            Request { member: Some(Box::new(member)), ..Request::new(machine, PathBuf::from("/"), origin) };
-        say(format!("starting {} from image {} in mode {}, as {}", plan.name, plan.image, plan.mode, role_word(role)));
+            MachineRecord { member: Some(Box::new(member)), ..MachineRecord::new(machine, PathBuf::from("/"), origin) };
+        log(format!("starting {} from image {} in mode {}, as {}", plan.name, plan.image, plan.mode, describe_role(role)));
         let machine = start(host, facts, &plan.name, &request)?;
-        let _console = follow(&machine, screen)?;
+        let _console = follow_console(&machine, screen)?;
         let mut failed = None;
         let address = SocketAddr::new(plan.address.addr().into(), engine.port);
-        let mut at_once = false;
+        let mut kill = false;
         let addresses = plan.addresses();
-        let names = names::follow(&own, &addresses, &peers);
+        let names = names::sync(&own, &addresses, &peers);
         let kubernetes = kubernetes.as_ref();
         let member = membership::Member {
             own: &own,
@@ -207,26 +207,26 @@ impl Pod {
             is_ephemeral,
             peers: &peers,
             kubernetes,
-            say: &*say,
+            log: &*log,
         };
         let attendant =
-            Attendant { plan, machine: &machine, disks: &disks, view: &view, kubernetes, say: &*say };
+            Monitor { plan, machine: &machine, disks: &disks, view: &view, kubernetes, log: &*log };
         tokio::select! {
             () = &mut stop => {
                 let state = view.borrow().engine.as_ref().map(|engine| engine.state);
                 let is_evacuated = state == Some(EngineState::Evacuated);
-                self.leave(&own, address, &peers, kubernetes, is_evacuated, &*say).await;
-                at_once = file.drain == Drain::None;
-                say(format!("stopping {}", plan.name));
+                self.leave(&own, address, &peers, kubernetes, is_evacuated, &*log).await;
+                kill = file.drain == Drain::None;
+                log(format!("stopping {}", plan.name));
             }
-            () = attendant.until_it_ends() => {}
+            () = attendant.run() => {}
             () = names => {}
-            () = membership::keep(member, &view) => {}
-            () = remember(&file.data, &disks, self.owner(), view.subscribe(), &*say) => {}
+            () = membership::maintain(member, &view) => {}
+            () = record_membership(&file.data, &disks, self.owner(), view.subscribe(), &*log) => {}
             Some(Ok(Err(e))) = tasks.join_next() => failed = Some(e),
         }
         let ended = machine.clone();
-        let stopped = spawn_blocking(move || ended.stop(at_once)).await;
+        let stopped = spawn_blocking(move || ended.stop(kill)).await;
         stopped.map_err(|e| PodError::Refused(e.to_string()))??;
         if let Some(e) = failed {
             return Err(e);
@@ -234,8 +234,8 @@ impl Pod {
         let summary = machine.summary()?;
         match summary.phase {
             Phase::Failed | Phase::Lost => {
-                let why = summary.why.unwrap_or_else(|| "it exited without recording a reason".to_owned());
-                Err(PodError::Refused(format!("the node of {} failed: {why}", plan.name)))
+                let error = summary.reason.unwrap_or_else(|| "it exited without recording a reason".to_owned());
+                Err(PodError::Refused(format!("the node of {} failed: {error}", plan.name)))
             }
             _ => Ok(()),
         }
@@ -249,32 +249,32 @@ impl Pod {
         peers: &watch::Receiver<Peers>,
         kubernetes: Option<&Kubernetes>,
         is_evacuated: bool,
-        say: membership::Say<'_>,
+        log: membership::Log<'_>,
     ) {
         let Some(kubernetes) = kubernetes else { return };
         let name = &self.plan.name;
-        let report = |reason: &str, text: String, is_trouble: bool| {
-            kubernetes.tell(reason, &text, is_trouble);
-            say(text);
+        let report = |reason: &str, text: String, is_warning: bool| {
+            kubernetes.publish_event(reason, &text, is_warning);
+            log(text);
         };
-        match kubernetes.scaled_away(self.plan.replica).await {
+        match kubernetes.scale_down(self.plan.replica).await {
             Ok(Some(fewer)) => {
                 report(
                     "Leaves",
                     format!("{name} is leaving the cluster; moving its instances to other members"),
                     false,
                 );
-                let patience =
-                    fewer.period.saturating_sub(Duration::from_secs(self.file.grace.into()) + OWN_END);
-                let failed = |why: &str| report("LeavesNot", format!("{name} cannot leave the cluster: {why}"), true);
-                if !membership::leave_for_good(own, engine, peers, (fewer.replicas, patience), failed).await {
+                let leave_timeout =
+                    fewer.grace_period.saturating_sub(Duration::from_secs(self.file.grace.into()) + SHUTDOWN_MARGIN);
+                let failed = |error: &str| report("LeavesNot", format!("{name} cannot leave the cluster: {error}"), true);
+                if !membership::remove_after_scale_down(own, engine, peers, (fewer.replicas, leave_timeout), failed).await {
                     let text = format!(
                         "{name} is still a member and its instances are still on its volumes; scale up \
                          again to recover them"
                     );
                     report("LeavesNot", text, true);
-                } else if let Err(e) = kubernetes.note(name, Note::None).await {
-                    say(stead_os::chain(&e));
+                } else if let Err(e) = kubernetes.record(name, MemberState::None).await {
+                    log(stead_os::chain(&e));
                 }
             }
             // A member that an administrator evacuated stays evacuated after a restart.
@@ -286,15 +286,15 @@ impl Pod {
                     false,
                 );
                 // Record this first, so that a partial evacuation is also restored.
-                if let Err(e) = kubernetes.note(name, Note::Evacuated).await {
-                    return say(stead_os::chain(&e));
+                if let Err(e) = kubernetes.record(name, MemberState::Evacuated).await {
+                    return log(stead_os::chain(&e));
                 }
                 let peers = peers.borrow().clone();
-                if let Err(why) = membership::leave(own, engine, &peers, Leave::ForAWhile).await {
-                    report("EvacuatesNot", format!("cannot evacuate {name}: {why}"), true);
+                if let Err(error) = membership::leave(own, engine, &peers, LeaveMode::Evacuate).await {
+                    report("EvacuatesNot", format!("cannot evacuate {name}: {error}"), true);
                 }
             }
-            Err(e) => say(format!("{name} remains a member: {}", stead_os::chain(&e))),
+            Err(e) => log(format!("{name} remains a member: {}", stead_os::chain(&e))),
         }
     }
 
@@ -303,11 +303,11 @@ impl Pod {
         &self,
         peers: &watch::Receiver<Peers>,
         tasks: &mut JoinSet<Result<(), PodError>>,
-        say: &Say,
+        log: &SharedLog,
     ) -> Result<Lan, PodError> {
         let ports = self.plan.ports;
-        let mtu = blocking(move || kernel_net::make(LAN_PORT, &ports)).await?;
-        say(format!("the LAN uses kernel VXLAN without encryption (MTU {mtu})"));
+        let mtu = blocking(move || kernel_net::create(LAN_PORT, &ports)).await?;
+        log(format!("the LAN uses kernel VXLAN without encryption (MTU {mtu})"));
         for port in ports {
             let relay =
                 async move { kernel_net::relay(port).await.at("relay", Path::new(&port.to_string())) };
@@ -334,22 +334,22 @@ impl Pod {
         server: &Identity,
         client: &Identity,
         kubernetes: Option<&Kubernetes>,
-        say: &Say,
-    ) -> Peered {
+        log: &SharedLog,
+    ) -> Peering {
         let (found, listed) = watch::channel(BTreeSet::new());
         let (connected, peers) = watch::channel(Peers::new());
         let mut tasks = JoinSet::new();
-        let telling = Arc::clone(say);
+        let telling = Arc::clone(log);
         match (self.file.peers.clone(), kubernetes.cloned()) {
             (Some(pod::Peers::Services(of)), Some(kubernetes)) => tasks.spawn(async move {
-                kubernetes.follow(&of.services, &found, &*telling).await;
+                kubernetes.watch_peers(&of.services, &found, &*telling).await;
                 Ok(())
             }),
             (Some(peers), _) => tasks.spawn(async move {
-                peers::follow(peers.names(), &found, &*telling).await;
+                peers::watch_dns(peers.names(), &found, &*telling).await;
                 Ok(())
             }),
-            (None, _) => return Peered { tasks, listed, peers },
+            (None, _) => return Peering { tasks, listed, peers },
         };
         let anywhere: IpAddr =
             if self.facts.host.ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
@@ -360,7 +360,7 @@ impl Pod {
             server: server.clone(),
             client: client.clone(),
         };
-        let (telling, addresses) = (Arc::clone(say), listed.clone());
+        let (telling, addresses) = (Arc::clone(log), listed.clone());
         tasks.spawn(async move {
             let hear = move |event: Event| {
                 match &event {
@@ -370,41 +370,41 @@ impl Pod {
                             peers.insert(peer.clone(), address);
                         });
                     }
-                    Event::Gone { peer, .. } => connected.send_modify(|peers| {
+                    Event::Disconnected { peer, .. } => connected.send_modify(|peers| {
                         peers.remove(peer);
                     }),
-                    Event::Refused { .. } | Event::NotAccepted(_) => {}
+                    Event::Refused { .. } | Event::AcceptFailed(_) => {}
                 }
                 telling(event.to_string());
             };
             Ok(lan::run(options, addresses, hear).await?)
         });
-        Peered { tasks, listed, peers }
+        Peering { tasks, listed, peers }
     }
 
     fn owner(&self) -> Owner {
         Owner { member: self.plan.name.clone(), lan: self.plan.address.trunc() }
     }
 
-    fn disks(&self, say: &(dyn Fn(String) + Send + Sync)) -> Result<([volume::Disk; 2], Past), PodError> {
-        let (disks, past) =
-            volume::both([&self.file.data, &self.file.storage], SERIALS, self.file.sizes(), &self.owner())?;
+    fn disks(&self, log: &(dyn Fn(String) + Send + Sync)) -> Result<([volume::Disk; 2], History), PodError> {
+        let (disks, history) =
+            volume::prepare_disks([&self.file.data, &self.file.storage], SERIALS, self.file.sizes(), &self.owner())?;
         if disks[0].path == disks[1].path {
-            let why = format!("storage: {} is already used as the data disk", disks[0].path.display());
-            return Err(PodError::Refused(why));
+            let error = format!("storage: {} is already used as the data disk", disks[0].path.display());
+            return Err(PodError::Refused(error));
         }
-        for disk in disks.iter().filter(|disk| disk.is_lost) {
-            say(format!("warning: {} is not on a volume and will be lost when the pod is deleted", disk.path.display()));
+        for disk in disks.iter().filter(|disk| disk.is_ephemeral) {
+            log(format!("warning: {} is not on a volume and will be lost when the pod is deleted", disk.path.display()));
         }
-        Ok((disks, past))
+        Ok((disks, history))
     }
 
     /// Issues the agent's server certificate and this pod's client certificate.
     fn identities(&self) -> Result<(Identity, Identity), PodError> {
         let cluster = &self.plan.cluster;
         let authority = match &self.file.authority {
-            Some(folder) => authority::ensure(folder, cluster)?.0,
-            None => authority::new(cluster)?,
+            Some(dir) => authority::ensure(dir, cluster)?.0,
+            None => authority::generate(cluster)?,
         };
         let now = OffsetDateTime::now_utc();
         let agent = authority.issue_node(&self.plan.name, &[self.plan.address.addr().into()], now)?;
@@ -413,7 +413,7 @@ impl Pod {
 }
 
 /// Handles to peer discovery and the tunnels.
-struct Peered {
+struct Peering {
     /// The discovery and tunnel tasks.
     tasks: JoinSet<Result<(), PodError>>,
     /// The discovered peer addresses.
@@ -422,7 +422,7 @@ struct Peered {
     peers: watch::Receiver<Peers>,
 }
 
-fn role_word(role: EngineRole) -> &'static str {
+fn describe_role(role: EngineRole) -> &'static str {
     match role {
         EngineRole::Init => "the first member",
         EngineRole::Join => "a joining member",
@@ -450,7 +450,7 @@ fn image(host: &Host, wanted: Option<&ImageName>) -> Result<(ImageName, &'static
 }
 
 /// Creates and starts the machine, replacing one left by an earlier container of this pod.
-fn start(host: &Host, facts: &Facts, name: &NodeName, request: &Request) -> Result<Detached, PodError> {
+fn start(host: &Host, facts: &Facts, name: &NodeName, request: &MachineRecord) -> Result<Detached, PodError> {
     if let Ok(old) = Detached::find(host, name) {
         if !old.is_member().unwrap_or(true) {
             return Err(PodError::Refused(format!(
@@ -466,7 +466,7 @@ fn start(host: &Host, facts: &Facts, name: &NodeName, request: &Request) -> Resu
 }
 
 /// Relays IPv6 connections to `port`, because ports are published on IPv4 only.
-async fn reach_by_v6(port: u16) -> Result<(), PodError> {
+async fn relay_ipv6(port: u16) -> Result<(), PodError> {
     match relay(port, true, (Ipv4Addr::LOCALHOST, port).into()).await {
         Err(e) if e.kind() == io::ErrorKind::AddrInUse => {
             Ok(Err(e).at("listen on IPv6 port", Path::new(&port.to_string()))?)
@@ -485,25 +485,25 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Writes the volume record as soon as the node becomes a member. Never returns.
-async fn remember(
+async fn record_membership(
     data: &Volume,
     disks: &[PathBuf; 2],
     owner: Owner,
-    mut view: watch::Receiver<View>,
-    say: membership::Say<'_>,
+    mut view: watch::Receiver<NodeHealth>,
+    log: membership::Log<'_>,
 ) {
     let is_member =
-        |view: &View| view.engine.as_ref().is_some_and(|engine| membership::is_member(engine.state));
+        |view: &NodeHealth| view.engine.as_ref().is_some_and(|engine| membership::is_member(engine.state));
     if view.wait_for(is_member).await.is_ok()
         && let Err(e) = Record::write(data, [&disks[0], &disks[1]], owner)
     {
-        say(stead_os::chain(&e));
+        log(stead_os::chain(&e));
     }
     std::future::pending().await
 }
 
 /// Copies the node's console to `screen` until the returned guard is dropped.
-fn follow<W: Write + Send + 'static>(
+fn follow_console<W: Write + Send + 'static>(
     machine: &Detached,
     mut screen: W,
 ) -> Result<impl Drop + use<W>, PodError> {
@@ -516,7 +516,7 @@ fn follow<W: Write + Send + 'static>(
             file = file.or_else(|| File::open(&path).ok());
             match file.as_mut().map_or(Ok(0), |file| file.read(&mut buffer)) {
                 Ok(n @ 1..) => drop(screen.write_all(&buffer[..n]).and_then(|()| screen.flush())),
-                _ if is_over.recv_timeout(GLANCE) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
+                _ if is_over.recv_timeout(CONSOLE_POLL_INTERVAL) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
                 _ => return,
             }
         }

@@ -4,7 +4,7 @@
 //! once this one is ready. To break that deadlock, this module asks peers on the old version to read the versions from
 //! the cluster database.
 
-use crate::{health::View, membership::Member};
+use crate::{health::NodeHealth, membership::Member};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use stead_agent::{Client, Event};
@@ -19,38 +19,38 @@ use tokio::{
 };
 
 /// Each query runs a process on other nodes.
-const LOOK: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// A query hangs if the database has no quorum.
-const ANSWER: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of peers to query, lowest names first, because pod 0 is upgraded last.
-const ASKED: usize = 3;
+const MAX_PEERS_QUERIED: usize = 3;
 /// Prefix that marks member names in the query's tabular output.
 const MARK: &str = "older:";
 
 /// Keeps [`NodeHealth::awaits_peer_upgrade`] up to date until the engine is online.
 pub(crate) async fn watch(
-    Member { own, peers, kubernetes, say, .. }: Member<'_>,
-    view: &watch::Sender<View>,
+    Member { own, peers, kubernetes, log, .. }: Member<'_>,
+    health: &watch::Sender<NodeHealth>,
 ) {
-    let mut seen = view.subscribe();
-    let is_up = |view: &View| {
-        view.engine
+    let mut seen = health.subscribe();
+    let is_up = |health: &NodeHealth| {
+        health.engine
             .as_ref()
             .is_some_and(|it| matches!(it.state, EngineState::Online | EngineState::Evacuated))
     };
-    let ask = async {
+    let poll = async {
         loop {
-            sleep(LOOK).await;
-            let Some(engine) = view.borrow().engine.clone() else { continue };
+            sleep(POLL_INTERVAL).await;
+            let Some(engine) = health.borrow().engine.clone() else { continue };
             if !matches!(engine.state, EngineState::Offline | EngineState::Failed) {
                 continue;
             }
             let peers = peers.borrow().clone();
             // Query concurrently, because peers that are also waiting never respond.
-            let asked =
-                peers.iter().map(|(peer, address)| own.beside(peer, SocketAddr::new(*address, AGENT_PORT)));
+            let clients =
+                peers.iter().map(|(peer, address)| own.for_node(peer, SocketAddr::new(*address, AGENT_PORT)));
             let mut answers: FuturesUnordered<_> =
-                asked.flatten().take(ASKED).map(|peer| older(peer, own.node(), engine.kind)).collect();
+                clients.flatten().take(MAX_PEERS_QUERIED).map(|peer| older_members(peer, own.node(), engine.kind)).collect();
             let first = async {
                 while let Some(older) = answers.next().await {
                     if !older.is_empty() {
@@ -59,7 +59,7 @@ pub(crate) async fn watch(
                 }
                 None
             };
-            let found = timeout(ANSWER, first).await;
+            let found = timeout(QUERY_TIMEOUT, first).await;
             drop(answers);
             if let Ok(Some(older)) = found {
                 let text = format!(
@@ -67,23 +67,23 @@ pub(crate) async fn watch(
                     engine.kind,
                     older.join(", ")
                 );
-                kubernetes.inspect(|kubernetes| kubernetes.tell("NewVersion", &text, false));
-                say(text);
-                view.send_modify(|view| view.awaits_versions = true);
+                kubernetes.inspect(|kubernetes| kubernetes.publish_event("NewVersion", &text, false));
+                log(text);
+                health.send_modify(|health| health.awaits_peer_upgrade = true);
                 // Stop polling: quorum is lost for a while as the peers are upgraded.
                 std::future::pending::<()>().await;
             }
         }
     };
     tokio::select! {
-        () = ask => {}
+        () = poll => {}
         _ = seen.wait_for(is_up) => {}
     }
-    view.send_modify(|view| view.awaits_versions = false);
+    health.send_modify(|health| health.awaits_peer_upgrade = false);
 }
 
 /// Asks `peer` which members have an older version than `own`. Returns an empty list on failure.
-async fn older(peer: Client, own: &NodeName, kind: EngineKind) -> Vec<String> {
+async fn older_members(peer: Client, own: &NodeName, kind: EngineKind) -> Vec<String> {
     let sql = format!(
         "SELECT '{MARK}' || other.name AS member FROM nodes AS other, nodes AS own WHERE own.name='{own}' \
          AND (other.schema, other.api_extensions) < (own.schema, own.api_extensions)"

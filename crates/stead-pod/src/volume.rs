@@ -1,7 +1,7 @@
 //! Maps a pod's volumes to disks, either block devices or disk images in a directory, and grows the disks with their
 //! volumes.
 
-use crate::{error::PodError, facts::Access, preflight::OWNERSHIP};
+use crate::{error::PodError, facts::Access, preflight::DEVICE_OWNERSHIP_HINT};
 use ipnet::Ipv4Net;
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,10 @@ use stead_model::{Bytes, NodeName, pod::Volume};
 use stead_os::PathContext;
 
 /// The file on the data volume that records that the node has been a member.
-const RECORD: &str = "member.json";
+const RECORD_FILE: &str = "member.json";
 
 /// A file system with less free space than this counts as full. Some reject writes before the last block is used.
-const FULL: Bytes = Bytes::mib(1);
+const MIN_FREE_SPACE: Bytes = Bytes::mib(1);
 
 /// Records that the node has been a member, and the sizes of its disks at that time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,7 +46,7 @@ pub struct Owner {
 
 /// Whether the disks show that the node has been a cluster member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Past {
+pub enum History {
     Member,
     /// The data volume is a formatted block device, which cannot hold a record.
     Unknown,
@@ -57,7 +57,7 @@ pub enum Past {
 impl Record {
     /// Reads the record from the data volume, if there is one.
     fn read(data: &Volume) -> Result<Option<Self>, PodError> {
-        let path = data.path.join(RECORD);
+        let path = data.path.join(RECORD_FILE);
         if !data.path.is_dir() {
             return Ok(None);
         }
@@ -71,9 +71,9 @@ impl Record {
         }
         let size = |disk: &Path| sizes(disk).map(|(size, _)| size).at("read", disk);
         let record = Self { data: size(engine)?, storage: size(storage)?, owner: Some(owner) };
-        let path = data.path.join(RECORD);
+        let path = data.path.join(RECORD_FILE);
         stead_files::write_json(&path, &record, Durability::Durable).at("write", &path)?;
-        share(&path);
+        make_group_writable(&path);
         Ok(())
     }
 }
@@ -83,12 +83,12 @@ impl Record {
 /// # Errors
 /// Fails without changing anything if the disks belong to another member, or if a member's disk is missing or has
 /// shrunk.
-pub fn both(
+pub fn prepare_disks(
     volumes: [&Volume; 2],
     names: [&str; 2],
     new: [Bytes; 2],
     own: &Owner,
-) -> Result<([Disk; 2], Past), PodError> {
+) -> Result<([Disk; 2], History), PodError> {
     let record = Record::read(volumes[0])?;
     if let Some(Record { data, storage, owner }) = record.clone() {
         if let Some(Owner { member, lan }) = owner.filter(|owner| owner != own) {
@@ -121,14 +121,14 @@ pub fn both(
             }
         }
     }
-    let [data, storage] = [0, 1].map(|at| find(volumes[at], names[at], new[at]));
+    let [data, storage] = [0, 1].map(|at| prepare_disk(volumes[at], names[at], new[at]));
     let disks = [data?, storage?];
-    let past = match record {
-        Some(_) => Past::Member,
-        None if !volumes[0].path.is_dir() && filesystem_id(&disks[0].path).is_some() => Past::Unknown,
-        None => Past::None,
+    let history = match record {
+        Some(_) => History::Member,
+        None if !volumes[0].path.is_dir() && filesystem_id(&disks[0].path).is_some() => History::Unknown,
+        None => History::None,
     };
-    Ok((disks, past))
+    Ok((disks, history))
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,21 +136,21 @@ pub struct Disk {
     /// A block device or a disk image.
     pub path: PathBuf,
     /// The disk is not on a persistent volume and is lost with the pod.
-    pub is_lost: bool,
+    pub is_ephemeral: bool,
 }
 
 /// Returns the disk for a volume. In a directory, creates the disk image or grows it to `size`, keeping its contents.
-fn find(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodError> {
+fn prepare_disk(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodError> {
     let found = fs::metadata(&volume.path);
     if found.as_ref().is_ok_and(|found| found.file_type().is_block_device() || found.is_file()) {
-        if let Access::Mode { group } = Access::of(&volume.path) {
+        if let Access::Mode { group } = Access::probe(&volume.path) {
             return Err(PodError::Refused(format!(
                 "{name}: permission denied on {}; add the pod's user to group {group}, or for a block \
-                 device {OWNERSHIP}",
+                 device {DEVICE_OWNERSHIP_HINT}",
                 volume.path.display()
             )));
         }
-        return Ok(Disk { path: volume.path.clone(), is_lost: volume.ephemeral });
+        return Ok(Disk { path: volume.path.clone(), is_ephemeral: volume.ephemeral });
     }
     fs::create_dir_all(&volume.path).at("create", &volume.path)?;
     let path = volume.path.join(format!("{name}.raw"));
@@ -159,34 +159,34 @@ fn find(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodError> {
         Ok(file) => file.set_len(size.0).at("create", &path)?,
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
             if fs::metadata(&path).at("read", &path)?.len() < size.0 {
-                stretch(&path, size.0).at("resize", &path)?;
+                resize(&path, size.0).at("resize", &path)?;
             }
         }
         Err(e) => Err(e).at("create", &path)?,
     }
-    share(&path);
-    Ok(Disk { path, is_lost: volume.ephemeral || found.is_err() })
+    make_group_writable(&path);
+    Ok(Disk { path, is_ephemeral: volume.ephemeral || found.is_err() })
 }
 
 /// Makes a file group-writable, because the pod runs as a different user in other modes. Errors are ignored: if another
 /// user owns the file, it is already shared.
-fn share(file: &Path) {
+fn make_group_writable(file: &Path) {
     let _ = fs::set_permissions(file, fs::Permissions::from_mode(0o660));
 }
 
 /// Returns whether `disk` is an image on a full file system.
 pub fn is_full(disk: &Path) -> bool {
     disk.is_file()
-        && statvfs(disk).is_ok_and(|volume| volume.f_bavail.saturating_mul(volume.f_frsize) < FULL.0)
+        && statvfs(disk).is_ok_and(|volume| volume.f_bavail.saturating_mul(volume.f_frsize) < MIN_FREE_SPACE.0)
 }
 
-fn stretch(file: &Path, bytes: u64) -> io::Result<()> {
+fn resize(file: &Path, bytes: u64) -> io::Result<()> {
     File::options().write(true).open(file)?.set_len(bytes)
 }
 
 /// Watches a disk whose volume may be expanded while the pod runs.
 #[derive(Debug)]
-pub struct Growing {
+pub struct DiskWatcher {
     pub path: PathBuf,
     /// The disk's size in bytes.
     size: u64,
@@ -194,44 +194,44 @@ pub struct Growing {
     volume: u64,
 }
 
-impl Growing {
+impl DiskWatcher {
     /// Starts watching a disk. The first poll includes any expansion that happened while no pod was running.
     pub fn new(path: &Path) -> io::Result<Self> {
         let (size, volume) = sizes(path)?;
         let mut watched = Self { path: path.to_owned(), size, volume };
-        match fs::read_to_string(watched.note()).ok().and_then(|text| text.parse().ok()) {
+        match fs::read_to_string(watched.size_file()).ok().and_then(|text| text.parse().ok()) {
             Some(noted) => watched.volume = noted,
             // Ignore errors, so that a full volume is still watched.
-            None if volume > 0 => drop(watched.write_note()),
+            None if volume > 0 => drop(watched.save_volume_size()),
             None => {}
         }
         Ok(watched)
     }
 
     /// Returns the file next to the disk that stores the last known volume size.
-    fn note(&self) -> PathBuf {
+    fn size_file(&self) -> PathBuf {
         let mut name = self.path.clone().into_os_string();
         name.push(".volume");
         name.into()
     }
 
-    fn write_note(&self) -> io::Result<()> {
-        stead_files::write(&self.note(), self.volume.to_string().as_bytes(), Durability::Durable)?;
-        share(&self.note());
+    fn save_volume_size(&self) -> io::Result<()> {
+        stead_files::write(&self.size_file(), self.volume.to_string().as_bytes(), Durability::Durable)?;
+        make_group_writable(&self.size_file());
         Ok(())
     }
 
     /// Grows the disk if its volume was expanded, and returns the new size.
     ///
     /// An image grows by 90% of the added space, leaving the rest for file system overhead.
-    pub fn look(&mut self) -> io::Result<Option<Bytes>> {
+    pub fn poll(&mut self) -> io::Result<Option<Bytes>> {
         let (mut size, volume) = sizes(&self.path)?;
         let more = volume.saturating_sub(self.volume) / 10 * 9 / Bytes::mib(1).0 * Bytes::mib(1).0;
         if more > 0 {
             // Save first: growing twice for one expansion could make the disk larger than its volume.
-            Self { path: self.path.clone(), size, volume }.write_note()?;
+            Self { path: self.path.clone(), size, volume }.save_volume_size()?;
             size += more;
-            stretch(&self.path, size)?;
+            resize(&self.path, size)?;
         }
         self.volume = self.volume.max(volume);
         let has_grown = size > self.size;
@@ -256,36 +256,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_gets_a_file_once() {
+    fn disk_image_is_created_once_and_only_grows() {
         let dir = tempfile::tempdir().unwrap();
         let volume = Volume { path: dir.path().join("data"), size: None, ephemeral: false };
-        let first = find(&volume, "data", Bytes::mib(1)).unwrap();
-        assert!(first.is_lost);
+        let first = prepare_disk(&volume, "data", Bytes::mib(1)).unwrap();
+        assert!(first.is_ephemeral);
         fs::write(&first.path, "mine").unwrap();
-        let again = find(&volume, "data", Bytes(2)).unwrap();
-        assert!(!again.is_lost);
-        assert!(find(&Volume { ephemeral: true, ..volume.clone() }, "data", Bytes(2)).unwrap().is_lost);
+        let again = prepare_disk(&volume, "data", Bytes(2)).unwrap();
+        assert!(!again.is_ephemeral);
+        assert!(prepare_disk(&Volume { ephemeral: true, ..volume.clone() }, "data", Bytes(2)).unwrap().is_ephemeral);
         assert_eq!(fs::read_to_string(&again.path).unwrap(), "mine");
-        let mut watched = Growing::new(&again.path).unwrap();
-        assert_eq!(watched.look().unwrap(), None);
+        let mut watched = DiskWatcher::new(&again.path).unwrap();
+        assert_eq!(watched.poll().unwrap(), None);
         // Growing the disk keeps its contents.
-        let larger = find(&volume, "data", Bytes::mib(2)).unwrap();
-        assert_eq!(watched.look().unwrap(), Some(Bytes::mib(2)));
+        let larger = prepare_disk(&volume, "data", Bytes::mib(2)).unwrap();
+        assert_eq!(watched.poll().unwrap(), Some(Bytes::mib(2)));
         assert!(fs::read(&larger.path).unwrap().starts_with(b"mine\0"));
         // Simulate a 10 MiB volume expansion.
         watched.volume -= Bytes::mib(10).0;
-        assert_eq!(watched.look().unwrap(), Some(Bytes::mib(11)));
+        assert_eq!(watched.poll().unwrap(), Some(Bytes::mib(11)));
         assert_eq!(fs::metadata(&larger.path).unwrap().len(), Bytes::mib(11).0);
-        assert_eq!(watched.look().unwrap(), None);
+        assert_eq!(watched.poll().unwrap(), None);
         // Simulate an expansion while no pod was running.
-        fs::write(watched.note(), (watched.volume - Bytes::mib(10).0).to_string()).unwrap();
-        assert_eq!(Growing::new(&larger.path).unwrap().look().unwrap(), Some(Bytes::mib(20)));
-        assert_eq!(Growing::new(&larger.path).unwrap().look().unwrap(), None);
+        fs::write(watched.size_file(), (watched.volume - Bytes::mib(10).0).to_string()).unwrap();
+        assert_eq!(DiskWatcher::new(&larger.path).unwrap().poll().unwrap(), Some(Bytes::mib(20)));
+        assert_eq!(DiskWatcher::new(&larger.path).unwrap().poll().unwrap(), None);
         assert_eq!(fs::metadata(&larger.path).unwrap().permissions().mode() & 0o777, 0o660);
     }
 
     #[test]
-    fn a_member_misses_its_disks() {
+    fn missing_or_shrunken_member_disks_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let volumes = ["data", "storage"].map(|name| Volume {
             path: dir.path().join(name),
@@ -296,25 +296,25 @@ mod tests {
         let owner =
             |name: &str, lan: &str| Owner { member: name.parse().unwrap(), lan: lan.parse().unwrap() };
         let open_as = |owner: &Owner| {
-            both([&volumes[0], &volumes[1]], ["engine", "pool"], [Bytes::mib(1), Bytes::mib(2)], owner)
+            prepare_disks([&volumes[0], &volumes[1]], ["engine", "pool"], [Bytes::mib(1), Bytes::mib(2)], owner)
         };
         let own = owner("a-0", "10.1.0.0/16");
         let open = || open_as(&own);
-        let (disks, past) = open().unwrap();
-        assert_eq!(past, Past::None);
+        let (disks, history) = open().unwrap();
+        assert_eq!(history, History::None);
         // Existing disks without a record do not make the node a member.
-        assert_eq!(open().unwrap().1, Past::None);
+        assert_eq!(open().unwrap().1, History::None);
         Record::write(&volumes[0], [&disks[0].path, &disks[1].path], own.clone()).unwrap();
         for other in [owner("a-1", "10.1.0.0/16"), owner("a-0", "10.2.0.0/16")] {
             assert!(open_as(&other).unwrap_err().to_string().contains("member a-0 on LAN 10.1.0.0/16"));
         }
-        assert_eq!(open().unwrap().1, Past::Member);
-        stretch(&disks[1].path, Bytes::mib(1).0).unwrap();
+        assert_eq!(open().unwrap().1, History::Member);
+        resize(&disks[1].path, Bytes::mib(1).0).unwrap();
         assert!(open().unwrap_err().to_string().contains("pool.raw is only 1MiB, but was 2MiB"));
         fs::remove_file(&disks[1].path).unwrap();
         assert!(open().unwrap_err().to_string().contains("pool.raw is missing"));
         assert!(!disks[1].path.exists(), "the failed start created a disk");
-        fs::remove_file(volumes[0].path.join(RECORD)).unwrap();
-        assert_eq!(open().unwrap().1, Past::None);
+        fs::remove_file(volumes[0].path.join(RECORD_FILE)).unwrap();
+        assert_eq!(open().unwrap().1, History::None);
     }
 }

@@ -11,19 +11,19 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_switch::{Options, Server, control, frame::announced};
+use stead_switch::{Options, Server, control, frame::length_prefix};
 
 const FRAME_BYTES: usize = 1500;
 const ONE_WAY: Duration = Duration::from_secs(2);
 /// Frames per write: one, like QEMU, and a full socket buffer, which shows the switch's peak throughput.
-const AT_ONCE: [usize; 2] = [1, 64];
+const BATCH_SIZES: [usize; 2] = [1, 64];
 const ROUND_TRIPS: u32 = 20_000;
 
 /// Returns a length-prefixed frame from machine `from` to machine `to`.
 fn frame(from: u8, to: u8) -> Vec<u8> {
     let mut frame = vec![0; FRAME_BYTES];
     frame[..12].copy_from_slice(&[2, 0, 0, 0, 0, to, 2, 0, 0, 0, 0, from]);
-    [&announced(&frame)[..], &frame].concat()
+    [&length_prefix(&frame)[..], &frame].concat()
 }
 
 fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<dyn Error>> {
@@ -43,8 +43,8 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
     print!("{what}: round trip {round_trip_us:.1} µs");
 
     b.set_read_timeout(Some(Duration::from_millis(500)))?;
-    for at_once in AT_ONCE {
-        let (mut a, frames) = (a.try_clone()?, to_b.repeat(at_once));
+    for batch_size in BATCH_SIZES {
+        let (mut a, frames) = (a.try_clone()?, to_b.repeat(batch_size));
         let sender = thread::spawn(move || -> io::Result<()> {
             let until = Instant::now() + ONE_WAY;
             while Instant::now() < until {
@@ -61,7 +61,7 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
         sender.join().map_err(|_| "the sender failed")??;
         let frames_per_s = bytes as f64 / (FRAME_BYTES + 4) as f64 / (last - began).as_secs_f64();
         let gbit_per_s = frames_per_s * FRAME_BYTES as f64 * 8.0 / 1e9;
-        print!("; batches of {at_once}: {frames_per_s:.0} frames/s, {gbit_per_s:.2} Gbit/s");
+        print!("; batches of {batch_size}: {frames_per_s:.0} frames/s, {gbit_per_s:.2} Gbit/s");
     }
     println!();
     Ok(())

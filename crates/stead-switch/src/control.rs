@@ -17,7 +17,7 @@ use crate::{
     error::SwitchError,
     fault::{Change, Faults},
     switch::{Direction, Switch},
-    table::Learnt,
+    table::LearnedAddress,
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -31,8 +31,8 @@ use stead_model::Failure;
 
 pub const MAX_REQUEST_BYTES: usize = 4096;
 /// Large enough for the status of a maximum-size switch with a full MAC table.
-const MAX_ANSWER_BYTES: u64 = 64 << 20;
-const PATIENCE: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How frames are exchanged between a machine and the switch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ fn is_stream(transport: &Transport) -> bool {
 /// A control response.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Answer {
+pub enum Response {
     Status(Status),
     /// The port's state after a fault change.
     Port(PortStatus),
@@ -115,7 +115,7 @@ pub struct Status {
     /// Only ports that have been used or have faults.
     pub ports: Vec<PortStatus>,
     /// The learned MAC addresses.
-    pub addresses: Vec<Learnt>,
+    pub addresses: Vec<LearnedAddress>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -140,7 +140,7 @@ pub struct PortStatus {
 impl PortStatus {
     /// Returns whether either direction has faults.
     pub fn has_faults(&self) -> bool {
-        [&self.from, &self.to].iter().any(|way| way.faults != Faults::default())
+        [&self.from, &self.to].iter().any(|direction| direction.faults != Faults::default())
     }
 }
 
@@ -157,25 +157,25 @@ pub struct DirectionStatus {
 }
 
 /// Handles one request line. `plug` connects the switch to a machine's socket.
-pub fn answer(
+pub fn handle_request(
     switch: &mut Switch,
     line: &[u8],
     now: Duration,
     plug: impl FnOnce(&Path, Transport) -> io::Result<()>,
-) -> Answer {
-    let answer = match serde_json::from_slice(line) {
-        Ok(Request::Status {}) => Ok(Answer::Status(switch.status(now))),
+) -> Response {
+    let response = match serde_json::from_slice(line) {
+        Ok(Request::Status {}) => Ok(Response::Status(switch.status(now))),
         Ok(Request::Fault { port, directions, change }) => {
-            change_faults(switch, &port, &directions, &change, now).map(Answer::Port)
+            change_faults(switch, &port, &directions, &change, now).map(Response::Port)
         }
-        Ok(Request::Transports {}) => Ok(Answer::Transports(vec![Transport::Stream, Transport::VhostUser])),
+        Ok(Request::Transports {}) => Ok(Response::Transports(vec![Transport::Stream, Transport::VhostUser])),
         // Reject now, or QEMU would wait forever for a vhost-user back-end.
         Ok(Request::Plug { transport: Transport::VhostUser, .. }) if switch.is_full() => Err(Refusal {
             message: "the switch has no free port".to_owned(),
             hint: Some("restart the switch with a larger `stead switch run --size`".to_owned()),
         }),
         Ok(Request::Plug { socket, transport }) => match plug(&socket, transport) {
-            Ok(()) => Ok(Answer::Plugged {}),
+            Ok(()) => Ok(Response::Plugged {}),
             Err(e) => {
                 let message = format!("cannot connect to the machine at {}: {e}", socket.display());
                 Err(Refusal { message, hint: None })
@@ -183,7 +183,7 @@ pub fn answer(
         },
         Err(e) => Err(Refusal { message: format!("invalid request: {e}"), hint: None }),
     };
-    answer.unwrap_or_else(Answer::Refused)
+    response.unwrap_or_else(Response::Refused)
 }
 
 fn change_faults(
@@ -212,12 +212,12 @@ fn change_faults(
 }
 
 /// Returns the control socket path for the switch at `socket`.
-pub fn socket_of(socket: &Path) -> PathBuf {
-    beside(socket, ".control")
+pub fn control_path(socket: &Path) -> PathBuf {
+    with_suffix(socket, ".control")
 }
 
 /// Appends `suffix` to the socket path.
-pub(crate) fn beside(socket: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn with_suffix(socket: &Path, suffix: &str) -> PathBuf {
     let mut path = socket.as_os_str().to_owned();
     path.push(suffix);
     path.into()
@@ -225,9 +225,9 @@ pub(crate) fn beside(socket: &Path, suffix: &str) -> PathBuf {
 
 /// Queries the status of the switch at `socket`.
 pub fn status(socket: &Path) -> Result<Status, SwitchError> {
-    match ask(socket, &Request::Status {})? {
-        Answer::Status(status) => Ok(status),
-        _ => Err(SwitchError::Answer(socket.to_owned(), io::ErrorKind::InvalidData.into())),
+    match send_request(socket, &Request::Status {})? {
+        Response::Status(status) => Ok(status),
+        _ => Err(SwitchError::InvalidResponse(socket.to_owned(), io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -241,9 +241,9 @@ pub fn fault(
     directions: Vec<Direction>,
     change: Change,
 ) -> Result<PortStatus, SwitchError> {
-    match ask(socket, &Request::Fault { port, directions, change })? {
-        Answer::Port(port) => Ok(port),
-        _ => Err(SwitchError::Answer(socket.to_owned(), io::ErrorKind::InvalidData.into())),
+    match send_request(socket, &Request::Fault { port, directions, change })? {
+        Response::Port(port) => Ok(port),
+        _ => Err(SwitchError::InvalidResponse(socket.to_owned(), io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -255,38 +255,38 @@ pub fn fault(
 /// # Errors
 /// Fails if the switch or the machine is not running, the transport is unsupported, or no port is free.
 pub fn plug(socket: &Path, machine: &Path, transport: Transport) -> Result<UnixStream, SwitchError> {
-    let control = reach(socket)?;
-    ask_over(&control, socket, &Request::Plug { socket: machine.to_owned(), transport })?;
+    let control = connect(socket)?;
+    send_request_on(&control, socket, &Request::Plug { socket: machine.to_owned(), transport })?;
     Ok(control)
 }
 
 /// Returns whether a switch is running at `socket` and supports `transport`.
-pub fn knows(socket: &Path, transport: Transport) -> bool {
-    matches!(ask(socket, &Request::Transports {}), Ok(Answer::Transports(known)) if known.contains(&transport))
+pub fn supports(socket: &Path, transport: Transport) -> bool {
+    matches!(send_request(socket, &Request::Transports {}), Ok(Response::Transports(known)) if known.contains(&transport))
 }
 
-fn reach(socket: &Path) -> Result<UnixStream, SwitchError> {
-    UnixStream::connect(socket_of(socket)).map_err(|e| SwitchError::Nobody(socket.to_owned(), e))
+fn connect(socket: &Path) -> Result<UnixStream, SwitchError> {
+    UnixStream::connect(control_path(socket)).map_err(|e| SwitchError::NotRunning(socket.to_owned(), e))
 }
 
-fn ask(socket: &Path, request: &Request) -> Result<Answer, SwitchError> {
-    ask_over(&reach(socket)?, socket, request)
+fn send_request(socket: &Path, request: &Request) -> Result<Response, SwitchError> {
+    send_request_on(&connect(socket)?, socket, request)
 }
 
-fn ask_over(control: &UnixStream, socket: &Path, request: &Request) -> Result<Answer, SwitchError> {
-    match exchange(control, request).map_err(|e| SwitchError::Answer(socket.to_owned(), e))? {
-        Answer::Refused(refusal) => Err(SwitchError::Refused(refusal)),
-        answer => Ok(answer),
+fn send_request_on(control: &UnixStream, socket: &Path, request: &Request) -> Result<Response, SwitchError> {
+    match exchange(control, request).map_err(|e| SwitchError::InvalidResponse(socket.to_owned(), e))? {
+        Response::Refused(refusal) => Err(SwitchError::Refused(refusal)),
+        response => Ok(response),
     }
 }
 
-fn exchange(mut control: &UnixStream, request: &Request) -> io::Result<Answer> {
-    control.set_read_timeout(Some(PATIENCE))?;
-    control.set_write_timeout(Some(PATIENCE))?;
+fn exchange(mut control: &UnixStream, request: &Request) -> io::Result<Response> {
+    control.set_read_timeout(Some(TIMEOUT))?;
+    control.set_write_timeout(Some(TIMEOUT))?;
     control.write_all(&line(request)?)?;
-    let mut answer = String::new();
-    BufReader::new(control.take(MAX_ANSWER_BYTES)).read_line(&mut answer)?;
-    Ok(serde_json::from_str(&answer)?)
+    let mut response = String::new();
+    BufReader::new(control.take(MAX_RESPONSE_BYTES)).read_line(&mut response)?;
+    Ok(serde_json::from_str(&response)?)
 }
 
 /// Serializes `value` as one JSON line.
@@ -304,25 +304,25 @@ mod tests {
     const NOW: Duration = Duration::ZERO;
 
     #[test]
-    fn requests_are_done_or_refused() {
+    fn requests_are_applied_or_rejected() {
         let mut switch = Switch::new(4, 1);
         for name in ["web", "db", "db"] {
             switch.plug(Machine { name: Some(name.into()), pid: Some(1), is_trunk: false });
         }
         let mut ask = |line: &str| {
-            let answer =
-                answer(&mut switch, line.as_bytes(), NOW, |_, _| Err(io::ErrorKind::NotFound.into()));
+            let response =
+                handle_request(&mut switch, line.as_bytes(), NOW, |_, _| Err(io::ErrorKind::NotFound.into()));
             // The response must round-trip through JSON.
-            assert_eq!(serde_json::from_slice::<Answer>(&super::line(&answer).unwrap()).unwrap(), answer);
-            answer
+            assert_eq!(serde_json::from_slice::<Response>(&super::line(&response).unwrap()).unwrap(), response);
+            response
         };
         let request = r#"{"fault":{"port":"web","directions":["to"],"change":{"delay_us":5,"down":true}}}"#;
-        let Answer::Port(port) = ask(request) else { panic!() };
+        let Response::Port(port) = ask(request) else { panic!() };
         assert_eq!(port.to.faults, Faults { delay_us: 5, down: true, ..Faults::default() });
         assert_eq!((port.number, port.from.faults), (1, Faults::default()));
         // Faults can be set on a port before a machine connects.
-        assert!(matches!(ask(r#"{"fault":{"port":"4","change":{"loss_percent":1}}}"#), Answer::Port(_)));
-        let Answer::Status(status) = ask(r#"{"status":{}}"#) else { panic!() };
+        assert!(matches!(ask(r#"{"fault":{"port":"4","change":{"loss_percent":1}}}"#), Response::Port(_)));
+        let Response::Status(status) = ask(r#"{"status":{}}"#) else { panic!() };
         assert_eq!((&status.ports[0], status.ports.len()), (&port, 4));
         let bad =
             |port: &str, change: &str| format!(r#"{{"fault":{{"port":"{port}","change":{{{change}}}}}}}"#);
@@ -335,7 +335,7 @@ mod tests {
             (bad("1", r#""lost":1"#), "invalid request: unknown field `lost`"),
             ("garbage".into(), "invalid request"),
         ] {
-            let Answer::Refused(refusal) = ask(&line) else { panic!("{line}") };
+            let Response::Refused(refusal) = ask(&line) else { panic!("{line}") };
             assert!(refusal.message.starts_with(want), "{refusal}");
         }
     }

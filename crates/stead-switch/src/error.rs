@@ -9,20 +9,20 @@ use stead_os::PathError;
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
     #[error("a switch is already running at {}", .0.display())]
-    Runs(PathBuf),
+    AlreadyRunning(PathBuf),
     /// The path exists and is not a stale switch socket.
     #[error("{} already exists and was not created by a switch", .0.display())]
-    Taken(PathBuf),
+    PathExists(PathBuf),
     /// The socket cannot be created.
     #[error(transparent)]
-    Place(PathError),
+    Bind(PathError),
     #[error("no switch is running at {}", .0.display())]
-    Nobody(PathBuf, #[source] io::Error),
+    NotRunning(PathBuf, #[source] io::Error),
     /// The switch rejected a control request.
     #[error("{0}")]
     Refused(Refusal),
     #[error("invalid response from the switch at {}", .0.display())]
-    Answer(PathBuf, #[source] io::Error),
+    InvalidResponse(PathBuf, #[source] io::Error),
     #[error("the switch's event loop failed")]
     Run(#[from] io::Error),
 }
@@ -30,9 +30,9 @@ pub enum SwitchError {
 impl Failure for SwitchError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Answer(..) | Self::Run(_) => FailureKind::Failed,
+            Self::InvalidResponse(..) | Self::Run(_) => FailureKind::Failed,
             // These are caused by the socket path or request that the user gave.
-            Self::Runs(_) | Self::Taken(_) | Self::Place(_) | Self::Nobody(..) | Self::Refused(_) => {
+            Self::AlreadyRunning(_) | Self::PathExists(_) | Self::Bind(_) | Self::NotRunning(..) | Self::Refused(_) => {
                 FailureKind::BadInput
             }
         }
@@ -40,19 +40,19 @@ impl Failure for SwitchError {
 
     fn hint(&self) -> Option<String> {
         match self {
-            Self::Runs(path) => Some(format!(
+            Self::AlreadyRunning(path) => Some(format!(
                 "connect machines with `--nic switch:{0}`, or list them with `stead switch status {0}`",
                 path.display()
             )),
-            Self::Taken(_) => Some("choose a path that does not exist".to_owned()),
-            Self::Place(e)
+            Self::PathExists(_) => Some("choose a path that does not exist".to_owned()),
+            Self::Bind(e)
                 if e.source.raw_os_error() == Some(rustix::io::Errno::NAMETOOLONG.raw_os_error()) =>
             {
                 Some("use a shorter path: socket paths are limited to 107 bytes, including the `.control` suffix".to_owned())
             }
-            Self::Nobody(path, _) => Some(format!("start one with `stead switch run {}`", path.display())),
+            Self::NotRunning(path, _) => Some(format!("start one with `stead switch run {}`", path.display())),
             Self::Refused(refusal) => refusal.hint.clone(),
-            Self::Place(_) | Self::Answer(..) | Self::Run(_) => None,
+            Self::Bind(_) | Self::InvalidResponse(..) | Self::Run(_) => None,
         }
     }
 }

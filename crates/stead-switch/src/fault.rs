@@ -10,9 +10,9 @@ use std::time::Duration;
 /// On a rate-limited link, frames that would queue for longer than this are dropped, like in a router's buffer.
 const RATE_QUEUE: Duration = Duration::from_millis(200);
 /// Extra delay for a reordered frame, so that later frames overtake it.
-const REORDERED_BY: Duration = Duration::from_millis(5);
+const REORDER_DELAY: Duration = Duration::from_millis(5);
 /// Limit on delayed bytes per direction: 20 ms at 3 Gbit/s.
-const HELD_BYTES: usize = 8 << 20;
+const MAX_HELD_BYTES: usize = 8 << 20;
 /// Bookkeeping overhead counted for each delayed frame.
 const HELD_OVERHEAD_BYTES: usize = 128;
 
@@ -25,7 +25,7 @@ impl Random {
         Self(seed)
     }
 
-    pub fn bits(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -33,15 +33,15 @@ impl Random {
     }
 
     /// Returns true with a probability of `percent` percent.
-    fn happens(&mut self, percent: f64) -> bool {
+    fn chance(&mut self, percent: f64) -> bool {
         // An f64 has 53 bits of precision.
-        percent > 0.0 && (self.bits() >> 11) as f64 / (1u64 << 53) as f64 * 100.0 < percent
+        percent > 0.0 && (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64 * 100.0 < percent
     }
 }
 
 /// The outcome for a frame that enters a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     Arrives {
         /// Never earlier than the current time.
         at: Duration,
@@ -78,7 +78,7 @@ impl Link {
     }
 
     /// Returns whether the link has no faults.
-    pub fn is_good(&self) -> bool {
+    pub fn is_fault_free(&self) -> bool {
         self.faults == Faults::default()
     }
 
@@ -95,19 +95,19 @@ impl Link {
 
     /// Decides the outcome for a frame of `bytes` bytes that enters the link at `now`. Only jitter and reordering
     /// change the order of frames.
-    pub fn fate(&mut self, bytes: usize, now: Duration) -> Fate {
+    pub fn schedule(&mut self, bytes: usize, now: Duration) -> Delivery {
         let faults = self.faults;
-        if self.is_good() {
-            return Fate::Arrives { at: now, copies: 1 };
+        if self.is_fault_free() {
+            return Delivery::Arrives { at: now, copies: 1 };
         }
-        if faults.down || self.random.happens(faults.loss_percent) {
-            return Fate::Lost;
+        if faults.down || self.random.chance(faults.loss_percent) {
+            return Delivery::Lost;
         }
-        let copies = if self.random.happens(faults.duplicate_percent) { 2 } else { 1 };
+        let copies = if self.random.chance(faults.duplicate_percent) { 2 } else { 1 };
         let mut at = now;
         if faults.rate_bits > 0 {
             if self.busy_until > now + RATE_QUEUE {
-                return Fate::Full;
+                return Delivery::Full;
             }
             let bits = (bytes * copies * 8) as f64;
             // This cannot overflow, even at one bit per second.
@@ -116,20 +116,20 @@ impl Link {
             at = self.busy_until;
         }
         at += Duration::from_micros(faults.delay_us);
-        if self.random.happens(faults.reorder_percent) {
-            at += REORDERED_BY;
+        if self.random.chance(faults.reorder_percent) {
+            at += REORDER_DELAY;
         } else if faults.jitter_us > 0 {
-            let jitter = Duration::from_micros(self.random.bits() % (2 * faults.jitter_us + 1));
+            let jitter = Duration::from_micros(self.random.next_u64() % (2 * faults.jitter_us + 1));
             at = (at + jitter).saturating_sub(Duration::from_micros(faults.jitter_us)).max(now);
             self.last = self.last.max(at);
         } else {
             at = at.max(self.last);
             self.last = at;
         }
-        if at > now && self.held_bytes + copies * (bytes + HELD_OVERHEAD_BYTES) > HELD_BYTES {
-            return Fate::Full;
+        if at > now && self.held_bytes + copies * (bytes + HELD_OVERHEAD_BYTES) > MAX_HELD_BYTES {
+            return Delivery::Full;
         }
-        Fate::Arrives { at, copies }
+        Delivery::Arrives { at, copies }
     }
 
     /// Accounts for a frame that was added to the delay queue.
@@ -155,53 +155,53 @@ mod tests {
         link.change(faults, Duration::ZERO);
         link
     }
-    fn arrives(at: Duration) -> Fate {
-        Fate::Arrives { at, copies: 1 }
+    fn arrives(at: Duration) -> Delivery {
+        Delivery::Arrives { at, copies: 1 }
     }
     fn ms(n: u64) -> Duration {
         Duration::from_millis(n)
     }
 
     #[test]
-    fn a_slow_link_takes_its_time_and_drops_what_would_wait_too_long() {
+    fn rate_limit_delays_frames_and_drops_the_excess() {
         // 1000 bytes take 80 ms.
         let mut link = link(Faults { rate_bits: 100_000, ..Faults::default() });
-        let fates: Vec<Fate> = (0..5).map(|_| link.fate(1000, NOW)).collect();
+        let fates: Vec<Delivery> = (0..5).map(|_| link.schedule(1000, NOW)).collect();
         assert_eq!(fates[..3], [80, 160, 240].map(|n| arrives(NOW + ms(n))));
-        assert_eq!(fates[3..], [Fate::Full; 2]);
-        assert_eq!(link.fate(1000, NOW + ms(400)), arrives(NOW + ms(480)));
+        assert_eq!(fates[3..], [Delivery::Full; 2]);
+        assert_eq!(link.schedule(1000, NOW + ms(400)), arrives(NOW + ms(480)));
     }
 
     #[test]
-    fn shares_are_kept_and_the_same_seed_gives_the_same() {
+    fn fault_rates_are_accurate_and_reproducible() {
         let bad = Faults { loss_percent: 10.0, duplicate_percent: 20.0, ..Faults::default() };
-        let fates = |mut link: Link| (0..10_000).map(|_| link.fate(100, NOW)).collect::<Vec<_>>();
+        let fates = |mut link: Link| (0..10_000).map(|_| link.schedule(100, NOW)).collect::<Vec<_>>();
         let all = fates(link(bad));
         assert_eq!(all, fates(link(bad)));
-        let count = |fate: Fate| all.iter().filter(|f| **f == fate).count();
-        assert!((900..1100).contains(&count(Fate::Lost)), "{}", count(Fate::Lost));
-        let twice = count(Fate::Arrives { at: NOW, copies: 2 });
+        let count = |fate: Delivery| all.iter().filter(|f| **f == fate).count();
+        assert!((900..1100).contains(&count(Delivery::Lost)), "{}", count(Delivery::Lost));
+        let twice = count(Delivery::Arrives { at: NOW, copies: 2 });
         assert!((1650..1950).contains(&twice), "{twice}");
         let all = Faults { loss_percent: 100.0, ..Faults::default() };
-        assert!(fates(link(all)).iter().all(|f| *f == Fate::Lost));
+        assert!(fates(link(all)).iter().all(|f| *f == Delivery::Lost));
     }
 
     #[test]
-    fn a_delay_has_a_bound() {
+    fn delay_queue_is_bounded() {
         let mut link = link(Faults { delay_us: 1000, ..Faults::default() });
         let mut held = 0;
-        while link.fate(1000, NOW) != Fate::Full {
+        while link.schedule(1000, NOW) != Delivery::Full {
             link.hold(1000);
             held += 1000;
         }
-        assert!((HELD_BYTES / 2..HELD_BYTES).contains(&held), "{held}");
+        assert!((MAX_HELD_BYTES / 2..MAX_HELD_BYTES).contains(&held), "{held}");
         link.release(1000);
-        assert_eq!(link.fate(1000, NOW), arrives(NOW + ms(1)));
+        assert_eq!(link.schedule(1000, NOW), arrives(NOW + ms(1)));
     }
 
     proptest! {
         #[test]
-        fn order_is_kept_unless_asked_otherwise(
+        fn order_is_preserved_without_jitter_or_reordering(
             delay_us in 0u64..50_000,
             rate_bits in prop_oneof![Just(0), 1_000_000u64..1_000_000_000],
             loss_percent in 0.0..50.0,
@@ -215,7 +215,7 @@ mod tests {
                 if let Some(delay_us) = delay_us {
                     link.change(Faults { delay_us, ..link.faults }, now);
                 }
-                if let Fate::Arrives { at, .. } = link.fate(bytes, now) {
+                if let Delivery::Arrives { at, .. } = link.schedule(bytes, now) {
                     prop_assert!(at >= last && at >= now);
                     last = at;
                 }
@@ -226,7 +226,7 @@ mod tests {
         fn jitter_stays_in_its_range(jitter_us in 1u64..20_000, seed: u64) {
             let mut link = Link::new(Random::new(seed));
             link.change(Faults { delay_us: 10_000, jitter_us, ..Faults::default() }, NOW);
-            let Fate::Arrives { at, .. } = link.fate(100, NOW) else { panic!("lost") };
+            let Delivery::Arrives { at, .. } = link.schedule(100, NOW) else { panic!("lost") };
             let late = (at - NOW).as_micros() as u64;
             prop_assert!((10_000u64.saturating_sub(jitter_us)..=10_000 + jitter_us).contains(&late), "{late}");
         }

@@ -9,7 +9,7 @@ pub const LENGTH_BYTES: usize = 4;
 /// Two MAC addresses and the EtherType.
 const HEADER_BYTES: usize = 14;
 /// The EtherTypes of 802.1Q and 802.1ad VLAN tags.
-const TAGGED: [[u8; 2]; 2] = [[0x81, 0x00], [0x88, 0xa8]];
+const VLAN_ETHERTYPES: [[u8; 2]; 2] = [[0x81, 0x00], [0x88, 0xa8]];
 
 /// An invalid length prefix. The stream cannot be resynchronized afterwards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -28,21 +28,21 @@ impl FrameReader {
     ///
     /// # Errors
     /// Fails on an invalid length, after delivering the frames before it. The stream is unusable afterwards.
-    pub fn read(&mut self, mut bytes: &[u8], mut take: impl FnMut(&[u8])) -> Result<(), TooLong> {
+    pub fn read(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(&[u8])) -> Result<(), TooLong> {
         while !self.partial.is_empty() && !bytes.is_empty() {
             let whole = length(&self.partial)?.map_or(LENGTH_BYTES, |n| LENGTH_BYTES + n);
             let (more, rest) = bytes.split_at(bytes.len().min(whole - self.partial.len()));
             self.partial.extend_from_slice(more);
             bytes = rest;
             if length(&self.partial)? == Some(self.partial.len().saturating_sub(LENGTH_BYTES)) {
-                take(&self.partial[LENGTH_BYTES..]);
+                on_frame(&self.partial[LENGTH_BYTES..]);
                 self.partial.clear();
             }
         }
         // Complete frames are delivered without copying.
         while let Some(n) = length(bytes)? {
             let Some((frame, rest)) = bytes[LENGTH_BYTES..].split_at_checked(n) else { break };
-            take(frame);
+            on_frame(frame);
             bytes = rest;
         }
         self.partial.extend_from_slice(bytes);
@@ -52,7 +52,7 @@ impl FrameReader {
 
 /// Validates the length prefixes of a stream and tracks frame boundaries, without buffering frames.
 #[derive(Debug, Default)]
-pub struct FrameWatch {
+pub struct FrameTracker {
     /// The part of the next length prefix that has arrived.
     length: [u8; LENGTH_BYTES],
     length_bytes: usize,
@@ -60,12 +60,12 @@ pub struct FrameWatch {
     rest: usize,
 }
 
-impl FrameWatch {
+impl FrameTracker {
     /// Consumes the next chunk.
     ///
     /// # Errors
     /// Fails on an invalid length. The stream is unusable afterwards.
-    pub fn pass(&mut self, mut bytes: &[u8]) -> Result<(), TooLong> {
+    pub fn advance(&mut self, mut bytes: &[u8]) -> Result<(), TooLong> {
         loop {
             let passed = self.rest.min(bytes.len());
             self.rest -= passed;
@@ -84,7 +84,7 @@ impl FrameWatch {
     }
 
     /// Returns whether the stream is at a frame boundary.
-    pub fn is_between(&self) -> bool {
+    pub fn is_at_boundary(&self) -> bool {
         self.length_bytes == 0 && self.rest == 0
     }
 }
@@ -103,7 +103,7 @@ fn length(bytes: &[u8]) -> Result<Option<usize>, TooLong> {
 ///
 /// # Panics
 /// Panics if the frame is longer than [`MAX_FRAME_BYTES`]. Frames from a [`FrameReader`] never are.
-pub fn announced(frame: &[u8]) -> [u8; LENGTH_BYTES] {
+pub fn length_prefix(frame: &[u8]) -> [u8; LENGTH_BYTES] {
     assert!(frame.len() <= MAX_FRAME_BYTES, "frame of {} bytes is too long", frame.len());
     (frame.len() as u32).to_be_bytes()
 }
@@ -119,11 +119,11 @@ pub struct Header {
 
 impl Header {
     /// Returns `None` if the frame is shorter than an Ethernet header.
-    pub fn of(frame: &[u8]) -> Option<Self> {
+    pub fn parse(frame: &[u8]) -> Option<Self> {
         let header = frame.first_chunk::<HEADER_BYTES>()?;
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = *header;
         let vlan = match frame[HEADER_BYTES..] {
-            [high, low, ..] if TAGGED.contains(&[t0, t1]) => u16::from_be_bytes([high, low]) & 0xfff,
+            [high, low, ..] if VLAN_ETHERTYPES.contains(&[t0, t1]) => u16::from_be_bytes([high, low]) & 0xfff,
             _ => 0,
         };
         let (destination, source) =
@@ -133,11 +133,11 @@ impl Header {
 }
 
 /// Returns the offset and EtherType of the payload, skipping any VLAN tags.
-pub(crate) fn packet(frame: &[u8]) -> Option<(usize, [u8; 2])> {
+pub(crate) fn payload(frame: &[u8]) -> Option<(usize, [u8; 2])> {
     let mut at = HEADER_BYTES;
     loop {
         let kind = *frame.get(at - 2..)?.first_chunk()?;
-        if !TAGGED.contains(&kind) {
+        if !VLAN_ETHERTYPES.contains(&kind) {
             return Some((at, kind));
         }
         at += 4;
@@ -145,7 +145,7 @@ pub(crate) fn packet(frame: &[u8]) -> Option<(usize, [u8; 2])> {
 }
 
 /// Returns whether `address` is a multicast or broadcast address.
-pub fn is_group(address: MacAddress) -> bool {
+pub fn is_multicast(address: MacAddress) -> bool {
     address.0[0] & 1 == 1
 }
 
@@ -155,7 +155,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     fn stream(frames: &[Vec<u8>]) -> Vec<u8> {
-        frames.iter().flat_map(|f| [&announced(f)[..], f].concat()).collect()
+        frames.iter().flat_map(|f| [&length_prefix(f)[..], f].concat()).collect()
     }
 
     fn read<'p>(pieces: impl IntoIterator<Item = &'p [u8]>) -> (Vec<Vec<u8>>, Result<(), TooLong>) {
@@ -170,7 +170,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_cut_gives_the_same_frames(
+        fn chunking_does_not_change_the_frames(
             frames in vec(vec(any::<u8>(), 0..40), 0..12),
             cuts in vec(1usize..50, 1..20),
             is_broken: bool,
@@ -189,16 +189,16 @@ mod tests {
                 }
             }
             let want = (frames, if is_broken { Err(TooLong(u32::MAX)) } else { Ok(()) });
-            let mut watch = FrameWatch::default();
-            prop_assert_eq!(pieces.iter().try_for_each(|piece| watch.pass(piece)), want.1);
-            prop_assert!(is_broken || watch.is_between());
+            let mut watch = FrameTracker::default();
+            prop_assert_eq!(pieces.iter().try_for_each(|piece| watch.advance(piece)), want.1);
+            prop_assert!(is_broken || watch.is_at_boundary());
             prop_assert_eq!(read(pieces), want.clone());
             prop_assert_eq!(read([&bytes[..]]), want);
         }
     }
 
     #[test]
-    fn the_longest_frame_is_read_and_no_longer_one() {
+    fn maximum_frame_length_is_enforced() {
         let longest = vec![7; MAX_FRAME_BYTES];
         let bytes = stream(std::slice::from_ref(&longest));
         assert_eq!(read(bytes.chunks(1000)), (vec![longest], Ok(())));
@@ -209,15 +209,15 @@ mod tests {
     #[test]
     fn headers_show_addresses_and_vlan() {
         let mut frame = [[0xff; 6], [2, 0, 0, 0, 0, 1]].concat();
-        assert_eq!(Header::of(&frame), None);
+        assert_eq!(Header::parse(&frame), None);
         frame.extend([0x81, 0x00]);
-        assert_eq!(Header::of(&frame).unwrap().vlan, 0, "a truncated tag is ignored");
+        assert_eq!(Header::parse(&frame).unwrap().vlan, 0, "a truncated tag is ignored");
         // The priority bits are not part of the VLAN ID.
         frame.extend([0xe0, 0x2a, 0x08, 0x00]);
-        let header = Header::of(&frame).unwrap();
-        assert!(is_group(header.destination) && !is_group(header.source));
+        let header = Header::parse(&frame).unwrap();
+        assert!(is_multicast(header.destination) && !is_multicast(header.source));
         assert_eq!((header.source, header.vlan), (MacAddress([2, 0, 0, 0, 0, 1]), 42));
         frame[12..14].copy_from_slice(&[0x08, 0x00]);
-        assert_eq!(Header::of(&frame).unwrap().vlan, 0);
+        assert_eq!(Header::parse(&frame).unwrap().vlan, 0);
     }
 }

@@ -3,17 +3,17 @@
 //! Offloaded frames pass unchanged between two machines that support the offload. For any other receiver,
 //! [`Offload::finish`] computes checksums and segments the frame, as a NIC would.
 
-use crate::frame::packet;
+use crate::frame::payload;
 
 /// Size of `struct virtio_net_hdr` (virtio 1.2, 5.1.6). Its last two bytes are `num_buffers`.
-pub const HEADER_BYTES: usize = 12;
+pub const VIRTIO_NET_HDR_SIZE: usize = 12;
 /// Header flag: the receiver must complete the checksum.
-const NEEDS_CHECKSUM: u8 = 1;
+const VIRTIO_NET_HDR_F_NEEDS_CSUM: u8 = 1;
 /// Values of `gso_type`.
-const TCP4: u8 = 1;
-const TCP6: u8 = 4;
+const VIRTIO_NET_HDR_GSO_TCPV4: u8 = 1;
+const VIRTIO_NET_HDR_GSO_TCPV6: u8 = 4;
 /// Flag in `gso_type`: the TCP CWR bit is set, and only the first segment may carry it.
-const ECN: u8 = 0x80;
+const VIRTIO_NET_HDR_GSO_ECN: u8 = 0x80;
 
 /// Matches Linux's `TCP_MIN_GSO_SIZE`. Every segment repeats all headers, so tiny ones are expensive.
 const MIN_SEGMENT_BYTES: usize = 8;
@@ -65,13 +65,13 @@ struct Segments {
 
 /// The offloads that a machine accepts on receive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Accepted {
+pub struct GuestOffloads {
     /// VIRTIO_NET_F_GUEST_CSUM.
     pub checksum: bool,
     /// VIRTIO_NET_F_GUEST_TSO4.
-    pub tcp4: bool,
+    pub tso4: bool,
     /// VIRTIO_NET_F_GUEST_TSO6.
-    pub tcp6: bool,
+    pub tso6: bool,
     /// VIRTIO_NET_F_GUEST_ECN.
     pub ecn: bool,
 }
@@ -79,25 +79,25 @@ pub struct Accepted {
 impl Offload {
     /// Parses a virtio-net header. Returns `None` if it requests an unsupported offload or is inconsistent with the
     /// frame.
-    pub fn read(header: &[u8; HEADER_BYTES], frame: &[u8]) -> Option<Self> {
+    pub fn parse(header: &[u8; VIRTIO_NET_HDR_SIZE], frame: &[u8]) -> Option<Self> {
         let word = |at: usize| usize::from(u16::from_le_bytes([header[at], header[at + 1]]));
         let [flags, kind, ..] = *header;
         let (start, field) = (word(6), word(6) + word(8));
-        let checksum = (flags & NEEDS_CHECKSUM != 0).then_some(Checksum { start, field });
+        let checksum = (flags & VIRTIO_NET_HDR_F_NEEDS_CSUM != 0).then_some(Checksum { start, field });
         if checksum.is_some() && (start < ETHERNET_BYTES || field + 2 > frame.len()) {
             return None;
         }
-        let segments = match kind & !ECN {
+        let segments = match kind & !VIRTIO_NET_HDR_GSO_ECN {
             0 => None,
-            TCP4 | TCP6 => Segments::read(frame, checksum?, kind, word(4))?,
+            VIRTIO_NET_HDR_GSO_TCPV4 | VIRTIO_NET_HDR_GSO_TCPV6 => Segments::parse(frame, checksum?, kind, word(4))?,
             _ => return None,
         };
         Some(Self { checksum, segments })
     }
 
     /// Builds the virtio-net header for the receiver, with `num_buffers` set to 1.
-    pub fn header(&self) -> [u8; HEADER_BYTES] {
-        let mut header = [0; HEADER_BYTES];
+    pub fn header(&self) -> [u8; VIRTIO_NET_HDR_SIZE] {
+        let mut header = [0; VIRTIO_NET_HDR_SIZE];
         let mut set = |at: usize, value: usize| {
             // The cast is lossless: the values came from 16-bit fields or were range-checked.
             header[at..at + 2].copy_from_slice(&(value as u16).to_le_bytes());
@@ -111,8 +111,8 @@ impl Offload {
             set(2, segments.data);
             set(4, segments.size);
         }
-        header[0] = if self.checksum.is_some() { NEEDS_CHECKSUM } else { 0 };
-        header[1] = self.segments.map_or(0, |segments| segments.kind());
+        header[0] = if self.checksum.is_some() { VIRTIO_NET_HDR_F_NEEDS_CSUM } else { 0 };
+        header[1] = self.segments.map_or(0, |segments| segments.gso_type());
         header
     }
 
@@ -122,9 +122,9 @@ impl Offload {
     }
 
     /// Returns whether a receiver with the `accepted` offloads can take the frame unchanged.
-    pub fn is_within(&self, accepted: Accepted) -> bool {
+    pub fn is_supported_by(&self, accepted: GuestOffloads) -> bool {
         let segments = self.segments.is_none_or(|segments| {
-            (if segments.is_ipv6 { accepted.tcp6 } else { accepted.tcp4 })
+            (if segments.is_ipv6 { accepted.tso6 } else { accepted.tso4 })
                 && (accepted.ecn || !segments.has_ecn)
         });
         segments && (accepted.checksum || self.checksum.is_none())
@@ -138,14 +138,14 @@ impl Offload {
     }
 
     /// Completes checksums and segments `frame`, calling `on_packet` for each result. `packet` is scratch space.
-    pub fn finish(&self, frame: &[u8], packet: &mut Vec<u8>, mut take: impl FnMut(&[u8])) {
+    pub fn finish(&self, frame: &[u8], packet: &mut Vec<u8>, mut on_packet: impl FnMut(&[u8])) {
         let Some((checksum, segments)) = self.checksum.zip(self.segments) else {
             packet.clear();
             packet.extend_from_slice(frame);
             if let Some(checksum) = self.checksum {
                 checksum.complete(packet);
             }
-            return take(packet);
+            return on_packet(packet);
         };
         let (headers, data) = frame.split_at(segments.data);
         let parts = data.chunks(segments.size);
@@ -154,7 +154,7 @@ impl Offload {
             packet.clear();
             packet.extend_from_slice(headers);
             packet.extend_from_slice(part);
-            segments.fit_ip(packet, number);
+            segments.update_ip_header(packet, number);
             let tcp = &mut packet[checksum.start..];
             add(&mut tcp[4..8], number * segments.size);
             if number > 0 {
@@ -169,7 +169,7 @@ impl Offload {
             let partial = fold(u64::from(partial) + u64::from(!fold(old as u64)) + new as u64);
             tcp[TCP_CHECKSUM..][..2].copy_from_slice(&partial.to_be_bytes());
             checksum.complete(packet);
-            take(packet);
+            on_packet(packet);
         }
     }
 }
@@ -187,9 +187,9 @@ impl Checksum {
 
 impl Segments {
     /// Returns `None` if the headers are invalid, and `Some(None)` if the payload fits in one packet.
-    fn read(frame: &[u8], checksum: Checksum, kind: u8, size: usize) -> Option<Option<Self>> {
-        let (ip, protocol) = packet(frame)?;
-        let (tcp, is_ipv6) = (checksum.start, kind & !ECN == TCP6);
+    fn parse(frame: &[u8], checksum: Checksum, kind: u8, size: usize) -> Option<Option<Self>> {
+        let (ip, protocol) = payload(frame)?;
+        let (tcp, is_ipv6) = (checksum.start, kind & !VIRTIO_NET_HDR_GSO_ECN == VIRTIO_NET_HDR_GSO_TCPV6);
         let first = *frame.get(ip)?;
         let is_ip = if is_ipv6 {
             protocol == IPV6 && first >> 4 == 6 && tcp >= ip + IPV6_BYTES
@@ -210,16 +210,16 @@ impl Segments {
         // Each segment's length must fit the IP length field, and the header length must be bounded.
         let longest = usize::from(u16::MAX);
         let fits = size >= MIN_SEGMENT_BYTES && data - ip + size <= longest && data <= MAX_HEADERS_BYTES;
-        let segments = Self { ip, data, size, is_ipv6, has_ecn: kind & ECN != 0 };
+        let segments = Self { ip, data, size, is_ipv6, has_ecn: kind & VIRTIO_NET_HDR_GSO_ECN != 0 };
         fits.then(|| (frame.len() - data > size).then_some(segments))
     }
 
-    fn kind(self) -> u8 {
-        (if self.is_ipv6 { TCP6 } else { TCP4 }) | if self.has_ecn { ECN } else { 0 }
+    fn gso_type(self) -> u8 {
+        (if self.is_ipv6 { VIRTIO_NET_HDR_GSO_TCPV6 } else { VIRTIO_NET_HDR_GSO_TCPV4 }) | if self.has_ecn { VIRTIO_NET_HDR_GSO_ECN } else { 0 }
     }
 
     /// Updates the IP header of segment `number`: its length, and for IPv4 also its ID and checksum.
-    fn fit_ip(self, packet: &mut [u8], number: usize) {
+    fn update_ip_header(self, packet: &mut [u8], number: usize) {
         let ip = &mut packet[self.ip..];
         let length = ip.len();
         if self.is_ipv6 {
@@ -267,7 +267,7 @@ pub(crate) mod tests {
 
     /// A TSO frame as a guest kernel would send it.
     #[derive(Debug, Clone)]
-    pub(crate) struct Large {
+    pub(crate) struct TsoFrame {
         pub is_ipv6: bool,
         pub tags: Vec<u16>,
         pub ip_options: usize,
@@ -279,7 +279,7 @@ pub(crate) mod tests {
         pub data: Vec<u8>,
     }
 
-    impl Large {
+    impl TsoFrame {
         pub(crate) fn new(data: usize) -> Self {
             let data = (0..data).map(|n| n as u8).collect();
             let (tags, size) = (Vec::new(), 1448);
@@ -288,7 +288,7 @@ pub(crate) mod tests {
         }
 
         /// Returns the virtio-net header and the frame.
-        pub(crate) fn sent(&self) -> ([u8; HEADER_BYTES], Vec<u8>) {
+        pub(crate) fn encode(&self) -> ([u8; VIRTIO_NET_HDR_SIZE], Vec<u8>) {
             let mut frame = [[2, 0, 0, 0, 0, 2], [2, 0, 0, 0, 0, 1]].concat();
             for tag in &self.tags {
                 frame.extend([[0x81, 0x00], tag.to_be_bytes()].concat());
@@ -319,10 +319,10 @@ pub(crate) mod tests {
             frame.extend(vec![1; 2 + 4 * self.tcp_options]);
             let headers = frame.len();
             frame.extend(&self.data);
-            let mut header = [0; HEADER_BYTES];
-            let kind = if self.is_ipv6 { TCP6 } else { TCP4 };
+            let mut header = [0; VIRTIO_NET_HDR_SIZE];
+            let kind = if self.is_ipv6 { VIRTIO_NET_HDR_GSO_TCPV6 } else { VIRTIO_NET_HDR_GSO_TCPV4 };
             header[..2]
-                .copy_from_slice(&[NEEDS_CHECKSUM, kind | if self.flags & CWR != 0 { ECN } else { 0 }]);
+                .copy_from_slice(&[VIRTIO_NET_HDR_F_NEEDS_CSUM, kind | if self.flags & CWR != 0 { VIRTIO_NET_HDR_GSO_ECN } else { 0 }]);
             for (at, value) in [(2, headers), (4, self.size.into()), (6, tcp), (8, TCP_CHECKSUM), (10, 1)] {
                 header[at..at + 2].copy_from_slice(&(value as u16).to_le_bytes());
             }
@@ -347,7 +347,7 @@ pub(crate) mod tests {
 
     /// Verifies a packet's lengths and checksums, and returns its IP ID, sequence number, flags and payload.
     pub(crate) fn received(packet: &[u8]) -> (u16, u32, u8, Vec<u8>) {
-        let (ip, protocol) = super::packet(packet).unwrap();
+        let (ip, protocol) = super::payload(packet).unwrap();
         let ip = &packet[ip..];
         let (header, id) = if protocol == IPV6 {
             assert_eq!(usize::from(u16::from_be_bytes([ip[4], ip[5]])), ip.len() - IPV6_BYTES);
@@ -371,13 +371,13 @@ pub(crate) mod tests {
         packets
     }
 
-    fn large() -> impl Strategy<Value = Large> {
+    fn large() -> impl Strategy<Value = TsoFrame> {
         let headers = (any::<bool>(), vec(0u16..4096, 0..3), 0usize..=10, 0usize..=10);
         let numbers = (any::<u16>(), any::<u32>(), any::<u8>(), 8u16..9000);
         (headers, numbers, vec(any::<u8>(), 0..20_000)).prop_map(
             |((is_ipv6, tags, ip_options, tcp_options), (id, sequence, flags, size), data)| {
                 let ip_options = if is_ipv6 { 0 } else { ip_options };
-                Large { is_ipv6, tags, ip_options, tcp_options, id, sequence, flags, size, data }
+                TsoFrame { is_ipv6, tags, ip_options, tcp_options, id, sequence, flags, size, data }
             },
         )
     }
@@ -385,8 +385,8 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn packets_have_all_the_data_and_are_valid(large in large()) {
-            let (header, frame) = large.sent();
-            let offload = Offload::read(&header, &frame).unwrap();
+            let (header, frame) = large.encode();
+            let offload = Offload::parse(&header, &frame).unwrap();
             let packets = finished(&offload, &frame);
             let bytes = packets.iter().map(Vec::len).sum::<usize>();
             prop_assert_eq!(offload.on_wire(frame.len()), (packets.len() as u64, bytes as u64));
@@ -402,13 +402,13 @@ pub(crate) mod tests {
             }
             prop_assert_eq!(&data, &large.data);
             // The header round-trips.
-            prop_assert_eq!(Offload::read(&offload.header(), &frame), Some(offload));
+            prop_assert_eq!(Offload::parse(&offload.header(), &frame), Some(offload));
         }
 
         /// The guest controls both the header and the frame.
         #[test]
-        fn nonsense_is_refused_or_done(header: [u8; HEADER_BYTES], large in large(), cut in 0usize..200, bits: u8) {
-            let (mut own, frame) = large.sent();
+        fn arbitrary_headers_are_rejected_or_processed(header: [u8; VIRTIO_NET_HDR_SIZE], large in large(), cut in 0usize..200, bits: u8) {
+            let (mut own, frame) = large.encode();
             // A nearly valid header reaches more code than a random one.
             for (bit, byte) in own.iter_mut().enumerate() {
                 if bits >> (bit % 8) & 1 == 1 {
@@ -417,7 +417,7 @@ pub(crate) mod tests {
             }
             for header in [header, own] {
                 let frame = &frame[..frame.len().min(cut)];
-                if let Some(offload) = Offload::read(&header, frame) {
+                if let Some(offload) = Offload::parse(&header, frame) {
                     let bytes = finished(&offload, frame).iter().map(Vec::len).sum::<usize>();
                     prop_assert_eq!(offload.on_wire(frame.len()).1, bytes as u64);
                 }
@@ -425,33 +425,33 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn sums_are_those_of_the_rfc(bytes in vec(any::<u8>(), 0..100)) {
+        fn checksum_matches_rfc_1071(bytes in vec(any::<u8>(), 0..100)) {
             prop_assert_eq!(sum(&bytes), plain_sum(&bytes));
         }
     }
 
     #[test]
-    fn a_machine_gets_what_it_takes() {
-        let all = Accepted { checksum: true, tcp4: true, tcp6: true, ecn: true };
-        let read = |large: Large| {
-            let (header, frame) = large.sent();
-            Offload::read(&header, &frame).unwrap()
+    fn offloads_require_receiver_support() {
+        let all = GuestOffloads { checksum: true, tso4: true, tso6: true, ecn: true };
+        let read = |large: TsoFrame| {
+            let (header, frame) = large.encode();
+            Offload::parse(&header, &frame).unwrap()
         };
-        let ecn = read(Large { flags: CWR, ..Large::new(9000) });
-        let ipv6 = read(Large { is_ipv6: true, ..Large::new(9000) });
-        let small = read(Large::new(100));
+        let ecn = read(TsoFrame { flags: CWR, ..TsoFrame::new(9000) });
+        let ipv6 = read(TsoFrame { is_ipv6: true, ..TsoFrame::new(9000) });
+        let small = read(TsoFrame::new(100));
         for offload in [ecn, ipv6, small, Offload::default()] {
-            assert!(offload.is_within(all));
-            assert_eq!(offload.is_within(Accepted::default()), offload.is_none());
+            assert!(offload.is_supported_by(all));
+            assert_eq!(offload.is_supported_by(GuestOffloads::default()), offload.is_none());
         }
         assert!(
-            !ecn.is_within(Accepted { ecn: false, ..all }) && !ecn.is_within(Accepted { tcp4: false, ..all })
+            !ecn.is_supported_by(GuestOffloads { ecn: false, ..all }) && !ecn.is_supported_by(GuestOffloads { tso4: false, ..all })
         );
-        assert!(!ipv6.is_within(Accepted { tcp6: false, ..all }));
-        assert!(small.is_within(Accepted { checksum: true, ..Accepted::default() }));
+        assert!(!ipv6.is_supported_by(GuestOffloads { tso6: false, ..all }));
+        assert!(small.is_supported_by(GuestOffloads { checksum: true, ..GuestOffloads::default() }));
         // UDP fragmentation offload is not supported.
-        let (mut header, frame) = Large::new(9000).sent();
+        let (mut header, frame) = TsoFrame::new(9000).encode();
         header[1] = 3;
-        assert_eq!(Offload::read(&header, &frame), None);
+        assert_eq!(Offload::parse(&header, &frame), None);
     }
 }

@@ -4,7 +4,7 @@ use crate::frame::LENGTH_BYTES;
 use std::io::{self, Write};
 
 /// Capacity that an empty outbox retains, enough for the typical traffic between two writes.
-const KEPT_BYTES: usize = 256 << 10;
+const RETAINED_BYTES: usize = 256 << 10;
 
 /// A write buffer for a non-blocking socket. It batches several frames into one system call.
 #[derive(Debug, Default)]
@@ -31,25 +31,25 @@ impl Outbox {
     /// Discards the queued bytes.
     pub fn clear(&mut self) {
         self.bytes.clear();
-        self.bytes.shrink_to(KEPT_BYTES);
+        self.bytes.shrink_to(RETAINED_BYTES);
         self.written = 0;
     }
 
     /// Returns the first frame. The outbox must contain only complete, length-prefixed frames.
-    pub fn first(&mut self) -> Option<&mut [u8]> {
+    pub fn front(&mut self) -> Option<&mut [u8]> {
         let (length, rest) = self.bytes[self.written..].split_first_chunk_mut::<LENGTH_BYTES>()?;
         rest.get_mut(..u32::from_be_bytes(*length) as usize)
     }
 
     /// Removes the first frame.
-    pub fn take_first(&mut self) {
-        self.written += self.first().map_or(0, |frame| LENGTH_BYTES + frame.len());
-        self.make_room();
+    pub fn pop_front(&mut self) {
+        self.written += self.front().map_or(0, |frame| LENGTH_BYTES + frame.len());
+        self.compact();
     }
 
     /// Moves the queued bytes to the front once more than half the buffer is consumed, so each byte is moved once on
     /// average.
-    fn make_room(&mut self) {
+    fn compact(&mut self) {
         if self.is_empty() {
             self.clear();
         } else if self.written > self.bytes.len() / 2 {
@@ -73,7 +73,7 @@ impl Outbox {
                 break;
             }
         }
-        self.make_room();
+        self.compact();
         Ok(())
     }
 }

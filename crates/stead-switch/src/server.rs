@@ -11,7 +11,7 @@ use crate::{
     peer,
     sockets::Sockets,
     switch::{Machine, Switch},
-    vhost::{Fault, Guest, Reports},
+    vhost::{VhostError, Guest, KickTokens},
 };
 use rustix::{
     buffer::spare_capacity,
@@ -42,7 +42,7 @@ const READ_BYTES: usize = 256 << 10;
 /// Limit on concurrent control connections.
 const CLIENTS: usize = 16;
 /// Batches of frames to take from one machine before serving the others.
-const TURNS: usize = 4;
+const MAX_BATCHES: usize = 4;
 /// Events fetched per `epoll_wait` call.
 const EVENTS: usize = 64;
 
@@ -61,25 +61,25 @@ pub enum Event {
         port: usize,
         machine: Machine,
     },
-    Gone {
+    Disconnected {
         port: usize,
         /// `None` if the machine closed the connection.
-        why: Option<String>,
+        reason: Option<String>,
     },
     /// A machine was rejected because all ports are in use.
-    NoPort(Machine),
+    NoFreePort(Machine),
     /// accept(2) failed.
-    NotAccepted(String),
+    AcceptFailed(String),
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connected { port, machine } => write!(f, "port {port}: {machine} is connected"),
-            Self::Gone { port, why: None } => write!(f, "port {port}: disconnected"),
-            Self::Gone { port, why: Some(why) } => write!(f, "port {port}: disconnected: {why}"),
-            Self::NoPort(machine) => write!(f, "rejected {machine}: no free port (increase --size)"),
-            Self::NotAccepted(why) => write!(f, "cannot accept a connection: {why}"),
+            Self::Disconnected { port, reason: None } => write!(f, "port {port}: disconnected"),
+            Self::Disconnected { port, reason: Some(error) } => write!(f, "port {port}: disconnected: {error}"),
+            Self::NoFreePort(machine) => write!(f, "rejected {machine}: no free port (increase --size)"),
+            Self::AcceptFailed(error) => write!(f, "cannot accept a connection: {error}"),
         }
     }
 }
@@ -117,15 +117,15 @@ enum Link {
     /// Frames are exchanged over the socket.
     Stream { socket: Socket, reader: FrameReader },
     /// Frames are exchanged through virtqueues.
-    Memory {
+    VhostUser {
         guest: Box<Guest>,
         /// The control connection that requested the plug. Closing it notifies the client of the disconnect.
-        _asker: Option<UnixStream>,
+        _control: Option<UnixStream>,
     },
 }
 
 /// A connection to a machine that is not yet assigned to a port.
-struct Plugged {
+struct NewConnection {
     stream: UnixStream,
     transport: Transport,
 }
@@ -135,7 +135,7 @@ struct Plugged {
 struct Client {
     socket: Socket,
     request: Vec<u8>,
-    answer: Outbox,
+    response: Outbox,
 }
 
 /// A connection registered with epoll.
@@ -156,9 +156,9 @@ enum Token {
     Client(usize),
     Link(usize),
     /// The guest added receive buffers.
-    Room(usize),
+    RxKick(usize),
     /// The guest has frames to transmit.
-    Frames(usize),
+    TxKick(usize),
 }
 
 impl Token {
@@ -170,8 +170,8 @@ impl Token {
             Self::Control => 3,
             Self::Client(index) => 4 + index,
             Self::Link(index) => 4 + CLIENTS + 3 * index,
-            Self::Room(index) => 5 + CLIENTS + 3 * index,
-            Self::Frames(index) => 6 + CLIENTS + 3 * index,
+            Self::RxKick(index) => 5 + CLIENTS + 3 * index,
+            Self::TxKick(index) => 6 + CLIENTS + 3 * index,
         };
         number as u64
     }
@@ -180,7 +180,7 @@ impl Token {
         epoll::EventData::new_u64(self.number())
     }
 
-    fn of(data: epoll::EventData) -> Self {
+    fn from_data(data: epoll::EventData) -> Self {
         match data.u64() as usize {
             0 => Self::Stop,
             1 => Self::Timer,
@@ -189,7 +189,7 @@ impl Token {
             n if n < 4 + CLIENTS => Self::Client(n - 4),
             n => {
                 let index = (n - 4 - CLIENTS) / 3;
-                [Self::Link, Self::Room, Self::Frames][(n - 4 - CLIENTS) % 3](index)
+                [Self::Link, Self::RxKick, Self::TxKick][(n - 4 - CLIENTS) % 3](index)
             }
         }
     }
@@ -222,7 +222,7 @@ impl Server {
             Some(seed) => seed,
             None => random_seed()?,
         };
-        let sockets = Sockets::make(socket)?;
+        let sockets = Sockets::create(socket)?;
         let epoll = Arc::new(epoll::create(epoll::CreateFlags::CLOEXEC).map_err(io::Error::from)?);
         let timer =
             timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC).map_err(io::Error::from)?;
@@ -273,7 +273,7 @@ impl Server {
                 Err(e) => return Err(io::Error::from(e).into()),
             }
             for event in events.drain(..) {
-                match Token::of(event.data) {
+                match Token::from_data(event.data) {
                     Token::Stop => return Ok(()),
                     // Delayed frames are delivered below, after all events.
                     Token::Timer => {}
@@ -288,8 +288,8 @@ impl Server {
                             self.read(index, &mut notify);
                         }
                     }
-                    Token::Room(index) => self.write(index, &mut notify),
-                    Token::Frames(index) => self.take(index, &mut notify),
+                    Token::RxKick(index) => self.write(index, &mut notify),
+                    Token::TxKick(index) => self.process_tx(index, &mut notify),
                     Token::Client(index) => self.serve(index, &mut notify),
                 }
                 self.write_ready(&mut notify);
@@ -302,15 +302,15 @@ impl Server {
 
     fn accept_machines(&mut self, notify: &mut impl FnMut(Event)) {
         while let Some(stream) = accept(&self.sockets.machines, notify) {
-            self.plug(Plugged { stream, transport: Transport::Stream }, None, notify);
+            self.plug(NewConnection { stream, transport: Transport::Stream }, None, notify);
         }
     }
 
-    fn plug(&mut self, plugged: Plugged, asker: Option<UnixStream>, notify: &mut impl FnMut(Event)) {
-        let Plugged { stream, transport } = plugged;
-        let machine = peer::machine(&stream);
+    fn plug(&mut self, plugged: NewConnection, control_connection: Option<UnixStream>, notify: &mut impl FnMut(Event)) {
+        let NewConnection { stream, transport } = plugged;
+        let machine = peer::identify(&stream);
         let Some(index) = self.switch.plug(machine.clone()) else {
-            notify(Event::NoPort(machine));
+            notify(Event::NoFreePort(machine));
             return;
         };
         let link = match transport {
@@ -319,16 +319,16 @@ impl Server {
             Transport::VhostUser => {
                 let epoll = Arc::clone(&self.epoll);
                 let reports =
-                    Reports { epoll, data: [Token::Room(index).number(), Token::Frames(index).number()] };
+                    KickTokens { epoll, data: [Token::RxKick(index).number(), Token::TxKick(index).number()] };
                 epoll::add(&self.epoll, &stream, Token::Link(index).data(), epoll::EventFlags::IN)
-                    .map(|()| Link::Memory { guest: Box::new(Guest::new(stream, reports)), _asker: asker })
+                    .map(|()| Link::VhostUser { guest: Box::new(Guest::new(stream, reports)), _control: control_connection })
                     .map_err(io::Error::from)
             }
         };
         match link {
             Ok(link) => {
-                if let Link::Memory { guest, .. } = &link {
-                    self.switch.set_form(index, guest.form());
+                if let Link::VhostUser { guest, .. } = &link {
+                    self.switch.set_format(index, guest.frame_format());
                 }
                 self.links[index] = Some(link);
                 notify(Event::Connected { port: index + 1, machine });
@@ -342,14 +342,14 @@ impl Server {
         let now = self.start.elapsed();
         let end = match &mut self.links[index] {
             None => return,
-            Some(Link::Memory { guest, .. }) => match guest.converse() {
+            Some(Link::VhostUser { guest, .. }) => match guest.handle_messages() {
                 Ok(()) => {
-                    self.switch.set_form(index, guest.form());
+                    self.switch.set_format(index, guest.frame_format());
                     // A message may have started a virtqueue.
-                    self.take(index, notify);
+                    self.process_tx(index, notify);
                     return self.write(index, notify);
                 }
-                Err(fault) => Some(reason(&fault)),
+                Err(error_kind) => Some(disconnect_reason(&error_kind)),
             },
             Some(Link::Stream { socket, reader }) => match socket.stream.read(&mut self.buffer) {
                 Ok(0) => Some(None),
@@ -361,28 +361,28 @@ impl Server {
                 Err(e) => Some(Some(e.to_string())),
             },
         };
-        if let Some(why) = end {
-            self.close(index, why, notify);
+        if let Some(error) = end {
+            self.close(index, error, notify);
         }
     }
 
     /// Processes a machine's transmit queue.
-    fn take(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
-        for _ in 0..TURNS {
-            let Some(Link::Memory { guest, .. }) = &mut self.links[index] else { return };
+    fn process_tx(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
+        for _ in 0..MAX_BATCHES {
+            let Some(Link::VhostUser { guest, .. }) = &mut self.links[index] else { return };
             let now = self.start.elapsed();
-            let taken = guest.take(&mut self.buffer, |header, frame| {
-                self.switch.receive_unfinished(index, header, frame, now);
+            let taken = guest.process_tx(&mut self.buffer, |header, frame| {
+                self.switch.receive_offloaded(index, header, frame, now);
             });
             self.write_ready(notify);
             match taken {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(fault) => return self.close(index, reason(&fault), notify),
+                Err(error_kind) => return self.close(index, disconnect_reason(&error_kind), notify),
             }
         }
-        if let Some(Link::Memory { guest, .. }) = &self.links[index] {
-            guest.take_later();
+        if let Some(Link::VhostUser { guest, .. }) = &self.links[index] {
+            guest.reschedule_tx();
         }
     }
 
@@ -402,11 +402,11 @@ impl Server {
     /// Sends as many queued frames as the machine accepts.
     fn write(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         let outbox = self.switch.outbox(index);
-        let why = match &mut self.links[index] {
+        let error = match &mut self.links[index] {
             None => return,
-            Some(Link::Memory { guest, .. }) => match guest.put(outbox) {
+            Some(Link::VhostUser { guest, .. }) => match guest.process_rx(outbox) {
                 Ok(dropped) => return self.switch.count_dropped(index, dropped),
-                Err(fault) => reason(&fault),
+                Err(error_kind) => disconnect_reason(&error_kind),
             },
             Some(Link::Stream { socket, .. }) => {
                 let written = outbox.write_to(&socket.stream).and_then(|()| {
@@ -420,13 +420,13 @@ impl Server {
                 }
             }
         };
-        self.close(index, why, notify);
+        self.close(index, error, notify);
     }
 
-    fn close(&mut self, index: usize, why: Option<String>, notify: &mut impl FnMut(Event)) {
+    fn close(&mut self, index: usize, error: Option<String>, notify: &mut impl FnMut(Event)) {
         self.links[index] = None;
         self.switch.unplug(index);
-        notify(Event::Gone { port: index + 1, why });
+        notify(Event::Disconnected { port: index + 1, reason: error });
     }
 
     fn accept_clients(&mut self, notify: &mut impl FnMut(Event)) {
@@ -434,7 +434,7 @@ impl Server {
             // Close the connection if there are too many clients.
             let Some(index) = self.clients.iter().position(Option::is_none) else { continue };
             let socket = Socket::new(&self.epoll, stream, Token::Client(index));
-            let client = |socket| Client { socket, request: Vec::new(), answer: Outbox::default() };
+            let client = |socket| Client { socket, request: Vec::new(), response: Outbox::default() };
             self.clients[index] = socket.ok().map(client);
         }
     }
@@ -443,11 +443,11 @@ impl Server {
     fn serve(&mut self, index: usize, notify: &mut impl FnMut(Event)) {
         let Some(client) = &mut self.clients[index] else { return };
         let mut machines = Vec::new();
-        if !client.go_on(&self.epoll, &mut self.switch, self.start, &mut machines).unwrap_or(false) {
+        if !client.process(&self.epoll, &mut self.switch, self.start, &mut machines).unwrap_or(false) {
             self.clients[index] = None;
         }
         for plugged in machines {
-            let asker = match plugged.transport {
+            let control_connection = match plugged.transport {
                 Transport::Stream => None,
                 // The response has been sent, so free the client slot and keep the connection with the port.
                 Transport::VhostUser => self.clients[index].take().and_then(|client| {
@@ -455,7 +455,7 @@ impl Server {
                     Some(client.socket.stream)
                 }),
             };
-            self.plug(plugged, asker, notify);
+            self.plug(plugged, control_connection, notify);
         }
     }
 
@@ -479,28 +479,28 @@ impl Server {
 impl Client {
     /// Handles requests in order, starting each only after the previous response is written. Adds newly connected
     /// machines to `machines`. Returns `false` if the connection should be closed.
-    fn go_on(
+    fn process(
         &mut self,
         epoll: impl AsFd,
         switch: &mut Switch,
         start: Instant,
-        machines: &mut Vec<Plugged>,
+        machines: &mut Vec<NewConnection>,
     ) -> io::Result<bool> {
         let mut has_read = false;
         loop {
-            self.answer.write_to(&self.socket.stream)?;
-            if !self.answer.is_empty() {
+            self.response.write_to(&self.socket.stream)?;
+            if !self.response.is_empty() {
                 self.socket.watch(epoll, epoll::EventFlags::OUT)?;
                 return Ok(true);
             }
             if let Some(end) = self.request.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.request.drain(..=end).collect();
                 let plug = |socket: &Path, transport| {
-                    machines.push(Plugged { stream: peer::reach(socket)?, transport });
+                    machines.push(NewConnection { stream: peer::connect_machine(socket)?, transport });
                     Ok(())
                 };
-                let answer = control::answer(switch, &line, start.elapsed(), plug);
-                self.answer.push(&control::line(&answer)?);
+                let response = control::handle_request(switch, &line, start.elapsed(), plug);
+                self.response.push(&control::line(&response)?);
                 continue;
             }
             if has_read {
@@ -520,8 +520,8 @@ impl Client {
 }
 
 /// Returns the reason to log for a vhost-user disconnect, or `None` for a normal close.
-fn reason(fault: &Fault) -> Option<String> {
-    (!matches!(fault, Fault::Closed)).then(|| fault.to_string())
+fn disconnect_reason(error_kind: &VhostError) -> Option<String> {
+    (!matches!(error_kind, VhostError::Closed)).then(|| error_kind.to_string())
 }
 
 /// Accepts the next pending connection, if any.
@@ -532,7 +532,7 @@ fn accept(listener: &UnixListener, notify: &mut impl FnMut(Event)) -> Option<Uni
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => return None,
             Err(e) if matches!(e.kind(), io::ErrorKind::Interrupted | io::ErrorKind::ConnectionAborted) => {}
             Err(e) => {
-                notify(Event::NotAccepted(e.to_string()));
+                notify(Event::AcceptFailed(e.to_string()));
                 return None;
             }
         }

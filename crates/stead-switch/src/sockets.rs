@@ -2,7 +2,7 @@
 //! switch is running.
 
 use crate::{
-    control::{beside, socket_of},
+    control::{with_suffix, control_path},
     error::SwitchError,
 };
 use std::{
@@ -49,26 +49,26 @@ impl Sockets {
     ///
     /// # Errors
     /// Fails if a switch is already running or the path is in use.
-    pub fn make(socket: &Path) -> Result<Self, SwitchError> {
-        let lock_path = beside(socket, ".lock");
+    pub fn create(socket: &Path) -> Result<Self, SwitchError> {
+        let lock_path = with_suffix(socket, ".lock");
         let lock = loop {
             let lock = Lock::take(&lock_path, Duration::ZERO).at("create a socket at", socket);
-            let Some(lock) = lock.map_err(SwitchError::Place)? else {
-                return Err(SwitchError::Runs(socket.to_owned()));
+            let Some(lock) = lock.map_err(SwitchError::Bind)? else {
+                return Err(SwitchError::AlreadyRunning(socket.to_owned()));
             };
-            if lock.is_at(&lock_path).at("read", &lock_path).map_err(SwitchError::Place)? {
+            if lock.is_at(&lock_path).at("read", &lock_path).map_err(SwitchError::Bind)? {
                 break lock;
             }
         };
         let mut files = Files { sockets: [PathBuf::new(), PathBuf::new()], lock_path, _lock: lock };
         let mut listen_at = |index: usize, path: PathBuf| {
-            remove_dead(&path)?;
-            let listener = listen::private(&path, BACKLOG).map_err(SwitchError::Place)?;
+            remove_stale(&path)?;
+            let listener = listen::private(&path, BACKLOG).map_err(SwitchError::Bind)?;
             files.sockets[index] = path;
             Ok::<_, SwitchError>(listener)
         };
         // Create the machine socket last, because its presence signals that the switch is ready.
-        let control = listen_at(0, socket_of(socket))?;
+        let control = listen_at(0, control_path(socket))?;
         let machines = listen_at(1, socket.to_owned())?;
         Ok(Self { machines, control, files })
     }
@@ -80,16 +80,16 @@ impl Sockets {
 }
 
 /// Removes a stale socket. The lock rules out another switch, but not an unrelated process listening there.
-fn remove_dead(path: &Path) -> Result<(), SwitchError> {
+fn remove_stale(path: &Path) -> Result<(), SwitchError> {
     let found = match fs::symlink_metadata(path) {
         Ok(found) => found,
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(SwitchError::Place(PathError::new("read", path)(e))),
+        Err(e) => return Err(SwitchError::Bind(PathError::new("read", path)(e))),
     };
     let is_dead = found.file_type().is_socket()
         && UnixStream::connect(path).is_err_and(|e| e.kind() == io::ErrorKind::ConnectionRefused);
     if !is_dead {
-        return Err(SwitchError::Taken(path.to_owned()));
+        return Err(SwitchError::PathExists(path.to_owned()));
     }
-    fs::remove_file(path).at("remove", path).map_err(SwitchError::Place)
+    fs::remove_file(path).at("remove", path).map_err(SwitchError::Bind)
 }

@@ -2,9 +2,9 @@
 
 use crate::{
     control::{DirectionStatus, PortStatus, Status},
-    fault::{Change, Fate, FaultError, Link, Random},
+    fault::{Change, Delivery, FaultError, Link, Random},
     frame::{Header, LENGTH_BYTES},
-    offload::{Accepted, HEADER_BYTES, Offload},
+    offload::{GuestOffloads, VIRTIO_NET_HDR_SIZE, Offload},
     outbox::Outbox,
     table::{Route, Table},
     trunk,
@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, fmt, mem, time::Duration};
 pub const QUEUE_BYTES: usize = 1 << 20;
 /// Queue limit of a vhost-user port, which has no socket buffer. It matches Linux's default maximum TCP send buffer, so
 /// a single connection never loses frames.
-pub const MEMORY_QUEUE_BYTES: usize = 4 << 20;
+pub const VHOST_QUEUE_BYTES: usize = 4 << 20;
 
 /// A direction on a port's link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,18 +30,18 @@ pub enum Direction {
 
 /// The format in which frames are queued for a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Form {
+pub enum FrameFormat {
     /// Length-prefixed frames without offloads.
     #[default]
     Stream,
     /// Length-prefixed frames with a virtio-net header.
-    Memory {
+    VirtioNet {
         /// The negotiated header size, at most [`VIRTIO_NET_HDR_SIZE`].
         header_bytes: usize,
-        accepted: Accepted,
+        accepted: GuestOffloads,
     },
     /// The guest driver is not ready, so frames are discarded.
-    Deaf,
+    Disabled,
 }
 
 /// A frame and its pending offloads.
@@ -65,7 +65,7 @@ pub struct Switch {
     table: Table,
     /// Delayed frames, keyed by arrival time and a sequence number that keeps ties in order.
     held: BTreeMap<(Duration, u64), Held>,
-    held_ever: u64,
+    held_sequence: u64,
     /// Ports with new frames that [`Switch::take_ready`] has not returned yet.
     ready: Vec<usize>,
     /// Reusable scratch space for segmentation.
@@ -87,16 +87,16 @@ struct Port {
     name: Option<String>,
     /// Whether the most recent connection was a trunk.
     is_trunk: bool,
-    form: Form,
-    from: Way,
-    to: Way,
+    format: FrameFormat,
+    from: PortDirection,
+    to: PortDirection,
     outbox: Outbox,
     is_ready: bool,
 }
 
 /// The link state and counters for one direction of a port.
 #[derive(Debug)]
-struct Way {
+struct PortDirection {
     link: Link,
     frames: u64,
     bytes: u64,
@@ -127,15 +127,15 @@ impl Switch {
     pub fn new(size: usize, seed: u64) -> Self {
         let mut seeds = Random::new(seed);
         // Give each direction its own generator, so that its faults do not depend on other traffic.
-        let mut way =
-            || Way { link: Link::new(Random::new(seeds.bits())), frames: 0, bytes: 0, lost: 0, dropped: 0 };
+        let mut side =
+            || PortDirection { link: Link::new(Random::new(seeds.next_u64())), frames: 0, bytes: 0, lost: 0, dropped: 0 };
         let mut port = || Port {
             machine: None,
             name: None,
             is_trunk: false,
-            form: Form::default(),
-            from: way(),
-            to: way(),
+            format: FrameFormat::default(),
+            from: side(),
+            to: side(),
             outbox: Outbox::default(),
             is_ready: false,
         };
@@ -144,7 +144,7 @@ impl Switch {
             ports: (0..size).map(|_| port()).collect(),
             table: Table::new(size),
             held: BTreeMap::new(),
-            held_ever: 0,
+            held_sequence: 0,
             ready: Vec::new(),
             packet: Vec::new(),
         }
@@ -172,7 +172,7 @@ impl Switch {
     pub fn unplug(&mut self, port: usize) {
         self.table.forget(port);
         self.ports[port].machine = None;
-        self.set_form(port, Form::default());
+        self.set_format(port, FrameFormat::default());
         self.ports[port].outbox.clear();
         self.take_held(|held| held.port == port);
     }
@@ -183,10 +183,10 @@ impl Switch {
     }
 
     /// Sets a port's frame format. Frames queued in a different format are discarded.
-    pub fn set_form(&mut self, port: usize, form: Form) {
+    pub fn set_format(&mut self, port: usize, format: FrameFormat) {
         let port = &mut self.ports[port];
-        if port.form != form {
-            port.form = form;
+        if port.format != format {
+            port.format = format;
             port.outbox.clear();
         }
     }
@@ -199,24 +199,24 @@ impl Switch {
     }
 
     /// Like [`Switch::receive`], for a frame with a virtio-net header.
-    pub fn receive_unfinished(
+    pub fn receive_offloaded(
         &mut self,
         port: usize,
-        header: &[u8; HEADER_BYTES],
+        header: &[u8; VIRTIO_NET_HDR_SIZE],
         frame: &[u8],
         now: Duration,
     ) {
-        self.count_in(port, frame, Offload::read(header, frame), now);
+        self.count_in(port, frame, Offload::parse(header, frame), now);
     }
 
     fn count_in(&mut self, port: usize, bytes: &[u8], offload: Option<Offload>, now: Duration) {
-        let way = &mut self.ports[port].from;
+        let side = &mut self.ports[port].from;
         let (packets, packet_bytes) = offload.unwrap_or_default().on_wire(bytes.len());
-        way.frames += packets;
-        way.bytes += packet_bytes;
-        match offload.filter(|_| Header::of(bytes).is_some()) {
+        side.frames += packets;
+        side.bytes += packet_bytes;
+        match offload.filter(|_| Header::parse(bytes).is_some()) {
             Some(offload) => self.enter(port, Direction::From, Frame { bytes, offload }, now),
-            None => way.dropped += packets,
+            None => side.dropped += packets,
         }
     }
 
@@ -224,7 +224,7 @@ impl Switch {
     pub fn advance(&mut self, now: Duration) {
         while let Some(entry) = self.held.first_entry().filter(|entry| entry.key().0 <= now) {
             let Held { port, direction, frame } = entry.remove();
-            self.ports[port].way(direction).link.release(frame.len());
+            self.ports[port].direction_mut(direction).link.release(frame.len());
             self.leave(port, direction, Frame::finished(&frame), now);
         }
     }
@@ -239,14 +239,14 @@ impl Switch {
     /// Offloads are completed first if the link has faults, which apply per packet, or if the receiver does not support
     /// them.
     fn enter(&mut self, port: usize, direction: Direction, frame: Frame<'_>, now: Duration) {
-        let form = self.ports[port].form;
-        let way = self.ports[port].way(direction);
-        let is_taken = match form {
-            Form::Memory { accepted, .. } => frame.offload.is_within(accepted),
-            Form::Stream | Form::Deaf => false,
+        let format = self.ports[port].format;
+        let side = self.ports[port].direction_mut(direction);
+        let is_supported = match format {
+            FrameFormat::VirtioNet { accepted, .. } => frame.offload.is_supported_by(accepted),
+            FrameFormat::Stream | FrameFormat::Disabled => false,
         };
-        let can_stay = way.link.is_good() && (direction == Direction::From || is_taken);
-        if !frame.offload.is_none() && !can_stay {
+        let can_pass_through = side.link.is_fault_free() && (direction == Direction::From || is_supported);
+        if !frame.offload.is_none() && !can_pass_through {
             let mut packet = mem::take(&mut self.packet);
             frame.offload.finish(frame.bytes, &mut packet, |packet| {
                 self.enter(port, direction, Frame::finished(packet), now);
@@ -254,18 +254,18 @@ impl Switch {
             self.packet = packet;
             return;
         }
-        match way.link.fate(frame.bytes.len(), now) {
-            Fate::Lost => way.lost += 1,
-            Fate::Full => way.dropped += 1,
-            Fate::Arrives { at, copies } if at <= now => {
+        match side.link.schedule(frame.bytes.len(), now) {
+            Delivery::Lost => side.lost += 1,
+            Delivery::Full => side.dropped += 1,
+            Delivery::Arrives { at, copies } if at <= now => {
                 (0..copies).for_each(|_| self.leave(port, direction, frame, now));
             }
-            Fate::Arrives { at, copies } => {
+            Delivery::Arrives { at, copies } => {
                 for _ in 0..copies {
-                    way.link.hold(frame.bytes.len());
-                    self.held_ever += 1;
+                    side.link.hold(frame.bytes.len());
+                    self.held_sequence += 1;
                     let frame = frame.bytes.to_vec();
-                    self.held.insert((at, self.held_ever), Held { port, direction, frame });
+                    self.held.insert((at, self.held_sequence), Held { port, direction, frame });
                 }
             }
         }
@@ -280,18 +280,18 @@ impl Switch {
     }
 
     fn forward(&mut self, port: usize, frame: Frame<'_>, now: Duration) {
-        let Some(header) = Header::of(frame.bytes) else { return };
+        let Some(header) = Header::parse(frame.bytes) else { return };
         let targets = match self.table.route(&header, port, now) {
             Route::Port(to) => to..to + 1,
             Route::Flood => 0..self.ports.len(),
-            Route::Back => return,
+            Route::Filter => return,
         };
         // Split horizon: in a full mesh, a frame from a trunk has already been sent to the other switches.
         let can_leave_by_trunk = !self.ports[port].is_trunk && !trunk::is_local(&header, frame.bytes);
         for to in targets {
             let target = &self.ports[to];
-            let is_there = target.machine.is_some() && target.form != Form::Deaf;
-            if to != port && is_there && (can_leave_by_trunk || !target.is_trunk) {
+            let is_connected = target.machine.is_some() && target.format != FrameFormat::Disabled;
+            if to != port && is_connected && (can_leave_by_trunk || !target.is_trunk) {
                 self.enter(to, Direction::To, frame, now);
             }
         }
@@ -300,14 +300,14 @@ impl Switch {
     fn deliver(&mut self, index: usize, frame: Frame<'_>) {
         let port = &mut self.ports[index];
         let header = frame.offload.header();
-        let (header, most) = match port.form {
-            Form::Stream => (&[][..], QUEUE_BYTES),
-            Form::Memory { header_bytes, .. } => (&header[..header_bytes], MEMORY_QUEUE_BYTES),
-            Form::Deaf => return,
+        let (header, limit) = match port.format {
+            FrameFormat::Stream => (&[][..], QUEUE_BYTES),
+            FrameFormat::VirtioNet { header_bytes, .. } => (&header[..header_bytes], VHOST_QUEUE_BYTES),
+            FrameFormat::Disabled => return,
         };
         let (packets, packet_bytes) = frame.offload.on_wire(frame.bytes.len());
         let length = header.len() + frame.bytes.len();
-        if port.outbox.len() + LENGTH_BYTES + length > most {
+        if port.outbox.len() + LENGTH_BYTES + length > limit {
             port.to.dropped += packets;
             return;
         }
@@ -330,9 +330,9 @@ impl Switch {
 
     /// Counts queued frames as dropped because they did not fit into the guest's buffers.
     pub fn count_dropped(&mut self, port: usize, frames: u64) {
-        let way = &mut self.ports[port].to;
-        way.frames -= frames;
-        way.dropped += frames;
+        let side = &mut self.ports[port].to;
+        side.frames -= frames;
+        side.dropped += frames;
     }
 
     pub fn outbox(&mut self, port: usize) -> &mut Outbox {
@@ -343,15 +343,15 @@ impl Switch {
     ///
     /// # Errors
     /// Returns the candidates if the name is ambiguous, or an empty list if nothing matches.
-    pub fn find(&self, word: &str) -> Result<usize, Vec<usize>> {
-        if let Ok(number) = word.parse::<usize>() {
+    pub fn find(&self, port: &str) -> Result<usize, Vec<usize>> {
+        if let Ok(number) = port.parse::<usize>() {
             return (1..=self.ports.len()).contains(&number).then(|| number - 1).ok_or_else(Vec::new);
         }
-        let is_named = |index: &usize| !word.is_empty() && self.ports[*index].name.as_deref() == Some(word);
+        let is_named = |index: &usize| !port.is_empty() && self.ports[*index].name.as_deref() == Some(port);
         let named: Vec<usize> = (0..self.ports.len()).filter(is_named).collect();
-        let is_there = |index: &usize| self.ports[*index].machine.is_some();
-        let there: Vec<usize> = named.iter().copied().filter(is_there).collect();
-        match (&there[..], &named[..]) {
+        let is_connected = |index: &usize| self.ports[*index].machine.is_some();
+        let connected: Vec<usize> = named.iter().copied().filter(is_connected).collect();
+        match (&connected[..], &named[..]) {
             ([index], _) | ([], [index]) => Ok(*index),
             ([], several) | (several, _) => Err(several.to_vec()),
         }
@@ -370,15 +370,15 @@ impl Switch {
     ) -> Result<(), FaultError> {
         let mut new = Vec::new();
         for direction in directions {
-            new.push((*direction, self.ports[port].way(*direction).link.faults().changed(change)?));
+            new.push((*direction, self.ports[port].direction_mut(*direction).link.faults().changed(change)?));
         }
         for (direction, faults) in new {
-            if self.ports[port].way(direction).link.change(faults, now) {
+            if self.ports[port].direction_mut(direction).link.change(faults, now) {
                 continue;
             }
             for held in self.take_held(|held| held.port == port && held.direction == direction) {
                 if faults.down {
-                    self.ports[port].way(direction).lost += 1;
+                    self.ports[port].direction_mut(direction).lost += 1;
                 } else {
                     self.leave(port, direction, Frame::finished(&held.frame), now);
                 }
@@ -392,7 +392,7 @@ impl Switch {
         let taken: Vec<Held> =
             self.held.extract_if(.., |_, held| which(held)).map(|(_, held)| held).collect();
         for held in &taken {
-            self.ports[held.port].way(held.direction).link.release(held.frame.len());
+            self.ports[held.port].direction_mut(held.direction).link.release(held.frame.len());
         }
         taken
     }
@@ -407,7 +407,7 @@ impl Switch {
             ports: ports
                 .filter(|port| port.is_connected || port.name.is_some() || port.has_faults())
                 .collect(),
-            addresses: self.table.learnt(now),
+            addresses: self.table.entries(now),
         }
     }
 
@@ -426,7 +426,7 @@ impl Switch {
 }
 
 impl Port {
-    fn way(&mut self, direction: Direction) -> &mut Way {
+    fn direction_mut(&mut self, direction: Direction) -> &mut PortDirection {
         match direction {
             Direction::From => &mut self.from,
             Direction::To => &mut self.to,
@@ -434,7 +434,7 @@ impl Port {
     }
 }
 
-impl Way {
+impl PortDirection {
     fn status(&self) -> DirectionStatus {
         let Self { link, frames, bytes, lost, dropped } = self;
         DirectionStatus {
@@ -471,7 +471,7 @@ mod tests {
     }
 
     /// Drains a port's outbox and returns the payloads.
-    fn got(switch: &mut Switch, port: usize) -> Vec<Vec<u8>> {
+    fn drain(switch: &mut Switch, port: usize) -> Vec<Vec<u8>> {
         let (mut bytes, mut frames) = (Vec::new(), Vec::new());
         switch.outbox(port).write_to(&mut bytes).unwrap();
         FrameReader::default().read(&bytes, |frame| frames.push(frame[14..].to_vec())).unwrap();
@@ -479,14 +479,14 @@ mod tests {
     }
 
     #[test]
-    fn frames_reach_whom_they_are_for() {
+    fn frames_reach_their_destination() {
         let mut s = switch(3);
         s.receive(0, &frame(1, 2, b"who is 2?"), NOW);
-        assert_eq!([0, 1, 2].map(|p| got(&mut s, p).len()), [0, 1, 1]);
+        assert_eq!([0, 1, 2].map(|p| drain(&mut s, p).len()), [0, 1, 1]);
         s.receive(1, &frame(2, 1, b"I am"), NOW);
-        assert_eq!([0, 1, 2].map(|p| got(&mut s, p).len()), [1, 0, 0]);
+        assert_eq!([0, 1, 2].map(|p| drain(&mut s, p).len()), [1, 0, 0]);
         s.receive(2, &frame(3, 0, b"all"), NOW);
-        assert_eq!([0, 1, 2].map(|p| got(&mut s, p).len()), [1, 1, 0]);
+        assert_eq!([0, 1, 2].map(|p| drain(&mut s, p).len()), [1, 1, 0]);
         s.receive(2, b"short", NOW);
         let status = s.status(NOW);
         assert_eq!((status.ports[2].from.frames, status.ports[2].from.dropped), (2, 1));
@@ -494,7 +494,7 @@ mod tests {
         // After a disconnect the address is forgotten, so the frame is flooded.
         s.unplug(1);
         s.receive(0, &frame(1, 2, b"2?"), NOW);
-        assert_eq!([0, 1, 2].map(|p| got(&mut s, p).len()), [0, 0, 1]);
+        assert_eq!([0, 1, 2].map(|p| drain(&mut s, p).len()), [0, 0, 1]);
     }
 
     #[test]
@@ -504,7 +504,7 @@ mod tests {
         let mut others = 0;
         for _ in 0..sent {
             s.receive(0, &frame(1, 0, &[0; 1000]), NOW);
-            others += got(&mut s, 2).len();
+            others += drain(&mut s, 2).len();
         }
         assert_eq!(others, sent);
         assert!(s.outbox(1).len() <= QUEUE_BYTES);
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_get_their_port_again() {
+    fn reconnecting_machine_gets_its_previous_port() {
         let mut s = switch(3);
         let plug =
             |s: &mut Switch, name: &str| s.plug(Machine { name: Some(name.into()), ..Machine::default() });
@@ -540,11 +540,11 @@ mod tests {
         let ms = Duration::from_millis;
         assert_eq!(s.next_arrival(), Some(NOW + ms(10)));
         s.advance(NOW + ms(10));
-        assert_eq!((got(&mut s, 1).len(), s.next_arrival()), (0, Some(NOW + ms(20))));
+        assert_eq!((drain(&mut s, 1).len(), s.next_arrival()), (0, Some(NOW + ms(20))));
         s.receive(1, &frame(2, 0, b"back"), NOW + ms(11));
-        assert_eq!(got(&mut s, 0).len(), 1, "the reverse direction is not delayed");
+        assert_eq!(drain(&mut s, 0).len(), 1, "the reverse direction is not delayed");
         s.advance(NOW + ms(20));
-        assert_eq!((got(&mut s, 1).len(), s.next_arrival()), (1, None));
+        assert_eq!((drain(&mut s, 1).len(), s.next_arrival()), (1, None));
         // Clearing the delay releases the queued frames in order.
         for n in *b"23" {
             s.receive(0, &frame(1, 0, &[n]), NOW + ms(30));
@@ -553,14 +553,14 @@ mod tests {
         s.change_faults(1, &[From, To], &clear, NOW + ms(31)).unwrap();
         s.change_faults(0, &[From, To], &clear, NOW + ms(31)).unwrap();
         s.receive(0, &frame(1, 0, b"4"), NOW + ms(31));
-        assert_eq!(got(&mut s, 1), [b"2", b"3", b"4"]);
+        assert_eq!(drain(&mut s, 1), [b"2", b"3", b"4"]);
         // Taking a link down drops the frames in flight.
         s.change_faults(0, &[From], &delay, NOW).unwrap();
         s.receive(0, &frame(1, 0, b"5"), NOW + ms(40));
         s.change_faults(0, &[From], &Change { down: Some(true), ..delay }, NOW + ms(41)).unwrap();
         s.receive(0, &frame(1, 0, b"6"), NOW + ms(42));
         s.advance(NOW + ms(99));
-        assert_eq!((got(&mut s, 1).len(), s.status(NOW).ports[0].from.lost), (0, 2));
+        assert_eq!((drain(&mut s, 1).len(), s.status(NOW).ports[0].from.lost), (0, 2));
     }
 
     #[test]
@@ -571,7 +571,7 @@ mod tests {
         s.change_faults(0, &[From], &change, NOW).unwrap();
         (0..20).for_each(|n| s.receive(0, &frame(1, 0, &[n]), NOW));
         s.advance(NOW + Duration::from_secs(1));
-        let got = got(&mut s, 1);
+        let got = drain(&mut s, 1);
         assert!(got.len() > 20 && !got.is_sorted(), "{got:?}");
         assert!((0..20).all(|n| got.contains(&vec![n])), "{got:?}");
     }

@@ -1,6 +1,6 @@
 //! The MAC address table.
 
-use crate::frame::{Header, is_group};
+use crate::frame::{Header, is_multicast};
 use serde::{Deserialize, Serialize};
 use std::{collections::HashMap, time::Duration};
 use stead_model::MacAddress;
@@ -11,7 +11,7 @@ pub const AGEING: Duration = Duration::from_secs(300);
 /// others.
 pub const ADDRESSES_PER_PORT: usize = 1024;
 /// Minimum interval between scans for expired entries of a port that is at its limit.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The forwarding decision for a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,12 +21,12 @@ pub enum Route {
     /// Forward to every port except the ingress port.
     Flood,
     /// Discard, because the destination is on the ingress port.
-    Back,
+    Filter,
 }
 
 /// A learned MAC address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Learnt {
+pub struct LearnedAddress {
     pub address: MacAddress,
     /// 0 for untagged frames.
     pub vlan: u16,
@@ -40,7 +40,7 @@ pub struct Learnt {
 #[derive(Debug)]
 pub struct Table {
     entries: HashMap<(u16, MacAddress), Entry>,
-    ports: Vec<Share>,
+    ports: Vec<PortUsage>,
 }
 
 #[derive(Debug)]
@@ -51,27 +51,27 @@ struct Entry {
 
 /// A port's usage of the table.
 #[derive(Debug, Clone, Default)]
-struct Share {
+struct PortUsage {
     addresses: usize,
     swept: Option<Duration>,
 }
 
 impl Table {
     pub fn new(ports: usize) -> Self {
-        Self { entries: HashMap::new(), ports: vec![Share::default(); ports] }
+        Self { entries: HashMap::new(), ports: vec![PortUsage::default(); ports] }
     }
 
     /// Learns the source address of a frame that arrived on `port`, and returns where to forward it.
     pub fn route(&mut self, header: &Header, port: usize, now: Duration) -> Route {
-        if !is_group(header.source) {
+        if !is_multicast(header.source) {
             self.learn((header.vlan, header.source), port, now);
         }
-        if is_group(header.destination) {
+        if is_multicast(header.destination) {
             return Route::Flood;
         }
         match self.entries.get(&(header.vlan, header.destination)) {
             Some(entry) if now.saturating_sub(entry.seen) >= AGEING => Route::Flood,
-            Some(entry) if entry.port == port => Route::Back,
+            Some(entry) if entry.port == port => Route::Filter,
             Some(entry) => Route::Port(entry.port),
             None => Route::Flood,
         }
@@ -101,7 +101,7 @@ impl Table {
 
     /// Removes a port's expired entries, at most once per [`SWEEP_INTERVAL`].
     fn sweep(&mut self, port: usize, now: Duration) {
-        if self.ports[port].swept.is_none_or(|swept| now.saturating_sub(swept) >= SWEEP_EVERY) {
+        if self.ports[port].swept.is_none_or(|swept| now.saturating_sub(swept) >= SWEEP_INTERVAL) {
             self.retain(port, |entry| now.saturating_sub(entry.seen) < AGEING);
             self.ports[port].swept = Some(now);
         }
@@ -118,11 +118,11 @@ impl Table {
     }
 
     /// Returns the unexpired entries, sorted by port.
-    pub fn learnt(&self, now: Duration) -> Vec<Learnt> {
-        let mut all: Vec<Learnt> = self
+    pub fn entries(&self, now: Duration) -> Vec<LearnedAddress> {
+        let mut all: Vec<LearnedAddress> = self
             .entries
             .iter()
-            .map(|((vlan, address), entry)| Learnt {
+            .map(|((vlan, address), entry)| LearnedAddress {
                 address: *address,
                 vlan: *vlan,
                 port: entry.port + 1,
@@ -151,11 +151,11 @@ mod tests {
     }
 
     #[test]
-    fn answers_find_their_way_until_the_address_is_old() {
+    fn learned_addresses_are_used_until_they_expire() {
         let mut table = Table::new(3);
         assert_eq!(table.route(&header(1, 2, 0), 0, START), Route::Flood);
         assert_eq!(table.route(&header(2, 1, 0), 1, START), Route::Port(0));
-        assert_eq!(table.route(&header(3, 1, 0), 0, START), Route::Back);
+        assert_eq!(table.route(&header(3, 1, 0), 0, START), Route::Filter);
         // Addresses are learned per VLAN.
         assert_eq!(table.route(&header(2, 1, 7), 1, START), Route::Flood);
         // The address moves to another port.
@@ -164,13 +164,13 @@ mod tests {
         assert_eq!(table.route(&header(2, 1, 0), 1, AGEING), Route::Flood);
         let group = Header { source: mac(2), destination: MacAddress([0xff; 6]), vlan: 0 };
         assert_eq!(table.route(&group, 1, AGEING), Route::Flood);
-        assert_eq!(table.learnt(AGEING).len(), 1);
+        assert_eq!(table.entries(AGEING).len(), 1);
         table.forget(1);
-        assert_eq!(table.learnt(AGEING), []);
+        assert_eq!(table.entries(AGEING), []);
     }
 
     #[test]
-    fn a_port_that_makes_addresses_up_takes_nothing_from_others() {
+    fn mac_flooding_does_not_affect_other_ports() {
         let mut table = Table::new(2);
         table.route(&header(0, 1, 0), 0, START);
         for n in 1..=2 * ADDRESSES_PER_PORT as u32 {
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(table.route(&header(9, 0, 0), 1, START), Route::Port(0));
         // Expired entries free up space.
         table.route(&header(u32::MAX, 0, 0), 1, AGEING);
-        assert_eq!(table.learnt(AGEING).len(), 1);
+        assert_eq!(table.entries(AGEING).len(), 1);
     }
 
     proptest! {
@@ -196,7 +196,7 @@ mod tests {
                 let last = seen.iter().rev().find(|s| (s.0, s.1) == (destination, vlan));
                 let want = match last {
                     Some((.., at)) if now - *at >= AGEING => Route::Flood,
-                    Some((_, _, at, _)) if *at == port => Route::Back,
+                    Some((_, _, at, _)) if *at == port => Route::Filter,
                     Some((_, _, at, _)) => Route::Port(*at),
                     None => Route::Flood,
                 };

@@ -1,6 +1,6 @@
 //! Identifies frames that must not cross trunks. Each pod is the DHCP server and router for its own instances.
 
-use crate::frame::{Header, is_group};
+use crate::frame::{Header, is_multicast};
 
 /// Size of the destination and source MAC addresses.
 const ADDRESSES_BYTES: usize = 12;
@@ -19,7 +19,7 @@ const ROUTER_TYPES: [u8; 2] = [133, 134];
 /// Returns whether a frame must stay in its pod: multicast or broadcast DHCP, DHCPv6, and router solicitations and
 /// advertisements. VLAN traffic is never filtered, because pods provide no services there.
 pub fn is_local(header: &Header, frame: &[u8]) -> bool {
-    is_group(header.destination) && header.vlan == 0 && is_service(frame).unwrap_or(false)
+    is_multicast(header.destination) && header.vlan == 0 && is_service(frame).unwrap_or(false)
 }
 
 /// Returns whether a frame is DHCP or router discovery, or `None` if it is truncated.
@@ -86,8 +86,8 @@ mod tests {
     }
 
     #[test]
-    fn what_each_pod_serves_itself_is_local() {
-        let is_local = |frame: &[u8]| is_local(&Header::of(frame).unwrap(), frame);
+    fn dhcp_and_router_discovery_stay_local() {
+        let is_local = |frame: &[u8]| is_local(&Header::parse(frame).unwrap(), frame);
         let group = [0x33, 0x33, 0, 0, 0, 2];
         let local = [
             (ALL, udp4(67)),
@@ -165,8 +165,8 @@ mod tests {
 
     #[derive(Debug, Clone, Copy)]
     enum To {
-        Everybody,
-        ItsOwnPod,
+        Broadcast,
+        LocalBroadcast,
         Machine(usize),
     }
 
@@ -182,39 +182,39 @@ mod tests {
             let all = switches * machines;
             // The port of each address. A move swaps two entries.
             let mut places: Vec<usize> = (0..all).collect();
-            let mut has_spoken = vec![true; all];
+            let mut is_learned = vec![true; all];
             for (source, destination, other, kind) in traffic {
                 let (source, destination) = (source % all, destination % all);
                 let to = match kind {
                     0 => {
                         places.swap(source, other % all);
-                        (has_spoken[source], has_spoken[other % all]) = (false, false);
+                        (is_learned[source], is_learned[other % all]) = (false, false);
                         continue;
                     }
-                    1 => To::ItsOwnPod,
-                    2 | 3 => To::Everybody,
+                    1 => To::LocalBroadcast,
+                    2 | 3 => To::Broadcast,
                     _ => To::Machine(destination),
                 };
                 let address = |n: usize| [2, 0, 0, 0, 1, n as u8];
                 let target = if let To::Machine(n) = to { address(n) } else { ALL };
-                let packet = if let To::ItsOwnPod = to { udp4(67) } else { udp4(53) };
+                let packet = if let To::LocalBroadcast = to { udp4(67) } else { udp4(53) };
                 let from = places[source];
                 let sent = [&target[..], &address(source), &packet].concat();
                 let (got, carried) = mesh.send(from, &sent);
                 for (machine, copies) in got.iter().copied().enumerate() {
                     let is_near = machine / machines == from / machines;
                     match to {
-                        To::Everybody => prop_assert_eq!(copies, usize::from(machine != from)),
-                        To::ItsOwnPod => prop_assert_eq!(copies, usize::from(is_near && machine != from)),
-                        To::Machine(n) if machine == places[n] && machine != from && has_spoken[n] => {
+                        To::Broadcast => prop_assert_eq!(copies, usize::from(machine != from)),
+                        To::LocalBroadcast => prop_assert_eq!(copies, usize::from(is_near && machine != from)),
+                        To::Machine(n) if machine == places[n] && machine != from && is_learned[n] => {
                             prop_assert_eq!(copies, 1);
                         }
                         To::Machine(_) => prop_assert!(copies <= usize::from(machine != from)),
                     }
                 }
-                if let To::Everybody = to {
+                if let To::Broadcast = to {
                     prop_assert_eq!(carried, switches - 1);
-                    has_spoken[source] = true;
+                    is_learned[source] = true;
                 }
             }
         }

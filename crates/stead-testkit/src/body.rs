@@ -282,16 +282,16 @@ pub async fn instances(env: &Env) {
     let mut new = NewInstance::of_image("stead-c1", "stead-tiny");
     new.config.insert("user.stead.group".into(), "web".into());
     c.create_instance(PROJECT, Some(first), &new).await.unwrap();
-    let made = c.instance(PROJECT, "stead-c1").await.unwrap();
-    assert_eq!((made.value.location.as_str(), made.value.status.as_str()), (first.as_str(), "Stopped"));
-    assert_eq!(made.value.profiles, ["default"]);
-    assert_eq!(made.value.expanded_devices["root"]["pool"], "default");
-    assert_eq!(made.value.config["user.stead.group"], "web");
+    let created = c.instance(PROJECT, "stead-c1").await.unwrap();
+    assert_eq!((created.value.location.as_str(), created.value.status.as_str()), (first.as_str(), "Stopped"));
+    assert_eq!(created.value.profiles, ["default"]);
+    assert_eq!(created.value.expanded_devices["root"]["pool"], "default");
+    assert_eq!(created.value.config["user.stead.group"], "web");
 
     // Invalid instances are rejected.
     let again = c.create_instance(PROJECT, Some(first), &new).await;
     refused(again, &[400, 409, 500]);
-    assert_eq!(c.instance(PROJECT, "stead-c1").await.unwrap().value.created_at, made.value.created_at);
+    assert_eq!(c.instance(PROJECT, "stead-c1").await.unwrap().value.created_at, created.value.created_at);
     let other = |name: &str| NewInstance { name: name.into(), ..new.clone() };
     refused(c.create_instance(PROJECT, Some("nobody"), &other("stead-c9")).await, &[404]);
     refused(c.create_instance(PROJECT, None, &other("no name")).await, &[400]);
@@ -314,12 +314,12 @@ pub async fn instances(env: &Env) {
     assert!(named(c.list_instances(scope, Detail::Settings, running).await.unwrap()).is_empty());
 
     // Update the settings.
-    let mut put = made.value.writable();
+    let mut put = created.value.writable();
     put.description = "changed".into();
     put.config.insert("user.more".into(), "1".into());
     changed(c.update_instance(PROJECT, "stead-c1", &put, stale()).await);
-    c.update_instance(PROJECT, "stead-c1", &put, made.etag.clone()).await.unwrap();
-    changed(c.update_instance(PROJECT, "stead-c1", &put, made.etag).await);
+    c.update_instance(PROJECT, "stead-c1", &put, created.etag.clone()).await.unwrap();
+    changed(c.update_instance(PROJECT, "stead-c1", &put, created.etag).await);
     let less = Config::from([("user.more".to_owned(), "2".to_owned())]);
     c.patch_instance(PROJECT, "stead-c1", &less, &Devices::new()).await.unwrap();
     let now = c.instance(PROJECT, "stead-c1").await.unwrap().value;
@@ -404,11 +404,11 @@ async fn running_instance(c: &Client, name: &str) {
 pub async fn moves(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
-    let whereabouts = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
+    let location = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
     c.create_instance(PROJECT, Some(first), &NewInstance::of_image("stead-m1", "stead-tiny")).await.unwrap();
     c.create_snapshot(PROJECT, "stead-m1", "snap", false).await.unwrap();
     assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::Done);
-    assert_eq!(&whereabouts().await, second);
+    assert_eq!(&location().await, second);
     assert_eq!(c.snapshots(PROJECT, "stead-m1").await.unwrap().len(), 1);
     // The client skips a move to the current member. The servers would reject it.
     assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::AlreadyThere);
@@ -439,8 +439,8 @@ pub async fn moves(env: &Env) {
     let over = Move { project: Some("stead-y".into()), ..Move::default() };
     assert_eq!(c.move_instance(PROJECT, "stead-m1", &over).await.unwrap(), Moved::Done);
     refused(c.instance(PROJECT, "stead-m1").await, &[404]);
-    let there = c.instance("stead-y", "stead-m1").await.unwrap().value;
-    assert_eq!(there.project, "stead-y");
+    let moved = c.instance("stead-y", "stead-m1").await.unwrap().value;
+    assert_eq!(moved.project, "stead-y");
     assert!(named_in(c, Scope::AllProjects).await.contains(&"stead-m1".to_owned()));
     assert!(!named_in(c, Scope::Project(PROJECT)).await.contains(&"stead-m1".to_owned()));
     c.delete_instance("stead-y", "stead-m1").await.unwrap();
@@ -454,7 +454,7 @@ pub async fn moves(env: &Env) {
 async fn moves_of_a_running_instance(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
-    let whereabouts = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
+    let location = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
     // LXD stops a running instance and restarts it on the target. Incus requires it to be stopped first.
     c.set_instance_state(PROJECT, "stead-m1", StateAction::Start, STOP).await.unwrap();
     let moved = c.move_instance(PROJECT, "stead-m1", &Move::to(first)).await;
@@ -468,12 +468,12 @@ async fn moves_of_a_running_instance(env: &Env) {
             first
         }
     };
-    assert_eq!(&whereabouts().await, here);
+    assert_eq!(&location().await, here);
     assert_eq!(c.instance_state(PROJECT, "stead-m1").await.unwrap().status, "Running");
     // A live move fails because the test machines lack CRIU. The instance keeps running where it is.
     let live = Move { live: true, ..Move::to(if here == first { second } else { first }) };
     refused(c.move_instance(PROJECT, "stead-m1", &live).await, &[400]);
-    assert_eq!(&whereabouts().await, here);
+    assert_eq!(&location().await, here);
     assert_eq!(c.instance_state(PROJECT, "stead-m1").await.unwrap().status, "Running");
     c.set_instance_state(PROJECT, "stead-m1", StateAction::Kill, STOP).await.unwrap();
 }
@@ -514,15 +514,15 @@ pub async fn operations_and_events(env: &Env) {
     drop(events);
     // Waiting on a finished operation returns its result. Waiting on an unknown one returns `OutcomeUnknown`.
     c.wait(&operation, SOON).await.unwrap();
-    let nobodys = Operation::known("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
-    match c.wait(&nobodys, SOON).await.unwrap_err() {
+    let unknown = Operation::known("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
+    match c.wait(&unknown, SOON).await.unwrap_err() {
         Error::OutcomeUnknown { operation, interrupted, .. } => {
-            assert_eq!((operation, interrupted), (nobodys.path.clone(), false));
+            assert_eq!((operation, interrupted), (unknown.path.clone(), false));
         }
         other => panic!("{other}"),
     }
-    refused(c.operation(&nobodys).await, &[404]);
-    refused(c.cancel(&nobodys).await, &[404]);
+    refused(c.operation(&unknown).await, &[404]);
+    refused(c.cancel(&unknown).await, &[404]);
 
     // Waiting on a failed operation returns the server's message, however the server reports it.
     let failing = instances::set_state(PROJECT, "stead-o1", StateAction::Stop, STOP);

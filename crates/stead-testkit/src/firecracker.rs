@@ -214,7 +214,7 @@ const PATHS: &[(&str, &str, &str, Version)] = &[
 ];
 
 /// Validates a request, and returns the error message with which `version` would reject it, if any.
-pub fn fault(version: Version, method: &str, path: &str, body: &Value) -> Option<String> {
+pub fn validate(version: Version, method: &str, path: &str, body: &Value) -> Option<String> {
     let is_it = |known: &str| path == known || known.ends_with('/') && path.starts_with(known);
     let known = PATHS.iter().find(|(m, p, _, since)| *m == method && is_it(p) && *since <= version);
     let Some((_, known, definition, _)) = known else {
@@ -225,17 +225,17 @@ pub fn fault(version: Version, method: &str, path: &str, body: &Value) -> Option
     if id.is_some_and(|(_, id)| Some(&path[known.len()..]) != id.as_str()) {
         return Some("The id from the path does not match the id from the body!".to_owned());
     }
-    body_fault(version, definition, body)
+    validate_body(version, definition, body)
 }
 
-fn body_fault(version: Version, definition: &str, body: &Value) -> Option<String> {
+fn validate_body(version: Version, definition: &str, body: &Value) -> Option<String> {
     let Some(body) = body.as_object() else { return Some("the body is not an object".to_owned()) };
     // Metadata has no definition, so any object is accepted.
     let (_, fields) = DEFINITIONS.iter().find(|(name, _)| *name == definition)?;
     for (name, value) in body {
         let known = fields.iter().find(|(n, _, _, since)| n == name && *since <= version);
         let Some((_, kind, ..)) = known else { return Some(format!("unknown field `{name}`")) };
-        let within = |definition, value| body_fault(version, definition, value);
+        let within = |definition, value| validate_body(version, definition, value);
         let fits = match kind {
             Text => value.is_string(),
             Word(words) => value.as_str().is_some_and(|word| words.contains(&word)),
@@ -275,45 +275,45 @@ pub fn main(arguments: &[String]) -> ExitCode {
 
 async fn serve(socket: &Path) -> ExitCode {
     let listener = UnixListener::bind(socket).expect("a new socket");
-    let told: Mutex<Vec<(String, Value)>> = Mutex::default();
+    let config: Mutex<Vec<(String, Value)>> = Mutex::default();
     let (end, mut ended) = tokio::sync::mpsc::unbounded_channel();
     let answer = service_fn(async |request: Request<Incoming>| {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let body = request.into_body().collect().await.expect("a body").to_bytes();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let fault = fault(VERSION, method.as_str(), &path, &body);
+        let fault = validate(VERSION, method.as_str(), &path, &body);
         let word = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
         match (path.as_str(), word("action_type").as_str()) {
             _ if fault.is_some() => {}
             // A jail contains no QEMU, so no guest runs there.
             (_, "InstanceStart") if !Path::new("/usr").exists() => {}
-            (_, "InstanceStart") => drop(end.send(start(&told.lock().expect("no panic"), None))),
+            (_, "InstanceStart") => drop(end.send(start(&config.lock().expect("no panic"), None))),
             (_, "SendCtrlAltDel") => send_keys().await,
             (_, "FlushMetrics") => {
                 let pipe =
-                    told.lock().expect("no panic").iter().find(|(path, _)| path == "/metrics").cloned();
+                    config.lock().expect("no panic").iter().find(|(path, _)| path == "/metrics").cloned();
                 let (_, pipe) = pipe.expect("a pipe for metrics");
-                let news = json!({ "block": { "read_bytes": 4096 }, "net": { "tx_bytes_count": 60 } });
-                fs::write(pipe["metrics_path"].as_str().expect("a path"), format!("{news}\n"))
+                let metrics = json!({ "block": { "read_bytes": 4096 }, "net": { "tx_bytes_count": 60 } });
+                fs::write(pipe["metrics_path"].as_str().expect("a path"), format!("{metrics}\n"))
                     .expect("a pipe");
             }
-            ("/vm", _) if word("state") == "Paused" => ask(&qmp::Stop {}, &[]).await,
-            ("/vm", _) => ask(&qmp::Cont {}, &[]).await,
+            ("/vm", _) if word("state") == "Paused" => execute(&qmp::Stop {}, &[]).await,
+            ("/vm", _) => execute(&qmp::Cont {}, &[]).await,
             ("/snapshot/create", _) => {
-                let told = serde_json::to_vec(&*told.lock().expect("no panic")).expect("JSON");
-                fs::write(word("snapshot_path"), told).expect("a file");
+                let config = serde_json::to_vec(&*config.lock().expect("no panic")).expect("JSON");
+                fs::write(word("snapshot_path"), config).expect("a file");
                 let uri = format!("exec:cat > {}", word("mem_file_path"));
-                ask(&qmp::Migrate { uri }, &["paused", "finish-migrate"]).await;
+                execute(&qmp::Migrate { uri }, &["paused", "finish-migrate"]).await;
             }
             ("/snapshot/load", _) => {
                 let state = fs::read(word("snapshot_path")).expect("a snapshot");
                 let state: Vec<(String, Value)> = serde_json::from_slice(&state).expect("the saved configuration");
                 let memory = body["mem_backend"]["backend_path"].as_str().expect("a path");
                 drop(end.send(start(&state, Some(memory))));
-                told.lock().expect("no panic").extend(state);
-                ask(&QueryStatus {}, &["inmigrate"]).await;
+                config.lock().expect("no panic").extend(state);
+                execute(&QueryStatus {}, &["inmigrate"]).await;
             }
-            _ => told.lock().expect("no panic").push((path, body)),
+            _ => config.lock().expect("no panic").push((path, body)),
         }
         let (status, text) = match fault {
             None => (StatusCode::NO_CONTENT, String::new()),
@@ -353,10 +353,10 @@ const QMP: &str = "behind.sock";
 const KEYS: &str = "keys.sock";
 
 /// Starts QEMU with the given configuration, or paused from the saved state in `memory`. QEMU dies with this process.
-fn start(told: &[(String, Value)], memory: Option<&str>) -> std::process::Child {
+fn start(config: &[(String, Value)], memory: Option<&str>) -> std::process::Child {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let set = |path: &str| {
-        told.iter().rfind(|(put, _)| put == path).map(|(_, body)| body.clone()).unwrap_or_default()
+        config.iter().rfind(|(put, _)| put == path).map(|(_, body)| body.clone()).unwrap_or_default()
     };
     let (boot, size) = (set("/boot-source"), set("/machine-config"));
     let mut command = Command::new("setpriv");
@@ -379,7 +379,7 @@ fn start(told: &[(String, Value)], memory: Option<&str>) -> std::process::Child 
     if boot["initrd_path"].is_string() {
         command.args(["-initrd", &text(&boot["initrd_path"])]);
     }
-    for (put, body) in told {
+    for (put, body) in config {
         if put.starts_with("/drives/") {
             let (id, path, read_only) =
                 (text(&body["drive_id"]), text(&body["path_on_host"]), &body["is_read_only"]);
@@ -411,12 +411,12 @@ struct SendKey {
 
 impl qmp::Command for SendKey {
     const NAME: &'static str = "send-key";
-    type Answer = qmp::Done;
+    type Response = qmp::Done;
 }
 
 async fn send_keys() {
     let keys = ["ctrl", "alt", "delete"].map(|key| json!({ "type": "qcode", "data": key })).to_vec();
-    ask(&SendKey { keys }, &[]).await;
+    execute(&SendKey { keys }, &[]).await;
 }
 
 #[derive(Serialize)]
@@ -424,18 +424,18 @@ struct QueryStatus {}
 
 impl qmp::Command for QueryStatus {
     const NAME: &'static str = "query-status";
-    type Answer = Value;
+    type Response = Value;
 }
 
 /// Runs a QMP command, then waits while QEMU's status is one of `busy`, because migration continues after the command
 /// returns.
-async fn ask(command: &impl qmp::Command, busy: &[&str]) {
-    let patience = Duration::from_secs(20);
-    let Ok(qmp) = Qmp::connect(Path::new(KEYS), patience).await else { return };
-    let _ = qmp.execute(command, patience).await;
-    let until = tokio::time::Instant::now() + patience;
+async fn execute(command: &impl qmp::Command, busy: &[&str]) {
+    let timeout = Duration::from_secs(20);
+    let Ok(qmp) = Qmp::connect(Path::new(KEYS), timeout).await else { return };
+    let _ = qmp.execute(command, timeout).await;
+    let until = tokio::time::Instant::now() + timeout;
     while !busy.is_empty() && tokio::time::Instant::now() < until {
-        let state = qmp.execute(&QueryStatus {}, patience).await.unwrap_or_default();
+        let state = qmp.execute(&QueryStatus {}, timeout).await.unwrap_or_default();
         if !busy.iter().any(|busy| state["status"] == *busy) {
             return;
         }

@@ -23,8 +23,8 @@ pub fn command(program: &str, arguments: &[&str]) -> Command {
 #[track_caller]
 pub fn run(program: &str, arguments: &[&str]) -> String {
     let output = command(program, arguments).output().unwrap_or_else(|e| panic!("{program}: {e}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{program} {arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{program} {arguments:?}: {stderr}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
@@ -72,12 +72,12 @@ impl LoopDisk {
     #[track_caller]
     pub fn blank(file: &Path, mib: u64) -> Self {
         fs::File::create(file).and_then(|f| f.set_len(mib << 20)).expect("a file for a disk");
-        Self::of(file)
+        Self::attach(file)
     }
 
     /// Attaches an existing file.
     #[track_caller]
-    pub fn of(file: &Path) -> Self {
+    pub fn attach(file: &Path) -> Self {
         let file = file.to_str().expect("a path as text");
         let device = PathBuf::from(run("losetup", &["--find", "--show", file]).trim());
         Self { _held: fs::File::open(&device).expect("the loop device"), device }
@@ -93,14 +93,14 @@ impl Drop for LoopDisk {
 /// Returns every network namespace, mount, loop device, process, cgroup and nftables table on the host that mentions
 /// `needle`, each as `kind: text`.
 pub fn traces(needle: &str) -> BTreeSet<String> {
-    traces_of(|_, text| text.contains(needle))
+    traces_matching(|_, text| text.contains(needle))
 }
 
 /// Like [`traces`], but returns everything whose kind and text satisfy `matches`.
-pub fn traces_of(is: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
+pub fn traces_matching(matches: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     let mut keep = |kind: &str, text: String| {
-        if is(kind, &text) {
+        if matches(kind, &text) {
             found.insert(format!("{kind}: {text}"));
         }
     };
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_a_trace_until_it_has_ended() {
+    fn process_is_a_trace_until_it_exits() {
         let mark = format!("stead-testkit-trace-{}", std::process::id());
         let mut child = command("sh", &["-c", "read x; : $0", &mark]).stdin(Stdio::piped()).spawn().unwrap();
         wait::eventually("the process to appear", || traces(&mark).iter().any(|t| t.starts_with("process: ")));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn scratch_directories_are_apart_and_go() {
+    fn scratch_directories_are_unique_and_removed() {
         let (one, two) = (Scratch::new("stead-testkit"), Scratch::new("stead-testkit"));
         assert!(one.is_dir() && two.is_dir() && *one != *two);
         let path = one.to_owned();

@@ -10,7 +10,7 @@ use std::{
 
 /// Creates an initrd in `dir` that runs `script` as init, with all busybox applets on PATH and `/proc`, `/sys` and
 /// `/dev` mounted. Panics if busybox is missing.
-pub fn of_script(dir: &Path, script: &str) -> PathBuf {
+pub fn from_script(dir: &Path, script: &str) -> PathBuf {
     let tree = dir.join("initrd-tree");
     for sub in ["bin", "proc", "sys", "dev"] {
         fs::create_dir_all(tree.join(sub)).unwrap();

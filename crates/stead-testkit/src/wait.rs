@@ -6,25 +6,25 @@ use std::time::{Duration, Instant};
 pub const SOON: Duration = Duration::from_secs(60);
 /// The timeout for emulated VMs, which compete with everything else for CPU time.
 pub const EMULATED: Duration = Duration::from_secs(240);
-const PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls until `poll` returns a value. After `timeout`, panics with a message that includes `what`.
 #[track_caller]
-pub fn answer<T>(patience: Duration, what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + patience;
+pub fn wait_for_value<T>(timeout: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + timeout;
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {patience:?} waiting for: {what}");
-        std::thread::sleep(PAUSE);
+        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Polls until `holds` returns true. After `timeout`, panics with a message that includes `what`.
 #[track_caller]
-pub fn within(patience: Duration, what: &str, mut holds: impl FnMut() -> bool) {
-    answer(patience, what, || holds().then_some(()));
+pub fn within(timeout: Duration, what: &str, mut holds: impl FnMut() -> bool) {
+    wait_for_value(timeout, what, || holds().then_some(()));
 }
 
 /// Like [`within`], with the timeout [`SOON`].
@@ -38,7 +38,7 @@ pub async fn eventually_async(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;
     while !holds() {
         assert!(Instant::now() < deadline, "timed out after {SOON:?} waiting for: {what}");
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -47,13 +47,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_that_never_holds_is_named() {
-        let mut looks = 0;
+    fn timeout_message_names_the_condition() {
+        let mut polls = 0;
         eventually("the third poll", || {
-            looks += 1;
-            looks == 3
+            polls += 1;
+            polls == 3
         });
-        assert_eq!(answer(SOON, "a value", || Some(7)), 7);
+        assert_eq!(wait_for_value(SOON, "a value", || Some(7)), 7);
         let never = || within(Duration::from_millis(20), "the moon is blue", || false);
         let panic = std::panic::catch_unwind(never).unwrap_err();
         assert_eq!(panic.downcast_ref::<String>().unwrap(), "timed out after 20ms waiting for: the moon is blue");

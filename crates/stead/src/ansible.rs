@@ -5,7 +5,7 @@
 
 use crate::{
     cli::App,
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     ssh_link,
     verbs::inventory::{group, host_name, literal},
 };
@@ -17,7 +17,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_files::Durability;
-use stead_fleet::{provision::Task, shell::quoted};
+use stead_fleet::{provision::Task, shell::quote};
 use stead_os::command;
 use tokio::{process::Command, time::sleep};
 
@@ -25,11 +25,11 @@ const SSH: &str = "ssh";
 const SSH_PORT: u16 = 22;
 const PLAYBOOK: &str = "ansible-playbook";
 /// Interval between login attempts.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Connect timeout for one attempt, in seconds.
-const CONNECT_S: u32 = 5;
+const CONNECT_TIMEOUT_S: u32 = 5;
 /// ssh errors that retrying cannot fix.
-const FINAL: [&str; 2] = ["Permission denied", "Host key verification failed"];
+const FATAL_SSH_ERRORS: [&str; 2] = ["Permission denied", "Host key verification failed"];
 
 /// An instance as an Ansible host.
 pub struct Host {
@@ -39,7 +39,7 @@ pub struct Host {
     link: PathBuf,
     instance: PathBuf,
     /// The instance is on a Stead cluster's private network, which this host cannot reach directly.
-    is_inside: bool,
+    needs_proxy: bool,
 }
 
 /// Ansible connection variables for a host.
@@ -47,14 +47,14 @@ pub type Variables = Map<String, Value>;
 
 impl Host {
     /// Creates the instance's directory and connection file.
-    pub fn new(app: &App, instance: &ssh_link::Instance) -> Result<Self> {
-        let ssh_link::Instance { target, id } = instance;
-        let link = ssh_link::make(app)?;
-        let is_inside = target.cluster.is_some();
+    pub fn new(app: &App, instance: &ssh_link::InstanceConnection) -> Result<Self> {
+        let ssh_link::InstanceConnection { target, id } = instance;
+        let link = ssh_link::ensure_link(app)?;
+        let needs_proxy = target.cluster.is_some();
         let remote = target.remote.as_ref().map(ToString::to_string);
-        let of =
+        let cluster =
             remote.or(target.cluster.as_ref().map(ToString::to_string)).unwrap_or_else(|| "host".to_owned());
-        let directory = ssh_link::directory(app).join(of).join(format!(
+        let directory = ssh_link::directory(app).join(cluster).join(format!(
             "{}.{}",
             host_name(&id.project),
             host_name(&id.name)
@@ -62,15 +62,15 @@ impl Host {
         stead_files::private_dir(&directory)
             .context("cannot create the instance's inventory directory")?;
         let instance = instance.write(&directory)?;
-        Ok(Self { name: host_name(&id.name), directory, link, instance, is_inside })
+        Ok(Self { name: host_name(&id.name), directory, link, instance, needs_proxy })
     }
 
     /// Returns variables that run commands through the engine's exec API, so the instance needs no SSH server.
-    pub fn through_engine(&self) -> Variables {
+    pub fn exec_variables(&self) -> Variables {
         variables(json!({
             "ansible_connection": "ssh",
             "ansible_ssh_executable": self.link,
-            "ansible_ssh_common_args": format!("-F {}", word(&self.instance)),
+            "ansible_ssh_common_args": format!("-F {}", shell_quote(&self.instance)),
             "ansible_ssh_transfer_method": "piped",
             "ansible_pipelining": true,
         }))
@@ -78,19 +78,19 @@ impl Host {
 
     /// Waits until root can log in over SSH, and returns the connection variables. Host keys are verified against those
     /// read from the instance through the engine.
-    pub async fn by_ssh(&self, task: &Task<'_>, key: Option<&Path>) -> Result<Variables> {
-        let deadline = Instant::now() + task.patience;
+    pub async fn wait_for_ssh(&self, task: &Task<'_>, key: Option<&Path>) -> Result<Variables> {
+        let deadline = Instant::now() + task.timeout;
         let known_hosts = self.directory.join("known_hosts");
         for path in [&known_hosts, &self.link].into_iter().map(PathBuf::as_path).chain(key) {
             check_ssh_path(path)?;
         }
         loop {
             let keys = task.host_keys().await?;
-            let addresses = task.now().await?.global_addresses();
+            let addresses = task.fetch().await?.global_addresses();
             let lines: String = keys.iter().map(|key| format!("{} {key}\n", self.name)).collect();
             stead_files::write(&known_hosts, lines.as_bytes(), Durability::Volatile)
                 .context("cannot write the instance's SSH host keys")?;
-            let mut why = match (keys.is_empty(), addresses.is_empty()) {
+            let mut reason = match (keys.is_empty(), addresses.is_empty()) {
                 (true, _) => "it has no SSH host keys; is an SSH server installed?".to_owned(),
                 (_, true) => "it has no IP address".to_owned(),
                 _ => String::new(),
@@ -99,23 +99,23 @@ impl Host {
                 let options = self.options(address, &known_hosts, key);
                 match log_in(&options, address).await? {
                     Ok(()) => return Ok(self.variables(address, &options)),
-                    Err(said) => why = said,
+                    Err(output) => reason = output,
                 }
             }
-            if FINAL.iter().any(|end| why.contains(end)) {
+            if FATAL_SSH_ERRORS.iter().any(|end| reason.contains(end)) {
                 return Err(Error::failed_hint(
-                    format!("cannot log in to {} as root: {why}", self.name),
+                    format!("cannot log in to {} as root: {reason}", self.name),
                     "install your public key in the instance with --ssh-key FILE",
                 ));
             }
             if Instant::now() > deadline {
-                let within = task.patience.as_secs();
+                let within = task.timeout.as_secs();
                 return Err(Error::failed(format!(
-                    "cannot reach {} over SSH within {within} s: {why}",
+                    "cannot reach {} over SSH within {within} s: {reason}",
                     self.name
                 )));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -123,26 +123,26 @@ impl Host {
     fn options(&self, address: IpAddr, known_hosts: &Path, key: Option<&Path>) -> Vec<String> {
         let mut options = vec![
             format!("HostKeyAlias={}", self.name),
-            format!("UserKnownHostsFile={}", ssh_word(known_hosts)),
+            format!("UserKnownHostsFile={}", ssh_quote(known_hosts)),
             "GlobalKnownHostsFile=/dev/null".to_owned(),
             "StrictHostKeyChecking=yes".to_owned(),
             // Disable connection sharing, because another instance may get this address soon.
             "ControlPath=none".to_owned(),
         ];
-        if self.is_inside {
-            let [link, instance] = [&self.link, &self.instance].map(|path| word(path).replace('%', "%%"));
+        if self.needs_proxy {
+            let [link, instance] = [&self.link, &self.instance].map(|path| shell_quote(path).replace('%', "%%"));
             let to = SocketAddr::new(address, SSH_PORT);
             options.push(format!("ProxyCommand={link} -F {instance} -W {to} {}", self.name));
         }
         if let Some(key) = key {
-            options.push(format!("IdentityFile={}", ssh_word(key)));
+            options.push(format!("IdentityFile={}", ssh_quote(key)));
             options.push("IdentitiesOnly=yes".to_owned());
         }
         options
     }
 
     fn variables(&self, address: IpAddr, options: &[String]) -> Variables {
-        let options: Vec<String> = options.iter().map(|option| format!("-o {}", quoted(option))).collect();
+        let options: Vec<String> = options.iter().map(|option| format!("-o {}", quote(option))).collect();
         variables(json!({
             "ansible_connection": "ssh",
             "ansible_host": address,
@@ -161,11 +161,11 @@ impl Host {
         arguments: &[String],
     ) -> Result<()> {
         let inventory = self.directory.join("inventory.json");
-        let document = inventory_of(&self.name, groups, variables);
+        let document = single_host_inventory(&self.name, groups, variables);
         stead_files::to_json(&document)
             .and_then(|json| stead_files::write(&inventory, &json, Durability::Volatile))
             .context("cannot write the inventory")?;
-        let mut ansible = Command::new(program()?);
+        let mut ansible = Command::new(find_ansible_playbook()?);
         ansible.arg("-i").arg(&inventory).arg(playbook).args(arguments);
         let ended = ansible.stdout(Stdio::from(std::io::stderr())).status().await;
         match ended.context(format!("cannot run {PLAYBOOK}"))?.code() {
@@ -177,10 +177,10 @@ impl Host {
 }
 
 /// Finds `ansible-playbook`.
-pub fn program() -> Result<PathBuf> {
-    command::find_own(PLAYBOOK).ok_or_else(|| {
-        let why = format!("{PLAYBOOK} is not installed");
-        Error::failed_hint(why, "install ansible-core from Debian or PyPI")
+pub fn find_ansible_playbook() -> Result<PathBuf> {
+    command::find_preferring_user_path(PLAYBOOK).ok_or_else(|| {
+        let reason = format!("{PLAYBOOK} is not installed");
+        Error::failed_hint(reason, "install ansible-core from Debian or PyPI")
     })
 }
 
@@ -190,11 +190,11 @@ async fn log_in(options: &[String], address: IpAddr) -> Result<std::result::Resu
     for option in options {
         ssh.arg("-o").arg(option);
     }
-    ssh.args(["-o", "BatchMode=yes", "-o"]).arg(format!("ConnectTimeout={CONNECT_S}"));
+    ssh.args(["-o", "BatchMode=yes", "-o"]).arg(format!("ConnectTimeout={CONNECT_TIMEOUT_S}"));
     ssh.args(["-l", "root"]).arg(address.to_string()).arg("true").stdin(Stdio::null()).kill_on_drop(true);
-    let said = ssh.output().await.context("cannot run ssh")?;
-    let text = String::from_utf8_lossy(&said.stderr);
-    Ok(if said.status.success() {
+    let output = ssh.output().await.context("cannot run ssh")?;
+    let text = String::from_utf8_lossy(&output.stderr);
+    Ok(if output.status.success() {
         Ok(())
     } else {
         Err(text.trim().lines().last().unwrap_or_default().to_owned())
@@ -212,14 +212,14 @@ pub fn check_ssh_path(path: &Path) -> Result<()> {
 }
 
 /// Quotes a path for ssh_config(5), where `%` and `"` are special.
-pub fn ssh_word(path: &Path) -> String {
+pub fn ssh_quote(path: &Path) -> String {
     let text = path.display().to_string().replace('%', "%%").replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{text}\"")
 }
 
 /// Quotes a path for a POSIX shell.
-fn word(path: &Path) -> String {
-    quoted(&path.display().to_string())
+fn shell_quote(path: &Path) -> String {
+    quote(&path.display().to_string())
 }
 
 fn variables(value: Value) -> Variables {
@@ -230,7 +230,7 @@ fn variables(value: Value) -> Variables {
 }
 
 /// Builds an inventory with one host that belongs to all `groups`.
-fn inventory_of(name: &str, groups: &[String], variables: &Variables) -> Value {
+fn single_host_inventory(name: &str, groups: &[String], variables: &Variables) -> Value {
     let host: Map<String, Value> = [(name.to_owned(), json!({}))].into_iter().collect();
     let groups: Map<String, Value> = groups.iter().map(|g| (group(g), json!({ "hosts": host }))).collect();
     let hosts: Map<String, Value> = [(name.to_owned(), json!(variables))].into_iter().collect();
@@ -242,10 +242,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_is_an_inventory() {
+    fn inventory_contains_the_instance_in_its_groups() {
         let variables = variables(json!({ "ansible_user": "root" }));
         assert_eq!(
-            inventory_of("web1", &["front-end".to_owned()], &variables),
+            single_host_inventory("web1", &["front-end".to_owned()], &variables),
             json!({ "all": {
                 "hosts": { "web1": { "ansible_user": "root" } },
                 "children": { "front_end": { "hosts": { "web1": {} } } },

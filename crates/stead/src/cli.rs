@@ -42,8 +42,8 @@ impl Exit {
     /// The command ran, but a check failed or some work was left undone.
     pub const FAILURE: Self = Self(1);
 
-    pub fn success_if(it_holds: bool) -> Self {
-        if it_holds { Self::SUCCESS } else { Self::FAILURE }
+    pub fn success_if(condition: bool) -> Self {
+        if condition { Self::SUCCESS } else { Self::FAILURE }
     }
 }
 
@@ -109,7 +109,7 @@ verb_list! {
 impl Verb {
     /// Returns whether the command may access cluster nodes. A rootless user then joins a session, whose user namespace
     /// allows creating networks.
-    fn in_session(&self) -> bool {
+    fn needs_session(&self) -> bool {
         if let Self::Image(image) = self {
             return image.is_for_cluster();
         }
@@ -159,13 +159,13 @@ pub struct App {
 
 impl App {
     /// Runs a future to completion on a single-threaded runtime. Commands are I/O-bound, so one thread is enough.
-    pub fn wait<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+    pub fn block_on<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         runtime()?.block_on(future)
     }
 
     /// Like [`App::block_on`], but does not wait for leftover blocking tasks, such as a read of stdin that may never
     /// return.
-    pub fn wait_and_leave<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
+    pub fn block_on_detached<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         let runtime = runtime()?;
         let result = runtime.block_on(future);
         runtime.shutdown_background();
@@ -181,9 +181,9 @@ pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
         return Ok(());
     }
     session::join(&context.exe, &own.join("session")).map_err(|e| {
-        let why = format!("cannot create networks as a non-root user: {e}");
+        let message = format!("cannot create networks as a non-root user: {e}");
         Error::failed_hint(
-            why,
+            message,
             "run as root, or enable user namespaces (`sysctl user.max_user_namespaces`)",
         )
     })
@@ -191,11 +191,11 @@ pub fn join_session(context: &Context, own: &Path, is_new: bool) -> Result<()> {
 
 /// Returns the host paths, with this user's state under `own`.
 pub fn host(state_dir: PathBuf, own: &Path, context: &Context) -> Host {
-    Host { state_dir, exe: context.exe.clone(), own: own.to_owned() }
+    Host { state_dir, exe: context.exe.clone(), user_dir: own.to_owned() }
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime> {
-    use error::Doing;
+    use error::ResultExt;
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("cannot start the runtime")
 }
 
@@ -231,7 +231,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
-    if cli.verb.in_session()
+    if cli.verb.needs_session()
         && let Err(e) = join_session(&context, &own, matches!(cli.verb, Verb::Up(_)))
     {
         return error::report(&e, &output, json);
@@ -247,7 +247,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
 /// Returns whether the selected command was given `--json`.
 fn wants_json(matches: &clap::ArgMatches) -> bool {
     match matches.subcommand() {
-        Some((_, verb)) => wants_json(verb),
+        Some((_, subcommand)) => wants_json(subcommand),
         None => matches.try_get_one::<bool>("json").ok().flatten().is_some_and(|json| *json),
     }
 }
@@ -262,18 +262,18 @@ fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, outp
     let text = match error.kind() {
         // This text is the help page and quotes no user input.
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
-        _ => in_our_words(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
+        _ => reword_number_errors(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
     };
     // Arguments after `--` belong to another program.
     if arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json") {
         return error::report_usage(&text, output);
     }
-    output.note(text.trim_end());
+    output.print_err(text.trim_end());
     2
 }
 
 /// Replaces Rust's number parsing errors with wording that makes sense to users.
-fn in_our_words(text: &str) -> String {
+fn reword_number_errors(text: &str) -> String {
     [
         ("invalid digit found in string", "not a whole number"),
         ("cannot parse integer from empty string", "empty, not a whole number"),
@@ -283,7 +283,7 @@ fn in_our_words(text: &str) -> String {
         ("cannot parse float from empty string", "empty, not a number"),
     ]
     .iter()
-    .fold(text.to_owned(), |text, (theirs, ours)| text.replace(theirs, ours))
+    .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }
 
 #[cfg(test)]
@@ -296,18 +296,18 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_refused_in_our_words() {
+    fn number_errors_are_reworded() {
         let refused = |count: &str| {
             let error = Cli::command().try_get_matches_from(["stead", "scale", "demo", count]).unwrap_err();
-            in_our_words(&error.render().to_string()).lines().next().unwrap_or_default().to_owned()
+            reword_number_errors(&error.render().to_string()).lines().next().unwrap_or_default().to_owned()
         };
-        for (count, why) in [
+        for (count, message) in [
             ("many", "not a whole number"),
             ("", "empty, not a whole number"),
             ("1.5", "not a whole number"),
             ("99999999999999999999", "too large"),
         ] {
-            assert_eq!(refused(count), format!("error: invalid value '{count}' for '<COUNT>': {why}"));
+            assert_eq!(refused(count), format!("error: invalid value '{count}' for '<COUNT>': {message}"));
         }
     }
 }

@@ -48,7 +48,7 @@ pub struct Terminals {
 
 impl Context {
     /// Reads the environment of this process. Fails if the executable's path is unavailable.
-    pub fn of_this_process() -> io::Result<Self> {
+    pub fn from_process() -> io::Result<Self> {
         let text = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         Ok(Self {
@@ -100,6 +100,6 @@ fn credentials(runtime: Option<PathBuf>, docker: Option<PathBuf>, home: Option<P
         None => format!("/run/containers/{}", rustix::process::geteuid().as_raw()).into(),
     };
     let docker = docker.or_else(|| home.map(|home| home.join(".docker")));
-    let docker = docker.map(|folder| folder.join("config.json"));
+    let docker = docker.map(|dir| dir.join("config.json"));
     [podman.join("auth.json")].into_iter().chain(docker).collect()
 }

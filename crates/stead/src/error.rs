@@ -13,7 +13,7 @@ pub const MAX_INPUT_MESSAGE_BYTES: usize = 2000;
 const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
 /// The default hint for internal errors.
-const DEFECT: &str = "this is a bug in Stead; please report it with the command and this message";
+const BUG_HINT: &str = "this is a bug in Stead; please report it with the command and this message";
 
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -22,30 +22,30 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub enum Error {
     Failed {
         /// Context messages, outermost first.
-        doing: Vec<String>,
+        context: Vec<String>,
         /// Overrides the source's classification, for example when the file was named by the user.
         kind: Option<FailureKind>,
         source: Box<dyn Failure + Send + Sync>,
     },
     /// Stdout was closed by its reader. The command exits silently.
-    ReaderGone,
+    BrokenPipe,
 }
 
 impl<E: Failure + Send + Sync + 'static> From<E> for Error {
     fn from(source: E) -> Self {
-        Self::Failed { doing: Vec::new(), kind: None, source: Box::new(source) }
+        Self::Failed { context: Vec::new(), kind: None, source: Box::new(source) }
     }
 }
 
 /// An error that consists only of a message, for failures that have no type in a lower crate.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
-struct Words {
+struct Message {
     kind: FailureKind,
     text: String,
     hint: Option<String>,
 }
-impl Failure for Words {
+impl Failure for Message {
     fn failure_kind(&self) -> FailureKind {
         self.kind
     }
@@ -55,24 +55,24 @@ impl Failure for Words {
 }
 
 impl Error {
-    fn words(kind: FailureKind, text: impl Into<String>, hint: Option<String>) -> Self {
-        Words { kind, text: text.into(), hint }.into()
+    fn from_text(kind: FailureKind, text: impl Into<String>, hint: Option<String>) -> Self {
+        Message { kind, text: text.into(), hint }.into()
     }
     /// Creates an error for invalid input (exit code 2).
     pub fn bad_input(text: impl Into<String>) -> Self {
-        Self::words(FailureKind::BadInput, text, None)
+        Self::from_text(FailureKind::BadInput, text, None)
     }
     /// Like [`Error::bad_input`], with a hint.
     pub fn bad_input_hint(text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::words(FailureKind::BadInput, text, Some(hint.into()))
+        Self::from_text(FailureKind::BadInput, text, Some(hint.into()))
     }
     /// Creates an error for a runtime failure (exit code 1).
     pub fn failed(text: impl Into<String>) -> Self {
-        Self::words(FailureKind::Failed, text, None)
+        Self::from_text(FailureKind::Failed, text, None)
     }
     /// Returns the message, including its causes.
     pub fn message(&self) -> String {
-        Report::of(self).map(|report| report.message).unwrap_or_default()
+        Report::from_error(self).map(|report| report.message).unwrap_or_default()
     }
     /// Downcasts the underlying error.
     pub fn source_as<E: std::error::Error + 'static>(&self) -> Option<&E> {
@@ -84,50 +84,50 @@ impl Error {
             Self::Failed { kind, source, .. } => {
                 kind.unwrap_or_else(|| source.failure_kind()) == FailureKind::BadInput
             }
-            Self::ReaderGone => false,
+            Self::BrokenPipe => false,
         }
     }
     /// Removes the hint, for cases where it no longer applies.
     pub fn without_hint(self) -> Self {
         match self {
             Self::Failed { source, .. } => {
-                Self::words(source.failure_kind(), stead_os::chain(&*source), None)
+                Self::from_text(source.failure_kind(), stead_os::chain(&*source), None)
             }
-            Self::ReaderGone => self,
+            Self::BrokenPipe => self,
         }
     }
     /// Like [`Error::failed`], with a hint.
     pub fn failed_hint(text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self::words(FailureKind::Failed, text, Some(hint.into()))
+        Self::from_text(FailureKind::Failed, text, Some(hint.into()))
     }
     /// Creates an error for an interruption by the user (exit code 130).
     pub fn interrupted(text: impl Into<String>) -> Self {
-        Self::words(FailureKind::Interrupted, text, None)
+        Self::from_text(FailureKind::Interrupted, text, None)
     }
 }
 
 /// Adds context to errors.
-pub trait Doing<T> {
+pub trait ResultExt<T> {
     /// Prefixes the error with a lower-case phrase, such as "cannot read the image".
     fn context(self, doing: impl Display) -> Result<T>;
     /// Like [`ResultExt::context`], but also classifies the error as bad input. Use it for files and ports that the
     /// user named.
-    fn named_by_user(self, doing: impl Display) -> Result<T>;
+    fn input_context(self, doing: impl Display) -> Result<T>;
 }
-impl<T, E: Into<Error>> Doing<T> for std::result::Result<T, E> {
+impl<T, E: Into<Error>> ResultExt<T> for std::result::Result<T, E> {
     fn context(self, what: impl Display) -> Result<T> {
         self.map_err(|e| match e.into() {
-            Error::Failed { mut doing, kind, source } => {
+            Error::Failed { context: mut doing, kind, source } => {
                 doing.insert(0, what.to_string());
-                Error::Failed { doing, kind, source }
+                Error::Failed { context: doing, kind, source }
             }
             gone => gone,
         })
     }
-    fn named_by_user(self, what: impl Display) -> Result<T> {
+    fn input_context(self, what: impl Display) -> Result<T> {
         self.context(what).map_err(|e| match e {
-            Error::Failed { doing, source, .. } => {
-                Error::Failed { doing, kind: Some(FailureKind::BadInput), source }
+            Error::Failed { context: doing, source, .. } => {
+                Error::Failed { context: doing, kind: Some(FailureKind::BadInput), source }
             }
             gone => gone,
         })
@@ -145,10 +145,10 @@ struct Report {
 }
 
 impl Report {
-    fn of(error: &Error) -> Option<Self> {
-        let Error::Failed { doing, kind, source } = error else { return None };
+    fn from_error(error: &Error) -> Option<Self> {
+        let Error::Failed { context: doing, kind, source } = error else { return None };
         let kind = kind.unwrap_or_else(|| source.failure_kind());
-        let hint = source.hint().or_else(|| (kind == FailureKind::Internal).then(|| DEFECT.to_owned()));
+        let hint = source.hint().or_else(|| (kind == FailureKind::Internal).then(|| BUG_HINT.to_owned()));
         let chain = stead_os::chain(&**source);
         let parts: Vec<&str> = doing.iter().map(String::as_str).chain([chain.trim_end()]).collect();
         let limit = if kind == FailureKind::BadInput { MAX_INPUT_MESSAGE_BYTES } else { MAX_MESSAGE_BYTES };
@@ -159,11 +159,11 @@ impl Report {
 
     fn print(&self, output: &Output, json: bool) -> u8 {
         if json {
-            output.note(serde_json::json!({ "error": self }));
+            output.print_err(serde_json::json!({ "error": self }));
         } else {
-            output.note(format_args!("error: {}", indented(&self.message)));
+            output.print_err(format_args!("error: {}", indented(&self.message)));
             if let Some(hint) = &self.hint {
-                output.note(format_args!("hint: {}", indented(hint)));
+                output.print_err(format_args!("hint: {}", indented(hint)));
             }
         }
         self.exit_code
@@ -181,7 +181,7 @@ fn indented(text: &str) -> String {
 
 /// Prints an error with its causes and hint, and returns the exit code.
 pub fn report(error: &Error, output: &Output, json: bool) -> u8 {
-    Report::of(error).map_or(0, |report| report.print(output, json))
+    Report::from_error(error).map_or(0, |report| report.print(output, json))
 }
 
 /// Prints an argument parsing error as JSON.
@@ -199,8 +199,8 @@ mod tests {
     use stead_agent::ClientError;
     use stead_cluster::ClusterError;
     use stead_fleet::{
-        channel::ChannelError, contract::ContractError, facts::FactsError, journal::JournalError,
-        newcomers::NewcomersError, plan::PlanError, rebalance::RebalanceError, remote::RemoteError,
+        channel::ChannelError, contract::SysctlError, facts::FactsError, journal::JournalError,
+        newcomers::NewInstanceError, plan::PlanError, rebalance::RebalanceError, remote::RemoteError,
         scriptlet::ScriptletError,
     };
     use stead_image::ImageError;
@@ -235,7 +235,7 @@ mod tests {
     fn engine(code: u16) -> Box<EngineError> {
         Box::new(EngineError::Api { request: "GET /1.0/x".into(), code, message: "no".into() })
     }
-    fn broken_off() -> tokio::task::JoinError {
+    fn cancelled_task() -> tokio::task::JoinError {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let task = tokio::spawn(std::future::pending::<()>());
@@ -255,7 +255,7 @@ mod tests {
             // Bad input.
             "No".parse::<ClusterName>().unwrap_err().into(),
             stead_model::ClusterSpec::from_yaml("c.yaml", "name: demo\nnods: 1\n").unwrap_err().into(),
-            Err::<(), _>(no_entry()).named_by_user("cannot read c.yaml").unwrap_err(),
+            Err::<(), _>(no_entry()).input_context("cannot read c.yaml").unwrap_err(),
             ClusterError::NoCluster(cluster()).into(),
             ClusterError::NoNode { cluster: cluster(), node: "x".into(), have: vec!["node1".into()] }.into(),
             ClusterError::NameTaken { cluster: cluster(), state_dir: "/srv".into() }.into(),
@@ -269,8 +269,8 @@ mod tests {
             RemoteError::Token(not_token).into(),
             RemoteError::NoAddress.into(),
             FactsError::NotClustered("/run/incus".into()).into(),
-            NewcomersError::NoProfile { project: "default".into(), profile: "big".into() }.into(),
-            ContractError::Unreachable(vec!["node1".into(), "node2".into()]).into(),
+            NewInstanceError::NoProfile { project: "default".into(), profile: "big".into() }.into(),
+            SysctlError::Unreachable(vec!["node1".into(), "node2".into()]).into(),
             ChannelError::Unknown("alpine/stable".parse().unwrap()).into(),
             ChannelError::Cached("0".repeat(64)).into(),
             Error::bad_input("one of the two paths must be on a node"),
@@ -282,7 +282,7 @@ mod tests {
             ClusterError::Node {
                 cluster: Some(cluster()),
                 node: node(),
-                why: "no answer".into(),
+                reason: "no answer".into(),
                 tail: "last line".into(),
             }
             .into(),
@@ -303,12 +303,12 @@ mod tests {
             ImageError::GoProxy { detail: "connection refused".into() }.into(),
             FactsError::Untrusted("10.0.0.1:8443".into()).into(),
             JournalError::Busy("/var/lib/stead/fleet/f00.journal".into()).into(),
-            ScriptletError::Foreign.into(),
+            ScriptletError::Unmanaged.into(),
             RebalanceError::Unfinished(vec!["c1".into()]).into(),
             stopped(),
             Err::<(), _>(stopped()).context("cannot reboot").unwrap_err(),
             // Internal.
-            ClusterError::Task { task: "bring a node up", source: broken_off() }.into(),
+            ClusterError::Task { task: "bring a node up", source: cancelled_task() }.into(),
             PlanError::Refused(vec!["c1 is moved twice".into()]).into(),
             // Interrupted.
             Error::interrupted("interrupted"),

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::App,
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     member_shell::ShellArgument,
     verbs::fleet::{PolicyFile, Target, directory, event_text},
 };
@@ -10,9 +10,9 @@ use clap::Args;
 use jiff::{Timestamp, Zoned};
 use std::{path::PathBuf, time::Duration};
 use stead_fleet::{
-    aim::Aim,
+    aim::Goal,
     lock::{Claim, Lock},
-    rebalance::{Event, Limits, Outside, Request},
+    rebalance::{Event, Limits, OutsideWindow, Request},
     shell::Shell,
 };
 use stead_incus::Client;
@@ -24,7 +24,7 @@ use tokio::{
 
 /// The cluster to work on and the options for moving its instances.
 #[derive(Debug, Args)]
-pub struct Moving {
+pub struct MoveArgs {
     #[command(flatten)]
     pub target: Target,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub struct Moving {
 }
 
 /// A connection to a cluster, with everything needed to move its instances.
-pub struct Work {
+pub struct Session {
     pub client: Client,
     pub shell: Box<dyn Shell>,
     policy: Policy,
@@ -52,31 +52,31 @@ pub struct Work {
     take_over: bool,
 }
 
-impl Moving {
-    pub async fn work(&self, app: &App) -> Result<Work> {
+impl MoveArgs {
+    pub async fn connect(&self, app: &App) -> Result<Session> {
         let policy = self.policy.read(app)?;
         let client = self.target.client(app).await?;
         // Fail early if the cluster has no quorum, because later requests would hang.
-        self.target.answer(app, client.members()).await?;
+        self.target.with_quorum(app, client.members()).await?;
         let limits = Limits {
-            at_once: self.at_once,
+            parallel: self.at_once,
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
             ..Limits::default()
         };
-        let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
-        Ok(Work { client, shell, policy, limits, journals: directory(app), take_over: self.take_over })
+        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+        Ok(Session { client, shell, policy, limits, journals: directory(app), take_over: self.take_over })
     }
 }
 
-impl Work {
+impl Session {
     /// Returns a rebalance request. Evacuations and upgrades replace its goal.
     pub fn request(&self) -> Request<'_> {
         Request {
             client: &self.client,
             policy: &self.policy,
-            aim: &Aim::Balance,
+            goal: &Goal::Balance,
             windows: &[],
-            outside: Outside::Wait,
+            outside_window: OutsideWindow::Wait,
             limits: &self.limits,
             journals: &self.journals,
             shell: self.shell.as_ref(),
@@ -84,38 +84,38 @@ impl Work {
     }
 
     /// Runs `action` under the cluster lock. See [`with_lock`].
-    pub async fn alone<T>(
+    pub async fn with_lock<T>(
         &self,
         app: &App,
-        doing: &str,
-        what: impl AsyncFnOnce(watch::Receiver<bool>) -> Result<T>,
+        operation: &str,
+        action: impl AsyncFnOnce(watch::Receiver<bool>) -> Result<T>,
     ) -> Result<T> {
-        alone(app, &self.client, doing, self.take_over, what).await
+        with_lock(app, &self.client, operation, self.take_over, action).await
     }
 }
 
 /// Runs `action` under the cluster lock. The first Ctrl-C asks it to stop, and the second aborts it for the next run to
 /// resume.
-pub async fn alone<T>(
+pub async fn with_lock<T>(
     app: &App,
     client: &Client,
-    doing: &str,
+    operation: &str,
     take_over: bool,
-    what: impl AsyncFnOnce(watch::Receiver<bool>) -> Result<T>,
+    action: impl AsyncFnOnce(watch::Receiver<bool>) -> Result<T>,
 ) -> Result<T> {
     let by = operator(app);
-    let claim = Claim { directory: &directory(app), by: &by, doing, now: Timestamp::now(), take_over };
-    let lock = Lock::take(client, claim).await?;
+    let claim = Claim { directory: &directory(app), by: &by, operation, now: Timestamp::now(), take_over };
+    let lock = Lock::acquire(client, claim).await?;
     let (stop, stopping) = watch::channel(false);
     let listen = |kind| signal(kind).context("cannot install the Ctrl-C handler");
     let interrupts = [listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?];
     let done = tokio::select! {
-        done = what(stopping) => done,
+        done = action(stopping) => done,
         () = second_ctrl_c(app, interrupts, stop) => {
             return Err(Error::interrupted("interrupted; rerun the command to finish the work in progress"));
         }
     };
-    match lock.give_back(client).await {
+    match lock.release(client).await {
         Err(e) if done.is_ok() => Err(e.into()),
         _ => done,
     }
@@ -128,8 +128,8 @@ pub fn operator(app: &App) -> String {
 }
 
 /// Returns an event sink that prints progress.
-pub fn tell(app: &App) -> impl Fn(Event) {
-    |event| app.output.note(event_text(event))
+pub fn print_events(app: &App) -> impl Fn(Event) {
+    |event| app.output.print_err(event_text(event))
 }
 
 /// Returns the current time in this host's time zone.
@@ -146,7 +146,7 @@ async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], s
         }
     };
     either().await;
-    app.output.note("stopping after the work in progress; press Ctrl-C again to abort and leave it to the next run");
+    app.output.print_err("stopping after the work in progress; press Ctrl-C again to abort and leave it to the next run");
     stop.send_replace(true);
     either().await;
 }

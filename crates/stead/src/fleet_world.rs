@@ -21,7 +21,7 @@ use stead_os::chain;
 use stead_placement::snapshot::MemberName;
 
 /// Seconds that a node's services get to stop before a reboot.
-const STOP_S: u32 = 60;
+const STOP_TIMEOUT_S: u32 = 60;
 
 /// Checks that an image exists and contains the cluster's engine. Returns the engine version in the image, if known.
 pub fn check_image(app: &App, target: &Target, image: &ImageName) -> Result<Option<String>> {
@@ -69,12 +69,12 @@ impl Hosts<'_> {
         }
     }
 
-    async fn print(&self, member: &str, argv: &[&str]) -> std::result::Result<String, String> {
+    async fn stdout_of(&self, member: &str, argv: &[&str]) -> std::result::Result<String, String> {
         let argv: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
-        let ran = self.shell.run(member, &argv).await?;
-        match ran.code {
-            0 => Ok(ran.stdout),
-            code => Err(format!("{} exited with status {code}: {}", argv.join(" "), ran.stderr.trim())),
+        let output = self.shell.run(member, &argv).await?;
+        match output.code {
+            0 => Ok(output.stdout),
+            code => Err(format!("{} exited with status {code}: {}", argv.join(" "), output.stderr.trim())),
         }
     }
 }
@@ -91,7 +91,7 @@ impl World for Hosts<'_> {
     fn boot_id<'a>(&'a self, member: &'a str) -> Answer<'a, String> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
-                return self.print(member, &["cat", "/proc/sys/kernel/random/boot_id"]).await;
+                return self.stdout_of(member, &["cat", "/proc/sys/kernel/random/boot_id"]).await;
             };
             let agent = remote::connect(&self.app.host, cluster, member).map_err(|e| chain(&e))?;
             Ok(agent.status().await.map_err(|e| chain(&e))?.boot_id)
@@ -101,28 +101,28 @@ impl World for Hosts<'_> {
     fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
-                return self.print(member, &["reboot"]).await.map(drop);
+                return self.stdout_of(member, &["reboot"]).await.map(drop);
             };
             let agent = remote::connect(&self.app.host, cluster, member).map_err(|e| chain(&e))?;
-            agent.reboot(&StopRequest { deadline_s: STOP_S }).await.map(drop).map_err(|e| chain(&e))
+            agent.reboot(&StopRequest { deadline_s: STOP_TIMEOUT_S }).await.map(drop).map_err(|e| chain(&e))
         })
     }
 
-    fn renew<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()> {
+    fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
                 return Err("only Stead nodes can boot a Stead image".to_owned());
             };
             let renewed = async {
                 let node = remote::require_node(&self.app.host, cluster, member)?;
-                up::renew(&self.app.host, cluster, &node, image.parse()?, &Events::none()).await?;
+                up::reimage_node(&self.app.host, cluster, &node, image.parse()?, &Events::none()).await?;
                 Ok::<_, Error>(())
             };
             renewed.await.map_err(|e| e.message())
         })
     }
 
-    fn renew_together<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
+    fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
         Box::pin(async move {
             let Some(cluster) = &self.target.cluster else {
                 return Err("only Stead nodes can boot a Stead image".to_owned());
@@ -130,7 +130,7 @@ impl World for Hosts<'_> {
             let renewed = async {
                 let nodes = members.iter().map(|m| remote::require_node(&self.app.host, cluster, &m.0));
                 let nodes = nodes.collect::<std::result::Result<Vec<_>, _>>()?;
-                up::renew_together(&self.app.host, cluster, &nodes, image.parse()?, &Events::none()).await?;
+                up::reimage_together(&self.app.host, cluster, &nodes, image.parse()?, &Events::none()).await?;
                 Ok::<_, Error>(())
             };
             renewed.await.map_err(|e| e.message())

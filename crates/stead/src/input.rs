@@ -5,7 +5,7 @@
 
 use crate::{
     cli::App,
-    error::{Doing, Result},
+    error::{ResultExt, Result},
 };
 use serde::de::DeserializeOwned;
 use std::path::Path;
@@ -21,12 +21,12 @@ pub fn read_bytes(app: &App, path: &Path, limit: u64) -> Result<Vec<u8>> {
         true => input::read_from(std::io::stdin().lock(), limit),
         false => input::read(&app.context.absolute(path), limit),
     };
-    read.named_by_user(cannot_read(path))
+    read.input_context(cannot_read(path))
 }
 
 /// Reads a text file of at most `limit` bytes. Returns its display name and its content.
 pub fn read_text_within(app: &App, path: &Path, limit: u64) -> Result<(String, String)> {
-    let text = input::decode(read_bytes(app, path, limit)?).named_by_user(cannot_read(path))?;
+    let text = input::decode(read_bytes(app, path, limit)?).input_context(cannot_read(path))?;
     Ok((path.display().to_string(), text))
 }
 
@@ -38,7 +38,7 @@ pub fn read_text(app: &App, path: &Path) -> Result<(String, String)> {
 /// Reads a JSON spec that another `stead` process wrote.
 pub fn read_spec<T: DeserializeOwned>(app: &App, path: &Path) -> Result<T> {
     let (name, text) = read_text_within(app, path, MAX_LARGE_BYTES)?;
-    serde_json::from_str(&text).named_by_user(format!("cannot parse {name}"))
+    serde_json::from_str(&text).input_context(format!("cannot parse {name}"))
 }
 
 /// Parses a cluster file, expands `~` in its paths, and warns about keys that have no effect.
@@ -48,7 +48,7 @@ pub fn cluster_file(app: &App, name: &str, text: &str) -> Result<ClusterSpec> {
     if let Some(home) = app.context.tilde(file.parent().unwrap_or(&file)) {
         home.cluster(&mut spec);
     }
-    spec.unused_keys().iter().for_each(|key| app.output.note(format_args!("warning: {name}: {key}")));
+    spec.unused_keys().iter().for_each(|key| app.output.print_err(format_args!("warning: {name}: {key}")));
     Ok(spec)
 }
 

@@ -40,9 +40,9 @@ pub fn main() -> ExitCode {
     unsafe {
         stead_os::origin::extend_path();
     }
-    let output = Output::of_this_process();
+    let output = Output::from_process();
     let arguments = std::env::args_os();
-    ExitCode::from(match Context::of_this_process() {
+    ExitCode::from(match Context::from_process() {
         Ok(context) => run(arguments, context, output),
         Err(error) => report(&error.into(), &output, false),
     })
@@ -61,7 +61,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     if let Some(script) = verbs::one::called_as(&called) {
         return verbs::one::run_as(script, called, &arguments[1..], context, output);
     }
-    if ssh_link::called(&called) {
+    if ssh_link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
     cli::run(&arguments, context, output)

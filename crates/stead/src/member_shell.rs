@@ -9,13 +9,13 @@ use clap::Args;
 use std::{collections::BTreeSet, fs::File, io::Write as _, path::Path, time::Duration};
 use stead_agent::Event;
 use stead_cluster::{Host, remote};
-use stead_fleet::shell::{Commands, MEMBER, Ran, Shell};
+use stead_fleet::shell::{TemplateShell, MEMBER, CommandOutput, Shell};
 use stead_incus::{Client, Endpoint};
 use stead_model::{ClusterName, EngineFacts, agent::ExecRequest};
 use stead_os::chain;
 
 /// Timeout for a command on a member. `du` can take minutes for a large instance on slow disks.
-const PATIENCE: Duration = Duration::from_secs(600);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Shell access to the members.
 #[derive(Debug, Args)]
@@ -28,67 +28,67 @@ pub struct ShellArgument {
 
 impl ShellArgument {
     /// Returns the best available shell for the cluster.
-    pub async fn of(
+    pub async fn resolve(
         &self,
         app: &App,
         cluster: Option<&ClusterName>,
         client: &Client,
     ) -> Result<Box<dyn Shell>> {
-        if let Some(given) = self.given(app, cluster)? {
+        if let Some(given) = self.explicit(app, cluster)? {
             return Ok(given);
         }
         let mut here = BTreeSet::new();
         // Only the standard socket means that this host is the member. Another socket may belong to a container or a
         // node.
-        let is_ours =
+        let is_standard =
             |socket: &Path| EngineFacts::all().any(|f| f.sockets.iter().any(|s| Path::new(s) == socket));
         if app.context.is_root
             && let Endpoint::Unix(socket) = client.endpoint()
-            && is_ours(socket)
+            && is_standard(socket)
         {
             here.insert(client.server_info().await?.environment.server_name.clone());
         }
-        Ok(Box::new(Commands { template: Vec::new(), here }))
+        Ok(Box::new(TemplateShell { template: Vec::new(), local_members: here }))
     }
 
     /// Like [`Self::resolve`], for an engine that does not respond. Assumes that a local member is named `host`.
-    pub fn of_silent(&self, app: &App, cluster: Option<&ClusterName>, host: &str) -> Result<Box<dyn Shell>> {
-        if let Some(given) = self.given(app, cluster)? {
+    pub fn resolve_offline(&self, app: &App, cluster: Option<&ClusterName>, host: &str) -> Result<Box<dyn Shell>> {
+        if let Some(given) = self.explicit(app, cluster)? {
             return Ok(given);
         }
         let here = app.context.is_root.then(|| host.to_owned()).into_iter().collect();
-        Ok(Box::new(Commands { template: Vec::new(), here }))
+        Ok(Box::new(TemplateShell { template: Vec::new(), local_members: here }))
     }
 
     /// Returns the shell selected by `--shell` or `--cluster`, if any.
-    fn given(&self, app: &App, cluster: Option<&ClusterName>) -> Result<Option<Box<dyn Shell>>> {
+    fn explicit(&self, app: &App, cluster: Option<&ClusterName>) -> Result<Option<Box<dyn Shell>>> {
         if let Some(command) = &self.shell {
             let template: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
             if !template.iter().any(|word| word.contains(MEMBER)) {
                 return Err(Error::bad_input(format!("--shell {command:?} must contain the placeholder {MEMBER}")));
             }
-            return Ok(Some(Box::new(Commands { template, here: BTreeSet::new() })));
+            return Ok(Some(Box::new(TemplateShell { template, local_members: BTreeSet::new() })));
         }
         Ok(cluster.map(|cluster| {
-            Box::new(Agents { host: app.host.clone(), cluster: cluster.clone() }) as Box<dyn Shell>
+            Box::new(AgentShell { host: app.host.clone(), cluster: cluster.clone() }) as Box<dyn Shell>
         }))
     }
 }
 
 /// Runs commands through the agents of a cluster's nodes.
-struct Agents {
+struct AgentShell {
     host: Host,
     cluster: ClusterName,
 }
 
-impl Agents {
+impl AgentShell {
     /// Runs a command on a node. Its stdout goes to `to` if given, and is captured otherwise.
-    async fn ran(
+    async fn exec(
         &self,
         node: &str,
         argv: &[String],
         mut to: Option<File>,
-    ) -> std::result::Result<Ran, String> {
+    ) -> std::result::Result<CommandOutput, String> {
         let agent = remote::connect(&self.host, &self.cluster, node).map_err(|e| chain(&e))?;
         let request =
             ExecRequest { command: argv.to_vec(), environment: Default::default(), cwd: None, tty: None };
@@ -111,11 +111,11 @@ impl Agents {
         }
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let code = code.ok_or("the connection closed before the command finished")?;
-        Ok(Ran { code, stdout: text(&stdout), stderr: text(&stderr) })
+        Ok(CommandOutput { code, stdout: text(&stdout), stderr: text(&stderr) })
     }
 }
 
-impl Shell for Agents {
+impl Shell for AgentShell {
     fn reaches(&self, member: &str) -> bool {
         remote::require_node(&self.host, &self.cluster, member).is_ok()
     }
@@ -123,24 +123,24 @@ impl Shell for Agents {
         &'a self,
         member: &'a str,
         argv: &'a [String],
-    ) -> std::pin::Pin<Box<dyn Future<Output = std::result::Result<Ran, String>> + Send + 'a>> {
-        Box::pin(in_time(self.ran(member, argv, None)))
+    ) -> std::pin::Pin<Box<dyn Future<Output = std::result::Result<CommandOutput, String>> + Send + 'a>> {
+        Box::pin(with_timeout(self.exec(member, argv, None)))
     }
-    fn save<'a>(
+    fn run_to_file<'a>(
         &'a self,
         member: &'a str,
         argv: &'a [String],
         to: File,
-    ) -> std::pin::Pin<Box<dyn Future<Output = std::result::Result<Ran, String>> + Send + 'a>> {
-        Box::pin(in_time(self.ran(member, argv, Some(to))))
+    ) -> std::pin::Pin<Box<dyn Future<Output = std::result::Result<CommandOutput, String>> + Send + 'a>> {
+        Box::pin(with_timeout(self.exec(member, argv, Some(to))))
     }
 }
 
-async fn in_time(
-    ran: impl Future<Output = std::result::Result<Ran, String>>,
-) -> std::result::Result<Ran, String> {
-    match tokio::time::timeout(PATIENCE, ran).await {
+async fn with_timeout(
+    ran: impl Future<Output = std::result::Result<CommandOutput, String>>,
+) -> std::result::Result<CommandOutput, String> {
+    match tokio::time::timeout(COMMAND_TIMEOUT, ran).await {
         Ok(ran) => ran,
-        Err(_) => Err(format!("the command timed out after {} s", PATIENCE.as_secs())),
+        Err(_) => Err(format!("the command timed out after {} s", COMMAND_TIMEOUT.as_secs())),
     }
 }

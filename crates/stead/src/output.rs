@@ -77,7 +77,7 @@ impl Captured {
 
 impl Output {
     /// Returns the streams of this process.
-    pub fn of_this_process() -> Self {
+    pub fn from_process() -> Self {
         Self { out: Stream::to(io::stdout()), err: Stream::to(io::stderr()) }
     }
 
@@ -108,7 +108,7 @@ impl Output {
     pub(crate) fn print_raw(&self, text: impl AsRef<[u8]>) -> Result<()> {
         let mut out = self.out();
         match out.write_all(text.as_ref()).and_then(|()| out.flush()) {
-            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::ReaderGone),
+            Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::BrokenPipe),
             other => Ok(other?),
         }
     }
@@ -125,7 +125,7 @@ impl Output {
     }
 
     /// Prints a line on stderr, ignoring write errors.
-    pub(crate) fn note(&self, text: impl Display) {
+    pub(crate) fn print_err(&self, text: impl Display) {
         let mut err = self.err();
         let line = format!("{}\n", printable(&text.to_string()));
         let _ = err.write_all(line.as_bytes()).and_then(|()| err.flush());
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_has_gone_ends_the_verb_without_an_error() {
+    fn broken_pipe_exits_silently() {
         struct Gone;
         impl Write for Gone {
             fn write(&mut self, _: &[u8]) -> io::Result<usize> {

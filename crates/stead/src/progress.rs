@@ -54,7 +54,7 @@ pub fn start(app: &App) -> (Events, Display) {
             if live {
                 screen.show(event);
             } else if let Event::Warning { text } = event {
-                output.note(format_args!("warning: {text}"));
+                output.print_err(format_args!("warning: {text}"));
             }
         }
         screen.end();

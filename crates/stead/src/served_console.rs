@@ -15,13 +15,13 @@ use std::{
 use stead_os::{PathContext, PathError, listen};
 
 /// Bytes of recent output that are replayed to a new client.
-const BEFORE: usize = 4096;
+const SCROLLBACK_BYTES: usize = 4096;
 /// A client that stops reading for this long is disconnected.
-const PATIENCE: Duration = Duration::from_secs(2);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The console socket. Its file is removed on drop.
 #[derive(Debug)]
-pub struct Served {
+pub struct ConsoleSocket {
     path: PathBuf,
     listener: UnixListener,
     screen: Screen,
@@ -29,15 +29,15 @@ pub struct Served {
 
 /// A writer that sends the machine's output to the connected client, if any.
 #[derive(Debug, Clone, Default)]
-pub struct Screen(Arc<Mutex<Shown>>);
+pub struct Screen(Arc<Mutex<ScreenState>>);
 
 #[derive(Debug, Default)]
-struct Shown {
+struct ScreenState {
     client: Option<UnixStream>,
-    before: Vec<u8>,
+    scrollback: Vec<u8>,
 }
 
-impl Served {
+impl ConsoleSocket {
     /// Creates the socket with owner-only access, replacing a stale one.
     pub fn listen(path: &Path) -> Result<Self, PathError> {
         let is_dead = path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket())
@@ -61,14 +61,14 @@ impl Served {
 
     /// Accepts clients one at a time in a background thread and copies their input to `keyboard`, until the machine
     /// exits.
-    pub fn speak(&self, mut keyboard: impl Write + Send + 'static) -> io::Result<()> {
+    pub fn forward_input(&self, mut keyboard: impl Write + Send + 'static) -> io::Result<()> {
         let (listener, screen) = (self.listener.try_clone()?, self.screen.clone());
         let serve = move || {
             for client in listener.incoming().flatten() {
                 let Ok(mut typed) = client.try_clone() else { continue };
-                screen.show(client);
+                screen.attach(client);
                 let ended = io::copy(&mut typed, &mut keyboard);
-                screen.hide();
+                screen.detach();
                 if ended.is_err_and(|e| e.kind() == io::ErrorKind::BrokenPipe) {
                     return;
                 }
@@ -78,36 +78,36 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for ConsoleSocket {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
     }
 }
 
 impl Screen {
-    fn show(&self, mut client: UnixStream) {
-        let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = client.set_write_timeout(Some(PATIENCE));
-        if client.write_all(&shown.before).is_ok() {
-            shown.client = Some(client);
+    fn attach(&self, mut client: UnixStream) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let _ = client.set_write_timeout(Some(WRITE_TIMEOUT));
+        if client.write_all(&state.scrollback).is_ok() {
+            state.client = Some(client);
         }
     }
-    fn hide(&self) {
+    fn detach(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).client = None;
     }
 }
 
 impl Write for Screen {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut shown = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_gone = shown.client.as_mut().is_some_and(|client| client.write_all(bytes).is_err());
-        if is_gone && let Some(client) = shown.client.take() {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_gone = state.client.as_mut().is_some_and(|client| client.write_all(bytes).is_err());
+        if is_gone && let Some(client) = state.client.take() {
             // This also unblocks the thread that reads from the client.
             let _ = client.shutdown(std::net::Shutdown::Both);
         }
-        shown.before.extend_from_slice(bytes);
-        let excess = shown.before.len().saturating_sub(BEFORE);
-        shown.before.drain(..excess);
+        state.scrollback.extend_from_slice(bytes);
+        let excess = state.scrollback.len().saturating_sub(SCROLLBACK_BYTES);
+        state.scrollback.drain(..excess);
         Ok(bytes.len())
     }
     fn flush(&mut self) -> io::Result<()> {
@@ -121,14 +121,14 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn whoever_connects_sees_the_last_lines_and_types() {
+    fn client_sees_scrollback_and_can_type() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("c");
         drop(UnixListener::bind(&path).unwrap());
-        let served = Served::listen(&path).unwrap();
-        assert!(Served::listen(&path).is_err());
+        let served = ConsoleSocket::listen(&path).unwrap();
+        assert!(ConsoleSocket::listen(&path).is_err());
         let (mut typed, keyboard) = UnixStream::pair().unwrap();
-        served.speak(keyboard).unwrap();
+        served.forward_input(keyboard).unwrap();
         let mut screen = served.screen();
         screen.write_all(b"login: ").unwrap();
         for name in [b"ann", b"bob"] {

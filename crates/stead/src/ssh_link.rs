@@ -8,7 +8,7 @@
 use crate::{
     Context, Output,
     cli::{App, Exit, host, join_session},
-    error::{Doing, Error, Result, report},
+    error::{ResultExt, Error, Result, report},
     verbs::{exec, fleet::Target, inventory::host_name},
 };
 use serde::{Deserialize, Serialize};
@@ -27,11 +27,11 @@ use stead_model::{ClusterName, agent::ExecRequest};
 use stead_placement::snapshot::InstanceId;
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 
-const SSH: &str = "stead-ssh";
+const LINK_NAME: &str = "stead-ssh";
 /// The link's directory under the state directory. The emulator derives the state directory from the link's path.
 const DIRECTORY: &str = "ansible";
 /// The file name of an [`InstanceConnection`].
-const INSTANCE: &str = "instance.json";
+const CONNECTION_FILE: &str = "instance.json";
 /// Options of ssh(1) that take an argument.
 const WITH_ARGUMENT: &str = "BbcDEeFIiJLlmOopQRSWw";
 /// The exit code of ssh(1) for connection errors, which Ansible reports as "unreachable".
@@ -40,25 +40,25 @@ const UNREACHABLE: u8 = 255;
 /// Identifies an instance on any cluster. The file is passed to the emulator with ssh's `-F` option.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Instance {
+pub struct InstanceConnection {
     pub target: Target,
     pub id: InstanceId,
 }
 
-impl Stored for Instance {
+impl Stored for InstanceConnection {
     const FORMAT: Format = Format::new("instance connection file");
 }
 
 /// Creates or updates the `stead-ssh` symlink, and returns its path.
-pub fn make(app: &App) -> Result<PathBuf> {
+pub fn ensure_link(app: &App) -> Result<PathBuf> {
     let directory = directory(app);
-    let path = directory.join(SSH);
+    let path = directory.join(LINK_NAME);
     if fs::read_link(&path).is_ok_and(|to| to == app.host.exe) {
         return Ok(path);
     }
     fs::create_dir_all(&directory).context("cannot create the Ansible state directory")?;
     // Create and rename, because several processes may do this concurrently.
-    let new = directory.join(format!("{SSH}.{}", rustix::process::getpid().as_raw_nonzero()));
+    let new = directory.join(format!("{LINK_NAME}.{}", rustix::process::getpid().as_raw_nonzero()));
     symlink(&app.host.exe, &new)
         .and_then(|()| fs::rename(&new, &path))
         .context("cannot create the stead-ssh symlink")?;
@@ -67,13 +67,13 @@ pub fn make(app: &App) -> Result<PathBuf> {
 
 /// Returns the directory for Ansible's files.
 pub fn directory(app: &App) -> PathBuf {
-    app.host.own.join(DIRECTORY)
+    app.host.user_dir.join(DIRECTORY)
 }
 
-impl Instance {
+impl InstanceConnection {
     /// Writes the connection file into `directory`, and returns its path.
     pub fn write(&self, directory: &Path) -> Result<PathBuf> {
-        let path = directory.join(INSTANCE);
+        let path = directory.join(CONNECTION_FILE);
         stead_files::write_json(&path, self, stead_files::Durability::Volatile)
             .context("cannot write the instance connection file")?;
         Ok(path)
@@ -81,8 +81,8 @@ impl Instance {
 }
 
 /// Returns whether `argument`, the process's `argv[0]`, is the `stead-ssh` link.
-pub fn called(argument: &Path) -> bool {
-    argument.file_name().is_some_and(|name| name == SSH)
+pub fn is_invoked_as_link(argument: &Path) -> bool {
+    argument.file_name().is_some_and(|name| name == LINK_NAME)
 }
 
 /// Emulates ssh for the given arguments, and returns the exit code.
@@ -93,10 +93,10 @@ pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output
     }
     let app = App { host: host(state_dir.clone(), &state_dir, &context), context, output };
     let words: Vec<String> = arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
-    let line = Line::of(&words);
+    let line = SshArgs::parse(&words);
     let file = line.as_ref().and_then(|line| line.file).map(Path::new);
-    if let (Some(line), Some(file)) = (&line, file.filter(|f| f.file_name().is_some_and(|f| f == INSTANCE))) {
-        return app.wait_and_leave(in_instance(&app, line, file)).map_or_else(
+    if let (Some(line), Some(file)) = (&line, file.filter(|f| f.file_name().is_some_and(|f| f == CONNECTION_FILE))) {
+        return app.block_on_detached(in_instance(&app, line, file)).map_or_else(
             |e| {
                 report(&e, &app.output, false);
                 UNREACHABLE
@@ -107,15 +107,15 @@ pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output
     on_node(&app, line).map_or_else(|e| report(&e, &app.output, false), |exit| exit.0)
 }
 
-fn wrong() -> Error {
+fn usage_error() -> Error {
     Error::bad_input_hint(
-        format!("usage: {SSH} [SSH OPTIONS] NODE.CLUSTER COMMAND"),
+        format!("usage: {LINK_NAME} [SSH OPTIONS] NODE.CLUSTER COMMAND"),
         "this command is meant for Ansible; use `stead exec` to run a command yourself",
     )
 }
 
-fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
-    let Some(Line { host, command: Some(command), .. }) = line else { return Err(wrong()) };
+fn on_node(app: &App, line: Option<SshArgs<'_>>) -> Result<Exit> {
+    let Some(SshArgs { host, command: Some(command), .. }) = line else { return Err(usage_error()) };
     let unknown = || Error::bad_input(format!("unknown host {host}: expected NODE.CLUSTER or INSTANCE.CLUSTER"));
     let (name, cluster) = host.rsplit_once('.').ok_or_else(unknown)?;
     let cluster: ClusterName = cluster.parse().map_err(|_| unknown())?;
@@ -124,7 +124,7 @@ fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
     let (node, command) = match record.spec.node_names().iter().any(|n| n.as_str() == name) {
         true => (name.to_owned(), shell.into()),
         false => {
-            let status = app.wait(async { Ok(status::status(&app.host, &cluster).await?) })?;
+            let status = app.block_on(async { Ok(status::status(&app.host, &cluster).await?) })?;
             // Inventories saved by earlier releases contain unescaped names.
             let is_meant = |dotted: String| host_name(&dotted) == name || dotted == name;
             let instance = status.instances.iter().find(|i| is_meant(i.name.replace('/', ".")));
@@ -138,18 +138,18 @@ fn on_node(app: &App, line: Option<Line<'_>>) -> Result<Exit> {
         }
     };
     let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
-    exec::to_end(app, &remote::connect(&app.host, &cluster, &node)?, &request)
+    exec::run_to_exit(app, &remote::connect(&app.host, &cluster, &node)?, &request)
 }
 
-async fn in_instance(app: &App, line: &Line<'_>, file: &Path) -> Result<Exit> {
-    let instance: Option<Instance> =
+async fn in_instance(app: &App, line: &SshArgs<'_>, file: &Path) -> Result<Exit> {
+    let instance: Option<InstanceConnection> =
         stead_files::read_json(file).context("cannot read the instance connection file")?;
-    let Instance { target, id } = instance.ok_or_else(wrong)?;
+    let InstanceConnection { target, id } = instance.ok_or_else(usage_error)?;
     if let (Some(address), Some(cluster)) = (line.forward, &target.cluster) {
-        let address = address.parse().map_err(|_| wrong())?;
+        let address = address.parse().map_err(|_| usage_error())?;
         return forward(app, cluster, address).await;
     }
-    let command = Command::new(["/bin/sh", "-c", line.command.ok_or_else(wrong)?]);
+    let command = Command::new(["/bin/sh", "-c", line.command.ok_or_else(usage_error)?]);
     let running = target.client(app).await?.exec(&id.project, &id.name, &command).await?;
     let (mut out, mut err) = (app.output.out(), app.output.err());
     let print = |piece| {
@@ -186,7 +186,7 @@ async fn forward(app: &App, cluster: &ClusterName, address: SocketAddr) -> Resul
 
 /// The parts of an ssh(1) command line that the emulator uses. Other options are ignored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Line<'a> {
+struct SshArgs<'a> {
     /// `-F`: the configuration file.
     file: Option<&'a str>,
     /// `-W`: the address to forward stdin and stdout to.
@@ -195,8 +195,8 @@ struct Line<'a> {
     command: Option<&'a str>,
 }
 
-impl<'a> Line<'a> {
-    fn of(words: &'a [String]) -> Option<Self> {
+impl<'a> SshArgs<'a> {
+    fn parse(words: &'a [String]) -> Option<Self> {
         let mut line = Self::default();
         let mut words = words.iter().map(String::as_str);
         loop {
@@ -224,8 +224,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ssh_is_called_in_many_ways() {
-        let node = |command| Some(Line { host: "node1.demo", command, ..Line::default() });
+    fn ssh_command_lines_are_parsed() {
+        let node = |command| Some(SshArgs { host: "node1.demo", command, ..SshArgs::default() });
         for (line, want) in [
             ("-C -o ControlMaster=auto -o User=root -tt node1.demo /bin/true", node(Some("/bin/true"))),
             ("-p22 -lroot root@node1.demo id", node(Some("id"))),
@@ -234,7 +234,7 @@ mod tests {
             ("node1.demo", node(None)),
             (
                 "-F /x/instance.json -W 10.0.0.2:22 web1",
-                Some(Line {
+                Some(SshArgs {
                     file: Some("/x/instance.json"),
                     forward: Some("10.0.0.2:22"),
                     host: "web1",
@@ -243,7 +243,7 @@ mod tests {
             ),
         ] {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            assert_eq!(Line::of(&words), want, "{line}");
+            assert_eq!(SshArgs::parse(&words), want, "{line}");
         }
     }
 }

@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_paths_are_one_word() {
+    fn special_characters_are_quoted() {
         assert_eq!(quoted(Path::new("/usr/bin/stead")), "/usr/bin/stead");
         assert_eq!(quoted(Path::new("/a\nb\x1b")), r#""/a\x0ab\x1b""#);
         assert_eq!(quoted(Path::new("/a b/50%$\"")), r#""/a b/50%%$$\"""#);

@@ -177,7 +177,7 @@ impl Client {
     }
     /// Creates a client for another node of the same cluster. This reuses the identity and the dialer, so it is cheaper
     /// than [`Client::new`].
-    pub fn beside(&self, node: &NodeName, address: SocketAddr) -> Result<Self, ClientError> {
+    pub fn for_node(&self, node: &NodeName, address: SocketAddr) -> Result<Self, ClientError> {
         let name =
             tls::server_name(node).map_err(|source| ClientError::Identity { node: node.clone(), source })?;
         let (tls, dialer) = (self.inner.tls.clone(), Arc::clone(&self.inner.dialer));
@@ -237,12 +237,12 @@ impl Client {
             .header(header::UPGRADE, "stead-exec");
         let upgrade = self.build(operation, head, empty())?;
         let mut sender = self.connect_closing(operation, Closing::Abort).await?;
-        let answer = self.answer(operation, &mut sender, upgrade, self.timeouts.request).await?;
-        if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.protocol(operation, format!("expected HTTP status 101, got {}", answer.status())));
+        let response = self.send(operation, &mut sender, upgrade, self.timeouts.request).await?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            return Err(self.protocol(operation, format!("expected HTTP status 101, got {}", response.status())));
         }
         let upgraded =
-            hyper::upgrade::on(answer).await.map_err(|error| self.transport_error(operation, error))?;
+            hyper::upgrade::on(response).await.map_err(|error| self.transport_error(operation, error))?;
         let mut session = ExecSession::new(TokioIo::new(upgraded));
         let input: &mut ExecInput = session.input();
         input.send(&first).await.map_err(|error| match error.kind() {
@@ -299,17 +299,17 @@ impl Client {
     pub async fn put_files(&self, path: &str, tar: &mut (impl AsyncRead + Unpin)) -> Result<(), ClientError> {
         let operation = "write files";
         // Read the next chunk while the previous one is being sent.
-        let (pieces, receiver) = mpsc::channel::<io::Result<hyper::body::Frame<Bytes>>>(1);
+        let (chunks, receiver) = mpsc::channel::<io::Result<hyper::body::Frame<Bytes>>>(1);
         let body = StreamBody::new(stream::unfold(receiver, |mut receiver| async move {
-            receiver.recv().await.map(|piece| (piece, receiver))
+            receiver.recv().await.map(|chunk| (chunk, receiver))
         }));
         let head = Request::put(format!("/v1/files?path={}", query::encode(path)))
             .header(header::CONTENT_TYPE, "application/x-tar");
         let request = self.build(operation, head, BodyExt::boxed_unsync(body))?;
         let mut sender = self.connect(operation).await?;
-        let mut answer = pin!(async {
+        let mut response = pin!(async {
             match sender.send_request(request).await {
-                Ok(answer) => self.check(operation, answer).await,
+                Ok(response) => self.check(operation, response).await,
                 Err(error) => Err(self.transport_error(operation, error)),
             }
         });
@@ -320,27 +320,27 @@ impl Client {
                 match tar.read_buf(&mut buffer).await {
                     Ok(0) => return Ok(()),
                     Ok(_) => {
-                        let piece = hyper::body::Frame::data(buffer.split().freeze());
-                        if pieces.send(Ok(piece)).await.is_err() {
+                        let chunk = hyper::body::Frame::data(buffer.split().freeze());
+                        if chunks.send(Ok(chunk)).await.is_err() {
                             return Ok(());
                         }
                     }
                     Err(source) => {
                         // Abort the body with an error, so that the node does not treat a truncated archive as
                         // complete.
-                        let _ = pieces.send(Err(io::Error::other("the client failed to read the archive"))).await;
+                        let _ = chunks.send(Err(io::Error::other("the client failed to read the archive"))).await;
                         return Err(ClientError::Local { operation, node: self.node().clone(), source });
                     }
                 }
             }
         };
         tokio::select! {
-            early = &mut answer => return early.map(drop),
+            early = &mut response => return early.map(drop),
             fed = feed => fed?,
         }
-        drop(pieces);
-        match timeout(self.timeouts.unpack, answer).await {
-            Ok(answer) => answer.map(drop),
+        drop(chunks);
+        match timeout(self.timeouts.unpack, response).await {
+            Ok(response) => response.map(drop),
             Err(_) => Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())),
         }
     }
@@ -357,7 +357,7 @@ impl Client {
     /// # Errors
     /// Like all engine operations, fails with status 502 if the engine rejects the request.
     pub async fn join_token(&self, request: &JoinTokenRequest) -> Result<Token, ClientError> {
-        if request.replaces && self.speaks_v1("create a join token").await? {
+        if request.replaces && self.uses_protocol_1("create a join token").await? {
             return self.replace_member_v1(request).await;
         }
         self.request_join_token(request).await
@@ -382,7 +382,7 @@ impl Client {
     }
     /// Removes another member from the engine's cluster.
     pub async fn remove_member(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
-        if self.speaks_v1("remove a member").await? {
+        if self.uses_protocol_1("remove a member").await? {
             return self.remove_member_v1(request).await;
         }
         self.post_empty("remove a member", "/v1/engine/remove", request, self.timeouts.engine).await
@@ -400,7 +400,7 @@ impl Client {
         self.post_empty("reset the engine", "/v1/engine/reset", request, self.timeouts.engine).await
     }
     /// Stops the node's workloads until its next boot. Call this on every node before shutting any of them down.
-    pub async fn rest(&self) -> Result<(), ClientError> {
+    pub async fn stop_workloads(&self) -> Result<(), ClientError> {
         self.post_empty("stop the workloads", "/v1/engine/rest", &(), self.timeouts.engine).await
     }
     /// Lists the instances on all cluster members.

@@ -25,14 +25,14 @@ const EVACUATED: u8 = 2;
 const REMOVE: &str = "remove a member";
 
 /// Adds the protocol 2 fields to a node status. Other responses are identical in both versions.
-pub(super) fn complete_status(answer: &mut Value) {
+pub(super) fn complete_status(response: &mut Value) {
     let mut events = Vec::new();
-    for entry in objects(answer, "timeline") {
+    for entry in objects(response, "timeline") {
         let text = entry.get("event").and_then(Value::as_str).unwrap_or_default().to_owned();
         entry.entry("kind").or_insert(json!(event_kind(&text)));
         events.push((text, entry.get("at_ms").and_then(Value::as_u64).unwrap_or_default()));
     }
-    for service in objects(answer, "services") {
+    for service in objects(response, "services") {
         let prefix = format!("service {} ", service.get("name").and_then(Value::as_str).unwrap_or_default());
         let last = events.iter().rfind(|(text, _)| text.starts_with(&prefix));
         service.entry("since_ms").or_insert(last.map_or(0, |(_, at_ms)| *at_ms).into());
@@ -42,10 +42,10 @@ pub(super) fn complete_status(answer: &mut Value) {
 }
 
 fn objects<'a>(
-    answer: &'a mut Value,
+    response: &'a mut Value,
     key: &str,
 ) -> impl Iterator<Item = &'a mut serde_json::Map<String, Value>> {
-    answer.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
+    response.get_mut(key).and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
 }
 
 fn event_kind(text: &str) -> EventKind {
@@ -83,7 +83,7 @@ struct Stranded {
     project: String,
     name: String,
     /// Whether the instance was running before the evacuation.
-    ran: bool,
+    was_running: bool,
 }
 
 impl Stranded {
@@ -91,7 +91,7 @@ impl Stranded {
     fn parse(cell: &str) -> Option<Self> {
         let (project, rest) = cell.split_once('/')?;
         let (name, power) = rest.split_once('/')?;
-        Some(Self { project: project.to_owned(), name: name.to_owned(), ran: power == "RUNNING" })
+        Some(Self { project: project.to_owned(), name: name.to_owned(), was_running: power == "RUNNING" })
     }
 }
 
@@ -125,7 +125,7 @@ impl MemberRows {
     }
 
     /// Returns the reason why a protocol 2 agent would reject the removal, if any.
-    fn obstacle(&self, request: &RemoveMemberRequest) -> Option<String> {
+    fn rejection_reason(&self, request: &RemoveMemberRequest) -> Option<String> {
         let member = &request.member;
         if self.names.len() > 1 {
             return Some(format!(
@@ -147,10 +147,10 @@ impl Client {
     /// [`Client::remove_member`] for protocol 1.
     pub(super) async fn remove_member_v1(&self, request: &RemoveMemberRequest) -> Result<(), ClientError> {
         let rows = self.member_rows(self.engine_facts().await?, request).await?;
-        if let Some(why) = rows.obstacle(request) {
-            return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), why });
+        if let Some(reason) = rows.rejection_reason(request) {
+            return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), reason });
         }
-        if request.stays {
+        if request.drain_only {
             // The agent would ignore this option and remove the member. The later removal evacuates the member instead.
             return Ok(());
         }
@@ -172,7 +172,7 @@ impl Client {
         let engine = self.engine_facts().await?;
         let stranded = self.member_rows(engine, request).await?.stranded;
         let client = engine.client_token.first().copied().unwrap_or_default();
-        for Stranded { project, name, ran } in &stranded {
+        for Stranded { project, name, was_running: ran } in &stranded {
             let (project, target) = (format!("--project={project}"), format!("--target={}", self.node()));
             self.run("move an instance", &[client, "move", name, &project, &target]).await?;
             if *ran {
@@ -190,7 +190,7 @@ impl Client {
                 self.remove_v1(request.member.as_str(), true).await?;
                 self.request_join_token(request).await
             }
-            answer => answer,
+            response => response,
         }
     }
 
@@ -231,9 +231,9 @@ impl Client {
                         return Ok(String::from_utf8_lossy(&stdout).into_owned());
                     }
                     Some(Event::Exit(exit)) => {
-                        let why =
+                        let reason =
                             exit.error.unwrap_or_else(|| String::from_utf8_lossy(&stderr).trim().to_owned());
-                        return Err(ClientError::Command { operation, node: self.node().clone(), why });
+                        return Err(ClientError::Command { operation, node: self.node().clone(), reason });
                     }
                     None => break,
                 }
@@ -252,7 +252,7 @@ mod tests {
     use stead_model::agent::NodeStatus;
 
     #[test]
-    fn a_status_gets_event_kinds_and_service_times() {
+    fn status_gets_event_kinds_and_service_times() {
         let events = [
             ("init began", EventKind::Boot),
             ("network up", EventKind::Network),
@@ -272,13 +272,13 @@ mod tests {
             .map(|(i, (event, _))| json!({"at_ms": i * 10, "event": event}))
             .collect();
         let service = |name| json!({"name": name, "state": "ready", "restarts": 0});
-        let mut answer = json!({
+        let mut response = json!({
             "name": "n1", "cluster": "demo", "phase": "running", "boot_id": "b", "uptime_ms": 9000,
             "timeline": timeline, "services": [service("incusd"), service("incus")], "disks": [], "warnings": [],
             "addresses": [], "kernel": "6", "agent_rss_bytes": 1, "version": "0.1.0",
         });
-        complete_status(&mut answer);
-        let status: NodeStatus = serde_json::from_value(answer).unwrap();
+        complete_status(&mut response);
+        let status: NodeStatus = serde_json::from_value(response).unwrap();
         let kinds: Vec<_> = status.timeline.iter().map(|entry| (entry.event.as_str(), entry.kind)).collect();
         assert_eq!(kinds, events);
         assert_eq!([status.services[0].since_ms, status.services[1].since_ms], [70, 0]);
@@ -286,36 +286,36 @@ mod tests {
     }
 
     #[test]
-    fn other_answers_are_unchanged() {
+    fn other_responses_are_unchanged() {
         for original in [json!({"token": "t"}), json!([{"name": "c1"}]), json!({"timeline": [1]})] {
-            let mut answer = original.clone();
-            complete_status(&mut answer);
-            assert_eq!(answer, original);
+            let mut response = original.clone();
+            complete_status(&mut response);
+            assert_eq!(response, original);
         }
     }
 
     #[test]
-    fn instances_that_an_evacuation_left_behind_are_found() {
+    fn finds_instances_stranded_by_evacuation() {
         let rows = MemberRows::parse("| stranded:web/c1/RUNNING |\n| stranded:default/c2/ |\n");
         let found: Vec<_> =
-            rows.stranded.iter().map(|i| (i.project.as_str(), i.name.as_str(), i.ran)).collect();
+            rows.stranded.iter().map(|i| (i.project.as_str(), i.name.as_str(), i.was_running)).collect();
         assert_eq!(found, [("web", "c1", true), ("default", "c2", false)]);
     }
 
     #[test]
-    fn a_removal_that_would_delete_instances_is_refused() {
-        let obstacle = |cells: &[&str], force, if_unused| {
+    fn rejects_removal_that_would_delete_instances() {
+        let rejection = |cells: &[&str], force, if_unused| {
             let rows: String = cells.iter().map(|cell| format!("| {cell} |\n")).collect();
             let member = "n2".parse().unwrap();
-            let request = RemoveMemberRequest { member, address: None, force, if_unused, stays: false };
-            MemberRows::parse(&format!("+---+\n| found |\n+---+\n{rows}+---+\n")).obstacle(&request)
+            let request = RemoveMemberRequest { member, address: None, force, if_unused, drain_only: false };
+            MemberRows::parse(&format!("+---+\n| found |\n+---+\n{rows}+---+\n")).rejection_reason(&request)
         };
         let used = ["member:n2", "persistent:web"];
-        assert_eq!(obstacle(&used, false, true), None);
-        assert_eq!(obstacle(&used, true, false), None);
-        assert_eq!(obstacle(&["member:renamed"], true, true), None);
-        assert!(obstacle(&used, true, true).unwrap().ends_with("delete its instances: web"));
-        assert!(obstacle(&["member:n2", "ephemeral:job"], false, false).unwrap().ends_with("instances: job"));
-        assert!(obstacle(&["member:n2", "member:n3"], false, false).unwrap().contains("several members"));
+        assert_eq!(rejection(&used, false, true), None);
+        assert_eq!(rejection(&used, true, false), None);
+        assert_eq!(rejection(&["member:renamed"], true, true), None);
+        assert!(rejection(&used, true, true).unwrap().ends_with("delete its instances: web"));
+        assert!(rejection(&["member:n2", "ephemeral:job"], false, false).unwrap().ends_with("instances: job"));
+        assert!(rejection(&["member:n2", "member:n3"], false, false).unwrap().contains("several members"));
     }
 }

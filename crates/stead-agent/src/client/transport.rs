@@ -20,11 +20,11 @@ use tokio::{net::TcpStream, time::timeout};
 
 /// Maximum size of a JSON response, in bytes. A node status with 500 timeline events is about 50 KiB, and the instance
 /// list of a large cluster can reach a few MiB.
-const MAX_ANSWER: usize = 16 << 20;
+const MAX_RESPONSE: usize = 16 << 20;
 /// Maximum number of idle connections: one for a poller and one for other requests.
 const MAX_IDLE: usize = 2;
 /// Response timeout on a reused connection. It is short because the node may be gone, and a retry is cheap.
-const KEPT_ANSWER: Duration = Duration::from_secs(2);
+const REUSED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a connection closes when it is dropped or this process is killed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,12 +46,12 @@ impl Client {
         operation: &'static str,
         target: &str,
     ) -> Result<T, ClientError> {
-        let limit = self.timeouts.request;
+        let time_limit = self.timeouts.request;
         if let Some(mut sender) = self.take_idle() {
             let request = self.build(operation, Request::get(target), empty())?;
-            match self.fetch(operation, &mut sender, request, limit.min(KEPT_ANSWER)).await {
+            match self.fetch(operation, &mut sender, request, time_limit.min(REUSED_TIMEOUT)).await {
                 Ok(value) => {
-                    self.keep(sender);
+                    self.return_idle(sender);
                     return Ok(value);
                 }
                 // The node may have closed the connection or rebooted. Retry on a new connection.
@@ -61,8 +61,8 @@ impl Client {
         }
         let request = self.build(operation, Request::get(target), empty())?;
         let mut sender = self.connect(operation).await?;
-        let value = self.fetch(operation, &mut sender, request, limit).await?;
-        self.keep(sender);
+        let value = self.fetch(operation, &mut sender, request, time_limit).await?;
+        self.return_idle(sender);
         Ok(value)
     }
 
@@ -71,11 +71,11 @@ impl Client {
         operation: &'static str,
         target: &str,
         message: &impl Serialize,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<T, ClientError> {
         let request = self.build_post(operation, target, message)?;
         let mut sender = self.connect(operation).await?;
-        self.fetch(operation, &mut sender, request, limit).await
+        self.fetch(operation, &mut sender, request, time_limit).await
     }
 
     pub(super) async fn post_empty(
@@ -83,26 +83,26 @@ impl Client {
         operation: &'static str,
         target: &str,
         message: &impl Serialize,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<(), ClientError> {
         let request = self.build_post(operation, target, message)?;
         let mut sender = self.connect(operation).await?;
-        self.answer(operation, &mut sender, request, limit).await.map(drop)
+        self.send(operation, &mut sender, request, time_limit).await.map(drop)
     }
 
     pub(super) async fn stream(&self, operation: &'static str, target: &str) -> Result<Chunks, ClientError> {
         let request = self.build(operation, Request::get(target), empty())?;
         let mut sender = self.connect(operation).await?;
-        let answer = self.answer(operation, &mut sender, request, self.timeouts.request).await?;
-        Ok(Chunks { operation, client: self.clone(), body: answer.into_body() })
+        let response = self.send(operation, &mut sender, request, self.timeouts.request).await?;
+        Ok(Chunks { operation, client: self.clone(), body: response.into_body() })
     }
 
     /// Returns whether the agent uses protocol 1. The result is not cached, because the node may boot another image.
-    pub(super) async fn speaks_v1(&self, operation: &'static str) -> Result<bool, ClientError> {
+    pub(super) async fn uses_protocol_1(&self, operation: &'static str) -> Result<bool, ClientError> {
         let request = self.build(operation, Request::get("/v1/status"), empty())?;
         let mut sender = self.connect(operation).await?;
-        let answer = self.answer(operation, &mut sender, request, self.timeouts.request).await?;
-        Ok(protocol_of(answer.headers()) == FIRST_PROTOCOL)
+        let response = self.send(operation, &mut sender, request, self.timeouts.request).await?;
+        Ok(protocol_of(response.headers()) == FIRST_PROTOCOL)
     }
 
     fn take_idle(&self) -> Option<Sender> {
@@ -115,7 +115,7 @@ impl Client {
         None
     }
 
-    fn keep(&self, sender: Sender) {
+    fn return_idle(&self, sender: Sender) {
         let mut idle = self.inner.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < MAX_IDLE && !sender.is_closed() {
             idle.push(sender);
@@ -134,7 +134,7 @@ impl Client {
         let Inner { address, name, tls, dialer, .. } = &*self.inner;
         let handshake = async {
             let tcp = dialer.dial(*address).await.map_err(|e| self.unreachable(operation, e))?;
-            prepare(&tcp, closing).map_err(|e| self.unreachable(operation, e))?;
+            configure_socket(&tcp, closing).map_err(|e| self.unreachable(operation, e))?;
             let stream = tls
                 .connect(name.clone(), tcp)
                 .await
@@ -157,30 +157,30 @@ impl Client {
         operation: &'static str,
         sender: &mut Sender,
         request: Request<Body>,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<T, ClientError> {
-        let whole = async {
-            let answer = self.exchange(operation, sender, request).await?;
-            let version = protocol_of(answer.headers());
-            let bytes = self.collect(operation, answer.into_body()).await?;
+        let exchange = async {
+            let response = self.exchange(operation, sender, request).await?;
+            let version = protocol_of(response.headers());
+            let bytes = self.collect(operation, response.into_body()).await?;
             // Wait until the connection task has also seen the end of the response, so the connection can be reused.
             let _ = sender.ready().await;
             decode(version, &bytes).map_err(|error| self.protocol(operation, error))
         };
-        timeout(limit, whole)
+        timeout(time_limit, exchange)
             .await
             .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
     }
 
     /// Sends a request and waits for the response headers.
-    pub(super) async fn answer(
+    pub(super) async fn send(
         &self,
         operation: &'static str,
         sender: &mut Sender,
         request: Request<Body>,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<Response<Incoming>, ClientError> {
-        timeout(limit, self.exchange(operation, sender, request))
+        timeout(time_limit, self.exchange(operation, sender, request))
             .await
             .unwrap_or_else(|_| Err(self.unreachable(operation, io::ErrorKind::TimedOut.into())))
     }
@@ -191,38 +191,38 @@ impl Client {
         sender: &mut Sender,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let answer =
+        let response =
             sender.send_request(request).await.map_err(|error| self.transport_error(operation, error))?;
-        self.check(operation, answer).await
+        self.check(operation, response).await
     }
 
     /// Converts a response with an error status or a newer protocol version into an error.
     pub(super) async fn check(
         &self,
         operation: &'static str,
-        answer: Response<Incoming>,
+        response: Response<Incoming>,
     ) -> Result<Response<Incoming>, ClientError> {
         // Check the version first, because a newer agent may use a different body format.
-        let theirs = protocol_of(answer.headers());
-        if theirs > PROTOCOL {
+        let agent_version = protocol_of(response.headers());
+        if agent_version > PROTOCOL {
             let node = self.node().clone();
-            return Err(ClientError::Version { operation, node, theirs, ours: PROTOCOL });
+            return Err(ClientError::Version { operation, node, agent_version, client_version: PROTOCOL });
         }
-        let code = answer.status();
+        let code = response.status();
         if code.is_success() || code == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(answer);
+            return Ok(response);
         }
-        let bytes = self.collect(operation, answer.into_body()).await?;
+        let bytes = self.collect(operation, response.into_body()).await?;
         let body = serde_json::from_slice(&bytes)
             .unwrap_or_else(|_| ErrorBody { error: format!("HTTP status {code}"), hint: None });
-        if theirs < PROTOCOL && code == StatusCode::NOT_FOUND && body.error == protocol1::NO_ROUTE {
+        if agent_version < PROTOCOL && code == StatusCode::NOT_FOUND && body.error == protocol1::NO_ROUTE {
             return Err(ClientError::Unsupported { operation, node: self.node().clone() });
         }
         Err(ClientError::Status { operation, node: self.node().clone(), code: code.as_u16(), body })
     }
 
     async fn collect(&self, operation: &'static str, body: Incoming) -> Result<Bytes, ClientError> {
-        match Limited::new(body, MAX_ANSWER).collect().await {
+        match Limited::new(body, MAX_RESPONSE).collect().await {
             Ok(collected) => Ok(collected.to_bytes()),
             Err(error) => Err(match error.downcast::<hyper::Error>() {
                 Ok(error) => self.transport_error(operation, *error),
@@ -300,8 +300,8 @@ impl Client {
 
 /// Returns the protocol version announced in the headers.
 fn protocol_of(headers: &http::HeaderMap) -> u32 {
-    let said = headers.get(PROTOCOL_HEADER).and_then(|v| v.to_str().ok());
-    said.and_then(|v| v.parse().ok()).unwrap_or(FIRST_PROTOCOL)
+    let value = headers.get(PROTOCOL_HEADER).and_then(|v| v.to_str().ok());
+    value.and_then(|v| v.parse().ok()).unwrap_or(FIRST_PROTOCOL)
 }
 
 /// Decodes a JSON response from an agent with the given protocol version.
@@ -309,12 +309,12 @@ fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<
     if version > FIRST_PROTOCOL {
         return serde_json::from_slice(json);
     }
-    let mut answer = serde_json::from_slice(json)?;
-    protocol1::complete_status(&mut answer);
-    serde_json::from_value(answer)
+    let mut response = serde_json::from_slice(json)?;
+    protocol1::complete_status(&mut response);
+    serde_json::from_value(response)
 }
 
-fn prepare(tcp: &TcpStream, closing: Closing) -> io::Result<()> {
+fn configure_socket(tcp: &TcpStream, closing: Closing) -> io::Result<()> {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
     // Disable Nagle's algorithm, which would delay small requests and keystrokes.
     tcp.set_nodelay(true)?;

@@ -20,7 +20,7 @@ use tar::{Builder, EntryType, Header, HeaderMode};
 
 /// Maximum size of a file on a pseudo-filesystem, in bytes. Such files report meaningless sizes, so they are read into
 /// memory before their header is written. The largest useful one is /proc/kallsyms, at about 10 MiB.
-const PSEUDO_FILE: u64 = 64 << 20;
+const MAX_PSEUDO_FILE: u64 = 64 << 20;
 /// A deeper tree is assumed to be a mount loop.
 const MAX_DEPTH: usize = 128;
 /// statfs(2) magic numbers of pseudo-filesystems: proc, sysfs, cgroup, cgroup2, devpts, debugfs, tracefs, securityfs,
@@ -52,7 +52,7 @@ pub struct Source {
 impl Source {
     /// Looks up `path`. A symlink in the last component is packed as a link, unless the path ends in `/`.
     pub fn find(path: PathBuf) -> io::Result<Self> {
-        let metadata = fs::symlink_metadata(&path).map_err(|e| about(&path, e))?;
+        let metadata = fs::symlink_metadata(&path).map_err(|e| with_path(&path, e))?;
         Ok(Self { path, metadata })
     }
 
@@ -88,7 +88,7 @@ impl<W: Write> Packer<W> {
     }
 
     fn append(&mut self, path: &Path, name: &Path, metadata: &Metadata, depth: usize) -> io::Result<()> {
-        let mut header = header_of(metadata);
+        let mut header = new_header(metadata);
         let kind = metadata.file_type();
         if kind.is_file() {
             return self.append_file(path, name, header);
@@ -119,7 +119,7 @@ impl<W: Write> Packer<W> {
         depth: usize,
     ) -> io::Result<()> {
         if depth >= MAX_DEPTH {
-            return Err(about(path, io::Error::other("the directory tree is nested too deeply")));
+            return Err(with_path(path, io::Error::other("the directory tree is nested too deeply")));
         }
         let entries = match fs::read_dir(path) {
             Ok(entries) => entries,
@@ -141,7 +141,7 @@ impl<W: Write> Packer<W> {
                 }
             };
             if child.is_dir() && child.dev() != metadata.dev() && is_kernel_filesystem(&path) {
-                self.0.append_data(&mut header_of(&child), &name, io::empty())?;
+                self.0.append_data(&mut new_header(&child), &name, io::empty())?;
                 continue;
             }
             self.append(&path, &name, &child, depth + 1)?;
@@ -164,21 +164,21 @@ impl<W: Write> Packer<W> {
             return self.skip(name, "was replaced while it was being read");
         }
         let size = metadata.len();
-        if size == 0 || fstatfs(&file).is_ok_and(|s| of_the_kernel(s.f_type as u64)) {
+        if size == 0 || fstatfs(&file).is_ok_and(|s| is_kernel_fs_type(s.f_type as u64)) {
             let mut content = Vec::new();
-            match file.take(PSEUDO_FILE + 1).read_to_end(&mut content) {
+            match file.take(MAX_PSEUDO_FILE + 1).read_to_end(&mut content) {
                 Ok(_) => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 Err(e) => return self.skip(name, &e.to_string()),
             }
-            if content.len() as u64 > PSEUDO_FILE {
+            if content.len() as u64 > MAX_PSEUDO_FILE {
                 return self.skip(name, "is a pseudo-file larger than 64 MiB");
             }
             header.set_size(content.len() as u64);
             return self.0.append_data(&mut header, name, content.as_slice());
         }
         header.set_size(size);
-        let mut content = Exactly { file, left: size, failed: None };
+        let mut content = PaddedReader { file, remaining: size, failed: None };
         self.0.append_data(&mut header, name, &mut content)?;
         match content.failed {
             Some(e) => self.skip(name, &format!("{e}; the rest of the file was filled with zeros")),
@@ -187,11 +187,11 @@ impl<W: Write> Packer<W> {
     }
 
     /// Records in the archive that a file was skipped or is incomplete.
-    fn skip(&mut self, name: &Path, why: &str) -> io::Result<()> {
-        let text = format!("{}: {why}", name.display());
-        let bare = SKIPPED.len() + text.len() + 3;
+    fn skip(&mut self, name: &Path, reason: &str) -> io::Result<()> {
+        let text = format!("{}: {reason}", name.display());
+        let base_length = SKIPPED.len() + text.len() + 3;
         // A pax record's length includes the digits of the length field.
-        let length = (1..).map(|digits| bare + digits).find(|n| n.to_string().len() + bare == *n);
+        let length = (1..).map(|digits| base_length + digits).find(|n| n.to_string().len() + base_length == *n);
         let record = format!("{} {SKIPPED}={text}\n", length.unwrap_or_default());
         let mut header = Header::new_ustar();
         header.set_entry_type(EntryType::XGlobalHeader);
@@ -201,7 +201,7 @@ impl<W: Write> Packer<W> {
     }
 }
 
-fn header_of(metadata: &Metadata) -> Header {
+fn new_header(metadata: &Metadata) -> Header {
     let mut header = Header::new_gnu();
     header.set_metadata_in_mode(metadata, HeaderMode::Complete);
     header.set_mode(metadata.mode() & 0o7777);
@@ -209,15 +209,15 @@ fn header_of(metadata: &Metadata) -> Header {
 }
 
 /// Reads an exact number of bytes from a file, padding with zeros after EOF or an error.
-struct Exactly {
+struct PaddedReader {
     file: File,
-    left: u64,
+    remaining: u64,
     failed: Option<io::Error>,
 }
 
-impl Read for Exactly {
+impl Read for PaddedReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let want = out.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+        let want = out.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         let Some(out) = out.get_mut(..want).filter(|o| !o.is_empty()) else { return Ok(0) };
         let n = match self.failed.is_none().then(|| self.file.read(out)) {
             Some(Ok(n)) if n > 0 => n,
@@ -229,19 +229,19 @@ impl Read for Exactly {
                 want
             }
         };
-        self.left -= n as u64;
+        self.remaining -= n as u64;
         Ok(n)
     }
 }
 
 fn is_kernel_filesystem(path: &Path) -> bool {
-    statfs(path).is_ok_and(|s| of_the_kernel(s.f_type as u64))
+    statfs(path).is_ok_and(|s| is_kernel_fs_type(s.f_type as u64))
 }
 
-fn of_the_kernel(kind: u64) -> bool {
+fn is_kernel_fs_type(kind: u64) -> bool {
     KERNEL_FILESYSTEMS.contains(&(kind & 0xffff_ffff))
 }
 
-fn about(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

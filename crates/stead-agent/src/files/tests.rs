@@ -27,7 +27,7 @@ fn unpacked(tar: &[u8], into: &Path, top: Top<'_>) -> Result<(), UnpackError> {
 }
 
 #[test]
-fn special_files_are_copied_or_named_and_the_rest_goes_on() {
+fn special_files_are_copied_or_reported() {
     let dir = tempfile::tempdir().unwrap();
     let tree = dir.path().join("tree");
     fs::create_dir_all(tree.join("a")).unwrap();
@@ -58,7 +58,7 @@ fn special_files_are_copied_or_named_and_the_rest_goes_on() {
 
 /// Pseudo-files report a size of 0 or one page, regardless of their contents.
 #[test]
-fn files_of_the_kernel_arrive_whole() {
+fn pseudo_files_are_copied_completely() {
     for file in ["/proc/version", "/sys/devices/virtual/net/lo/mtu", "/proc/sys/kernel/ostype"] {
         let dir = tempfile::tempdir().unwrap();
         unpacked(&packed(Path::new(file)), dir.path(), Top::Renamed(OsStr::new("copy"))).unwrap();
@@ -67,13 +67,13 @@ fn files_of_the_kernel_arrive_whole() {
 }
 
 /// A writer that resizes the source file after its header has been written.
-struct Meddler<'a> {
+struct ResizingWriter<'a> {
     tar: Vec<u8>,
     file: &'a Path,
     length: u64,
 }
 
-impl Write for Meddler<'_> {
+impl Write for ResizingWriter<'_> {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
         File::options().write(true).open(self.file)?.set_len(self.length)?;
         self.tar.extend_from_slice(data);
@@ -85,21 +85,21 @@ impl Write for Meddler<'_> {
 }
 
 #[test]
-fn a_file_that_grows_or_shrinks_does_not_break_the_stream() {
+fn resizing_a_file_does_not_corrupt_the_archive() {
     for length in [0, 1000, 300_000, 3_000_000] {
         let dir = tempfile::tempdir().unwrap();
         let tree = dir.path().join("tree");
         fs::create_dir(&tree).unwrap();
         let file = tree.join("living");
         fs::write(&file, vec![b'x'; 200_000]).unwrap();
-        let mut meddler = Meddler { tar: Vec::new(), file: &file, length };
-        let mut packer = Packer::new(&mut meddler);
+        let mut writer = ResizingWriter { tar: Vec::new(), file: &file, length };
+        let mut packer = Packer::new(&mut writer);
         packer.add(&Source::find(file.clone()).unwrap(), OsStr::new("living")).unwrap();
         packer.add(&Source::find("/proc/version".into()).unwrap(), OsStr::new("after")).unwrap();
         packer.finish().unwrap();
         let to = dir.path().join("to");
         fs::create_dir(&to).unwrap();
-        unpacked(&meddler.tar, &to, Top::Kept).unwrap();
+        unpacked(&writer.tar, &to, Top::Kept).unwrap();
         let copy = fs::read(to.join("living")).unwrap();
         assert_eq!(copy.len(), 200_000, "{length}");
         assert!(copy.iter().all(|b| [b'x', 0].contains(b)));
@@ -108,7 +108,7 @@ fn a_file_that_grows_or_shrinks_does_not_break_the_stream() {
 }
 
 #[test]
-fn holes_travel_as_zeros_and_are_holes_again() {
+fn holes_are_packed_as_zeros_and_restored() {
     let dir = tempfile::tempdir().unwrap();
     let sparse = dir.path().join("sparse");
     let mut file = File::create(&sparse).unwrap();
@@ -127,7 +127,7 @@ fn holes_travel_as_zeros_and_are_holes_again() {
 }
 
 #[test]
-fn sparse_members_of_others_are_refused_by_name() {
+fn pax_sparse_entries_are_rejected() {
     let mut tar = tar::Builder::new(Vec::new());
     let records = b"22 GNU.sparse.major=1\n22 GNU.sparse.minor=0\n";
     let mut header = tar::Header::new_ustar();
@@ -149,7 +149,7 @@ fn sparse_members_of_others_are_refused_by_name() {
 }
 
 #[test]
-fn a_tree_keeps_its_links_modes_and_times_under_another_name() {
+fn renamed_tree_keeps_links_modes_and_times() {
     let dir = tempfile::tempdir().unwrap();
     let tree = dir.path().join("tree");
     fs::create_dir_all(tree.join("closed")).unwrap();
@@ -204,25 +204,25 @@ fn member(tar: &mut tar::Builder<Vec<u8>>, kind: u8, name: &str, mode: u32, link
 }
 
 #[test]
-fn a_directory_that_was_there_keeps_its_mode_when_a_link_comes_to_lead_to_it() {
+fn existing_directory_keeps_its_mode_when_a_symlink_is_retargeted() {
     let dir = tempfile::tempdir().unwrap();
-    for there in ["one", "two/inner"] {
-        fs::create_dir_all(dir.path().join(there)).unwrap();
+    for path in ["one", "two/inner"] {
+        fs::create_dir_all(dir.path().join(path)).unwrap();
     }
-    let theirs = dir.path().join("two/inner");
-    fs::set_permissions(&theirs, fs::Permissions::from_mode(0o700)).unwrap();
+    let existing = dir.path().join("two/inner");
+    fs::set_permissions(&existing, fs::Permissions::from_mode(0o700)).unwrap();
     let mut tar = tar::Builder::new(Vec::new());
     member(&mut tar, b'2', "link", 0o777, "one", b"");
     member(&mut tar, b'5', "link/inner/", 0o777, "", b"");
     member(&mut tar, b'2', "link", 0o777, "two", b"");
     let error = unpacked(&tar.into_inner().unwrap(), dir.path(), Top::Kept).unwrap_err();
     assert!(matches!(&error, UnpackError::Write { entry, .. } if entry == "link/inner/"), "{error}");
-    assert_eq!(fs::metadata(theirs).unwrap().mode() & 0o777, 0o700);
+    assert_eq!(fs::metadata(existing).unwrap().mode() & 0o777, 0o700);
     assert!(dir.path().join("one/inner").is_dir());
 }
 
 #[test]
-fn archives_of_other_programs_are_understood() {
+fn unpacks_archives_from_other_tools() {
     let mut tar = tar::Builder::new(Vec::new());
     member(&mut tar, b'V', "backup of monday", 0, "", b"");
     member(&mut tar, 0, "old/", 0o750, "", b"");

@@ -32,11 +32,11 @@ const MAX_PADDING: u64 = 1 << 20;
 /// Maximum number of skipped entries that an error lists.
 const MAX_NAMED: usize = 20;
 /// Maximum number of directories whose attributes are deferred to the end. Further directories get theirs immediately.
-const MAX_LATER: usize = 100_000;
+const MAX_DEFERRED: usize = 100_000;
 /// Maximum size of a pax header, in bytes.
 const MAX_RECORDS: u64 = 64 << 10;
 /// Write size in bytes. A chunk that contains only zeros becomes a hole.
-const PIECE: usize = 64 << 10;
+const CHUNK: usize = 64 << 10;
 
 /// An archive could not be unpacked, or was only partly unpacked.
 #[derive(Debug, thiserror::Error)]
@@ -52,10 +52,10 @@ pub enum UnpackError {
     #[error("cannot read the tar archive")]
     Read(#[source] io::Error),
     /// An entry is unsafe or unsupported.
-    #[error("tar entry {entry:?} {why}")]
-    Refused {
+    #[error("tar entry {entry:?} {reason}")]
+    Rejected {
         entry: String,
-        why: &'static str,
+        reason: &'static str,
     },
     /// The sender or the receiver skipped some entries. All other entries were unpacked.
     #[error("skipped files: {}", list(.named, .count))]
@@ -103,7 +103,7 @@ pub enum Top<'a> {
 
 impl Top<'_> {
     /// Adapts the rule to an archive whose top-level entry is `.`, which does not appear in the other paths.
-    fn of_nameless(self) -> Self {
+    fn for_dot_root(self) -> Self {
         match self {
             Self::Renamed(name) | Self::Below(name) => Self::Below(name),
             Self::Removed | Self::Kept => Self::Kept,
@@ -123,7 +123,7 @@ pub struct Target {
 }
 
 /// Returns whether the current user namespace maps more than one user.
-fn knows_others() -> bool {
+fn maps_multiple_users() -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let lengths = map.lines().filter_map(|range| range.split_ascii_whitespace().nth(2)?.parse::<u32>().ok());
     lengths.fold(0, u32::saturating_add) != 1
@@ -140,12 +140,12 @@ impl Target {
     }
 
     fn with(directory: OwnedFd, beneath: ResolveFlags) -> Self {
-        let owner = rustix::process::geteuid().is_root() && knows_others();
+        let owner = rustix::process::geteuid().is_root() && maps_multiple_users();
         Self { directory, beneath: beneath | ResolveFlags::NO_MAGICLINKS, owner, modes: 0o7777 }
     }
 
     /// Clears the setuid and setgid bits of unpacked files. Use this for archives from an untrusted source.
-    pub fn without_rights(self) -> Self {
+    pub fn without_setuid(self) -> Self {
         Self { modes: 0o1777, ..self }
     }
 
@@ -155,49 +155,49 @@ impl Target {
     /// Stops at the first entry that is rejected or cannot be written; earlier entries stay in place. Returns
     /// [`UnpackError::Skipped`] at the end if any entries were skipped.
     pub fn unpack(&self, reader: &mut impl Read, top: Top<'_>) -> Result<(), UnpackError> {
-        let mut left_out = Skipped::default();
-        let mut later = Vec::new();
-        let unpacked = self.entries(&mut *reader, top, &mut left_out, &mut later);
+        let mut skipped = Skipped::default();
+        let mut deferred = Vec::new();
+        let unpacked = self.entries(&mut *reader, top, &mut skipped, &mut deferred);
         // Do this after a failure too, because new directories stay at mode 0700 until it runs.
-        unpacked.and(self.finish(later))?;
+        unpacked.and(self.finish(deferred))?;
         io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(UnpackError::Read)?;
-        left_out.into_result()
+        skipped.into_result()
     }
 
     fn entries(
         &self,
         reader: &mut impl Read,
         mut top: Top<'_>,
-        left_out: &mut Skipped,
-        later: &mut Vec<Later>,
+        skipped: &mut Skipped,
+        deferred: &mut Vec<DeferredDir>,
     ) -> Result<(), UnpackError> {
         let mut archive = Archive::new(reader);
         let mut is_first = true;
         for entry in archive.entries().map_err(UnpackError::Read)? {
             let mut entry = entry.map_err(UnpackError::Read)?;
             if entry.header().entry_type() == EntryType::XGlobalHeader {
-                left_out.read(&mut entry).map_err(UnpackError::Read)?;
+                skipped.read(&mut entry).map_err(UnpackError::Read)?;
                 continue;
             }
             if is_first && parts(&entry.path_bytes()).is_ok_and(|parts| parts.is_empty()) {
-                top = top.of_nameless();
+                top = top.for_dot_root();
             }
             is_first = false;
-            self.entry(&mut entry, top, left_out, later)?;
+            self.entry(&mut entry, top, skipped, deferred)?;
         }
         Ok(())
     }
 
     /// Applies the deferred modes and timestamps of directories.
-    fn finish(&self, later: Vec<Later>) -> Result<(), UnpackError> {
+    fn finish(&self, deferred: Vec<DeferredDir>) -> Result<(), UnpackError> {
         // Start with the deepest directory. Changing a child updates the parent's timestamps, and the parent's final
         // mode may forbid the change.
-        for Later { parts, made, header, shown } in later.into_iter().rev() {
+        for DeferredDir { parts, id: made, header, display_name: shown } in deferred.into_iter().rev() {
             let parts: Vec<&OsStr> = parts.iter().map(|p| p.as_os_str()).collect();
-            let directory = self.open_beneath(&parts).map_err(|e| self.explain(e, &|| shown.clone()))?;
+            let directory = self.open_beneath(&parts).map_err(|e| self.entry_error(e, &|| shown.clone()))?;
             let failed = |source| UnpackError::Write { entry: shown.clone(), source };
             // A later entry may have retargeted a symlink in this path.
-            if Made::of(&fstat(&directory).map_err(|e| failed(e.into()))?) != made {
+            if DirId::from_stat(&fstat(&directory).map_err(|e| failed(e.into()))?) != made {
                 return Err(failed(io::Error::other("the directory was replaced while unpacking")));
             }
             let set = fchmod(&directory, mode(&header, self.modes))
@@ -211,8 +211,8 @@ impl Target {
         &self,
         entry: &mut Entry<impl Read>,
         top: Top<'_>,
-        left_out: &mut Skipped,
-        later: &mut Vec<Later>,
+        skipped: &mut Skipped,
+        deferred: &mut Vec<DeferredDir>,
     ) -> Result<(), UnpackError> {
         let path = entry.path_bytes().into_owned();
         let path = path.as_slice();
@@ -226,54 +226,54 @@ impl Target {
             kind => kind,
         };
         let shown = || String::from_utf8_lossy(path.get(..200).unwrap_or(path)).into_owned();
-        let refused = |why| UnpackError::Refused { entry: shown(), why };
+        let rejected = |reason| UnpackError::Rejected { entry: shown(), reason };
         let failed = |source: io::Error| UnpackError::Write { entry: shown(), source };
         if has_sparse_records(entry).map_err(UnpackError::Read)? {
-            return Err(refused("uses an unsupported sparse format; create the archive without --sparse"));
+            return Err(rejected("uses an unsupported sparse format; create the archive without --sparse"));
         }
-        let parts = renamed(parts(path).map_err(refused)?, top);
+        let parts = renamed(parts(path).map_err(rejected)?, top);
         let Some((name, parents)) = parts.split_last() else {
             // This entry is the target directory. Many archives contain `./`.
-            return if kind == EntryType::Directory { Ok(()) } else { Err(refused("has an empty name")) };
+            return if kind == EntryType::Directory { Ok(()) } else { Err(rejected("has an empty name")) };
         };
         if matches!(kind, EntryType::Block | EntryType::Char) {
-            left_out.add(format!("{}: is a device node", shown()));
+            skipped.add(format!("{}: is a device node", shown()));
             return Ok(());
         }
-        let parent = self.directory(parents).map_err(|e| self.explain(e, &shown))?;
-        let place = Place { parent: &parent, name, owner: self.owner, modes: self.modes };
+        let parent = self.directory(parents).map_err(|e| self.entry_error(e, &shown))?;
+        let place = Destination { parent: &parent, name, owner: self.owner, modes: self.modes };
         match kind {
             EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
                 let size = entry.size();
                 place.file(entry, size, &failed)
             }
             EntryType::Directory => {
-                let late = later.len() < MAX_LATER;
-                if let Some(made) = place.directory(entry.header(), late).map_err(failed)?.filter(|_| late) {
+                let defer = deferred.len() < MAX_DEFERRED;
+                if let Some(made) = place.directory(entry.header(), defer).map_err(failed)?.filter(|_| defer) {
                     let parts = parts.iter().map(PathBuf::from).collect();
-                    later.push(Later { parts, made, header: entry.header().clone(), shown: shown() });
+                    deferred.push(DeferredDir { parts, id: made, header: entry.header().clone(), display_name: shown() });
                 }
                 Ok(())
             }
             EntryType::Symlink => {
                 let target = entry.link_name_bytes().unwrap_or_default().into_owned();
                 if target.is_empty() || target.len() > MAX_LINK || target.contains(&0) {
-                    return Err(refused("is a link with an empty or invalid target"));
+                    return Err(rejected("is a link with an empty or invalid target"));
                 }
                 place.symlink(&target, entry.header()).map_err(failed)
             }
             EntryType::Link => {
                 let target = entry.link_name_bytes().unwrap_or_default().into_owned();
                 let target =
-                    self::parts(&target).map_err(|_| refused("is a link that points outside the target directory"))?;
+                    self::parts(&target).map_err(|_| rejected("is a link that points outside the target directory"))?;
                 let target = renamed(target, top);
                 let Some((target_name, parents)) = target.split_last() else {
-                    return Err(refused("is a link with an empty or invalid target"));
+                    return Err(rejected("is a link with an empty or invalid target"));
                 };
-                let absent = || refused("is a hard link to a file that does not exist");
+                let absent = || rejected("is a hard link to a file that does not exist");
                 let from = match self.open_beneath(parents) {
                     Err(Errno::NOENT) => return Err(absent()),
-                    from => from.map_err(|e| self.explain(e, &shown))?,
+                    from => from.map_err(|e| self.entry_error(e, &shown))?,
                 };
                 place.link(&from, target_name).map_err(|e| match e.kind() {
                     io::ErrorKind::NotFound => absent(),
@@ -281,7 +281,7 @@ impl Target {
                 })
             }
             EntryType::Fifo => place.fifo(entry.header()).map_err(failed),
-            _ => Err(refused("has an unsupported file type")),
+            _ => Err(rejected("has an unsupported file type")),
         }
     }
 
@@ -316,13 +316,13 @@ impl Target {
         Err(Errno::AGAIN)
     }
 
-    fn explain(&self, error: Errno, shown: &dyn Fn() -> String) -> UnpackError {
+    fn entry_error(&self, error: Errno, shown: &dyn Fn() -> String) -> UnpackError {
         match error {
             Errno::XDEV => {
-                UnpackError::Refused { entry: shown(), why: "escapes the target directory through a symlink" }
+                UnpackError::Rejected { entry: shown(), reason: "escapes the target directory through a symlink" }
             }
             Errno::LOOP => {
-                UnpackError::Refused { entry: shown(), why: "is below a symlink that cannot be followed" }
+                UnpackError::Rejected { entry: shown(), reason: "is below a symlink that cannot be followed" }
             }
             other => UnpackError::Write { entry: shown(), source: other.into() },
         }
@@ -331,20 +331,20 @@ impl Target {
 
 /// The device and inode numbers of a newly created directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Made(u64, u64);
+struct DirId(u64, u64);
 
-impl Made {
-    fn of(stat: &Stat) -> Self {
+impl DirId {
+    fn from_stat(stat: &Stat) -> Self {
         Self(stat.st_dev, stat.st_ino)
     }
 }
 
 /// A new directory whose mode and timestamps are applied after all entries are unpacked.
-struct Later {
+struct DeferredDir {
     parts: Vec<PathBuf>,
-    made: Made,
+    id: DirId,
     header: Header,
-    shown: String,
+    display_name: String,
 }
 
 #[derive(Default)]
@@ -426,14 +426,14 @@ fn parts(path: &[u8]) -> Result<Vec<&OsStr>, &'static str> {
 }
 
 /// The destination of an entry: a name in an open directory.
-struct Place<'a> {
+struct Destination<'a> {
     parent: &'a OwnedFd,
     name: &'a OsStr,
     owner: bool,
     modes: u32,
 }
 
-impl Place<'_> {
+impl Destination<'_> {
     fn temporary() -> String {
         use std::sync::atomic::{AtomicU64, Ordering};
         static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -481,16 +481,16 @@ impl Place<'_> {
         size: u64,
         failed: &dyn Fn(io::Error) -> UnpackError,
     ) -> Result<(), UnpackError> {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK];
         let mut left = size;
         while left > 0 {
             let want = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-            let piece = buffer.get_mut(..want).unwrap_or_default();
-            entry.read_exact(piece).map_err(UnpackError::Read)?;
-            if want == PIECE && piece.iter().all(|b| *b == 0) {
-                file.seek_relative(PIECE as i64).map_err(failed)?;
+            let chunk = buffer.get_mut(..want).unwrap_or_default();
+            entry.read_exact(chunk).map_err(UnpackError::Read)?;
+            if want == CHUNK && chunk.iter().all(|b| *b == 0) {
+                file.seek_relative(CHUNK as i64).map_err(failed)?;
             } else {
-                file.write_all(piece).map_err(failed)?;
+                file.write_all(chunk).map_err(failed)?;
             }
             left -= want as u64;
         }
@@ -509,7 +509,7 @@ impl Place<'_> {
     }
 
     /// Creates a directory and returns its ID, or `None` if it already existed. With `defer`, its mode stays 0700.
-    fn directory(&self, header: &Header, late: bool) -> io::Result<Option<Made>> {
+    fn directory(&self, header: &Header, defer: bool) -> io::Result<Option<DirId>> {
         match mkdirat(self.parent, self.name, Mode::from_raw_mode(0o700)) {
             Ok(()) => {}
             Err(Errno::EXIST) => {
@@ -522,13 +522,13 @@ impl Place<'_> {
             }
             Err(e) => return Err(e.into()),
         }
-        if !late {
+        if !defer {
             self.attributes(OsStr::new(self.name), header)?;
         } else if self.owner {
             let (uid, gid) = owner(header);
             chownat(self.parent, self.name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
         }
-        Ok(Some(Made::of(&statat(self.parent, self.name, AtFlags::SYMLINK_NOFOLLOW)?)))
+        Ok(Some(DirId::from_stat(&statat(self.parent, self.name, AtFlags::SYMLINK_NOFOLLOW)?)))
     }
 
     fn symlink(&self, target: &[u8], header: &Header) -> io::Result<()> {
@@ -621,7 +621,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(400))]
         #[test]
-        fn no_tar_touches_anything_outside(
+        fn no_archive_writes_outside_the_target(
             entries in proptest::collection::vec((
                 proptest::collection::vec(prop_oneof!["a", "b", "l", "[.]", "[.][.]", "out", "file", ""], 1..5),
                 prop_oneof![Just(b'0'), Just(b'1'), Just(b'2'), Just(b'2'), Just(b'5'), Just(b'6'), any::<u8>()],
@@ -651,7 +651,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_answered(
+        fn corrupt_archives_do_not_panic(
             flips in proptest::collection::vec((0usize..3072, any::<u8>()), 0..6),
             cut in 0usize..3073,
         ) {
@@ -671,7 +671,7 @@ mod tests {
     }
 
     #[test]
-    fn in_the_root_absolute_links_are_followed_as_usual() {
+    fn absolute_symlinks_resolve_when_the_target_is_root() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("run")).unwrap();
         fs::create_dir(root.path().join("var")).unwrap();
@@ -682,7 +682,7 @@ mod tests {
         let open = || OwnedFd::from(File::open(root.path()).unwrap());
         Target::with(open(), ResolveFlags::IN_ROOT).unpack(&mut bytes.as_slice(), Top::Kept).unwrap();
         assert_eq!(fs::read_to_string(root.path().join("run/x")).unwrap(), "evil");
-        let refused = Target::with(open(), ResolveFlags::BENEATH).unpack(&mut bytes.as_slice(), Top::Kept);
-        assert!(matches!(refused, Err(UnpackError::Refused { .. })), "{refused:?}");
+        let rejected = Target::with(open(), ResolveFlags::BENEATH).unpack(&mut bytes.as_slice(), Top::Kept);
+        assert!(matches!(rejected, Err(UnpackError::Rejected { .. })), "{rejected:?}");
     }
 }

@@ -13,12 +13,12 @@ use stead_image::{BuildRequest, Progress, Store, oci, plan::architecture};
 use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 
 /// The image that supplies the kernel, if the store has it.
-const USUAL: &str = "base";
+const DEFAULT_KERNEL_IMAGE: &str = "base";
 /// Offset and value of the magic number in a tar header (`tar(5)`).
-const TAR: (usize, &[u8]) = (257, b"ustar");
+const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
 /// Magic numbers of gzip, xz and zstd. Such files count as archives, so that the OCI reader can explain how to use
 /// them.
-const COMPRESSED: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
+const COMPRESSION_MAGICS: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
 
 /// The main program of a machine. The machine stops when it exits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,8 +38,8 @@ pub struct Program {
 impl Program {
     /// Returns the command line that starts the program inside the machine. `mode` is the `stead-node` subcommand, `as`
     /// or `main`.
-    pub fn started(&self, how: &str) -> Vec<String> {
-        let start = ["/proc/1/exe", how, &self.user, &self.directory, "--"];
+    pub fn launch_command(&self, mode: &str) -> Vec<String> {
+        let start = ["/proc/1/exe", mode, &self.user, &self.directory, "--"];
         start.into_iter().map(str::to_owned).chain(self.command.iter().cloned()).collect()
     }
 }
@@ -51,10 +51,10 @@ pub fn is_container(path: &Path) -> bool {
         return path.is_dir();
     }
     let mut first = Vec::new();
-    let end = TAR.0 + TAR.1.len();
+    let end = TAR_MAGIC.0 + TAR_MAGIC.1.len();
     let read = File::open(path).and_then(|file| file.take(end as u64).read_to_end(&mut first));
     read.is_ok()
-        && (first.get(TAR.0..end) == Some(TAR.1) || COMPRESSED.iter().any(|magic| first.starts_with(magic)))
+        && (first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1) || COMPRESSION_MAGICS.iter().any(|magic| first.starts_with(magic)))
 }
 
 /// Builds a bootable image from a container image in the user's private store, reusing cached layers.
@@ -68,10 +68,10 @@ pub(super) fn prepare(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(Digest, Program), ClusterError> {
     let path = base.join(&container.path);
-    let wanted =
-        oci::Wanted { architecture: architecture().to_owned(), reference: container.reference.clone() };
-    let config = oci::config(&path, &wanted)?;
-    let store = own_store(host)?;
+    let selector =
+        oci::Selector { architecture: architecture().to_owned(), reference: container.reference.clone() };
+    let config = oci::config(&path, &selector)?;
+    let store = container_store(host)?;
     let source = OciBase { path: path.display().to_string(), reference: container.reference.clone() };
     // The name depends only on the path, so concurrent builds of the same file are serialized.
     let name = format!("container-{}", &stead_image::digest::of_bytes(source.path.as_bytes()).hex()[..12]);
@@ -79,14 +79,14 @@ pub(super) fn prepare(
     let recipe = serde_json::json!({
         "name": name,
         "base": { "oci": source },
-        "kernel": { "image": kernel(host)? },
+        "kernel": { "image": kernel_image(host)? },
     });
     // The recipe path must be stable, because it is the key for the cached digests of the image's files.
     let file = store.dir().join(format!("{name}.yaml"));
     files::write(&file, recipe.to_string().as_bytes())?;
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
     request.kernels = Some(host.store()?.dir().to_owned());
-    let made = stead_image::build(&store, &request, progress)?;
+    let built = stead_image::build(&store, &request, progress)?;
     // The image is referenced by digest. A concurrent run may already have removed the name.
     let _ = store.remove(&name);
     let program = Program {
@@ -96,18 +96,18 @@ pub(super) fn prepare(
         directory: config.working_directory.unwrap_or_else(|| "/".to_owned()),
         stop_signal: config.stop_signal.map(|signal| signal.trim_start_matches("SIG").to_owned()),
     };
-    Ok((made.digest, program))
+    Ok((built.digest, program))
 }
 
 /// Picks the image that supplies the kernel.
-fn kernel(host: &Host) -> Result<ImageName, ClusterError> {
+fn kernel_image(host: &Host) -> Result<ImageName, ClusterError> {
     let images = host.store()?.list()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
         image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())
     };
     let mut with_kernel = images.iter().filter(has_kernel);
-    let usual = with_kernel.clone().find(|image| image.name.as_str() == USUAL);
-    usual.or_else(|| with_kernel.next()).map(|image| image.name.clone()).ok_or_else(|| {
+    let preferred = with_kernel.clone().find(|image| image.name.as_str() == DEFAULT_KERNEL_IMAGE);
+    preferred.or_else(|| with_kernel.next()).map(|image| image.name.clone()).ok_or_else(|| {
         ClusterError::Refused(
             "cannot run a container as a machine: no image in the store has a kernel; build one with \
              `stead image build images/base.yaml`".to_owned(),
@@ -118,14 +118,14 @@ fn kernel(host: &Host) -> Result<ImageName, ClusterError> {
 /// The image and main program that a machine file resolves to.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Origin {
+pub struct BootSource {
     /// The image digest at the time the machine was created. `None` if the machine boots a plain kernel.
     pub image: Option<Digest>,
     /// The main program. Without one, a Stead image runs a shell on its console.
     pub program: Option<Program>,
 }
 
-impl Origin {
+impl BootSource {
     /// Looks up the image that a machine file names, or builds it from a container image.
     pub fn find(
         host: &Host,
@@ -133,7 +133,7 @@ impl Origin {
         base: &Path,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Self, ClusterError> {
-        file.check().map_err(|(key, why)| ClusterError::Refused(format!("{key} {why}")))?;
+        file.check().map_err(|(key, reason)| ClusterError::Refused(format!("{key} {reason}")))?;
         if let Some(container) = &file.container {
             let (image, mut program) = prepare(host, container, base, progress)?;
             if !file.command.is_empty() {
@@ -160,15 +160,15 @@ impl Origin {
 
 /// Opens the store for images built from containers. Only its owner can read it, because the source images may be
 /// private.
-pub fn own_store(host: &Host) -> Result<Store, ClusterError> {
-    let dir = host.own.join("containers");
+pub fn container_store(host: &Host) -> Result<Store, ClusterError> {
+    let dir = host.user_dir.join("containers");
     files::private_dir(&dir)?;
     Ok(Store::open(&dir)?)
 }
 
 /// Opens the store that contains `image`. The user's private stores take precedence over the host's.
-pub(super) fn store(host: &Host, image: &Digest) -> Result<Store, ClusterError> {
-    for own in [host.own.join("containers"), host.own_images()] {
+pub(super) fn store_containing(host: &Host, image: &Digest) -> Result<Store, ClusterError> {
+    for own in [host.user_dir.join("containers"), host.user_images()] {
         if own.exists() {
             let own = Store::open(&own)?;
             if own.blob(image).exists() {
@@ -180,9 +180,9 @@ pub(super) fn store(host: &Host, image: &Digest) -> Result<Store, ClusterError> 
 }
 
 /// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.
-pub fn typed(text: &str, here: impl Fn(&Path) -> PathBuf) -> Option<OciBase> {
+pub fn parse_reference(text: &str, resolve_path: impl Fn(&Path) -> PathBuf) -> Option<OciBase> {
     let at = |path: &str| {
-        let path = here(path.as_ref());
+        let path = resolve_path(path.as_ref());
         is_container(&path).then(|| path.display().to_string())
     };
     let whole = at(text).map(|path| OciBase { path, reference: None });
@@ -198,7 +198,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn container_images_are_told_from_kernels() {
+    fn container_images_are_distinguished_from_kernels() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str, at: usize, what: &[u8]| {
             let path = dir.path().join(name);
@@ -208,7 +208,7 @@ mod tests {
         assert!(is_container(dir.path()) && is_container(&file("a.tar", 257, b"ustar")));
         assert!(is_container(&file("a.tgz", 0, b"\x1f\x8b")));
         assert!(!is_container(&file("vmlinux", 0, b"\x7fELF")) && !is_container(&dir.path().join("none")));
-        let typed = |text: &str| typed(text, |path| dir.path().join(path)).map(|oci| oci.reference);
+        let typed = |text: &str| parse_reference(text, |path| dir.path().join(path)).map(|oci| oci.reference);
         assert_eq!((typed("a.tar"), typed("a.tar:v1")), (Some(None), Some(Some("v1".to_owned()))));
         assert_eq!((typed("vmlinux"), typed("none:v1")), (None, None));
     }

@@ -12,11 +12,11 @@
 //! ```
 
 use super::{
-    Alone, Console, Door, Wanted,
-    container::{self, Origin},
+    ResolvedMachine, Console, AgentEndpoint, MachineParams,
+    container::{self, BootSource},
     member::Member,
 };
-use crate::{ClusterError, Events, Host, files, health, wait::Waited};
+use crate::{ClusterError, Events, Host, files, health, wait::WaitTarget};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -48,27 +48,27 @@ use stead_model::{
 };
 
 /// Long enough for another command that holds the lock to start a supervisor.
-const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between attempts to reach the agent of a booting machine.
-const KNOCK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A machine that has booted this many times without its agent answering is in a reboot loop.
-const HOPELESS: u32 = 4;
+const MAX_BOOTS: u32 = 4;
 /// Number of console lines included in a boot error.
 const CONSOLE_LINES: usize = 15;
 /// Time allowed for the supervisor's cleanup, on top of the machine's grace period.
-const TEARDOWN: Duration = Duration::from_secs(5);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Name prefix of machine directories that are being deleted.
-const TRASH: &str = ".removed-";
+const TRASH_PREFIX: &str = ".removed-";
 /// Name prefix of machine directories that are being created.
-const NEW: &str = ".new-";
+const STAGING_PREFIX: &str = ".new-";
 /// Lock held while a staging directory is populated.
-const FILLING: &str = "lock";
+const STAGING_LOCK: &str = "lock";
 /// Lock held while a machine's root disk is copied.
-const COPYING: &str = "copying.lock";
+const COPY_LOCK: &str = "copying.lock";
 
-const REQUEST: &str = "request.json";
+const RECORD_FILE: &str = "request.json";
 /// The disk image that holds the persistent writable layer.
-pub(super) const KEPT_FILE: &str = "root.raw";
+pub(super) const ROOT_DISK_FILE: &str = "root.raw";
 
 /// A handle to a machine that runs in the background.
 #[derive(Debug, Clone)]
@@ -80,14 +80,14 @@ pub struct Detached {
 /// The stored definition of a detached machine.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Request {
+pub struct MachineRecord {
     /// Format version, currently 1.
     pub schema: u32,
     pub file: MachineFile,
     /// The directory that relative paths in `file` are resolved against.
     pub base: PathBuf,
     /// Pins the image, because the writable layer is only valid on top of the image it was created with.
-    pub origin: Origin,
+    pub origin: BootSource,
     /// The machine exists only to run one program through the agent, and stops when the command that started it exits.
     /// Its writable layer is in memory.
     #[serde(default)]
@@ -100,38 +100,38 @@ pub struct Request {
     pub serials: BTreeMap<PathBuf, String>,
 }
 
-impl Stored for Request {
+impl Stored for MachineRecord {
     const FORMAT: Format = Format::with_field("machine record");
 }
 
-impl Request {
+impl MachineRecord {
     /// Creates the record of a persistent machine that is not a cluster member.
-    pub fn new(file: MachineFile, base: PathBuf, origin: Origin) -> Self {
+    pub fn new(file: MachineFile, base: PathBuf, origin: BootSource) -> Self {
         let (attended, member, serials) = (false, None, BTreeMap::new());
         Self { schema: 1, file, base, origin, attended, member, serials }
     }
 
     /// Returns the serial of the disk at position `index` in the machine file.
-    pub(super) fn serial(&self, at: usize) -> String {
-        let path = self.base.join(&self.file.disks[at].path);
-        self.serials.get(&path).cloned().unwrap_or_else(|| super::disk_serial(at))
+    pub(super) fn serial(&self, index: usize) -> String {
+        let path = self.base.join(&self.file.disks[index].path);
+        self.serials.get(&path).cloned().unwrap_or_else(|| super::disk_serial(index))
     }
 }
 
 /// The address of a machine's agent and the client certificate for it.
 #[derive(Serialize, Deserialize)]
-struct Access {
+struct AgentAccess {
     address: SocketAddr,
     identity: Identity,
 }
 
-impl Stored for Access {
+impl Stored for AgentAccess {
     const FORMAT: Format = Format::new("agent access file");
 }
 
 /// File metadata that changes whenever a disk image is written to or replaced.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Seen {
+struct DiskFingerprint {
     path: PathBuf,
     inode: (u64, u64),
     size: u64,
@@ -140,18 +140,18 @@ struct Seen {
 
 /// Fingerprints the machine's disk images. Skips missing files, and block devices, whose metadata does not reflect
 /// writes.
-fn seen(spec: &VmSpec) -> Vec<Seen> {
-    let own = spec
+fn disk_fingerprints(spec: &VmSpec) -> Vec<DiskFingerprint> {
+    let images = spec
         .vm
         .drives
         .iter()
         .filter(|drive| !drive.is_device && !drive.path.starts_with(spec.vm.dir.join("spec.tar")));
-    let look = |path: &PathBuf| {
-        let about = path.metadata().ok()?;
-        let modified_ns = i128::from(about.mtime()) * 1_000_000_000 + i128::from(about.mtime_nsec());
-        Some(Seen { path: path.clone(), inode: (about.dev(), about.ino()), size: about.len(), modified_ns })
+    let fingerprint = |path: &PathBuf| {
+        let metadata = path.metadata().ok()?;
+        let modified_ns = i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());
+        Some(DiskFingerprint { path: path.clone(), inode: (metadata.dev(), metadata.ino()), size: metadata.len(), modified_ns })
     };
-    own.filter_map(|drive| look(&drive.path)).collect()
+    images.filter_map(|drive| fingerprint(&drive.path)).collect()
 }
 
 /// The lifecycle phase of a machine.
@@ -180,7 +180,7 @@ pub struct Summary {
     pub phase: Phase,
     /// The reason for an unexpected stop or pause.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub why: Option<String>,
+    #[serde(rename = "why")] pub reason: Option<String>,
     /// The image name, container path or kernel path.
     pub boots: String,
     /// `None` before the first start.
@@ -233,35 +233,35 @@ impl Detached {
         host: &Host,
         facts: &HostFacts,
         name: &NodeName,
-        request: &Request,
+        request: &MachineRecord,
     ) -> Result<Self, ClusterError> {
-        Self::create_filled(host, facts, name, request, |_| Ok(()))
+        Self::create_with(host, facts, name, request, |_| Ok(()))
     }
 
     /// Like [`Self::create`], but calls `fill` to populate the directory. The machine appears atomically once `fill`
     /// succeeds.
-    pub(super) fn create_filled(
+    pub(super) fn create_with(
         host: &Host,
         facts: &HostFacts,
         name: &NodeName,
-        request: &Request,
+        request: &MachineRecord,
         fill: impl FnOnce(&Path) -> Result<(), ClusterError>,
     ) -> Result<Self, ClusterError> {
         let new = Self::at(&host.machines(), name.clone());
         let lock = new.lock()?;
-        new.check_free()?;
+        new.check_name_available()?;
         if let Some(image) = request.origin.image.as_ref().filter(|_| request.file.container.is_none()) {
-            host.own_image(image)?;
+            host.import_to_user_store(image)?;
         }
         let machine = new.resolve(host, facts, request, None)?;
-        if request.attended && !backend::has_way_in(machine.spec.backend) {
-            let why =
+        if request.attended && !backend::has_management_nic(machine.spec.backend) {
+            let reason =
                 format!("backend {} cannot run a command: it does not support connections to the agent", machine.spec.backend);
-            return Err(ClusterError::Refused(why));
+            return Err(ClusterError::Refused(reason));
         }
         if new.dir.exists() {
             // The machine's state files were deleted by hand, but it may still be running.
-            if new.kept_file().exists() {
+            if new.root_disk_file().exists() {
                 return Err(ClusterError::Refused(format!(
                     "{} contains the root disk of an earlier machine {name} but no `request.json`; move \
                      the directory away first",
@@ -271,9 +271,9 @@ impl Detached {
             supervise::kill(&new.dir).map_err(|e| new.failed("stop", e))?;
             new.delete()?;
         }
-        let made = new.dir.with_file_name(format!("{NEW}{name}"));
+        let made = new.dir.with_file_name(format!("{STAGING_PREFIX}{name}"));
         files::private_dir(&made)?;
-        let filling = Lock::take(&made.join(FILLING), Duration::ZERO)
+        let filling = Lock::take(&made.join(STAGING_LOCK), Duration::ZERO)
             .map_err(ClusterError::file("lock", &made))
             .inspect_err(|_| drop(fs::remove_dir_all(&made)))?;
         let filling = filling.ok_or_else(|| {
@@ -281,21 +281,21 @@ impl Detached {
         })?;
         drop(lock);
         let filled = fill(&made).and_then(|()| {
-            files::write_json(&made.join(REQUEST), request)?;
+            files::write_json(&made.join(RECORD_FILE), request)?;
             let _lock = new.lock()?;
-            new.check_free()?;
+            new.check_name_available()?;
             fs::rename(&made, &new.dir).map_err(ClusterError::file("make", &new.dir))
         });
         if let Err(e) = filled {
             let _ = fs::remove_dir_all(&made);
             return Err(e);
         }
-        let _ = fs::remove_file(new.dir.join(FILLING));
+        let _ = fs::remove_file(new.dir.join(STAGING_LOCK));
         drop(filling);
         Ok(new)
     }
 
-    fn check_free(&self) -> Result<(), ClusterError> {
+    fn check_name_available(&self) -> Result<(), ClusterError> {
         match self.exists() {
             true => Err(ClusterError::Refused(format!(
                 "machine {0} already exists; start it with `stead machine start {0}`, or choose another name",
@@ -309,13 +309,13 @@ impl Detached {
     /// the boot.
     pub fn start(&self, host: &Host, facts: &HostFacts) -> Result<(), ClusterError> {
         // Do this before taking the lock, because a clean shutdown can be slow.
-        supervise::finish_end(&self.dir).map_err(|e| self.failed("stop", e))?;
+        supervise::finish_stop(&self.dir).map_err(|e| self.failed("stop", e))?;
         let _lock = self.lock()?;
-        let request = self.request()?;
+        let request = self.record()?;
         if supervise::observe(&self.dir).is_some() {
             return Ok(());
         }
-        let copying = self.dir.join(COPYING);
+        let copying = self.dir.join(COPY_LOCK);
         if Lock::is_held(&copying).unwrap_or(false) {
             return Err(ClusterError::Refused(format!(
                 "the root disk of machine {} is being copied; start it after `stead machine fork` has finished",
@@ -323,7 +323,7 @@ impl Detached {
             )));
         }
         if let Some(image) = &request.origin.image
-            && let manifest = container::store(host, image)?.blob(image)
+            && let manifest = container::store_containing(host, image)?.blob(image)
             && !manifest.exists()
         {
             return Err(ClusterError::Refused(format!(
@@ -335,39 +335,39 @@ impl Detached {
         }
         // A corrupt spec is ignored here and regenerated below.
         if let Some(suspended) = self.spec().ok().flatten().filter(backend::is_suspended) {
-            return self.go_on(host, suspended);
+            return self.resume(host, suspended);
         }
-        let (door, identity) = match &request.member {
-            Some(member) => door_of(member)?,
-            None => door(&self.name)?,
+        let (endpoint, identity) = match &request.member {
+            Some(member) => member_agent_endpoint(member)?,
+            None => new_agent_endpoint(&self.name)?,
         };
-        let machine = self.resolve(host, facts, &request, Some(&door))?;
-        if let Some(kept) = machine.kept().filter(|kept| self.has_spoken() && !kept.exists()) {
+        let machine = self.resolve(host, facts, &request, Some(&endpoint))?;
+        if let Some(root_disk) = machine.root_disk().filter(|root_disk| self.has_console_output() && !root_disk.exists()) {
             return Err(ClusterError::Refused(format!(
                 "{} is missing; it is the root disk of machine {}",
-                kept.display(),
+                root_disk.display(),
                 self.name
             )));
         }
-        machine.check(facts)?;
+        machine.check_host(facts)?;
         machine.write()?;
         let access = self.access_file();
         match machine.has_agent() {
             true => {
-                let address = (Ipv4Addr::LOCALHOST, door.port).into();
-                files::write_json(&access, &Access { address, identity }).map(drop)?;
+                let address = (Ipv4Addr::LOCALHOST, endpoint.port).into();
+                files::write_json(&access, &AgentAccess { address, identity }).map(drop)?;
             }
             false => drop(fs::remove_file(&access)),
         }
-        supervise::spawn_alone(&host.exe, &machine.spec, request.attended)
+        supervise::spawn_standalone(&host.exe, &machine.spec, request.attended)
             .map(drop)
             .map_err(|e| self.failed("start", e))
     }
 
     /// Resumes a suspended machine. Only the host port that is forwarded to the agent changes.
-    fn go_on(&self, host: &Host, mut spec: VmSpec) -> Result<(), ClusterError> {
-        let Plain::<Vec<Seen>>(before) = files::read_json(&self.seen_file())?.unwrap_or_default();
-        let now = seen(&spec);
+    fn resume(&self, host: &Host, mut spec: VmSpec) -> Result<(), ClusterError> {
+        let Plain::<Vec<DiskFingerprint>>(before) = files::read_json(&self.fingerprints_file())?.unwrap_or_default();
+        let now = disk_fingerprints(&spec);
         if let Some(changed) = before.iter().find(|disk| !now.contains(disk)) {
             return Err(ClusterError::Refused(format!(
                 "disk {} was changed or removed after machine {1} was suspended, and resuming would \
@@ -377,10 +377,10 @@ impl Detached {
             )));
         }
         let path = self.access_file();
-        if let Some(mut access) = files::read_json::<Access>(&path)? {
+        if let Some(mut access) = files::read_json::<AgentAccess>(&path)? {
             access.address.set_port(free_port()?);
             let ports = spec.vm.nics.iter_mut().filter_map(|nic| match &mut nic.link {
-                Link::In(ports) => Some(ports),
+                Link::Management(ports) => Some(ports),
                 _ => None,
             });
             for port in ports.flatten().filter(|port| port.port == AGENT_PORT) {
@@ -388,7 +388,7 @@ impl Detached {
             }
             files::write_json(&path, &access)?;
         }
-        let started = supervise::spawn_alone(&host.exe, &spec, false);
+        let started = supervise::spawn_standalone(&host.exe, &spec, false);
         started.map(drop).map_err(|e| self.failed("start", e))
     }
 
@@ -401,28 +401,28 @@ impl Detached {
     /// # Errors
     /// Fails if the machine stops or does not become ready in time.
     pub async fn wait(&self, events: &Events) -> Result<(), ClusterError> {
-        let Some(agent) = self.way_in()? else { return Ok(()) };
+        let Some(agent) = self.agent_client()? else { return Ok(()) };
         let spec = self.spec()?.ok_or_else(|| ClusterError::MachineStopped(self.name.clone()))?;
-        let patience = backend::patience(spec.backend, spec.vm.accelerator).running;
-        let waited = Waited { cluster: None, name: &self.name, dir: &self.dir };
+        let timeout = backend::startup_timeouts(spec.backend, spec.vm.accelerator).running;
+        let waited = WaitTarget { cluster: None, name: &self.name, dir: &self.dir };
         tokio::select! {
-            () = first_answer(&agent) => {}
-            () = self.ended() => {}
-            () = tokio::time::sleep(patience) => {}
+            () = wait_for_agent(&agent) => {}
+            () = self.exited() => {}
+            () = tokio::time::sleep(timeout) => {}
             () = self.keeps_rebooting() => {
-                let why = "it keeps rebooting without becoming ready".to_owned();
+                let reason = "it keeps rebooting without becoming ready".to_owned();
                 let tail = files::tail(&console::path(&self.dir), CONSOLE_LINES);
-                return Err(ClusterError::Node { cluster: None, node: self.name.clone(), why, tail });
+                return Err(ClusterError::Node { cluster: None, node: self.name.clone(), reason, tail });
             }
         }
         let what = "its services to run";
-        let status = match waited.until(&agent, events, Instant::now() + patience, what, health::runs).await {
+        let status = match waited.until(&agent, events, Instant::now() + timeout, what, health::is_settled).await {
             // A short main program may already have finished.
             Err(ClusterError::Node { .. }) if self.has_stopped() => return Ok(()),
             // The supervisor's error is more specific.
-            Err(ClusterError::Node { .. }) if let Some(why) = self.failure() => {
+            Err(ClusterError::Node { .. }) if let Some(reason) = self.failure() => {
                 let (node, tail) = (self.name.clone(), String::new());
-                return Err(ClusterError::Node { cluster: None, node, why, tail });
+                return Err(ClusterError::Node { cluster: None, node, reason, tail });
             }
             status => status?,
         };
@@ -431,8 +431,8 @@ impl Detached {
     }
 
     /// Returns whether the machine has ever written to its console, which shows that it has run.
-    pub fn has_spoken(&self) -> bool {
-        console::path(&self.dir).metadata().is_ok_and(|about| about.len() > 0)
+    pub fn has_console_output(&self) -> bool {
+        console::path(&self.dir).metadata().is_ok_and(|metadata| metadata.len() > 0)
     }
 
     /// Returns whether the console log shows a kernel panic.
@@ -454,15 +454,15 @@ impl Detached {
 
     /// Completes when the machine is in a reboot loop, typically because its kernel panics.
     async fn keeps_rebooting(&self) {
-        while supervise::observe(&self.dir).is_none_or(|state| state.boots < HOPELESS) {
-            tokio::time::sleep(KNOCK).await;
+        while supervise::observe(&self.dir).is_none_or(|state| state.boots < MAX_BOOTS) {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Completes when the machine is no longer running.
-    async fn ended(&self) {
+    async fn exited(&self) {
         while supervise::observe(&self.dir).is_some() {
-            tokio::time::sleep(KNOCK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -473,11 +473,11 @@ impl Detached {
     ///
     /// # Errors
     /// Fails if the machine survives being killed, or if it is suspended and `kill` is not set.
-    pub fn stop(&self, at_once: bool) -> Result<Option<String>, ClusterError> {
+    pub fn stop(&self, kill: bool) -> Result<Option<String>, ClusterError> {
         if supervise::observe(&self.dir).is_none()
             && self.spec().ok().flatten().is_some_and(|spec| backend::is_suspended(&spec))
         {
-            if !at_once {
+            if !kill {
                 return Err(ClusterError::Refused(format!(
                     "machine {0} is suspended; resume it with `stead machine start {0}`, or discard the \
                      suspended state with `stead machine stop --kill {0}`",
@@ -485,27 +485,27 @@ impl Detached {
                 )));
             }
             let _lock = self.lock()?;
-            return supervise::forget(&self.dir).map(|()| None).map_err(|e| self.failed("stop", e));
+            return supervise::discard_suspended_state(&self.dir).map(|()| None).map_err(|e| self.failed("stop", e));
         }
         let ran = supervise::observe(&self.dir).is_some();
-        self.end(at_once)?;
+        self.terminate(kill)?;
         Ok(supervise::last_state(&self.dir).and_then(|state| state.error).filter(|_| ran))
     }
 
     /// Fails if a newer version of Stead created or started the machine.
     fn refuse_newer(&self) -> Result<(), ClusterError> {
-        crate::formats::refuse_newer::<Request>(&self.request_file())?;
+        crate::formats::refuse_newer::<MachineRecord>(&self.record_file())?;
         crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
         crate::formats::refuse_newer::<MachineState>(&self.dir.join("state.json"))
     }
 
-    fn end(&self, at_once: bool) -> Result<(), ClusterError> {
+    fn terminate(&self, kill: bool) -> Result<(), ClusterError> {
         self.refuse_newer()?;
-        let ended = if at_once {
+        let ended = if kill {
             supervise::kill(&self.dir)
         } else {
             let grace = self.spec().ok().flatten().map_or(0, |spec| spec.vm.stop_timeout_s);
-            supervise::stop(&self.dir, Duration::from_secs(u64::from(grace)) + TEARDOWN)
+            supervise::stop(&self.dir, Duration::from_secs(u64::from(grace)) + TEARDOWN_TIMEOUT)
         };
         ended.map_err(|e| self.failed("stop", e))
     }
@@ -518,18 +518,18 @@ impl Detached {
         let spec = self.spec()?.filter(|_| supervise::observe(&self.dir).is_some());
         let spec = spec.ok_or_else(|| ClusterError::MachineStopped(self.name.clone()))?;
         // If this process dies, the supervisor completes or rolls back the suspend.
-        let path = supervise::suspending(&self.dir);
+        let path = supervise::suspend_lock(&self.dir);
         let lock = Lock::take(&path, Duration::ZERO).map_err(ClusterError::file("lock", &path))?;
         let _lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
         self.refuse_newer()?;
         // Called once the VM is paused and its disks are flushed.
-        let note = || stead_files::write_json(&self.seen_file(), &Plain(seen(&spec)), Durability::Durable);
-        backend::suspend(&spec, &note).await.map_err(|e| super::refused(&self.name, "suspend", e))?;
-        self.end(true)
+        let save_fingerprints = || stead_files::write_json(&self.fingerprints_file(), &Plain(disk_fingerprints(&spec)), Durability::Durable);
+        backend::suspend(&spec, &save_fingerprints).await.map_err(|e| super::backend_error(&self.name, "suspend", e))?;
+        self.terminate(true)
     }
 
     /// Returns the file that holds the disk fingerprints taken at suspend time.
-    fn seen_file(&self) -> PathBuf {
+    fn fingerprints_file(&self) -> PathBuf {
         self.dir.join("disks.json")
     }
 
@@ -539,7 +539,7 @@ impl Detached {
     /// Fails if the machine is running, unless `force` is set, which kills it first.
     pub fn remove(self, force: bool) -> Result<(), ClusterError> {
         if force {
-            self.end(true)?;
+            self.terminate(true)?;
         }
         let lock = self.lock()?;
         if supervise::observe(&self.dir).is_some() {
@@ -558,11 +558,11 @@ impl Detached {
     fn delete(&self) -> Result<(), ClusterError> {
         if let Some(spec) = self.spec().ok().flatten() {
             // Unmount first, so that the contents of mounted file systems are not deleted.
-            supervise::cleanup_alone(&spec)
+            supervise::cleanup_standalone(&spec)
                 .map_err(|e| self.failed("clean up", MachineError::Teardown(e)))?;
         }
         files::check_unmounted(&self.dir)?;
-        let trash = self.dir.with_file_name(format!("{TRASH}{}", self.name));
+        let trash = self.dir.with_file_name(format!("{TRASH_PREFIX}{}", self.name));
         match fs::rename(&self.dir, &trash) {
             // Another command removed it first.
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -572,8 +572,8 @@ impl Detached {
     }
 
     /// Locks the root disk for copying, which blocks starts and other copies.
-    pub(super) fn hold_disk(&self) -> Result<Lock, ClusterError> {
-        let path = self.dir.join(COPYING);
+    pub(super) fn lock_root_disk(&self) -> Result<Lock, ClusterError> {
+        let path = self.dir.join(COPY_LOCK);
         let held = Lock::wait(&path).map_err(ClusterError::file("lock", &path))?;
         // Wait for any start that is in progress.
         let _lock = self.lock()?;
@@ -582,12 +582,12 @@ impl Detached {
 
     /// Returns whether the machine is a cluster member, like the VM of a pod.
     pub fn is_member(&self) -> Result<bool, ClusterError> {
-        Ok(self.request()?.member.is_some())
+        Ok(self.record()?.member.is_some())
     }
 
     /// Returns whether this is a temporary machine left behind by a killed command.
-    fn is_left(&self) -> bool {
-        self.request().is_ok_and(|request| request.attended)
+    fn is_orphaned(&self) -> bool {
+        self.record().is_ok_and(|request| request.attended)
             && self.dir.join("state.json").exists()
             && supervise::observe(&self.dir).is_none()
     }
@@ -600,7 +600,7 @@ impl Detached {
         if supervise::observe(&self.dir).is_none() {
             return Err(ClusterError::MachineStopped(self.name.clone()));
         }
-        self.way_in()?.ok_or_else(|| {
+        self.agent_client()?.ok_or_else(|| {
             let name = &self.name;
             ClusterError::Refused(format!(
                 "machine {name} has no agent, which requires an image and the qemu backend; use `stead \
@@ -610,19 +610,19 @@ impl Detached {
     }
 
     pub fn summary(&self) -> Result<Summary, ClusterError> {
-        let (request, spec) = (self.request()?, self.spec()?);
+        let (request, spec) = (self.record()?, self.spec()?);
         let state = supervise::observe(&self.dir);
         let last = state.clone().or_else(|| supervise::last_state(&self.dir));
-        let (phase, why) = match phase(state.is_some(), last.as_ref(), supervise::host_boot().as_deref()) {
+        let (phase, reason) = match phase(state.is_some(), last.as_ref(), supervise::host_boot().as_deref()) {
             // A machine that failed to resume is still suspended. Keep the error as the reason.
-            (Phase::Stopped | Phase::Failed | Phase::Lost, why)
+            (Phase::Stopped | Phase::Failed | Phase::Lost, reason)
                 if spec.as_ref().is_some_and(backend::is_suspended) =>
             {
-                (Phase::Suspended, why)
+                (Phase::Suspended, reason)
             }
-            (Phase::Running, _) if supervise::no_room(&self.dir).exists() => {
-                let why = "paused until disk space is freed on the host";
-                (Phase::Running, Some(why.to_owned()))
+            (Phase::Running, _) if supervise::disk_full_marker(&self.dir).exists() => {
+                let reason = "paused until disk space is freed on the host";
+                (Phase::Running, Some(reason.to_owned()))
             }
             other => other,
         };
@@ -630,7 +630,7 @@ impl Detached {
         Ok(Summary {
             name: self.name.clone(),
             phase,
-            why,
+            reason,
             boots: match (&file.image, &file.container, &file.kernel) {
                 (Some(image), ..) => image.to_string(),
                 (_, Some(container), _) => container.path.clone(),
@@ -657,7 +657,7 @@ impl Detached {
             let drives = vm.drives.iter().map(|drive| &drive.path);
             drives.chain(&vm.kernel).chain(&vm.initrd).chain(&vm.stead_node)
         });
-        Ok(paths.filter_map(|path| Digest::of_blob(path)).chain(self.request()?.origin.image).collect())
+        Ok(paths.filter_map(|path| Digest::from_blob_path(path)).chain(self.record()?.origin.image).collect())
     }
 
     pub fn name(&self) -> &NodeName {
@@ -673,20 +673,20 @@ impl Detached {
     }
 
     fn exists(&self) -> bool {
-        self.request_file().exists()
+        self.record_file().exists()
     }
 
-    pub(super) fn request_file(&self) -> PathBuf {
-        self.dir.join(REQUEST)
+    pub(super) fn record_file(&self) -> PathBuf {
+        self.dir.join(RECORD_FILE)
     }
 
     /// Returns the default path of the root disk.
-    fn kept_file(&self) -> PathBuf {
-        self.dir.join(KEPT_FILE)
+    fn root_disk_file(&self) -> PathBuf {
+        self.dir.join(ROOT_DISK_FILE)
     }
 
-    pub(super) fn request(&self) -> Result<Request, ClusterError> {
-        files::read_json(&self.request_file())?.ok_or_else(|| ClusterError::NoMachine(self.name.clone()))
+    pub(super) fn record(&self) -> Result<MachineRecord, ClusterError> {
+        files::read_json(&self.record_file())?.ok_or_else(|| ClusterError::NoMachine(self.name.clone()))
     }
 
     /// Takes the lock on the machines directory, and cleans up after killed commands.
@@ -694,20 +694,20 @@ impl Detached {
         let machines = self.dir.parent().unwrap_or(&self.dir);
         files::private_dir(machines)?;
         let path = machines.join(".lock");
-        let lock = Lock::take(&path, LOCK_PATIENCE).map_err(ClusterError::file("lock", &path))?;
+        let lock = Lock::take(&path, LOCK_TIMEOUT).map_err(ClusterError::file("lock", &path))?;
         let lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
         self.refuse_newer()?;
         for entry in fs::read_dir(machines).into_iter().flatten().flatten() {
             let (name, path) = (entry.file_name(), entry.path());
             let name = name.to_string_lossy();
-            let is_being_filled = || matches!(Lock::take(&path.join(FILLING), Duration::ZERO), Ok(None));
-            if name.starts_with(TRASH) || (name.starts_with(NEW) && !is_being_filled()) {
+            let is_being_filled = || matches!(Lock::take(&path.join(STAGING_LOCK), Duration::ZERO), Ok(None));
+            if name.starts_with(TRASH_PREFIX) || (name.starts_with(STAGING_PREFIX) && !is_being_filled()) {
                 // Best effort: a leftover directory does not block anything.
                 let _ = files::remove_tree(&path);
             }
         }
-        for left in Self::list_in(machines)?.iter().filter(|machine| machine.is_left()) {
-            left.delete()?;
+        for orphan in Self::list_in(machines)?.iter().filter(|machine| machine.is_orphaned()) {
+            orphan.delete()?;
         }
         Ok(lock)
     }
@@ -716,17 +716,17 @@ impl Detached {
         &self,
         host: &Host,
         facts: &HostFacts,
-        request: &Request,
-        door: Option<&Door>,
-    ) -> Result<Alone, ClusterError> {
+        request: &MachineRecord,
+        endpoint: Option<&AgentEndpoint>,
+    ) -> Result<ResolvedMachine, ClusterError> {
         let mut file = request.file.clone();
         if request.origin.image.is_some() && !request.attended && request.member.is_none() {
-            file.keep.get_or_insert_with(|| self.kept_file());
+            file.keep.get_or_insert_with(|| self.root_disk_file());
         }
-        Alone::resolve(
+        ResolvedMachine::resolve(
             host,
             facts,
-            Wanted {
+            MachineParams {
                 file: &file,
                 base: &request.base,
                 name: &self.name,
@@ -737,15 +737,15 @@ impl Detached {
                     Some(program) => Console::Program(program),
                     None => Console::Shell(None),
                 },
-                door,
+                agent: endpoint,
                 member: request.member.as_deref(),
                 serials: Some(&request.serials),
             },
         )
     }
 
-    fn way_in(&self) -> Result<Option<Client>, ClusterError> {
-        let Some(Access { address, identity }) = files::read_json(&self.access_file())? else {
+    fn agent_client(&self) -> Result<Option<Client>, ClusterError> {
+        let Some(AgentAccess { address, identity }) = files::read_json(&self.access_file())? else {
             return Ok(None);
         };
         Ok(Some(Client::new(&identity, &self.name, address, Arc::new(DirectDialer))?))
@@ -760,11 +760,11 @@ impl Detached {
 ///
 /// The port forwarder accepts connections before the guest is listening and may never answer them, so several attempts
 /// are kept in flight.
-async fn first_answer(agent: &Client) {
+async fn wait_for_agent(agent: &Client) {
     let mut answers = FuturesUnordered::new();
     loop {
         answers.push(agent.status());
-        let pause = tokio::time::sleep(KNOCK);
+        let pause = tokio::time::sleep(POLL_INTERVAL);
         tokio::pin!(pause);
         loop {
             tokio::select! {
@@ -785,11 +785,11 @@ fn phase(supervised: bool, last: Option<&MachineState>, host_boot: Option<&str>)
         (false, MachinePhase::Stopped) => (Phase::Stopped, None),
         (false, MachinePhase::Failed) => (Phase::Failed, last.error.clone()),
         (false, _) => {
-            let why = match last.host_boot.as_deref() == host_boot {
+            let reason = match last.host_boot.as_deref() == host_boot {
                 true => "its supervisor was killed",
                 false => "the host has rebooted",
             };
-            (Phase::Lost, Some(why.to_owned()))
+            (Phase::Lost, Some(reason.to_owned()))
         }
     }
 }
@@ -800,7 +800,7 @@ fn free_port() -> Result<u16, ClusterError> {
 }
 
 /// Creates an agent endpoint and a matching client certificate. Each start gets new ones.
-fn door(machine: &NodeName) -> Result<(Door, Identity), ClusterError> {
+fn new_agent_endpoint(machine: &NodeName) -> Result<(AgentEndpoint, Identity), ClusterError> {
     // passt binds the port when the machine starts. If another process takes it first, that start fails and the next
     // one picks a new port.
     let port = free_port()?;
@@ -815,14 +815,14 @@ fn door(machine: &NodeName) -> Result<(Door, Identity), ClusterError> {
         certificate_pem: node.certificate_pem,
         key_pem: node.key_pem,
     };
-    Ok((Door { port, agent }, ca.issue_client("owner", now).map_err(failed)?))
+    Ok((AgentEndpoint { port, agent }, ca.issue_client("owner", now).map_err(failed)?))
 }
 
 /// Creates the agent endpoint of a cluster member from the cluster's certificates, so that other members can connect
 /// too.
-fn door_of(member: &Member) -> Result<(Door, Identity), ClusterError> {
+fn member_agent_endpoint(member: &Member) -> Result<(AgentEndpoint, Identity), ClusterError> {
     let agent = member.agent.clone().into_agent_spec((Ipv6Addr::UNSPECIFIED, AGENT_PORT).into());
-    Ok((Door { port: free_port()?, agent }, member.client.clone()))
+    Ok((AgentEndpoint { port: free_port()?, agent }, member.client.clone()))
 }
 
 #[cfg(test)]
@@ -830,7 +830,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_machine_that_ended_without_a_word_is_lost() {
+    fn machine_without_recorded_exit_is_lost() {
         let state = |phase, host_boot: &str| MachineState {
             supervisor_pid: 7,
             machine_pid: Some(8),
@@ -840,14 +840,14 @@ mod tests {
             host_boot: Some(host_boot.to_owned()),
             absence: None,
         };
-        let now = |supervised, said, boot| phase(supervised, Some(&state(said, boot)), Some("now"));
+        let now = |supervised, recorded, boot| phase(supervised, Some(&state(recorded, boot)), Some("now"));
         assert_eq!(phase(false, None, Some("now")), (Phase::Stopped, None));
         assert_eq!(now(true, MachinePhase::Running, "now"), (Phase::Running, None));
         assert_eq!(now(false, MachinePhase::Stopped, "before"), (Phase::Stopped, None));
         assert_eq!(now(false, MachinePhase::Failed, "now"), (Phase::Failed, Some("why".to_owned())));
         for phase in [MachinePhase::Starting, MachinePhase::Running, MachinePhase::Stopping] {
-            assert!(now(false, phase, "now").1.is_some_and(|why| why.contains("killed")));
-            assert!(now(false, phase, "before").1.is_some_and(|why| why.contains("rebooted")));
+            assert!(now(false, phase, "now").1.is_some_and(|reason| reason.contains("killed")));
+            assert!(now(false, phase, "before").1.is_some_and(|reason| reason.contains("rebooted")));
         }
     }
 }

@@ -3,9 +3,9 @@
 //! Each change is applied to the running machine and saved for later starts. The backend does the actual hotplug.
 
 use super::{
-    check_free,
-    detached::{Detached, Request},
-    disk, link, refused, station,
+    check_disk_unlocked,
+    detached::{Detached, MachineRecord},
+    resolve_disk, resolve_link, backend_error, mac_seed,
 };
 use crate::{ClusterError, files};
 use std::{
@@ -16,7 +16,7 @@ use std::{
 };
 use stead_agent::{Client, Event};
 use stead_machine::{
-    backend::{self, Changed, Device},
+    backend::{self, ChangedDevices, Device},
     supervise,
     vm::{Drive, Nic, VmSpec},
 };
@@ -47,7 +47,7 @@ pub struct Devices {
 
 /// Waits for the disk with serial `$1`, prints its device path, and creates the `by-serial` link that disks present at
 /// boot have.
-const NAME: &str = r#"
+const FIND_DISK_SCRIPT: &str = r#"
 tries=0
 while [ $((tries += 1)) -le 120 ]; do
     for disk in /sys/block/*; do
@@ -62,14 +62,14 @@ exit 1
 "#;
 
 /// Timeout for a query to the guest. It is short because the caller holds the lock on all machines.
-const GUEST_PATIENCE: Duration = Duration::from_secs(8);
+const GUEST_QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Time allowed for the guest to detect a new disk. PCI Express hotplug has a one-second delay, and an emulated guest
 /// may be starved of CPU.
-const NAMING_PATIENCE: Duration = Duration::from_secs(60);
+const DISK_DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Exits 0 if the disk with serial `$1` is mounted, used as swap, or held by another block device.
-const IN_USE: &str = r#"
+const DISK_IN_USE_SCRIPT: &str = r#"
 for disk in /sys/block/*; do
     [ "$(cat "$disk/serial" 2>/dev/null)" = "$1" ] || continue
     name=${disk##*/}
@@ -81,18 +81,18 @@ exit 1
 
 impl Detached {
     /// Changes device limits. The change applies immediately if the machine is running, and persists.
-    pub async fn adjust(&self, wanted: &Adjustment) -> Result<(), ClusterError> {
+    pub async fn adjust(&self, adjustment: &Adjustment) -> Result<(), ClusterError> {
         let refuse = |what: String| ClusterError::Refused(format!("machine {} has no {what}", self.name()));
         let _lock = self.lock()?;
-        let (mut request, spec) = (self.request()?, self.spec()?);
+        let (mut request, spec) = (self.record()?, self.spec()?);
         let mut spec = spec.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
-        let mut changed = Changed::default();
-        let fixed = |device: &dyn std::fmt::Display| {
+        let mut changed = ChangedDevices::default();
+        let not_adjustable = |device: &dyn std::fmt::Display| {
             ClusterError::Refused(format!(
                 "{device}: only rate limits can be adjusted; detach and attach the device to change other options"
             ))
         };
-        for word @ DiskWord { path, limits, .. } in &wanted.disks {
+        for word @ DiskWord { path, limits, .. } in &adjustment.disks {
             let at = request.file.disks.iter().position(|disk| request.base.join(&disk.path) == *path);
             let at = at.ok_or_else(|| refuse(format!("disk {}", path.display())))?;
             let disk = &request.file.disks[at];
@@ -100,7 +100,7 @@ impl Detached {
                 || word.is_async && !disk.is_async
                 || word.has_backing && !disk.has_backing
             {
-                return Err(fixed(word));
+                return Err(not_adjustable(word));
             }
             request.file.disks[at].limits = *limits;
             let drive = spec.vm.drives.iter().position(|drive| drive.path == *path);
@@ -109,18 +109,18 @@ impl Detached {
             changed.drives.push(drive);
         }
         let mut nics = request.file.nics();
-        for word in &wanted.nics {
-            let is_meant = |at: &usize| {
+        for word in &adjustment.nics {
+            let matches = |at: &usize| {
                 nics[*at].kind == word.kind && word.mac.is_none_or(|mac| mac == self.mac(&nics, *at))
             };
-            let at = (0..nics.len()).find(is_meant);
+            let at = (0..nics.len()).find(matches);
             let at = at.ok_or_else(|| refuse(format!("interface {word}")))?;
             let nic = &nics[at];
             if word.mtu.is_some() && word.mtu != nic.mtu
                 || word.address.is_some() && word.address != nic.address
                 || word.has_metadata && !nic.has_metadata
             {
-                return Err(fixed(word));
+                return Err(not_adjustable(word));
             }
             (nics[at].rx, nics[at].tx) = (word.rx, word.tx);
             let mac = self.mac(&nics, at);
@@ -129,10 +129,10 @@ impl Detached {
             (spec.vm.nics[nic].rx, spec.vm.nics[nic].tx) = (word.rx, word.tx);
             changed.nics.push(nic);
         }
-        if !wanted.nics.is_empty() {
+        if !adjustment.nics.is_empty() {
             request.file.nics = Some(nics);
         }
-        if let Some(balloon) = wanted.balloon {
+        if let Some(balloon) = adjustment.balloon {
             if spec.vm.extras.balloon.is_none() {
                 return Err(refuse("balloon device; create the machine with `stead machine run --balloon`".to_owned()));
             }
@@ -145,12 +145,12 @@ impl Detached {
             (request.file.balloon, spec.vm.extras.balloon) = (Some(balloon), Some(balloon));
             changed.balloon = true;
         }
-        backend::script(spec.backend, &spec.vm).map_err(|e| refused(self.name(), "change", e))?;
+        backend::launch_plan(spec.backend, &spec.vm).map_err(|e| backend_error(self.name(), "change", e))?;
         if supervise::observe(self.dir()).is_some() {
-            backend::adjust(&spec, &changed).await.map_err(|e| refused(self.name(), "change", e))?;
+            backend::adjust(&spec, &changed).await.map_err(|e| backend_error(self.name(), "change", e))?;
         }
         files::write_json(&self.dir().join("machine.json"), &spec)?;
-        files::write_json(&self.request_file(), &request).map(drop)
+        files::write_json(&self.record_file(), &request).map(drop)
     }
 
     /// Attaches devices, using hotplug if the machine is running. The change persists.
@@ -159,87 +159,87 @@ impl Detached {
     ///
     /// # Errors
     /// Stops at the first device that cannot be attached. Earlier devices stay attached.
-    pub async fn attach(&self, wanted: Devices) -> Result<Vec<String>, ClusterError> {
+    pub async fn attach(&self, devices: Devices) -> Result<Vec<String>, ClusterError> {
         let mut names = Vec::new();
         let _lock = self.lock()?;
-        let (mut request, mut spec) = (self.request()?, self.running()?);
-        for word in wanted.disks {
-            let mut drive = disk(0, &word, &request.base)?;
-            let is_same = |other: &Path| real(other) == real(&drive.path);
+        let (mut request, mut spec) = (self.record()?, self.running_spec()?);
+        for word in devices.disks {
+            let mut drive = resolve_disk(0, &word, &request.base)?;
+            let is_same = |other: &Path| canonical(other) == canonical(&drive.path);
             let known = request.file.disks.iter().map(|disk| request.base.join(&disk.path));
             let used = spec.iter().flat_map(|spec| &spec.vm.drives).map(|drive| drive.path.clone());
             if known.chain(used).any(|path| is_same(&path)) {
-                let why = format!("machine {} already has disk {}", self.name(), drive.path.display());
-                return Err(ClusterError::Refused(why));
+                let reason = format!("machine {} already has disk {}", self.name(), drive.path.display());
+                return Err(ClusterError::Refused(reason));
             }
-            check_free(&drive)?;
+            check_disk_unlocked(&drive)?;
             let serials: Vec<String> = (0..request.file.disks.len()).map(|at| request.serial(at)).collect();
             let mut free = (0..).map(super::disk_serial).filter(|serial| !serials.contains(serial));
             drive.serial = free.next().unwrap_or_default();
             request.serials.insert(drive.path.clone(), drive.serial.clone());
             request.file.disks.push(word);
             let Some(spec) = &mut spec else {
-                self.keep(None, &request)?;
+                self.save(None, &request)?;
                 continue;
             };
             drive.slot = Some(self.free_slot(spec)?);
             // Save first, so that an interrupted attach leaves a disk that can be detached.
             spec.vm.drives.push(drive.clone());
-            self.keep(Some(spec), &request)?;
-            if let Err(e) = self.plug(spec, &Device::Drive(drive.clone())).await {
+            self.save(Some(spec), &request)?;
+            if let Err(e) = self.hotplug(spec, &Device::Drive(drive.clone())).await {
                 spec.vm.drives.pop();
                 request.file.disks.pop();
                 request.serials.remove(&drive.path);
-                self.keep(Some(spec), &request)?;
+                self.save(Some(spec), &request)?;
                 return Err(e);
             }
-            let question = ["sh", "-c", NAME, "sh", &drive.serial];
+            let command = ["sh", "-c", FIND_DISK_SCRIPT, "sh", &drive.serial];
             if let Ok(agent) = self.agent()
-                && let Ok(Ok((Some(0), said))) = timeout(NAMING_PATIENCE, run(&agent, &question)).await
+                && let Ok(Ok((Some(0), output))) = timeout(DISK_DETECTION_TIMEOUT, run(&agent, &command)).await
             {
-                names.push(said.trim().to_owned());
+                names.push(output.trim().to_owned());
             }
         }
-        for mut word in wanted.nics {
+        for mut word in devices.nics {
             if matches!(&word.kind, NicKind::Tap(tap) if tap == "none") {
                 return Err(ClusterError::Refused(
                     "cannot attach NIC `none`: specify a tap device or a switch".to_owned(),
                 ));
             }
             if word.address.is_some() {
-                let why = format!(
+                let reason = format!(
                     "cannot attach {word} with a static address; attach it without one and configure the \
                      address in the guest"
                 );
-                return Err(ClusterError::Refused(why));
+                return Err(ClusterError::Refused(reason));
             }
             if word.has_metadata && (spec.is_some() || request.file.metadata.is_none()) {
-                let why = format!("{word}: /allow-mmds requires a stopped machine that has `metadata`");
-                return Err(ClusterError::Refused(why));
+                let reason = format!("{word}: /allow-mmds requires a stopped machine that has `metadata`");
+                return Err(ClusterError::Refused(reason));
             }
             if word.kind == NicKind::User {
-                let why = "a `user` NIC cannot be attached; it must be configured when the machine is created".to_owned();
-                return Err(ClusterError::Refused(why));
+                let reason = "a `user` NIC cannot be attached; it must be configured when the machine is created".to_owned();
+                return Err(ClusterError::Refused(reason));
             }
             let mut nics = request.file.nics();
             let taken: Vec<_> = spec.iter().flat_map(|spec| &spec.vm.nics).map(|nic| nic.mac).collect();
-            let own = (nics.len()..).map(|at| self.address(at));
+            let own = (nics.len()..).map(|at| self.default_mac(at));
             let mac = word.mac.or_else(|| {
                 own.into_iter()
                     .find(|mac| !taken.contains(mac) && !nics.iter().any(|nic| nic.mac == Some(*mac)))
             });
-            let link = link(&word.kind, &request.base, &[])?;
+            let link = resolve_link(&word.kind, &request.base, &[])?;
             if let (Some(spec), Some(mac)) = (&mut spec, mac) {
                 let slot = Some(self.free_slot(spec)?);
                 let nic = Nic { mtu: word.mtu, rx: word.rx, tx: word.tx, slot, ..Nic::new(mac, link) };
-                self.plug(spec, &Device::Nic(nic.clone())).await?;
+                self.hotplug(spec, &Device::Nic(nic.clone())).await?;
                 spec.vm.nics.push(nic);
             }
             // Pin the MAC address, so that it does not depend on the NIC's position at later starts.
             word.mac = mac;
             nics.push(word);
             request.file.nics = Some(nics);
-            self.keep(spec.as_ref(), &request)?;
+            self.save(spec.as_ref(), &request)?;
         }
         Ok(names)
     }
@@ -248,21 +248,21 @@ impl Detached {
     ///
     /// # Errors
     /// Fails if the guest does not release a device. Unless `force` is set, also fails if a disk is or may be in use.
-    pub async fn detach(&self, wanted: Devices, force: bool) -> Result<(), ClusterError> {
+    pub async fn detach(&self, devices: Devices, force: bool) -> Result<(), ClusterError> {
         let refuse = |what: String| ClusterError::Refused(format!("machine {} has no {what}", self.name()));
         let _lock = self.lock()?;
-        let (mut request, mut spec) = (self.request()?, self.running()?);
-        for DiskWord { path, .. } in wanted.disks {
+        let (mut request, mut spec) = (self.record()?, self.running_spec()?);
+        for DiskWord { path, .. } in devices.disks {
             let at = request.file.disks.iter().position(|disk| request.base.join(&disk.path) == path);
             let at = at.ok_or_else(|| refuse(format!("disk {}", path.display())))?;
             if let Some(spec) = &mut spec
                 && let Some(drive) = spec.vm.drives.iter().position(|drive| drive.path == path)
             {
                 if !force {
-                    self.check_idle(&spec.vm.drives[drive]).await?;
+                    self.check_disk_unused(&spec.vm.drives[drive]).await?;
                 }
                 let device = Device::Drive(spec.vm.drives[drive].clone());
-                backend::detach(spec, &device).await.map_err(|e| refused(self.name(), "change", e))?;
+                backend::detach(spec, &device).await.map_err(|e| backend_error(self.name(), "change", e))?;
                 spec.vm.drives.remove(drive);
             }
             // Pin the serials of the disks that follow.
@@ -273,28 +273,28 @@ impl Detached {
             }
             request.serials.remove(&path);
             request.file.disks.remove(at);
-            self.keep(spec.as_ref(), &request)?;
+            self.save(spec.as_ref(), &request)?;
         }
-        for word in wanted.nics {
+        for word in devices.nics {
             let mut nics = request.file.nics();
-            let is_meant =
+            let matches =
                 |nic: &NicWord| nic.kind == word.kind && word.mac.is_none_or(|mac| nic.mac == Some(mac));
-            let at = nics.iter().position(is_meant).ok_or_else(|| refuse(format!("interface {word}")))?;
+            let at = nics.iter().position(matches).ok_or_else(|| refuse(format!("interface {word}")))?;
             if let Some(spec) = &mut spec {
                 let mac = self.mac(&nics, at);
                 if let Some(nic) = spec.vm.nics.iter().position(|nic| nic.mac == mac) {
                     let device = Device::Nic(spec.vm.nics[nic].clone());
-                    backend::detach(spec, &device).await.map_err(|e| refused(self.name(), "change", e))?;
+                    backend::detach(spec, &device).await.map_err(|e| backend_error(self.name(), "change", e))?;
                     spec.vm.nics.remove(nic);
                 }
             }
             nics.remove(at);
             // Pin the MAC addresses of the NICs that follow.
-            for (place, nic) in nics.iter_mut().enumerate().skip(at) {
-                nic.mac.get_or_insert_with(|| self.address(place + 1));
+            for (index, nic) in nics.iter_mut().enumerate().skip(at) {
+                nic.mac.get_or_insert_with(|| self.default_mac(index + 1));
             }
             request.file.nics = Some(nics);
-            self.keep(spec.as_ref(), &request)?;
+            self.save(spec.as_ref(), &request)?;
         }
         Ok(())
     }
@@ -302,14 +302,14 @@ impl Detached {
     /// Captures the machine's screen as a PNG image.
     pub async fn screenshot(&self) -> Result<Vec<u8>, ClusterError> {
         let _lock = self.lock()?;
-        let spec = self.running()?.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
+        let spec = self.running_spec()?.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
         if !spec.vm.extras.screen {
-            let why =
+            let reason =
                 format!("machine {} has no display; create it with --screen", self.name());
-            return Err(ClusterError::Refused(why));
+            return Err(ClusterError::Refused(reason));
         }
         let path = self.dir().join("screen.png");
-        backend::screenshot(&spec, &path).await.map_err(|e| refused(self.name(), "show", e))?;
+        backend::screenshot(&spec, &path).await.map_err(|e| backend_error(self.name(), "show", e))?;
         let picture = fs::read(&path).map_err(ClusterError::file("read", &path));
         let _ = fs::remove_file(&path);
         picture
@@ -317,48 +317,48 @@ impl Detached {
 
     /// Returns the MAC address of the NIC at position `at` in the machine file.
     fn mac(&self, nics: &[NicWord], at: usize) -> MacAddress {
-        nics[at].mac.unwrap_or_else(|| self.address(at))
+        nics[at].mac.unwrap_or_else(|| self.default_mac(at))
     }
 
     /// Returns the generated MAC address for the NIC at position `at`.
-    fn address(&self, at: usize) -> MacAddress {
-        Nic::address(&station(self.dir().parent().unwrap_or(self.dir()), self.name()), at)
+    fn default_mac(&self, at: usize) -> MacAddress {
+        Nic::default_mac(&mac_seed(self.dir().parent().unwrap_or(self.dir()), self.name()), at)
     }
 
     /// Returns the spec if the machine is running. Fails if it is suspended.
-    fn running(&self) -> Result<Option<VmSpec>, ClusterError> {
+    fn running_spec(&self) -> Result<Option<VmSpec>, ClusterError> {
         let spec = self.spec()?;
         if spec.as_ref().is_some_and(backend::is_suspended) {
-            let why =
+            let reason =
                 format!("machine {0} is suspended; resume it with `stead machine start {0}`", self.name());
-            return Err(ClusterError::Refused(why));
+            return Err(ClusterError::Refused(reason));
         }
         Ok(spec.filter(|_| supervise::observe(self.dir()).is_some()))
     }
 
     fn free_slot(&self, spec: &VmSpec) -> Result<u8, ClusterError> {
-        backend::free_slot(spec).map_err(|e| refused(self.name(), "change", e))
+        backend::free_slot(spec).map_err(|e| backend_error(self.name(), "change", e))
     }
 
-    async fn plug(&self, spec: &VmSpec, device: &Device) -> Result<(), ClusterError> {
-        backend::attach(spec, device).await.map_err(|e| refused(self.name(), "change", e))
+    async fn hotplug(&self, spec: &VmSpec, device: &Device) -> Result<(), ClusterError> {
+        backend::attach(spec, device).await.map_err(|e| backend_error(self.name(), "change", e))
     }
 
-    fn keep(&self, spec: Option<&VmSpec>, request: &Request) -> Result<(), ClusterError> {
+    fn save(&self, spec: Option<&VmSpec>, request: &MachineRecord) -> Result<(), ClusterError> {
         if let Some(spec) = spec {
             files::write_json(&self.dir().join("machine.json"), spec)?;
         }
-        files::write_json(&self.request_file(), request).map(drop)
+        files::write_json(&self.record_file(), request).map(drop)
     }
 
     /// Fails unless the guest confirms that the disk is not in use.
-    async fn check_idle(&self, drive: &Drive) -> Result<(), ClusterError> {
-        let refuse = |why: &str| ClusterError::Refused(format!("disk {} {why}", drive.path.display()));
+    async fn check_disk_unused(&self, drive: &Drive) -> Result<(), ClusterError> {
+        let refuse = |reason: &str| ClusterError::Refused(format!("disk {} {reason}", drive.path.display()));
         let unknown = "may be in use, and the guest cannot be queried; unmount it, then pass --force";
         let agent = self.agent().map_err(|_| refuse(unknown))?;
-        let question = ["sh", "-c", IN_USE, "sh", &drive.serial];
-        let asked = timeout(GUEST_PATIENCE, run(&agent, &question));
-        match asked.await.map_err(|_| refuse(unknown))??.0 {
+        let command = ["sh", "-c", DISK_IN_USE_SCRIPT, "sh", &drive.serial];
+        let query = timeout(GUEST_QUERY_TIMEOUT, run(&agent, &command));
+        match query.await.map_err(|_| refuse(unknown))??.0 {
             Some(1) => Ok(()),
             Some(0) => Err(refuse("is in use; unmount it in the guest first")),
             _ => Err(refuse(unknown)),
@@ -386,6 +386,6 @@ async fn run(agent: &Client, command: &[&str]) -> Result<(Option<i32>, String), 
     Ok((None, said))
 }
 
-fn real(path: &Path) -> Option<PathBuf> {
+fn canonical(path: &Path) -> Option<PathBuf> {
     path.canonicalize().ok()
 }

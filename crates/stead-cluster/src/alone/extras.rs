@@ -1,6 +1,6 @@
 //! Resolves and validates the optional features of a machine file: metadata, balloon, vsock and jail.
 
-use super::Wanted;
+use super::MachineParams;
 use crate::ClusterError;
 use std::{
     io::ErrorKind,
@@ -11,21 +11,21 @@ use stead_machine::vm::{Extras, Owner};
 use stead_model::Bytes;
 
 /// Maximum size of a metadata file in bytes. The guest kernel or Firecracker holds the entire file in memory.
-const MOST_METADATA: u64 = 1 << 20;
+const MAX_METADATA_BYTES: u64 = 1 << 20;
 
 /// Resolves the optional features for a machine with `memory` of RAM.
-pub(super) fn resolve(wanted: Wanted<'_>, memory: Bytes) -> Result<Extras, ClusterError> {
-    let Wanted { file, base, name, .. } = wanted;
+pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras, ClusterError> {
+    let MachineParams { file, base, name, .. } = params;
     if let Some(balloon) = file.balloon.filter(|balloon| *balloon >= memory) {
         return Err(ClusterError::Refused(format!(
             "balloon size {balloon} must be less than the machine's memory ({memory})"
         )));
     }
     Ok(Extras {
-        metadata: file.metadata.as_ref().map(|path| metadata(base.join(path))).transpose()?,
+        metadata: file.metadata.as_ref().map(|path| check_metadata(base.join(path))).transpose()?,
         rng: file.rng,
         balloon: file.balloon,
-        vsock: file.vsock.as_ref().map(|path| socket(base.join(path))).transpose()?,
+        vsock: file.vsock.as_ref().map(|path| check_socket_path(base.join(path))).transpose()?,
         console_rate: file.console_rate,
         machine_type: file.machine_type,
         root_ports: None,
@@ -38,16 +38,16 @@ pub(super) fn resolve(wanted: Wanted<'_>, memory: Bytes) -> Result<Extras, Clust
 }
 
 /// Checks that the file contains a JSON object. Errors never quote the contents, which may be secret.
-fn metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
-    let refuse = |why: String| Err(ClusterError::Refused(format!("metadata {}: {why}", path.display())));
+fn check_metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
+    let refuse = |reason: String| Err(ClusterError::Refused(format!("metadata {}: {reason}", path.display())));
     // The file is read more than once, which a pipe does not allow.
-    if path.metadata().is_ok_and(|about| !about.is_file()) {
+    if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return refuse("not a regular file".to_owned());
     }
-    let text = match stead_files::input::read(&path, MOST_METADATA) {
+    let text = match stead_files::input::read(&path, MAX_METADATA_BYTES) {
         Ok(text) => text,
         Err(e) if e.kind() == ErrorKind::FileTooLarge => {
-            return refuse(format!("file is larger than {}", Bytes(MOST_METADATA)));
+            return refuse(format!("file is larger than {}", Bytes(MAX_METADATA_BYTES)));
         }
         Err(e) => return refuse(format!("cannot read file: {e}")),
     };
@@ -63,10 +63,10 @@ fn metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
 }
 
 /// Checks that a Unix socket can be created at `path`.
-fn socket(path: PathBuf) -> Result<PathBuf, ClusterError> {
-    let refuse = |why: &str| Err(ClusterError::Refused(format!("vsock {}: {why}", path.display())));
+fn check_socket_path(path: PathBuf) -> Result<PathBuf, ClusterError> {
+    let refuse = |reason: &str| Err(ClusterError::Refused(format!("vsock {}: {reason}", path.display())));
     match path.symlink_metadata() {
-        Ok(about) if !about.file_type().is_socket() => refuse("path exists and is not a socket"),
+        Ok(metadata) if !metadata.file_type().is_socket() => refuse("path exists and is not a socket"),
         Err(_) if !path.parent().is_some_and(Path::is_dir) => refuse("parent directory does not exist"),
         _ => Ok(path),
     }
@@ -83,22 +83,22 @@ mod tests {
         let path = dir.path().join("m.json");
         let checked = |text: &str| {
             fs::write(&path, text).unwrap();
-            metadata(path.clone()).map_err(|e| e.to_string())
+            check_metadata(path.clone()).map_err(|e| e.to_string())
         };
         assert_eq!(checked(r#"{"a": {"b": [1]}}"#), Ok(path.clone()));
         assert!(checked("[1]").unwrap_err().ends_with("expected a JSON object"));
-        let why = checked("{\n\"password\": geheim}").unwrap_err();
-        assert!(why.contains("line 2") && !why.contains("geheim"), "{why}");
+        let reason = checked("{\n\"password\": geheim}").unwrap_err();
+        assert!(reason.contains("line 2") && !reason.contains("geheim"), "{reason}");
         assert!(checked(&" ".repeat((1 << 20) + 1)).unwrap_err().contains("larger than 1MiB"));
-        assert!(metadata(dir.path().join("none")).is_err());
+        assert!(check_metadata(dir.path().join("none")).is_err());
     }
 
     #[test]
-    fn a_socket_takes_nobodys_place() {
+    fn socket_does_not_replace_other_files() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("file");
         fs::write(&file, "").unwrap();
-        assert!(socket(file).is_err() && socket(dir.path().join("none/s")).is_err());
-        assert!(socket(dir.path().join("s")).is_ok());
+        assert!(check_socket_path(file).is_err() && check_socket_path(dir.path().join("none/s")).is_err());
+        assert!(check_socket_path(dir.path().join("s")).is_ok());
     }
 }

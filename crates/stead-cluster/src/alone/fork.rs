@@ -3,8 +3,8 @@
 //! Restoring from a boot snapshot, which makes forks start quickly, is left to the backend.
 
 use super::{
-    KEPT,
-    detached::{Detached, KEPT_FILE, Request},
+    ROOT_DISK_SERIAL,
+    detached::{Detached, ROOT_DISK_FILE, MachineRecord},
 };
 use crate::{ClusterError, Host};
 use ipnet::Ipv4Net;
@@ -27,9 +27,9 @@ impl Detached {
     /// # Errors
     /// Fails if the name is taken, or if the two machines would share a writable disk or a tap device.
     pub fn fork(&self, host: &Host, facts: &HostFacts, name: &NodeName) -> Result<Self, ClusterError> {
-        let mut request = self.request()?;
+        let mut request = self.record()?;
         let spec = self.spec()?;
-        check(self.name(), &request)?;
+        check_forkable(self.name(), &request)?;
         if spec.as_ref().is_some_and(|spec| !spec.backend.has_kernel()) && self.summary()?.pid.is_some() {
             return Err(ClusterError::Refused(format!(
                 "cannot fork machine {0} while it is running: only VMs can be paused to copy their disk; \
@@ -38,12 +38,12 @@ impl Detached {
             )));
         }
         let file = &mut request.file;
-        let kept = spec.as_ref().and_then(|spec| {
-            spec.vm.drives.iter().find(|drive| drive.serial == KEPT).map(|drive| drive.path.clone())
+        let root_disk = spec.as_ref().and_then(|spec| {
+            spec.vm.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.clone())
         });
         (file.name, file.keep) = (None, None);
         file.publish.clear();
-        let others = Self::list(host)?.into_iter().filter_map(|other| other.request().ok());
+        let others = Self::list(host)?.into_iter().filter_map(|other| other.record().ok());
         let mut taken: Vec<Ipv4Net> =
             others.flat_map(|other| other.file.nics()).filter_map(|nic| nic.address).collect();
         for nic in file.nics.iter_mut().flatten() {
@@ -58,22 +58,22 @@ impl Detached {
                 taken.push(*address);
             }
         }
-        let can_go_on = |backend| backend::forks(backend, Some(true)).is_ok();
+        let supports_snapshots = |backend| backend::forks(backend, Some(true)).is_ok();
         if file.kernel.is_none()
             && file.metadata.is_none()
-            && spec.is_some_and(|spec| can_go_on(spec.backend))
+            && spec.is_some_and(|spec| supports_snapshots(spec.backend))
         {
             file.fork = Some(true);
         }
-        let kept = kept.filter(|kept| kept.exists());
-        Self::create_filled(host, facts, name, &request, |dir| match &kept {
-            Some(kept) => self.copy(kept, &dir.join(KEPT_FILE)),
+        let root_disk = root_disk.filter(|root_disk| root_disk.exists());
+        Self::create_with(host, facts, name, &request, |dir| match &root_disk {
+            Some(root_disk) => self.copy_root_disk(root_disk, &dir.join(ROOT_DISK_FILE)),
             None => Ok(()),
         })
     }
 
-    fn copy(&self, from: &Path, to: &Path) -> Result<(), ClusterError> {
-        let _held = self.hold_disk()?;
+    fn copy_root_disk(&self, from: &Path, to: &Path) -> Result<(), ClusterError> {
+        let _held = self.lock_root_disk()?;
         let summary = self.summary()?;
         let running = summary.pid.and_then(Pid::from_raw);
         if running.is_none() && summary.supervisor.is_some() {
@@ -82,7 +82,7 @@ impl Detached {
                 self.name()
             )));
         }
-        let _still = running.map(Still::hold).transpose().map_err(ClusterError::file("pause the machine to copy", from))?;
+        let _paused = running.map(PauseGuard::pause).transpose().map_err(ClusterError::file("pause the machine to copy", from))?;
         stead_files::copy_sparse(from, to).map_err(ClusterError::file("copy", from))
     }
 }
@@ -95,8 +95,8 @@ fn next_free(address: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
 }
 
 /// Fails if the machine has resources that cannot be shared with a fork.
-fn check(name: &NodeName, request: &Request) -> Result<(), ClusterError> {
-    let refuse = |why: String| Err(ClusterError::Refused(format!("cannot fork machine {name}: {why}")));
+fn check_forkable(name: &NodeName, request: &MachineRecord) -> Result<(), ClusterError> {
+    let refuse = |reason: String| Err(ClusterError::Refused(format!("cannot fork machine {name}: {reason}")));
     if request.attended {
         return refuse("it is a temporary machine that runs a single command".to_owned());
     }
@@ -115,13 +115,13 @@ fn check(name: &NodeName, request: &Request) -> Result<(), ClusterError> {
 }
 
 /// Pauses a process until dropped. A watchdog child resumes the process if this one is killed first.
-struct Still {
+struct PauseGuard {
     pid: Pid,
-    guard: Child,
+    watchdog: Child,
 }
 
-impl Still {
-    fn hold(pid: Pid) -> io::Result<Self> {
+impl PauseGuard {
+    fn pause(pid: Pid) -> io::Result<Self> {
         // The watchdog's stdin closes when this process exits for any reason.
         let script = "read -r _; kill -CONT \"$0\"";
         let mut guard = Command::new("sh");
@@ -129,17 +129,17 @@ impl Still {
         guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         // Use a separate process group, so that Ctrl-C or a terminal hangup does not kill the watchdog.
         guard.process_group(0);
-        let still = Self { pid, guard: guard.spawn()? };
+        let paused = Self { pid, watchdog: guard.spawn()? };
         kill_process(pid, Signal::STOP)?;
-        Ok(still)
+        Ok(paused)
     }
 }
 
-impl Drop for Still {
+impl Drop for PauseGuard {
     fn drop(&mut self) {
         let _ = kill_process(self.pid, Signal::CONT);
-        drop(self.guard.stdin.take());
-        let _ = self.guard.wait();
+        drop(self.watchdog.stdin.take());
+        let _ = self.watchdog.wait();
     }
 }
 
@@ -147,10 +147,10 @@ impl Drop for Still {
 ///
 /// # Errors
 /// Fails if the suffix makes the name too long.
-pub fn names(host: &Host, of: &NodeName, count: usize) -> Result<Vec<NodeName>, ClusterError> {
+pub fn unused_names(host: &Host, source: &NodeName, count: usize) -> Result<Vec<NodeName>, ClusterError> {
     let taken = |name: &NodeName| Detached::find(host, name).is_ok();
     let all =
-        (1..).map(|n| NodeName::new(format!("{of}-{n}")).map_err(|e| ClusterError::Refused(e.to_string())));
+        (1..).map(|n| NodeName::new(format!("{source}-{n}")).map_err(|e| ClusterError::Refused(e.to_string())));
     all.filter(|name| !name.as_ref().is_ok_and(taken)).take(count).collect()
 }
 
@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fork_has_the_next_address_that_is_free() {
+    fn fork_gets_next_free_address() {
         let net = |text: &str| text.parse::<Ipv4Net>().unwrap();
         let taken = [net("10.0.0.5/29"), net("10.0.0.3/24")];
         assert_eq!(next_free(net("10.0.0.2/29"), &taken), Some(net("10.0.0.4/29")));

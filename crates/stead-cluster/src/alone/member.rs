@@ -32,8 +32,8 @@ pub struct Member {
 
 impl Member {
     /// Applies the membership to the VM and its node spec.
-    pub(super) fn join(&self, vm: &mut Vm, node: &mut NodeSpec) {
-        let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(super::DISK));
+    pub(super) fn apply(&self, vm: &mut Vm, node: &mut NodeSpec) {
+        let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(super::DISK_SERIAL_PREFIX));
         for (drive, serial) in own.zip(&self.disks) {
             drive.serial.clone_from(serial);
         }
@@ -42,7 +42,7 @@ impl Member {
         node.system.onboot.extend(self.system.onboot.clone());
         node.system.services.extend(self.system.services.clone());
         node.engine = Some(self.engine.clone());
-        let Some(port) = node.network.interfaces.iter_mut().rfind(|nic| !is_way_in(nic)) else { return };
+        let Some(port) = node.network.interfaces.iter_mut().rfind(|nic| !is_management_nic(nic)) else { return };
         let bridge = Interface {
             bridge_ports: Some(vec![port.name.clone()]),
             mtu: port.mtu,
@@ -56,6 +56,6 @@ impl Member {
 }
 
 /// Returns whether `nic` is the management NIC, which only the host can reach.
-fn is_way_in(nic: &Interface) -> bool {
-    nic.addresses.iter().any(|address| address.addr() == stead_machine::vm::INSIDE.0)
+fn is_management_nic(nic: &Interface) -> bool {
+    nic.addresses.iter().any(|address| address.addr() == stead_machine::vm::MANAGEMENT_ADDRESS.0)
 }

@@ -27,7 +27,7 @@ use stead_machine::{
     Accelerator, MachineError, backend, disks,
     host::HostFacts,
     kernel_net, uplink,
-    vm::{Drive, DriveFormat, INSIDE, Link, Nic, NodeFiles, Vm, VmSpec},
+    vm::{Drive, DriveFormat, MANAGEMENT_ADDRESS, Link, Nic, NodeFiles, Vm, VmSpec},
 };
 use stead_model::{
     Bytes, ClusterName, Digest, Failure, MachineFile, NodeName, NodeSpec,
@@ -39,39 +39,39 @@ use stead_model::{
 use stead_os::locks;
 
 /// Lower bound for memory given as a percentage of the host's: enough for a kernel and a few processes.
-const LEAST_MEMORY: Bytes = Bytes::mib(64);
+const MIN_MEMORY_SHARE: Bytes = Bytes::mib(64);
 /// Minimum memory for booting an image. With less, the initrd does not fit and the kernel fails silently.
-const LEAST_OF_IMAGE: Bytes = Bytes::mib(96);
+const MIN_IMAGE_MEMORY: Bytes = Bytes::mib(96);
 /// Minimum memory for any machine. With less, a kernel fails without printing anything.
-const LEAST_AMOUNT: Bytes = Bytes::mib(32);
+const MIN_MEMORY: Bytes = Bytes::mib(32);
 /// The CPU limit of QEMU's machine type.
-const MOST_CPUS: u32 = 255;
+const MAX_CPUS: u32 = 255;
 /// Number of bytes needed to recognize a kernel image (`Documentation/arch/x86/boot.rst`).
 const BOOT_HEADER: u64 = 0x206;
-const MEMORY: Bytes = Bytes::mib(512);
-const QCOW2: &[u8] = b"QFI\xfb";
+const DEFAULT_MEMORY: Bytes = Bytes::mib(512);
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 /// Length of a qcow2 header up to and including `incompatible_features`.
 const QCOW2_HEADER: usize = 80;
 /// Serial prefix of user-supplied disks.
-const DISK: &str = "disk";
+const DISK_SERIAL_PREFIX: &str = "disk";
 /// Serial of the root disk, which holds the image's persistent writable layer.
-const KEPT: &str = "root";
+const ROOT_DISK_SERIAL: &str = "root";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Size {
+pub struct TerminalSize {
     pub rows: u16,
     pub columns: u16,
 }
 
 /// The state directory of a foreground machine. It is deleted on drop.
 #[derive(Debug)]
-pub struct Place(tempfile::TempDir);
+pub struct TempMachineDir(tempfile::TempDir);
 
-impl Place {
+impl TempMachineDir {
     /// Creates a private directory under `temporary`.
     pub fn new(temporary: &Path) -> Result<Self, ClusterError> {
-        let made = tempfile::Builder::new().prefix("stead-").tempdir_in(temporary);
-        Ok(Self(made.map_err(ClusterError::file("create a directory in", temporary))?))
+        let created = tempfile::Builder::new().prefix("stead-").tempdir_in(temporary);
+        Ok(Self(created.map_err(ClusterError::file("create a directory in", temporary))?))
     }
 
     pub fn path(&self) -> &Path {
@@ -87,7 +87,7 @@ impl Place {
 
 /// The inputs for resolving a machine.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct MachineParams<'a> {
     pub file: &'a MachineFile,
     /// The directory that relative paths in `file` are resolved against.
     pub base: &'a Path,
@@ -99,7 +99,7 @@ pub struct Wanted<'a> {
     /// Applies only to images.
     pub console: Console<'a>,
     /// `None` disables the agent.
-    pub door: Option<&'a Door>,
+    pub agent: Option<&'a AgentEndpoint>,
     pub member: Option<&'a Member>,
     /// Disk serials by path. Disks that are not listed get a serial from their position in the file.
     pub serials: Option<&'a BTreeMap<PathBuf, String>>,
@@ -109,7 +109,7 @@ pub struct Wanted<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum Console<'a> {
     /// A shell, with the terminal size if it is known.
-    Shell(Option<Size>),
+    Shell(Option<TerminalSize>),
     /// The machine's main program.
     Program(&'a Program),
     /// Only kernel and init messages.
@@ -118,78 +118,78 @@ pub enum Console<'a> {
 
 /// The loopback port that is forwarded to a machine's agent, and the agent's TLS configuration.
 #[derive(Debug)]
-pub struct Door {
+pub struct AgentEndpoint {
     port: u16,
     agent: AgentSpec,
 }
 
 /// A machine with all defaults filled in, ready to start.
 #[derive(Debug)]
-pub struct Alone {
+pub struct ResolvedMachine {
     pub spec: VmSpec,
     /// The node spec. `None` unless the machine boots a Stead image.
     node: Option<NodeSpec>,
     /// The size for the root disk, if it has to be created.
-    keep_size: Bytes,
+    root_disk_size: Bytes,
     /// The first 16 bytes of the image digest, used as the root disk's file system UUID.
     image: [u8; 16],
 }
 
-impl Alone {
+impl ResolvedMachine {
     /// Fills in defaults and validates the machine.
     ///
     /// # Errors
     /// Fails if a file is missing, a value is out of range, or the backend does not support the configuration.
-    pub fn resolve(host: &Host, facts: &HostFacts, wanted: Wanted<'_>) -> Result<Self, ClusterError> {
-        let Wanted { file, base, name, .. } = wanted;
-        file.check().map_err(|(key, why)| ClusterError::Refused(format!("{key} {why}")))?;
-        let backend = choose(file.backend)?;
+    pub fn resolve(host: &Host, facts: &HostFacts, params: MachineParams<'_>) -> Result<Self, ClusterError> {
+        let MachineParams { file, base, name, .. } = params;
+        file.check().map_err(|(key, reason)| ClusterError::Refused(format!("{key} {reason}")))?;
+        let backend = choose_backend(file.backend)?;
         let usable = thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        let cpus = file.cpus.map_or(1, |cpus| cpus.of(usable));
-        let memory = file.memory.map_or(MEMORY, |memory| match memory {
+        let cpus = file.cpus.map_or(1, |cpus| cpus.count(usable));
+        let memory = file.memory.map_or(DEFAULT_MEMORY, |memory| match memory {
             stead_model::Memory::Amount(amount) => amount,
             share => {
-                share.of(facts.memory).max(if wanted.image.is_some() { LEAST_OF_IMAGE } else { LEAST_MEMORY })
+                share.resolve(facts.memory).max(if params.image.is_some() { MIN_IMAGE_MEMORY } else { MIN_MEMORY_SHARE })
             }
         });
-        let station = station(&host.machines(), name);
-        let nics = (0..).zip(file.nics()).map(|(at, word)| nic(at, word, &station, wanted));
+        let station = mac_seed(&host.machines(), name);
+        let nics = (0..).zip(file.nics()).map(|(at, word)| resolve_nic(at, word, &station, params));
         let mut nics: Vec<Nic> = nics.collect::<Result<_, _>>()?;
-        if let Some(way_in) = way_in(backend, &mut nics, &station, wanted) {
-            nics.push(way_in);
+        if let Some(management) = management_nic(backend, &mut nics, &station, params) {
+            nics.push(management);
         }
         let mut disks: Vec<Drive> =
-            (0..).zip(&file.disks).map(|(at, word)| disk(at, word, base)).collect::<Result<_, _>>()?;
+            (0..).zip(&file.disks).map(|(at, word)| resolve_disk(at, word, base)).collect::<Result<_, _>>()?;
         for disk in &mut disks {
-            check_free(disk)?;
-            if let Some(serial) = wanted.serials.and_then(|serials| serials.get(&disk.path)) {
+            check_disk_unlocked(disk)?;
+            if let Some(serial) = params.serials.and_then(|serials| serials.get(&disk.path)) {
                 disk.serial.clone_from(serial);
             }
         }
-        let boot = match wanted.image {
+        let boot = match params.image {
             Some(image) => {
-                let node = node_spec(wanted, backend, &nics)?;
-                of_image(host, image, backend, node, wanted)?
+                let node = node_spec(params, backend, &nics)?;
+                image_boot(host, image, backend, node, params)?
             }
-            None => of_kernel(file, base)?,
+            None => kernel_boot(file, base)?,
         };
-        let boots_image = wanted.image.is_some() && backend.has_kernel();
-        for (key, asked, least, most) in [
+        let boots_image = params.image.is_some() && backend.has_kernel();
+        for (key, value, min, max) in [
             // With many more vCPUs than host CPUs, the guest livelocks.
-            ("cpus", u64::from(cpus), 1, u64::from(MOST_CPUS.min((4 * usable).max(8)))),
+            ("cpus", u64::from(cpus), 1, u64::from(MAX_CPUS.min((4 * usable).max(8)))),
             // Allow some overcommit, since guests rarely touch all their memory. More than twice the host's is probably
             // a typo.
             (
                 "memory",
                 memory.0,
-                if boots_image { LEAST_OF_IMAGE } else { LEAST_AMOUNT }.0,
-                (2 * facts.memory.0 / Bytes::gib(1).0 * Bytes::gib(1).0).max(MEMORY.0),
+                if boots_image { MIN_IMAGE_MEMORY } else { MIN_MEMORY }.0,
+                (2 * facts.memory.0 / Bytes::gib(1).0 * Bytes::gib(1).0).max(DEFAULT_MEMORY.0),
             ),
         ] {
-            if asked < least || asked > most {
+            if value < min || value > max {
                 let show = |n: u64| if key == "memory" { Bytes(n).to_string() } else { n.to_string() };
-                let why = format!("{key}: {} is not between {} and {}", show(asked), show(least), show(most));
-                return Err(ClusterError::Refused(why));
+                let reason = format!("{key}: {} is not between {} and {}", show(value), show(min), show(max));
+                return Err(ClusterError::Refused(reason));
             }
         }
         let mut drives = boot.drives;
@@ -204,7 +204,7 @@ impl Alone {
         let vm = Vm {
             name: name.to_string(),
             accelerator: backend::accelerator(backend, facts),
-            dir: wanted.dir.to_owned(),
+            dir: params.dir.to_owned(),
             cpus,
             memory,
             kernel: boot.kernel,
@@ -214,24 +214,24 @@ impl Alone {
             drives,
             node: boot.node.as_ref().map(|(_, files)| files.clone()),
             nics,
-            extras: extras::resolve(wanted, memory)?,
+            extras: extras::resolve(params, memory)?,
             stop_timeout_s: file.grace.unwrap_or(GRACE_SECONDS),
             templates: backend::forks(backend, file.fork)
-                .map_err(|why| ClusterError::Refused(format!("fork: {why}")))?
+                .map_err(|reason| ClusterError::Refused(format!("fork: {reason}")))?
                 .then(|| host.templates()),
         };
         let (mut vm, mut node) = (vm, boot.node.map(|(spec, _)| spec));
-        if let Some((member, node)) = wanted.member.zip(node.as_mut()) {
-            member.join(&mut vm, node);
+        if let Some((member, node)) = params.member.zip(node.as_mut()) {
+            member.apply(&mut vm, node);
         }
-        backend::complete(backend, &mut vm);
+        backend::pin_defaults(backend, &mut vm);
         // Report unsupported options now rather than at boot.
-        backend::script(backend, &vm).map_err(|e| refused(name, "create", e))?;
+        backend::launch_plan(backend, &vm).map_err(|e| backend_error(name, "create", e))?;
         Ok(Self {
             spec: VmSpec { backend, vm },
             node,
-            keep_size: file.keep_size.unwrap_or(KEEP_SIZE),
-            image: wanted.image.map(Digest::beginning).unwrap_or_default(),
+            root_disk_size: file.keep_size.unwrap_or(KEEP_SIZE),
+            image: params.image.map(Digest::prefix_bytes).unwrap_or_default(),
         })
     }
 
@@ -245,12 +245,12 @@ impl Alone {
     }
 
     /// Fails if the host lacks KVM or another requirement of the backend.
-    pub fn check(&self, facts: &HostFacts) -> Result<(), ClusterError> {
+    pub fn check_host(&self, facts: &HostFacts) -> Result<(), ClusterError> {
         if self.spec.vm.accelerator.is_none() {
-            let missing = backend::obstacles(self.spec.backend, facts);
+            let missing = backend::unmet_requirements(self.spec.backend, facts);
             if !missing.is_empty() {
-                let why = format!("backend {} is not available on this host: {}", self.spec.backend, missing.join(", "));
-                return Err(ClusterError::Refused(why));
+                let reason = format!("backend {} is not available on this host: {}", self.spec.backend, missing.join(", "));
+                return Err(ClusterError::Refused(reason));
             }
         }
         if self.spec.vm.accelerator == Some(Accelerator::Kvm) && !facts.kvm_works() {
@@ -264,13 +264,13 @@ impl Alone {
     }
 
     /// Returns whether the root disk was created for a different image, or a different build of this image.
-    pub fn keeps_others(&self) -> bool {
-        let mut kept = self.spec.vm.drives.iter().filter(|drive| drive.serial == KEPT);
-        kept.any(|drive| disks::filesystem_id(&drive.path).is_some_and(|id| id != self.image))
+    pub fn root_disk_has_other_image(&self) -> bool {
+        let mut root_disks = self.spec.vm.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL);
+        root_disks.any(|drive| disks::filesystem_id(&drive.path).is_some_and(|id| id != self.image))
     }
 
-    pub(crate) fn kept(&self) -> Option<&Path> {
-        self.spec.vm.drives.iter().find(|drive| drive.serial == KEPT).map(|drive| drive.path.as_path())
+    pub(crate) fn root_disk(&self) -> Option<&Path> {
+        self.spec.vm.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.as_path())
     }
 
     pub fn has_agent(&self) -> bool {
@@ -286,13 +286,13 @@ impl Alone {
             let written = stead_files::write_json(&path, spec, Durability::Volatile);
             written.map_err(ClusterError::file("write", &path))?;
         }
-        for kept in self.spec.vm.drives.iter().filter(|drive| drive.serial == KEPT) {
-            let is_new = !kept.path.exists();
-            disks::ensure_filesystem(&kept.path, self.keep_size, DATA_LABEL, self.image)
+        for root_disk in self.spec.vm.drives.iter().filter(|drive| drive.serial == ROOT_DISK_SERIAL) {
+            let is_new = !root_disk.path.exists();
+            disks::ensure_filesystem(&root_disk.path, self.root_disk_size, DATA_LABEL, self.image)
                 .map_err(|e| ClusterError::Refused(crate::error::chain(&e)))?;
             if let Some(owner) = self.spec.vm.extras.jail.filter(|_| is_new) {
-                chown(&kept.path, Some(owner.uid), Some(owner.gid))
-                    .map_err(ClusterError::file("change the owner of", &kept.path))?;
+                chown(&root_disk.path, Some(owner.uid), Some(owner.gid))
+                    .map_err(ClusterError::file("change the owner of", &root_disk.path))?;
             }
         }
         Ok(())
@@ -300,15 +300,15 @@ impl Alone {
 }
 
 /// Converts a backend error, preserving whether it was caused by bad input.
-fn refused(name: &NodeName, action: &'static str, why: MachineError) -> ClusterError {
-    match why.is_bad_input() {
-        true => ClusterError::Refused(crate::error::chain(&why)),
-        false => ClusterError::Machine { action, node: name.clone(), source: Box::new(why) },
+fn backend_error(name: &NodeName, action: &'static str, reason: MachineError) -> ClusterError {
+    match reason.is_bad_input() {
+        true => ClusterError::Refused(crate::error::chain(&reason)),
+        false => ClusterError::Machine { action, node: name.clone(), source: Box::new(reason) },
     }
 }
 
 /// Resolves `auto` to the first VM backend.
-fn choose(choice: BackendChoice) -> Result<Backend, ClusterError> {
+fn choose_backend(choice: BackendChoice) -> Result<Backend, ClusterError> {
     match choice {
         BackendChoice::Fixed(backend) => Ok(backend),
         BackendChoice::Auto => {
@@ -322,7 +322,7 @@ fn choose(choice: BackendChoice) -> Result<Backend, ClusterError> {
 }
 
 /// The kernel, initrd and root drives of a machine.
-struct Boot {
+struct BootConfig {
     kernel: Option<PathBuf>,
     initrd: Option<PathBuf>,
     stead_node: Option<PathBuf>,
@@ -331,11 +331,11 @@ struct Boot {
     node: Option<(NodeSpec, NodeFiles)>,
 }
 
-fn of_kernel(file: &MachineFile, base: &Path) -> Result<Boot, ClusterError> {
+fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig, ClusterError> {
     let readable = |what: &str, path: &Path| {
         let opened = File::open(path).and_then(|f| f.metadata());
         match opened {
-            Ok(about) if about.is_file() => Ok(path.to_owned()),
+            Ok(metadata) if metadata.is_file() => Ok(path.to_owned()),
             Ok(_) => Err(ClusterError::Refused(format!("{what} {} is not a regular file", path.display()))),
             Err(e) => Err(ClusterError::Refused(format!("cannot read {what} {}: {e}", path.display()))),
         }
@@ -356,7 +356,7 @@ fn of_kernel(file: &MachineFile, base: &Path) -> Result<Boot, ClusterError> {
         let mode = if root.read_only { "ro" } else { "rw" };
         arguments = format!("root=/dev/vda {mode} {arguments}").trim_end().to_owned();
     }
-    Ok(Boot {
+    Ok(BootConfig {
         kernel: Some(kernel),
         stead_node: None,
         initrd: file.initrd.as_ref().map(|path| readable("initrd", &base.join(path))).transpose()?,
@@ -366,14 +366,14 @@ fn of_kernel(file: &MachineFile, base: &Path) -> Result<Boot, ClusterError> {
     })
 }
 
-fn of_image(
+fn image_boot(
     host: &Host,
     image: &Digest,
     backend: Backend,
     mut node: NodeSpec,
-    wanted: Wanted<'_>,
-) -> Result<Boot, ClusterError> {
-    let store = container::store(host, image)?;
+    params: MachineParams<'_>,
+) -> Result<BootConfig, ClusterError> {
+    let store = container::store_containing(host, image)?;
     let manifest = store.manifest_of(image)?;
     let boot = manifest.boot.as_ref().ok_or_else(|| {
         ClusterError::Refused(format!("image {} is not bootable: it does not contain stead-node", manifest.name))
@@ -386,18 +386,18 @@ fn of_image(
         )));
     }
     let image_node = ImageNode::read(&store, &manifest)?;
-    image_node.check(&node, backend, wanted.file.fork == Some(true))?;
+    image_node.check(&node, backend, params.file.fork == Some(true))?;
     if !backend.has_kernel() {
         image_node.require(NodeRevision::SECOND, "standalone machines on the host's kernel")?;
     }
-    if matches!(wanted.console, Console::Program(_)) {
+    if matches!(params.console, Console::Program(_)) {
         image_node.require(NodeRevision::SECOND, "running a command as the machine's main program")?;
     }
     let layers: Vec<PathBuf> =
         manifest.layers.iter().map(|layer| store.blob(&layer.artifact.digest)).collect();
-    let (files, mut drives) = NodeFiles::with_drives(wanted.dir.join("spec"), &layers, wanted.dir);
-    if let Some(path) = &wanted.file.keep {
-        let path = &wanted.base.join(path);
+    let (files, mut drives) = NodeFiles::with_drives(params.dir.join("spec"), &layers, params.dir);
+    if let Some(path) = &params.file.keep {
+        let path = &params.base.join(path);
         if !disks::may_keep(path, DATA_LABEL) {
             return Err(ClusterError::Refused(format!(
                 "{} already exists and is not a Stead root disk; choose another path",
@@ -405,16 +405,16 @@ fn of_image(
             )));
         }
         if path.exists() {
-            check_loops(path)?;
+            check_no_loop_device(path)?;
         }
-        drives.push(Drive { serial: KEPT.to_owned(), path: wanted.base.join(path), ..Drive::default() });
-        node.root = RootUpper::Disk(KEPT.to_owned());
+        drives.push(Drive { serial: ROOT_DISK_SERIAL.to_owned(), path: params.base.join(path), ..Drive::default() });
+        node.root = RootUpper::Disk(ROOT_DISK_SERIAL.to_owned());
     }
-    Ok(Boot {
+    Ok(BootConfig {
         kernel: kernel.map(|(kernel, _)| store.blob(&kernel.digest)),
         initrd: kernel.map(|(_, initrd)| store.blob(&initrd.digest)),
         stead_node: (!backend.has_kernel()).then(|| store.blob(&boot.stead_node.digest)),
-        arguments: format!("quiet {}", wanted.file.cmdline.as_deref().unwrap_or_default())
+        arguments: format!("quiet {}", params.file.cmdline.as_deref().unwrap_or_default())
             .trim_end()
             .to_owned(),
         drives,
@@ -423,38 +423,38 @@ fn of_image(
 }
 
 /// Builds the node spec of a standalone machine: its network configuration and console service.
-fn node_spec(wanted: Wanted<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeSpec, ClusterError> {
+fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeSpec, ClusterError> {
     let mut network = NetworkSpec::default();
-    let has_way_in = nics.iter().any(|nic| matches!(nic.link, Link::In(_)));
+    let has_management_nic = nics.iter().any(|nic| matches!(nic.link, Link::Management(_)));
     // Without a VM, the supervisor connects directly and the guest has no management NIC.
-    let is_there = |nic: &&Nic| backend.has_kernel() || !matches!(nic.link, Link::In(_));
-    for (at, nic) in nics.iter().filter(is_there).enumerate() {
+    let is_guest_nic = |nic: &&Nic| backend.has_kernel() || !matches!(nic.link, Link::Management(_));
+    for (at, nic) in nics.iter().filter(is_guest_nic).enumerate() {
         let mut interface = Interface {
             mac: Some(nic.mac).filter(|_| backend.has_kernel()),
             dhcp: true,
             accept_ra: true,
             ..Interface::named(format!("eth{at}"))
         };
-        if let Some(address) = wanted.file.nics().get(at).and_then(|word| word.address) {
+        if let Some(address) = params.file.nics().get(at).and_then(|word| word.address) {
             interface.dhcp = false;
             interface.addresses.push(address.into());
         }
         // Skip DHCP where the address is known in advance.
-        let is_known = match &nic.link {
+        let has_fixed_address = match &nic.link {
             Link::User { .. } => true,
             // This tap uses the same subnet layout as passt.
-            Link::Tap(tap) => tap == kernel_net::WAY,
+            Link::Tap(tap) => tap == kernel_net::EGRESS_TAP,
             _ => false,
         };
-        if is_known {
+        if has_fixed_address {
             let (address, prefix) = uplink::ADDRESS;
             interface.dhcp = false;
             interface.addresses.extend(IpNet::new(address.into(), prefix));
             interface.routes.push(Route { to: Ipv4Net::default().into(), via: Some(uplink::GATEWAY.into()) });
             network.nameservers.push(uplink::RESOLVER.into());
         }
-        if let Link::In(_) = nic.link {
-            let (address, prefix) = INSIDE;
+        if let Link::Management(_) = nic.link {
+            let (address, prefix) = MANAGEMENT_ADDRESS;
             (interface.dhcp, interface.accept_ra) = (false, false);
             interface.addresses.extend(IpNet::new(address.into(), prefix));
         }
@@ -463,20 +463,20 @@ fn node_spec(wanted: Wanted<'_>, backend: Backend, nics: &[Nic]) -> Result<NodeS
     Ok(NodeSpec {
         schema: 1,
         cluster: ClusterName::new("machine").map_err(|e| ClusterError::Refused(e.to_string()))?,
-        name: wanted.name.clone(),
+        name: params.name.clone(),
         network,
         system: SystemSpec {
-            services: console(wanted.console, backend).into_iter().collect(),
+            services: console_service(params.console, backend).into_iter().collect(),
             ..SystemSpec::default()
         },
         root: RootUpper::Tmpfs,
         engine: None,
-        agent: wanted.door.filter(|_| has_way_in).map(|door| door.agent.clone()),
+        agent: params.agent.filter(|_| has_management_nic).map(|endpoint| endpoint.agent.clone()),
     })
 }
 
 /// Returns the service that runs on the serial console, if any.
-fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
+fn console_service(console: Console<'_>, backend: Backend) -> Option<Service> {
     let service = Service {
         name: "console".to_owned(),
         command: Vec::new(),
@@ -497,7 +497,7 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
         Console::Program(program) => {
             return Some(Service {
                 name: "main".to_owned(),
-                command: program.started("main"),
+                command: program.launch_command("main"),
                 environment: program.environment.clone(),
                 restart: Restart::Never,
                 stop_signal: program.stop_signal.clone(),
@@ -507,7 +507,7 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
         Console::Shell(terminal) => terminal,
     };
     // A serial line does not carry the terminal size.
-    let size = terminal.map_or(String::new(), |Size { rows, columns }| {
+    let size = terminal.map_or(String::new(), |TerminalSize { rows, columns }| {
         format!("stty rows {rows} cols {columns} </dev/ttyS0; ")
     });
     let shell = format!("{size}cd; exec setsid --ctty --wait bash --login </dev/ttyS0 >/dev/ttyS0 2>&1");
@@ -522,17 +522,17 @@ fn console(console: Console<'_>, backend: Backend) -> Option<Service> {
 
 /// Byte offsets that QEMU locks in a disk image when it writes to the image, and when it denies writes to others
 /// (RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE plus BLK_PERM_WRITE, in block/file-posix.c).
-const QEMU_WRITES: i64 = 101;
-const QEMU_ALONE: i64 = 201;
+const QEMU_WRITE_LOCK: i64 = 101;
+const QEMU_DENY_WRITE_LOCK: i64 = 201;
 
 /// Returns the default serial of the disk at position `at` in a machine file.
 fn disk_serial(at: usize) -> String {
-    format!("{DISK}{at}")
+    format!("{DISK_SERIAL_PREFIX}{at}")
 }
 
-fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> {
+fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> {
     let path = base.join(&word.path);
-    let refuse = |why: String| ClusterError::Refused(format!("disk {}: {why}", path.display()));
+    let refuse = |reason: String| ClusterError::Refused(format!("disk {}: {reason}", path.display()));
     // Open with the mode that the machine will use, to report permission errors early.
     let mut open = File::options()
         .read(true)
@@ -547,7 +547,7 @@ fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> 
         disks::check_unused(&path).map_err(|e| refuse(format!("in use on this host: {e}")))?;
     }
     if kind.is_file() && !word.read_only {
-        check_loops(&path)?;
+        check_no_loop_device(&path)?;
     }
     // Seek to get the size, because the metadata of block devices and /proc files does not include it.
     if open.seek(SeekFrom::End(0)).is_ok_and(|size| size == 0) {
@@ -555,7 +555,7 @@ fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> 
     }
     open.rewind().map_err(|e| refuse(format!("cannot read file: {e}")))?;
     let mut first = [0; QCOW2_HEADER];
-    let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && first.starts_with(QCOW2);
+    let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && first.starts_with(QCOW2_MAGIC);
     let named_qcow2 = path.extension().is_some_and(|ending| ending == "qcow2");
     if looks_like_qcow2 != named_qcow2 && kind.is_file() {
         // Never detect the format from the contents: a guest could write a qcow2 header to its raw disk and use it to
@@ -566,10 +566,10 @@ fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> 
             false => "the file is named .qcow2 but is not a qcow2 image".to_owned(),
         }));
     }
-    if named_qcow2 && kind.is_file() && names_others(&first) && !word.has_backing {
-        let why = "the image refers to a backing or data file that the machine could read or write; if you trust it, \
+    if named_qcow2 && kind.is_file() && has_external_files(&first) && !word.has_backing {
+        let reason = "the image refers to a backing or data file that the machine could read or write; if you trust it, \
          append `:backing` to the path";
-        return Err(refuse(why.to_owned()));
+        return Err(refuse(reason.to_owned()));
     }
     Ok(Drive {
         serial: disk_serial(at),
@@ -584,19 +584,19 @@ fn disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, ClusterError> 
 }
 
 /// Fails if another machine or a QEMU tool has locked the disk.
-fn check_free(drive: &Drive) -> Result<(), ClusterError> {
+fn check_disk_unlocked(drive: &Drive) -> Result<(), ClusterError> {
     let is_taken =
         |byte| File::open(&drive.path).and_then(|file| locks::is_locked(&file, byte)).unwrap_or(false);
-    if is_taken(QEMU_WRITES) || !drive.read_only && is_taken(QEMU_ALONE) {
-        let why =
+    if is_taken(QEMU_WRITE_LOCK) || !drive.read_only && is_taken(QEMU_DENY_WRITE_LOCK) {
+        let reason =
             format!("disk {}: in use by another machine or by a tool such as qemu-img", drive.path.display());
-        return Err(ClusterError::Refused(why));
+        return Err(ClusterError::Refused(reason));
     }
     Ok(())
 }
 
 /// Fails if the file is attached to a loop device, by the host or by a namespace machine.
-fn check_loops(path: &Path) -> Result<(), ClusterError> {
+fn check_no_loop_device(path: &Path) -> Result<(), ClusterError> {
     match disks::loop_device_of(path) {
         Some(device) => Err(ClusterError::Refused(format!(
             "disk {}: in use by this host or another machine through {}",
@@ -608,7 +608,7 @@ fn check_loops(path: &Path) -> Result<(), ClusterError> {
 }
 
 /// Returns whether a qcow2 image has a backing file or an external data file (docs/interop/qcow2.rst in QEMU).
-fn names_others(header: &[u8; QCOW2_HEADER]) -> bool {
+fn has_external_files(header: &[u8; QCOW2_HEADER]) -> bool {
     let has_features = header[7] > 2;
     let has_data_file = has_features && header[79] & 4 != 0;
     header[8..16] != [0; 8] || has_data_file
@@ -617,41 +617,41 @@ fn names_others(header: &[u8; QCOW2_HEADER]) -> bool {
 /// Returns the management NIC, which lets the host reach the guest regardless of its other networks.
 ///
 /// It carries the agent port, and any published ports whose connections passt would drop.
-fn way_in(backend: Backend, nics: &mut [Nic], station: &str, wanted: Wanted<'_>) -> Option<Nic> {
-    if wanted.image.is_none() || !backend::has_way_in(backend) {
+fn management_nic(backend: Backend, nics: &mut [Nic], station: &str, params: MachineParams<'_>) -> Option<Nic> {
+    if params.image.is_none() || !backend::has_management_nic(backend) {
         return None;
     }
-    let to_agent = wanted.door.map(|door| {
-        let listen = (Ipv4Addr::LOCALHOST, door.port).into();
+    let to_agent = params.agent.map(|endpoint| {
+        let listen = (Ipv4Addr::LOCALHOST, endpoint.port).into();
         PublishWord { listen, port: AGENT_PORT, udp: false }
     });
     let mut ports = Vec::from_iter(to_agent);
     // Only loopback ports can move: replies to other hosts leave through the default route.
-    let ends = |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
+    let is_loopback_tcp = |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
         if let Link::User { publish } = &mut nic.link
-            && publish.iter().any(ends)
+            && publish.iter().any(is_loopback_tcp)
             && !uplink::keeps_connections()
         {
-            ports.extend(publish.iter().copied().filter(ends));
-            publish.retain(|port| !ends(port));
+            ports.extend(publish.iter().copied().filter(is_loopback_tcp));
+            publish.retain(|port| !is_loopback_tcp(port));
         }
     }
-    let mac = Nic::address(station, nics.len());
-    (!ports.is_empty()).then(|| Nic::new(mac, Link::In(ports)))
+    let mac = Nic::default_mac(station, nics.len());
+    (!ports.is_empty()).then(|| Nic::new(mac, Link::Management(ports)))
 }
 
 /// Returns the seed for a machine's MAC addresses. It includes the host ID and state directory, because machines with
 /// the same name from other hosts or users may share the network.
-fn station(machines: &Path, name: &NodeName) -> String {
+fn mac_seed(machines: &Path, name: &NodeName) -> String {
     let host = fs::read_to_string("/etc/machine-id").unwrap_or_default();
     format!("{}{}/{name}", host.trim(), machines.display())
 }
 
-fn nic(at: usize, word: NicWord, station: &str, wanted: Wanted<'_>) -> Result<Nic, ClusterError> {
-    let Wanted { file, base, .. } = wanted;
-    let link = link(&word.kind, base, &file.publish)?;
-    let mac = word.mac.unwrap_or_else(|| Nic::address(station, at));
+fn resolve_nic(at: usize, word: NicWord, station: &str, params: MachineParams<'_>) -> Result<Nic, ClusterError> {
+    let MachineParams { file, base, .. } = params;
+    let link = resolve_link(&word.kind, base, &file.publish)?;
+    let mac = word.mac.unwrap_or_else(|| Nic::default_mac(station, at));
     Ok(Nic {
         mtu: word.mtu,
         rx: word.rx,
@@ -662,13 +662,13 @@ fn nic(at: usize, word: NicWord, station: &str, wanted: Wanted<'_>) -> Result<Ni
 }
 
 /// Resolves the host side of a NIC, and checks that it exists.
-fn link(kind: &NicKind, base: &Path, publish: &[PublishWord]) -> Result<Link, ClusterError> {
-    let refuse = |why: String| Err(ClusterError::Refused(why));
+fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishWord]) -> Result<Link, ClusterError> {
+    let refuse = |reason: String| Err(ClusterError::Refused(reason));
     Ok(match kind {
         NicKind::User => Link::User { publish: publish.to_vec() },
         NicKind::Switch(socket) => {
             let socket = base.join(socket);
-            if !socket.metadata().is_ok_and(|about| about.file_type().is_socket()) {
+            if !socket.metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
                 return refuse(format!(
                     "no switch is running at {0}; start one with `stead switch run {0}`",
                     socket.display()

@@ -15,7 +15,7 @@ pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
         match &step.action {
             Action::Delete { node } => drop(deleted.insert(node)),
             Action::Initialise { node } => new_cluster |= joining.insert(node),
-            Action::Join { node, anew: true, .. } => drop((joining.insert(node), replaced.insert(node))),
+            Action::Join { node, rejoin: true, .. } => drop((joining.insert(node), replaced.insert(node))),
             Action::Join { node, .. } => drop(joining.insert(node)),
             _ => {}
         }
@@ -42,11 +42,11 @@ pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
         }
     }
     let listed: BTreeSet<Deletion> = plan.deletes.iter().cloned().collect();
-    if let Some(one) = expected.difference(&listed).next() {
-        return Err(Flaw::DeletesUnlisted { node: one.node.clone(), what: one.to_string() });
+    if let Some(deletion) = expected.difference(&listed).next() {
+        return Err(Flaw::DeletesUnlisted { node: deletion.node.clone(), what: deletion.to_string() });
     }
     match listed.difference(&expected).next() {
-        Some(one) => Err(Flaw::ListedNotDeleted { node: one.node.clone(), what: one.to_string() }),
+        Some(deletion) => Err(Flaw::ListedNotDeleted { node: deletion.node.clone(), what: deletion.to_string() }),
         None => Ok(()),
     }
 }

@@ -8,7 +8,7 @@ use stead_model::NodeName;
 #[allow(missing_docs)]
 pub enum Flaw {
     #[error("duplicate step number {step}")]
-    SameNumber { step: StepId },
+    DuplicateStep { step: StepId },
     #[error("step {step} depends on step {on}, which is not in the plan")]
     WaitsForUnknown { step: StepId, on: StepId },
     #[error("step {step} depends on step {on}, which does not precede it")]
@@ -16,9 +16,9 @@ pub enum Flaw {
     #[error("step {step} refers to unknown node {node}")]
     UnknownNode { step: StepId, node: NodeName },
     #[error("step {step} brings up {node}, which is not in the cluster file")]
-    NotWanted { step: StepId, node: NodeName },
+    NotDesired { step: StepId, node: NodeName },
     #[error("step {step} removes {node}, which is still in the cluster file")]
-    StillWanted { step: StepId, node: NodeName },
+    StillDesired { step: StepId, node: NodeName },
     #[error("step {step} requires an engine, but the cluster has none")]
     NoEngine { step: StepId },
     #[error("the plan must reconcile the network in exactly one step")]
@@ -34,7 +34,7 @@ pub enum Flaw {
     #[error("{node} is not guaranteed to be running when the plan ends")]
     NotRunning { node: NodeName },
     #[error("{node} does not have its desired configuration when the plan ends")]
-    NotAsWanted { node: NodeName },
+    NotAsDesired { node: NodeName },
     #[error("step {step} kills {node}, which could lose data")]
     KillsData { step: StepId, node: NodeName },
     #[error("step {step} must save the state of {node} if, and only if, that state is in memory")]
@@ -74,7 +74,7 @@ pub enum Flaw {
     #[error("step {step} stops {node} while {away} may be offline, which puts quorum at risk")]
     QuorumAtRisk { step: StepId, node: NodeName, away: NodeName },
     #[error("step {step} changes the membership while {node} is restarting")]
-    ChangesMeanwhile { step: StepId, node: NodeName },
+    ChangesDuringRestart { step: StepId, node: NodeName },
     #[error("the plan does not end by waiting for all members to be online")]
     NotSteady,
     #[error("{node} is not in the cluster file, but the plan does not delete it")]

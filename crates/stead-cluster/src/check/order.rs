@@ -35,7 +35,7 @@ impl Order {
             }
             before.push(bits);
             if at.insert(step.id, i).is_some() {
-                return Err(Flaw::SameNumber { step: step.id });
+                return Err(Flaw::DuplicateStep { step: step.id });
             }
         }
         Ok(Self { at, before })

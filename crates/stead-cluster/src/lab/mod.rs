@@ -5,7 +5,7 @@
 
 mod trace;
 
-pub use trace::{Hop, Way, trace};
+pub use trace::{Hop, TracedPath, trace};
 
 use crate::{ClusterError, Host, Layout, Record, blocking::blocking, files};
 use std::{collections::BTreeMap, path::PathBuf};
@@ -13,8 +13,8 @@ use stead_machine::{
     MachineSpec, backend,
     network::{
         HostNetworkSpec, NetworkError,
-        faults::{self, Schedule, Timed, Wire, WireFaults, WiresState},
-        watch::{self, WatchError},
+        faults::{self, Schedule, TimedFault, Wire, WireFaults, WiresState},
+        watch::{self, CaptureError},
     },
 };
 use stead_model::{
@@ -44,12 +44,12 @@ impl Lab {
                 "the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host"
             )));
         }
-        Self::of(&layout, &spec)
+        Self::from_spec(&layout, &spec)
     }
 
-    fn of(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
+    fn from_spec(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
         let topology =
-            Topology::of(spec).map_err(|(key, why)| ClusterError::Refused(format!("{key}: {why}")))?;
+            Topology::from_spec(spec).map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<MachineSpec> =
@@ -79,8 +79,8 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or if the node has never been started.
-    pub fn wire(&self, word: &str) -> Result<Wire, ClusterError> {
-        let found = self.topology.wire(word).map_err(ClusterError::Refused)?;
+    pub fn wire(&self, link: &str) -> Result<Wire, ClusterError> {
+        let found = self.topology.wire(link).map_err(ClusterError::Refused)?;
         self.on_host(&found).ok_or_else(|| {
             ClusterError::NotUp(format!("node {} of cluster {} has never been started", found.node, self.cluster))
         })
@@ -89,7 +89,7 @@ impl Lab {
     /// Returns the links of all nodes that have been started.
     pub fn wires(&self) -> Vec<Wire> {
         let all = self.topology.nodes.iter().flat_map(|place| {
-            let wires = place.nics.iter().filter(|nic| nic.is_wire()).enumerate();
+            let wires = place.nics.iter().filter(|nic| nic.is_physical()).enumerate();
             wires.map(move |(index, nic)| topology::Wire { node: &place.name, nic, index })
         });
         all.filter_map(|wire| self.on_host(&wire)).collect()
@@ -105,10 +105,10 @@ impl Lab {
     }
 
     /// Converts the cluster file's faults into a timeline.
-    fn timeline(&self, spec: &ClusterSpec) -> Result<Vec<Timed>, ClusterError> {
+    fn timeline(&self, spec: &ClusterSpec) -> Result<Vec<TimedFault>, ClusterError> {
         let timed = spec.faults.iter().map(|rule| {
             let faults = rule.faults();
-            Ok(Timed {
+            Ok(TimedFault {
                 wire: self.wire(&rule.link)?,
                 faults: WireFaults {
                     from: faults,
@@ -128,10 +128,10 @@ impl Lab {
     ) -> Result<WiresState, ClusterError> {
         let dir = self.dir.clone();
         let changed = blocking("change faults", move || faults::change(&dir, change)).await?;
-        changed.map_err(|source| self.of_network(source))
+        changed.map_err(|source| self.network_error(source))
     }
 
-    fn of_network(&self, source: NetworkError) -> ClusterError {
+    fn network_error(&self, source: NetworkError) -> ClusterError {
         ClusterError::Network { cluster: self.cluster.clone(), source: Box::new(source) }
     }
 
@@ -140,12 +140,12 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if the link is unknown, a value is out of range, or the cluster's network is not up.
-    pub async fn fault(&self, word: &str, one_way: bool, change: Change) -> Result<WiresState, ClusterError> {
-        let wire = self.wire(word)?;
+    pub async fn fault(&self, link: &str, one_way: bool, change: Change) -> Result<WiresState, ClusterError> {
+        let wire = self.wire(link)?;
         Faults::default().changed(&change).map_err(|e| ClusterError::Refused(e.to_string()))?;
         let own = wire.clone();
         let state = self.change(move |schedule| {
-            let now = schedule.standing(&wire);
+            let now = schedule.persistent(&wire);
             let changed = |faults: Faults| faults.changed(&change).unwrap_or(faults);
             let to = if one_way { now.to } else { changed(now.to) };
             schedule.set(wire, WireFaults { from: changed(now.from), to });
@@ -156,8 +156,8 @@ impl Lab {
     }
 
     /// Clears the faults of one link, or all faults and the timeline.
-    pub async fn heal(&self, word: Option<&str>) -> Result<WiresState, ClusterError> {
-        let wire = word.map(|word| self.wire(word)).transpose()?;
+    pub async fn heal(&self, link: Option<&str>) -> Result<WiresState, ClusterError> {
+        let wire = link.map(|link| self.wire(link)).transpose()?;
         self.change(move |schedule| match wire {
             Some(wire) => {
                 schedule.timeline.retain(|timed| timed.wire.device != wire.device);
@@ -185,20 +185,20 @@ impl Lab {
 }
 
 /// Starts the cluster file's fault timeline if `up` changed the cluster or the faults changed.
-pub(crate) async fn begin(layout: &Layout, spec: &ClusterSpec, is_new: bool) -> Result<(), ClusterError> {
+pub(crate) async fn start_timeline(layout: &Layout, spec: &ClusterSpec, is_new: bool) -> Result<(), ClusterError> {
     let now = faults::schedule(&layout.network());
-    if spec.faults.is_empty() && now.timeline.is_empty() && now.standing.is_empty() {
+    if spec.faults.is_empty() && now.timeline.is_empty() && now.persistent.is_empty() {
         return Ok(());
     }
-    let lab = Lab::of(layout, spec)?;
+    let lab = Lab::from_spec(layout, spec)?;
     // A link with a persistent fault may have been rewired or removed.
     let wires = lab.wires();
-    if now.standing.iter().any(|(wire, _)| !wires.contains(wire)) {
+    if now.persistent.iter().any(|(wire, _)| !wires.contains(wire)) {
         let present = move |(old, faults): &(Wire, WireFaults)| {
             Some((wires.iter().find(|wire| wire.device == old.device)?.clone(), *faults))
         };
         lab.change(move |schedule| {
-            schedule.standing = schedule.standing.iter().filter_map(present).collect()
+            schedule.persistent = schedule.persistent.iter().filter_map(present).collect()
         })
         .await?;
     }
@@ -220,7 +220,7 @@ pub async fn play(host: &Host, cluster: &ClusterName) -> Result<WiresState, Clus
     start(&lab, timeline).await
 }
 
-async fn start(lab: &Lab, timeline: Vec<Timed>) -> Result<WiresState, ClusterError> {
+async fn start(lab: &Lab, timeline: Vec<TimedFault>) -> Result<WiresState, ClusterError> {
     lab.change(move |schedule| {
         schedule.began_us = Some(faults::since_boot().as_micros() as u64);
         schedule.timeline = timeline;
@@ -229,7 +229,7 @@ async fn start(lab: &Lab, timeline: Vec<Timed>) -> Result<WiresState, ClusterErr
 }
 
 /// Returns the bytes sent and received on each link, by link name. This call blocks.
-pub fn traffic(lab: &Lab) -> Result<BTreeMap<String, (u64, u64)>, WatchError> {
+pub fn traffic(lab: &Lab) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> {
     let counters = watch::counters(&lab.netns)?;
     let counted = |wire: Wire| Some((wire.name, *counters.get(&wire.device)?));
     Ok(lab.wires().into_iter().filter_map(counted).collect())

@@ -8,8 +8,8 @@ use crate::{ClusterError, Host, blocking::blocking, remote};
 use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
-use stead_machine::network::watch::{Lookout, Sight};
-use stead_model::{ClusterName, NodeName, cluster::ResolvedNic, topology::Place};
+use stead_machine::network::watch::{PacketTracer, Sighting};
+use stead_model::{ClusterName, NodeName, cluster::ResolvedNic, topology::TopologyNode};
 
 /// The first traceroute port (IANA).
 const PORT: u16 = 33434;
@@ -28,9 +28,9 @@ pub struct Hop {
 
 /// A path and the number of connections that took it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Way {
+pub struct TracedPath {
     /// The nodes from the sender to the last node that received the packet.
-    pub there: Vec<Hop>,
+    #[serde(rename = "there")] pub forward: Vec<Hop>,
     /// Whether the packet reached its destination.
     pub arrives: bool,
     /// The path of the reply; empty if there was none.
@@ -52,7 +52,7 @@ pub async fn trace(
     to: &str,
     connections: u32,
     quiet: Duration,
-) -> Result<Vec<Way>, ClusterError> {
+) -> Result<Vec<TracedPath>, ClusterError> {
     let lab = Lab::open(host, cluster)?;
     let source = remote::require_node(host, cluster, from)?;
     let address = destination(&lab, from, to)?;
@@ -60,12 +60,12 @@ pub async fn trace(
     let mark = format!("stead-{:016x}:", random()?);
     let (netns, own) = (lab.netns().to_owned(), mark.clone());
     let failed = |source| ClusterError::Watch { cluster: cluster.clone(), source: Box::new(source) };
-    let lookout = blocking("capture packets", move || Lookout::new(&netns, &own)).await?.map_err(failed)?;
+    let watcher = blocking("capture packets", move || PacketTracer::new(&netns, &own)).await?.map_err(failed)?;
     let words = [&mark, &address.to_string(), &connections.to_string(), &PORT.to_string()];
     let command = [&["bash", "-c", SEND, "trace"][..], &words.map(String::as_str)].concat();
     remote::run(&agent, &command, "").await?;
-    let sights = blocking("capture packets", move || lookout.gather(quiet)).await?;
-    Ok(ways(&lab, &source, address, &sights))
+    let sightings = blocking("capture packets", move || watcher.gather(quiet)).await?;
+    Ok(paths(&lab, &source, address, &sightings))
 }
 
 fn random() -> Result<u64, ClusterError> {
@@ -77,27 +77,27 @@ fn random() -> Result<u64, ClusterError> {
 
 /// Resolves a destination given as an address, a node, or `NODE:NETWORK`. For a node, prefers the first address that
 /// the sender can reach outside the management network.
-fn destination(lab: &Lab, from: &str, word: &str) -> Result<IpAddr, ClusterError> {
-    if let Ok(address) = word.parse() {
+fn destination(lab: &Lab, from: &str, target: &str) -> Result<IpAddr, ClusterError> {
+    if let Ok(address) = target.parse() {
         return Ok(address);
     }
-    let (name, network) = word.split_once(':').map_or((word, None), |(name, net)| (name, Some(net)));
+    let (name, network) = target.split_once(':').map_or((target, None), |(name, net)| (name, Some(net)));
     let place = lab.topology().node(name).ok_or_else(|| ClusterError::NoNode {
         cluster: lab.cluster.clone(),
         node: name.to_owned(),
         have: lab.topology().nodes.iter().map(|place| place.name.to_string()).collect(),
     })?;
-    let is_meant = |nic: &&ResolvedNic| {
+    let matches_network = |nic: &&ResolvedNic| {
         !nic.addresses.is_empty() && network.is_none_or(|net| nic.network == net || nic.name == net)
     };
     let sender = lab.topology().node(from);
-    let reached = |nic: &&ResolvedNic| {
+    let is_reachable = |nic: &&ResolvedNic| {
         let routes = sender.iter().flat_map(|place| &place.routes);
-        let is_near = sender.is_some_and(|place| place.on(&nic.network).is_some());
-        is_near || routes.into_iter().any(|route| nic.addresses.iter().any(|a| route.to.contains(&a.addr())))
+        let is_on_link = sender.is_some_and(|place| place.nic_on(&nic.network).is_some());
+        is_on_link || routes.into_iter().any(|route| nic.addresses.iter().any(|a| route.to.contains(&a.addr())))
     };
-    let others = || place.nics.iter().skip(1).filter(is_meant);
-    let nic = others().find(reached).or_else(|| others().next()).or_else(|| place.nics.iter().find(is_meant));
+    let others = || place.nics.iter().skip(1).filter(matches_network);
+    let nic = others().find(is_reachable).or_else(|| others().next()).or_else(|| place.nics.iter().find(matches_network));
     let address = nic.and_then(|nic| nic.addresses.first()).map(IpNet::addr);
     address.ok_or_else(|| {
         let on = network.map(|net| format!(" on {net}")).unwrap_or_default();
@@ -106,49 +106,49 @@ fn destination(lab: &Lab, from: &str, word: &str) -> Result<IpAddr, ClusterError
 }
 
 /// Groups packet sightings into paths and counts the connections on each.
-fn ways(lab: &Lab, from: &NodeName, to: IpAddr, sights: &[Sight]) -> Vec<Way> {
-    let mut devices: BTreeMap<String, (&Place, usize)> = BTreeMap::new();
+fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<TracedPath> {
+    let mut devices: BTreeMap<String, (&TopologyNode, usize)> = BTreeMap::new();
     for place in &lab.topology().nodes {
-        for (at, nic) in place.nics.iter().enumerate().filter(|(_, nic)| nic.is_wire()) {
+        for (at, nic) in place.nics.iter().enumerate().filter(|(_, nic)| nic.is_physical()) {
             let found = lab.wire(&format!("{}:{}", place.name, nic.name));
             devices.extend(found.ok().map(|wire| (wire.device, (place, at))));
         }
     }
-    let mut connections: BTreeMap<u32, Vec<&Sight>> = BTreeMap::new();
-    sights.iter().for_each(|sight| connections.entry(sight.number).or_default().push(sight));
-    let mut ways: Vec<Way> = Vec::new();
+    let mut connections: BTreeMap<u32, Vec<&Sighting>> = BTreeMap::new();
+    sightings.iter().for_each(|sight| connections.entry(sight.number).or_default().push(sight));
+    let mut ways: Vec<TracedPath> = Vec::new();
     for mut seen in connections.into_values() {
         seen.sort_by_key(|sight| sight.at);
-        let (there, last) = hops(&devices, seen.iter().copied().filter(|sight| !sight.is_answer));
-        let (back, _) = hops(&devices, seen.iter().copied().filter(|sight| sight.is_answer));
-        let is_first = there.first().is_some_and(|hop| hop.node == *from);
+        let (forward, last) = hops(&devices, seen.iter().copied().filter(|sight| !sight.is_icmp));
+        let (back, _) = hops(&devices, seen.iter().copied().filter(|sight| sight.is_icmp));
+        let is_first = forward.first().is_some_and(|hop| hop.node == *from);
         let arrives = last.is_some_and(|place| {
             place.nics.iter().flat_map(|nic| &nic.addresses).any(|address| address.addr() == to)
         });
-        let took = seen.first().zip(seen.iter().rfind(|sight| !sight.is_answer));
+        let took = seen.first().zip(seen.iter().rfind(|sight| !sight.is_icmp));
         let took_us = took.map_or(0, |(first, last)| last.at.saturating_sub(first.at).as_micros() as u64);
-        let same = |way: &&mut Way| way.there == there && way.arrives == arrives;
+        let same = |path: &&mut TracedPath| path.forward == forward && path.arrives == arrives;
         match ways.iter_mut().find(same) {
-            Some(way) => {
-                way.connections += 1;
-                if way.back.is_empty() {
-                    way.back = back;
+            Some(path) => {
+                path.connections += 1;
+                if path.back.is_empty() {
+                    path.back = back;
                 }
             }
-            None if is_first => ways.push(Way { there, arrives, back, connections: 1, took_us }),
+            None if is_first => ways.push(TracedPath { forward, arrives, back, connections: 1, took_us }),
             // This packet was not sent by the trace.
             None => {}
         }
     }
-    ways.sort_by(|a, b| (b.connections, &a.there).cmp(&(a.connections, &b.there)));
+    ways.sort_by(|a, b| (b.connections, &a.forward).cmp(&(a.connections, &b.forward)));
     ways
 }
 
 /// Returns a packet's hops in order, and the node that received it last unless that node forwarded it.
 fn hops<'a>(
-    devices: &BTreeMap<String, (&'a Place, usize)>,
-    seen: impl Iterator<Item = &'a Sight>,
-) -> (Vec<Hop>, Option<&'a Place>) {
+    devices: &BTreeMap<String, (&'a TopologyNode, usize)>,
+    seen: impl Iterator<Item = &'a Sighting>,
+) -> (Vec<Hop>, Option<&'a TopologyNode>) {
     let (mut hops, mut last): (Vec<Hop>, _) = (Vec::new(), None);
     for sight in seen {
         let Some((place, at)) = devices.get(&sight.device) else { continue };
@@ -175,18 +175,18 @@ fn hops<'a>(
     }
 }
 
-impl Way {
+impl TracedPath {
     /// Formats the path as `node1 -> router1 -> tester1`, ending in `-> lost` if the packet did not arrive.
     pub fn text(&self) -> String {
         let end = if self.arrives { "" } else { " -> lost" };
-        format!("{}{end}", names(&self.there).join(" -> "))
+        format!("{}{end}", names(&self.forward).join(" -> "))
     }
 
     /// Formats the return path if it differs from the forward path.
-    pub fn other_way_back(&self) -> Option<String> {
+    pub fn asymmetric_return(&self) -> Option<String> {
         let back = names(&self.back);
-        let is_same = back.iter().rev().eq(names(&self.there).iter());
-        let is_lost = back.last() != names(&self.there).first();
+        let is_same = back.iter().rev().eq(names(&self.forward).iter());
+        let is_lost = back.last() != names(&self.forward).first();
         let end = if is_lost { " -> lost" } else { "" };
         (!back.is_empty() && !is_same).then(|| back.join(" -> ") + end)
     }
@@ -207,12 +207,12 @@ mod tests {
     fn lab() -> Lab {
         let yaml = "nodes: {node: 1, router: 2, tester: 1}\naddresses: ['10.1.{net}.{index}/24']\nnetworks:\n\
                     - {name: lan}\n- {name: inside, nodes: [node, router]}\n- {name: outside, nodes: [router, tester]}\n";
-        let desired = crate::fixtures::want(yaml, 1, stead_model::EngineKind::None);
+        let desired = crate::fixtures::desired_state(yaml, 1, stead_model::EngineKind::None);
         let spec =
             stead_model::ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}"));
         Lab {
             cluster: "demo".parse().unwrap(),
-            topology: stead_model::Topology::of(&spec.unwrap()).unwrap(),
+            topology: stead_model::Topology::from_spec(&spec.unwrap()).unwrap(),
             machines: desired.nodes.into_iter().map(|d| (d.machine.name.clone(), d.machine)).collect(),
             dir: "/s".into(),
             netns: "stead-demo".into(),
@@ -220,24 +220,24 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_read_from_sights() {
+    fn paths_are_built_from_sightings() {
         let lab = lab();
-        let mac = |node: &str, network: &str| lab.topology().node(node).unwrap().on(network).unwrap().mac;
+        let mac = |node: &str, network: &str| lab.topology().node(node).unwrap().nic_on(network).unwrap().mac;
         let device = |node: &str, nic: usize| backend::device(&lab.machines[&node.parse().unwrap()], nic);
-        let sight = |node: &str, nic: usize, is_sent: bool, to: MacAddress, at: u64, number: u32| Sight {
+        let sight = |node: &str, nic: usize, is_sent: bool, to: MacAddress, at: u64, number: u32| Sighting {
             device: device(node, nic),
             is_sent,
             to,
-            is_answer: at >= 10,
+            is_icmp: at >= 10,
             at: Duration::from_micros(at),
             number,
         };
-        let mut sights = Vec::new();
+        let mut sightings = Vec::new();
         for (number, there, back) in
             [(1, "router1", "router2"), (2, "router2", "router2"), (3, "router1", "router1")]
         {
             let (into, out) = (mac(there, "inside"), mac("tester1", "outside"));
-            sights.extend([
+            sightings.extend([
                 sight("node1", 1, true, into, 1, number),
                 sight(there, 1, false, into, 2, number),
                 // The bridge flooded this frame.
@@ -249,15 +249,15 @@ mod tests {
                 sight("node1", 1, false, mac("node1", "inside"), 12, number),
             ]);
         }
-        sights.push(sight("node1", 1, true, mac("router1", "inside"), 1, 4));
+        sightings.push(sight("node1", 1, true, mac("router1", "inside"), 1, 4));
         let to = "10.1.2.221".parse().unwrap();
-        let ways = ways(&lab, &"node1".parse().unwrap(), to, &sights);
-        let shown: Vec<(String, u32)> = ways.iter().map(|way| (way.text(), way.connections)).collect();
+        let ways = paths(&lab, &"node1".parse().unwrap(), to, &sightings);
+        let shown: Vec<(String, u32)> = ways.iter().map(|path| (path.text(), path.connections)).collect();
         let want =
             [("node1 -> router1 -> tester1", 2), ("node1 -> lost", 1), ("node1 -> router2 -> tester1", 1)];
         assert_eq!(shown, want.map(|(text, n)| (text.to_owned(), n)));
-        assert_eq!(ways[0].other_way_back().unwrap(), "tester1 -> router2 -> node1");
-        assert_eq!((ways[2].other_way_back(), ways[0].took_us), (None, 3));
+        assert_eq!(ways[0].asymmetric_return().unwrap(), "tester1 -> router2 -> node1");
+        assert_eq!((ways[2].asymmetric_return(), ways[0].took_us), (None, 3));
         assert_eq!(destination(&lab, "node1", "tester1").unwrap(), to);
         assert!(destination(&lab, "node1", "tester1:inside").is_err());
         let devices: BTreeSet<String> = lab.wires().into_iter().map(|wire| wire.device).collect();

@@ -49,7 +49,7 @@ impl Stored for Intent {
 }
 
 /// Returns the data disk to create if the node is a running member whose engine state is only in memory.
-pub(crate) fn needed(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
+pub(crate) fn required_disk(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
     supervise::observe(&layout.node(node))?;
     let spec: NodeSpec = files::read_json(&layout.node_spec_dir(node).join("node.json")).ok()??;
     let disk = state_disk::missing(&remote::machine(layout, node).ok()?, &spec)?;
@@ -73,7 +73,7 @@ pub(crate) fn pending(layout: &Layout, node: &NodeName) -> Option<MachineDisk> {
 }
 
 /// Saves the state to `disk` and stops the node.
-pub(crate) async fn and_stop(
+pub(crate) async fn save_and_stop(
     layout: &Layout,
     node: &NodeName,
     disk: &MachineDisk,
@@ -103,7 +103,7 @@ pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), Clust
         let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         if let Some(engine) = spec.and_then(|spec| spec.engine?.kind.facts()) {
             let copied = tokio::time::timeout(TIMEOUT, copy(agent, engine, &disk)).await;
-            let timed_out = |_| Err(remote::failed(agent, &["save the state"], "timed out"));
+            let timed_out = |_| Err(remote::command_error(agent, &["save the state"], "timed out"));
             if let Err(source) = copied.unwrap_or_else(timed_out) {
                 let _ = fs::remove_file(&disk.path);
                 let arguments = ["release", engine.daemon, "0"];
@@ -132,19 +132,19 @@ async fn copy(agent: &Client, engine: &EngineFacts, disk: &MachineDisk) -> Resul
     let daemon_pid = async || {
         let services = agent.status().await?.services;
         let pid = services.iter().find(|service| service.name == engine.daemon).map(|service| service.pid);
-        let unknown = || remote::failed(agent, &["stop", engine.daemon], "the node has no such service");
+        let unknown = || remote::command_error(agent, &["stop", engine.daemon], "the node has no such service");
         Ok::<_, ClusterError>(pid.ok_or_else(unknown)?.unwrap_or(0).to_string())
     };
     script(agent, &["hold", engine.daemon, &daemon_pid().await?], None).await?;
     let seconds = engine.stop_seconds.to_string();
     script(agent, &["stop", engine.daemon, &daemon_pid().await?, &seconds], None).await?;
-    let folder = disk.path.parent().unwrap_or(Path::new("/")).to_owned();
-    let mut archive = tempfile::tempfile_in(&folder).map_err(ClusterError::file("write to", &folder))?;
+    let dir = disk.path.parent().unwrap_or(Path::new("/")).to_owned();
+    let mut archive = tempfile::tempfile_in(&dir).map_err(ClusterError::file("write to", &dir))?;
     let size = disk.size.0.to_string();
     let pack = ["pack", engine.daemon, "0", engine.directory, DATA_LABEL, &size];
     script(agent, &pack, Some((&mut archive, disk))).await?;
     let target = disk.clone();
-    let unpacked = blocking("unpack a disk", move || unpack(archive, &target, &folder)).await?;
+    let unpacked = blocking("unpack a disk", move || unpack(archive, &target, &dir)).await?;
     unpacked.map_err(ClusterError::file("write", &disk.path))
 }
 
@@ -157,7 +157,7 @@ async fn script(
     let command = ["sh", "-c", SCRIPT, "save-state"].iter().chain(arguments).map(ToString::to_string);
     let request =
         ExecRequest { command: command.collect(), environment: Default::default(), cwd: None, tty: None };
-    let failed = |why: &str| remote::failed(agent, &["save-state", arguments[0]], why);
+    let failed = |reason: &str| remote::command_error(agent, &["save-state", arguments[0]], reason);
     let (_input, mut events) = agent.exec(&request).await?.split();
     let (mut stderr, mut received) = (Vec::new(), 0);
     loop {
@@ -181,7 +181,7 @@ async fn script(
 }
 
 /// Extracts the archive's only file as the disk image. The file is renamed into place once it is complete and synced.
-fn unpack(mut archive: File, disk: &MachineDisk, folder: &Path) -> io::Result<()> {
+fn unpack(mut archive: File, disk: &MachineDisk, dir: &Path) -> io::Result<()> {
     archive.rewind()?;
     let mut archive = tar::Archive::new(io::BufReader::new(archive));
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, "the node did not send a disk image");
@@ -198,5 +198,5 @@ fn unpack(mut archive: File, disk: &MachineDisk, folder: &Path) -> io::Result<()
         return Err(invalid());
     }
     fs::rename(&part, &disk.path)?;
-    File::open(folder)?.sync_all()
+    File::open(dir)?.sync_all()
 }

@@ -80,12 +80,12 @@ pub(super) fn follow_rename(new: &MachineSpec) -> Result<Option<std::path::PathB
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{DATA, POOL, want};
+    use crate::fixtures::{DATA, POOL, desired_state};
 
     #[test]
     fn only_nodes_with_pools_and_disks_get_one() {
         let automatic = |yaml: &str, engine| {
-            let node = want(&format!("nodes: 1\n{yaml}"), 1, engine).nodes.remove(0);
+            let node = desired_state(&format!("nodes: 1\n{yaml}"), 1, engine).nodes.remove(0);
             assert_eq!(node.data_disk.is_some(), data_disk(&node.machine).is_some());
             node.machine.disks.iter().any(is_automatic)
         };
@@ -101,7 +101,7 @@ mod tests {
         let disks = dir.path().join("disks");
         fs::create_dir(&disks).unwrap();
         fs::write(disks.join(FILE), "state").unwrap();
-        let mut new = want(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
+        let mut new = desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
         new.dir = dir.path().to_owned();
         new.disks[0].path = disks.join("data.raw");
         assert_eq!(follow_rename(&new).unwrap(), Some(disks.join(FILE)));

@@ -48,15 +48,15 @@ impl Records {
     }
 
     async fn query(member: &Client, engine: &EngineFacts, query: &str) -> Result<Self, ClusterError> {
-        let answer = sql(member, engine, query).await?;
-        let rows = answer.pointer("/Results/0/rows").cloned().unwrap_or(Value::Bool(false));
+        let response = sql(member, engine, query).await?;
+        let rows = response.pointer("/Results/0/rows").cloned().unwrap_or(Value::Bool(false));
         let rows: Option<_> = serde_json::from_value(rows)
-            .map_err(|_| remote::failed(member, &["list the instances"], "the response contains no rows"))?;
+            .map_err(|_| remote::command_error(member, &["list the instances"], "the response contains no rows"))?;
         Ok(Self(rows.unwrap_or_default()))
     }
 
     /// Returns a node's records, including parked ones. Matches by address, because members can be renamed.
-    pub(crate) fn of(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
+    pub(crate) fn for_node(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
         let is_node = |[name, at, ..]: &&[String; 5]| match (address, at.parse::<SocketAddr>()) {
             (Some(address), Ok(at)) => address == at,
             _ => name.strip_suffix(PARKED_SUFFIX).unwrap_or(name) == node.as_str(),
@@ -118,18 +118,18 @@ async fn sql(member: &Client, engine: &EngineFacts, query: &str) -> Result<Value
     let body = json!({ "database": "global", "query": query }).to_string();
     let client = engine.client_token.first().copied().unwrap_or_default();
     let command = [client, "query", "--request", "POST", "--data", &body, "/internal/sql"];
-    let failed = |why: &str| remote::failed(member, &[client, "query", "/internal/sql"], why);
+    let failed = |reason: &str| remote::command_error(member, &[client, "query", "/internal/sql"], reason);
     let attempts = async {
         for _ in 1..RETRIES.0 {
             match remote::run(member, &command, "").await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(_) => tokio::time::sleep(RETRIES.1).await,
             }
         }
         remote::run(member, &command, "").await
     };
-    let answer = tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| failed("timed out"))??;
-    serde_json::from_str(&answer).map_err(|e| failed(&e.to_string()))
+    let response = tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| failed("timed out"))??;
+    serde_json::from_str(&response).map_err(|e| failed(&e.to_string()))
 }
 
 #[cfg(test)]
@@ -146,9 +146,9 @@ mod tests {
             ["node3.recovering", "node3.recovering.invalid:8443", "default", "", "c3"],
         ];
         let records = Records(rows.map(|row| row.map(str::to_owned)).into());
-        let found = records.of(&name("node1"), "10.0.0.2:8443".parse().ok());
+        let found = records.for_node(&name("node1"), "10.0.0.2:8443".parse().ok());
         assert_eq!(Deletion::list(&found), "instance c1, volume shop/fast/db");
-        assert_eq!(Deletion::list(&records.of(&name("node1"), None)), "instance c2");
-        assert_eq!(Deletion::list(&records.of(&name("node3"), "10.0.0.4:8443".parse().ok())), "instance c3");
+        assert_eq!(Deletion::list(&records.for_node(&name("node1"), None)), "instance c2");
+        assert_eq!(Deletion::list(&records.for_node(&name("node3"), "10.0.0.4:8443".parse().ok())), "instance c3");
     }
 }

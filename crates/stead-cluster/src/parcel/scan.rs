@@ -47,8 +47,8 @@ pub(super) enum ScanError {
 
 impl From<io::Error> for ScanError {
     fn from(error: io::Error) -> Self {
-        let is_of_host = error.raw_os_error().is_some() && error.kind() != io::ErrorKind::IsADirectory;
-        if is_of_host { Self::Io(error) } else { Self::Corrupt(error) }
+        let is_os_error = error.raw_os_error().is_some() && error.kind() != io::ErrorKind::IsADirectory;
+        if is_os_error { Self::Io(error) } else { Self::Corrupt(error) }
     }
 }
 

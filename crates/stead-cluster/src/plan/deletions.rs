@@ -65,7 +65,7 @@ impl Plan {
         let nodes = steps.filter_map(move |step| match &step.action {
             Action::Delete { node } if new_cluster => Some(node),
             Action::Initialise { node } | Action::Join { node, .. } => {
-                let replaced = new_cluster || matches!(step.action, Action::Join { anew: true, .. });
+                let replaced = new_cluster || matches!(step.action, Action::Join { rejoin: true, .. });
                 let recovers = observed.nodes.get(node).is_some_and(|seen| seen.has_pool);
                 (replaced && !recovers).then_some(node)
             }
@@ -76,7 +76,7 @@ impl Plan {
 }
 
 /// Returns everything that the plan's steps delete, sorted.
-pub(super) fn of(plan: &Plan, observed: &Observed) -> Vec<Deletion> {
+pub(super) fn collect(plan: &Plan, observed: &Observed) -> Vec<Deletion> {
     let mut found = Vec::new();
     for node in plan.abandoned(observed) {
         match &observed.records {

@@ -14,9 +14,9 @@
 
 use super::{
     deletions,
-    steps::{Action, NetworkChange, Plan, Step, StepId, StopHow},
+    steps::{Action, NetworkChange, Plan, Step, StepId, StopMode},
     summary,
-    view::{Standing, View, is_worker},
+    view::{Membership, View, is_worker},
 };
 use crate::{
     bystanders,
@@ -30,41 +30,41 @@ use stead_model::{NodeName, agent::EngineState, node::EngineRole};
 
 /// Returns the plan that leads from the observed state to the desired state.
 pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
-    let mut plan = match bystanders::apart(desired, observed) {
-        None => plan_of(desired, observed),
+    let mut plan = match bystanders::split(desired, observed) {
+        None => plan_part(desired, observed),
         Some(((members, seen), (others, others_seen))) => {
-            let mut plan = plan_of(&members, &seen);
-            plan.append(plan_of(&others, &others_seen));
+            let mut plan = plan_part(&members, &seen);
+            plan.append(plan_part(&others, &others_seen));
             plan
         }
     };
-    plan.deletes = deletions::of(&plan, observed);
-    plan.summary = summary::of(&plan, desired, observed);
+    plan.deletes = deletions::collect(&plan, observed);
+    plan.summary = summary::summarise(&plan, desired, observed);
     plan
 }
 
-fn plan_of(desired: &Desired, observed: &Observed) -> Plan {
+fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
     let views: Vec<View<'_>> = desired.nodes.iter().map(|want| View::new(want, observed)).collect();
     let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
     let network = network_change(desired, observed).map(|change| plan.push(Action::Network { change }, &[]));
-    let quorum = views.iter().any(|v| v.standing == Standing::Online && !v.is_worker());
+    let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
     let with_state = views.iter().filter(|v| !v.is_worker()).count();
-    let mut maker = Maker { plan, observed, views, first: network.into_iter().collect(), quorum };
+    let mut planner = Planner { plan, observed, views, first: network.into_iter().collect(), quorum };
     if desired.engine.is_none() {
-        maker.without_engine();
-    } else if maker.views.iter().any(|v| v.survives(with_state)) {
-        maker.on_what_survives();
-        maker.warn_of_state_in_memory();
+        planner.without_engine();
+    } else if planner.views.iter().any(|v| v.survives(with_state)) {
+        planner.existing_cluster();
+        planner.warn_of_state_in_memory();
     } else {
-        maker.anew();
+        planner.new_cluster();
     }
-    maker.plan
+    planner.plan
 }
 
 fn network_change(desired: &Desired, observed: &Observed) -> Option<NetworkChange> {
     match &observed.network {
         Some(n) if observed.network_runs => (*n != desired.network).then_some(NetworkChange::Update),
-        _ => Some(NetworkChange::Make),
+        _ => Some(NetworkChange::Create),
     }
 }
 
@@ -82,23 +82,23 @@ impl Plan {
     fn append(&mut self, other: Self) {
         let is_network = |step: &&Step| matches!(step.action, Action::Network { .. });
         let own = self.steps.iter().find(is_network).map(|step| step.id);
-        let mut now: BTreeMap<StepId, StepId> = BTreeMap::new();
+        let mut renumbered: BTreeMap<StepId, StepId> = BTreeMap::new();
         for step in other.steps {
             let id = match own.filter(|_| is_network(&&step)) {
                 Some(own) => own,
                 None => {
                     let after: Vec<StepId> =
-                        step.after.iter().filter_map(|id| now.get(id).copied()).collect();
+                        step.after.iter().filter_map(|id| renumbered.get(id).copied()).collect();
                     self.push(step.action, &after)
                 }
             };
-            now.insert(step.id, id);
+            renumbered.insert(step.id, id);
         }
         self.warnings.extend(other.warnings);
     }
 }
 
-struct Maker<'a> {
+struct Planner<'a> {
     plan: Plan,
     observed: &'a Observed,
     views: Vec<View<'a>>,
@@ -108,27 +108,27 @@ struct Maker<'a> {
     quorum: bool,
 }
 
-impl<'a> Maker<'a> {
+impl<'a> Planner<'a> {
     fn push(&mut self, action: Action, after: &[StepId]) -> StepId {
         let after = if after.is_empty() { self.first.clone() } else { after.to_vec() };
         self.plan.push(action, &after)
     }
     /// Adds steps that stop the node at this index, if it is running, and start it. Returns the last step.
-    fn restart(&mut self, at: usize, how: StopHow, why: Vec<String>, initialises: bool) -> StepId {
-        self.restart_after(at, how, why, initialises, &[])
+    fn restart(&mut self, at: usize, mode: StopMode, reasons: Vec<String>, initialises: bool) -> StepId {
+        self.restart_after(at, mode, reasons, initialises, &[])
     }
     fn restart_after(
         &mut self,
         at: usize,
-        how: StopHow,
-        why: Vec<String>,
+        mode: StopMode,
+        reasons: Vec<String>,
         initialises: bool,
         after: &[StepId],
     ) -> StepId {
         let view = &self.views[at];
         let node = view.name().clone();
         let stop =
-            view.is_supervised().then(|| self.push(Action::Stop { node: node.clone(), how, why }, after));
+            view.is_supervised().then(|| self.push(Action::Stop { node: node.clone(), mode, reasons }, after));
         let after = stop.map_or(after.to_vec(), |s| vec![s]);
         self.push(Action::Start { node, initialises }, &after)
     }
@@ -144,15 +144,15 @@ impl<'a> Maker<'a> {
     }
     /// Adds a warning for each unchanged member whose engine state is only in memory.
     fn warn_of_state_in_memory(&mut self) {
-        for view in self.views.iter().filter(|view| view.saves_state && view.is_kept()) {
+        for view in self.views.iter().filter(|view| view.saves_state && view.is_unchanged()) {
             self.plan.warnings.push(state_disk::warning(&self.plan.cluster, view.name(), self.plan.engine));
         }
     }
     /// Like [`Self::restart`], for a node that is not up. A machine that is still stopping is shut down cleanly first.
     fn start(&mut self, at: usize, initialises: bool) -> StepId {
-        let unlinked = self.views[at].seen.is_some_and(|o| o.unlinked);
-        let why = if unlinked { "its network link was removed" } else { "it was already stopping" };
-        self.restart(at, StopHow::Clean, vec![why.into()], initialises)
+        let unlinked = self.views[at].observed.is_some_and(|o| o.unlinked);
+        let reasons = if unlinked { "its network link was removed" } else { "it was already stopping" };
+        self.restart(at, StopMode::Clean, vec![reasons.into()], initialises)
     }
 
     fn without_engine(&mut self) {
@@ -162,13 +162,13 @@ impl<'a> Maker<'a> {
             let node = view.name().clone();
             let started = match &view.changes {
                 None => Some(self.start(at, false)),
-                Some(why) if !why.is_empty() => {
-                    let (how, why) = (how_to_stop(view.keeps_state), why.clone());
-                    Some(self.restart(at, how, why, false))
+                Some(reasons) if !reasons.is_empty() => {
+                    let (mode, reasons) = (stop_mode(view.keeps_state), reasons.clone());
+                    Some(self.restart(at, mode, reasons, false))
                 }
                 Some(_) => None,
             };
-            let settled = || self.views[at].status().is_some_and(health::runs);
+            let settled = || self.views[at].status().is_some_and(health::is_settled);
             if started.is_some() || !settled() {
                 ends.push(self.push(Action::AwaitServices { node }, started.as_slice()));
             }
@@ -177,9 +177,9 @@ impl<'a> Maker<'a> {
     }
 
     /// Plans a new engine cluster, initialised by the first node, because no member has kept its state.
-    fn anew(&mut self) {
+    fn new_cluster(&mut self) {
         let engine = self.plan.engine;
-        let has_pool = |view: &View<'_>| view.seen.is_some_and(|seen| seen.has_pool);
+        let has_pool = |view: &View<'_>| view.observed.is_some_and(|seen| seen.has_pool);
         if !self.observed.members.is_empty() && self.views.iter().any(has_pool) {
             self.plan.warnings.push(format!(
                 "no member kept its {engine} state, so a new cluster will be created and the instances on \
@@ -202,17 +202,17 @@ impl<'a> Maker<'a> {
             let view = &self.views[at];
             let (node, keeps_state, worker) = (view.name().clone(), view.keeps_state, view.is_worker());
             let is_first = first.is_none();
-            let why = match &view.changes {
+            let reasons = match &view.changes {
                 None => None,
-                Some(why) if !why.is_empty() => Some(why.clone()),
-                Some(_) => fresh_start(view, is_first, cluster).map(|why| vec![why.into()]),
+                Some(reasons) if !reasons.is_empty() => Some(reasons.clone()),
+                Some(_) => fresh_start(view, is_first, cluster).map(|reasons| vec![reasons.into()]),
             };
-            if is_first && view.is_kept() && why.is_none() {
+            if is_first && view.is_unchanged() && reasons.is_none() {
                 cluster = view.cluster();
             }
-            let is_member = !is_first && view.is_kept() && why.is_none() && view.cluster().is_some();
-            let started = match why {
-                Some(why) => Some(self.restart(at, how_to_stop(keeps_state), why, is_first)),
+            let is_member = !is_first && view.is_unchanged() && reasons.is_none() && view.cluster().is_some();
+            let started = match reasons {
+                Some(reasons) => Some(self.restart(at, stop_mode(keeps_state), reasons, is_first)),
                 None if self.views[at].changes.is_none() => Some(self.start(at, is_first)),
                 None => None,
             };
@@ -228,7 +228,7 @@ impl<'a> Maker<'a> {
                         true => Action::AwaitMember { node: node.clone() },
                         false => {
                             let (node, through) = (node.clone(), through.clone());
-                            Action::Join { node, through, anew: false, worker }
+                            Action::Join { node, through, rejoin: false, worker }
                         }
                     };
                     if worker {
@@ -249,10 +249,10 @@ impl<'a> Maker<'a> {
     }
 
     /// Plans changes to an engine cluster whose state survives on at least one node.
-    fn on_what_survives(&mut self) {
+    fn existing_cluster(&mut self) {
         // Start the nodes, roll back interrupted removals, and wait for the agents.
         let count = self.views.len();
-        let the_cluster = self.the_cluster();
+        let the_cluster = self.surviving_cluster();
         let mut fresh = vec![false; count];
         let mut before: Vec<Vec<StepId>> = vec![Vec::new(); count];
         for at in 0..count {
@@ -263,18 +263,18 @@ impl<'a> Maker<'a> {
             } else if self.is_rolled(view) {
                 None
             } else {
-                let why = match &view.changes {
-                    Some(why) if !why.is_empty() => Some(why.clone()),
-                    _ => other_cluster(view, the_cluster).map(|why| vec![why.to_owned()]),
+                let reasons = match &view.changes {
+                    Some(reasons) if !reasons.is_empty() => Some(reasons.clone()),
+                    _ => other_cluster(view, the_cluster).map(|reasons| vec![reasons.to_owned()]),
                 };
-                let how = match view.standing {
-                    Standing::Stranger => how_to_stop(view.keeps_state),
+                let mode = match view.membership {
+                    Membership::NonMember => stop_mode(view.keeps_state),
                     _ => clean_stop(view),
                 };
-                if why.is_some() {
+                if reasons.is_some() {
                     self.warn_of_loss(at);
                 }
-                why.map(|why| self.restart(at, how, why, false))
+                reasons.map(|reasons| self.restart(at, mode, reasons, false))
             };
             fresh[at] = started.is_some();
             let mut steps: Vec<StepId> = started
@@ -284,7 +284,7 @@ impl<'a> Maker<'a> {
             let view = &self.views[at];
             if let Some(through) = self.readmits(at)
                 && !view.is_worker()
-                && (!self.is_rolled(view) || view.standing == Standing::Online)
+                && (!self.is_rolled(view) || view.membership == Membership::Online)
             {
                 steps = vec![self.push(Action::Readmit { node, through, drained: false }, &steps)];
             }
@@ -300,11 +300,11 @@ impl<'a> Maker<'a> {
             }
             let view = &self.views[at];
             let rolled = self.is_rolled(view);
-            if self.is_member(at, fresh[at]) && (!rolled || view.standing == Standing::Online) {
-                let well = view.standing == Standing::Online
+            if self.is_member(at, fresh[at]) && (!rolled || view.membership == Membership::Online) {
+                let is_healthy = view.membership == Membership::Online
                     && before[at].is_empty()
                     && (rolled || view.status().is_some_and(health::is_running));
-                let step = (!well).then(|| {
+                let step = (!is_healthy).then(|| {
                     self.push(Action::AwaitMember { node: self.views[at].name().clone() }, &before[at])
                 });
                 member_since[at] = Some(step.into_iter().collect());
@@ -319,12 +319,12 @@ impl<'a> Maker<'a> {
                 let view = &self.views[at];
                 if member_since[at].is_none() && !self.is_rolled(view) {
                     let (node, anew, worker) =
-                        (view.name().clone(), view.standing == Standing::Lost, view.is_worker());
+                        (view.name().clone(), view.membership == Membership::Lost, view.is_worker());
                     let mut after: Vec<StepId> = before[at].iter().chain(&online).copied().collect();
                     if worker {
                         after.extend(&joins);
                     }
-                    let join = Action::Join { node, through: through.clone(), anew, worker };
+                    let join = Action::Join { node, through: through.clone(), rejoin: anew, worker };
                     let step = self.push(join, &after);
                     if !worker {
                         joins.push(step);
@@ -336,14 +336,14 @@ impl<'a> Maker<'a> {
         // Restart members one at a time once all others are online, starting with the unhealthy ones.
         let mut ends: Vec<StepId> = member_since.into_iter().flatten().flatten().collect();
         let through = self.remover();
-        let removed = self.expulsions(&ends, through.as_ref());
-        let (online, unwell): (Vec<usize>, Vec<usize>) = (0..count)
+        let removed = self.forced_removals(&ends, through.as_ref());
+        let (online, unhealthy): (Vec<usize>, Vec<usize>) = (0..count)
             .filter(|at| self.is_rolled(&self.views[*at]))
-            .partition(|at| self.views[*at].standing == Standing::Online);
+            .partition(|at| self.views[*at].membership == Membership::Online);
         // Restart the database leader last. Stopping it earlier could hand leadership to the next member to stop.
         let (leader, others): (Vec<usize>, Vec<usize>) =
             online.into_iter().partition(|at| self.views[*at].leads());
-        let mut rolls: Vec<usize> = unwell.into_iter().chain(others).chain(leader).collect();
+        let mut rolls: Vec<usize> = unhealthy.into_iter().chain(others).chain(leader).collect();
         // Kubernetes' version skew policy: a worker must never be newer than the control planes.
         rolls.sort_by_key(|at| self.views[*at].is_worker());
         if !rolls.is_empty() {
@@ -370,7 +370,7 @@ impl<'a> Maker<'a> {
         member_since: &[Option<Vec<StepId>>],
     ) {
         let view = &self.views[at];
-        let (node, up) = (view.name().clone(), view.standing == Standing::Online);
+        let (node, up) = (view.name().clone(), view.membership == Membership::Online);
         if self.readmits(at).is_none() || (self.is_rolled(view) && !up) {
             return;
         }
@@ -387,7 +387,7 @@ impl<'a> Maker<'a> {
     fn restorer(&self, at: usize, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
         let driver = self.observed.leaving.get(self.views[at].name());
         let drives =
-            |v: &View<'_>| Some(v.name()) == driver && v.standing == Standing::Online && !v.is_worker();
+            |v: &View<'_>| Some(v.name()) == driver && v.membership == Membership::Online && !v.is_worker();
         self.views.iter().position(drives).or_else(|| self.seed(member_since))
     }
 
@@ -395,15 +395,15 @@ impl<'a> Maker<'a> {
     fn roll(&mut self, at: usize, after: &[StepId]) -> StepId {
         let view = &self.views[at];
         let (node, keeps_state, worker) = (view.name().clone(), view.keeps_state, view.is_worker());
-        let why = view.changes.clone().unwrap_or_default();
+        let reasons = view.changes.clone().unwrap_or_default();
         // Prefer a member that is not being restarted itself.
-        let rank = |v: &&View<'_>| (self.is_rolled(v), v.standing != Standing::Online);
+        let rank = |v: &&View<'_>| (self.is_rolled(v), v.membership != Membership::Online);
         let others = self.views.iter().filter(|v| v.name() != &node && !v.is_worker());
         let through = others.min_by_key(rank).map(|v| v.name().clone());
         self.warn_of_loss(at);
         let drains = is_drained(&self.views, at);
         // A member that the operator evacuated or cordoned stays that way.
-        let by_hand = self.views[at].engine() == Some(EngineState::Evacuated)
+        let drained_manually = self.views[at].engine() == Some(EngineState::Evacuated)
             && !self.observed.leaving.contains_key(&node);
         // Stop cleanly even if the state will be lost, so that the member hands over its database role.
         let helper = through.clone().unwrap_or_else(|| node.clone());
@@ -412,19 +412,19 @@ impl<'a> Maker<'a> {
             self.push(drain, after)
         });
         let after = drained.map_or(after.to_vec(), |drained| vec![drained]);
-        let started = self.restart_after(at, clean_stop(&self.views[at]), why, false, &after);
+        let started = self.restart_after(at, clean_stop(&self.views[at]), reasons, false, &after);
         let mut answers = self.push(Action::AwaitAgent { node: node.clone() }, &[started]);
-        if drains && keeps_state && !by_hand {
+        if drains && keeps_state && !drained_manually {
             let uncordon = Action::Readmit { node: node.clone(), through: helper, drained: true };
             answers = self.push(uncordon, &[answers]);
         } else if let Some(through) =
-            self.readmits(at).filter(|_| self.views[at].standing != Standing::Online)
+            self.readmits(at).filter(|_| self.views[at].membership != Membership::Online)
         {
             let through = if worker { helper } else { through };
             answers = self.push(Action::Readmit { node: node.clone(), through, drained: false }, &[answers]);
         }
         let back = match through {
-            Some(through) if !keeps_state => Action::Join { node, through, anew: true, worker },
+            Some(through) if !keeps_state => Action::Join { node, through, rejoin: true, worker },
             _ => Action::AwaitMember { node },
         };
         self.push(back, &[answers])
@@ -433,18 +433,18 @@ impl<'a> Maker<'a> {
     /// Returns whether the node needs a rolling restart. Without quorum, members are restarted in parallel instead,
     /// because none can come online alone.
     fn is_rolled(&self, view: &View<'_>) -> bool {
-        let up = matches!(view.standing, Standing::Online | Standing::Unsure | Standing::Offline);
+        let up = matches!(view.membership, Membership::Online | Membership::Unknown | Membership::Offline);
         self.quorum && up && view.is_changed()
     }
 
     /// Returns whether the node will be a member without having to join.
     fn is_member(&self, at: usize, fresh: bool) -> bool {
         let view = &self.views[at];
-        match view.standing {
-            Standing::Online | Standing::Away => true,
-            Standing::Unsure | Standing::Offline => view.keeps_state || !fresh,
-            Standing::Lost => false,
-            Standing::Stranger => !fresh && view.cluster().is_some(),
+        match view.membership {
+            Membership::Online | Membership::Stopped => true,
+            Membership::Unknown | Membership::Offline => view.keeps_state || !fresh,
+            Membership::Lost => false,
+            Membership::NonMember => !fresh && view.cluster().is_some(),
         }
     }
 
@@ -453,14 +453,14 @@ impl<'a> Maker<'a> {
         let leaving = |v: &View<'_>| self.observed.leaving.contains_key(v.name());
         let rank = |at: usize| {
             let v = &self.views[at];
-            let rank = match v.standing {
-                Standing::Online if leaving(v) => 5,
-                Standing::Online if v.is_kept() => 0,
-                Standing::Online => 1,
-                Standing::Unsure => 2,
-                Standing::Away => 3,
-                Standing::Offline => 4,
-                Standing::Lost | Standing::Stranger => 6,
+            let rank = match v.membership {
+                Membership::Online if leaving(v) => 5,
+                Membership::Online if v.is_unchanged() => 0,
+                Membership::Online => 1,
+                Membership::Unknown => 2,
+                Membership::Stopped => 3,
+                Membership::Offline => 4,
+                Membership::Lost | Membership::NonMember => 6,
             };
             (rank, at)
         };
@@ -475,29 +475,29 @@ impl<'a> Maker<'a> {
     fn readmits(&self, at: usize) -> Option<NodeName> {
         let view = &self.views[at];
         let driver = self.observed.leaving.get(view.name())?;
-        let running = |v: &&View<'_>| v.name() == driver && v.standing == Standing::Online && !v.is_worker();
+        let running = |v: &&View<'_>| v.name() == driver && v.membership == Membership::Online && !v.is_worker();
         match self.views.iter().find(running) {
             Some(driver) if driver.name() != view.name() => Some(driver.name().clone()),
-            _ => (view.standing != Standing::Lost).then(|| view.name().clone()),
+            _ => (view.membership != Membership::Lost).then(|| view.name().clone()),
         }
     }
 
     /// Returns the certificate that identifies the surviving engine cluster.
-    fn the_cluster(&self) -> Option<Option<&'a String>> {
-        let members = self.views.iter().filter(|v| v.standing == Standing::Online);
+    fn surviving_cluster(&self) -> Option<Option<&'a String>> {
+        let members = self.views.iter().filter(|v| v.membership == Membership::Online);
         members
-            .filter(|v| v.is_kept())
-            .chain(self.views.iter().filter(|v| v.standing == Standing::Online))
+            .filter(|v| v.is_unchanged())
+            .chain(self.views.iter().filter(|v| v.membership == Membership::Online))
             .find_map(View::cluster)
     }
 
     /// Picks the member that handles removals.
     fn remover(&self) -> Option<NodeName> {
-        let rank = |v: &View<'_>| match v.standing {
-            Standing::Online if v.is_kept() => 0,
-            Standing::Online => 1,
-            Standing::Unsure | Standing::Away | Standing::Offline => 2,
-            Standing::Lost | Standing::Stranger => 3,
+        let rank = |v: &View<'_>| match v.membership {
+            Membership::Online if v.is_unchanged() => 0,
+            Membership::Online => 1,
+            Membership::Unknown | Membership::Stopped | Membership::Offline => 2,
+            Membership::Lost | Membership::NonMember => 3,
         };
         let able = self.views.iter().filter(|v| !v.is_worker());
         able.min_by_key(|v| rank(v)).map(|v| v.name().clone())
@@ -506,16 +506,16 @@ impl<'a> Maker<'a> {
     /// Returns the nodes that are no longer desired, each with whether it can be evacuated.
     fn surplus(&self) -> Vec<(NodeName, bool)> {
         let wanted = |name: &NodeName| self.views.iter().any(|v| v.name() == name);
-        let there = |o: &ObservedNode| o.is_up() && o.engine() != Some(EngineState::Waiting);
+        let has_state = |o: &ObservedNode| o.is_up() && o.engine() != Some(EngineState::Waiting);
         let surplus = self.observed.nodes.iter().filter(|(name, _)| !wanted(name));
-        surplus.map(|(name, o)| (name.clone(), there(o))).collect()
+        surplus.map(|(name, o)| (name.clone(), has_state(o))).collect()
     }
 
     /// Adds steps that forcibly remove surplus members that are down.
-    fn expulsions(&mut self, after: &[StepId], through: Option<&NodeName>) -> BTreeMap<NodeName, StepId> {
+    fn forced_removals(&mut self, after: &[StepId], through: Option<&NodeName>) -> BTreeMap<NodeName, StepId> {
         let mut removed = BTreeMap::new();
-        for (node, there) in self.surplus() {
-            if let Some(through) = through.filter(|_| !there && self.observed.members.contains(&node)) {
+        for (node, has_state) in self.surplus() {
+            if let Some(through) = through.filter(|_| !has_state && self.observed.members.contains(&node)) {
                 let remove = Action::Remove { node: node.clone(), through: through.clone() };
                 removed.insert(node, self.push(remove, after));
             }
@@ -535,10 +535,10 @@ impl<'a> Maker<'a> {
         removed: &BTreeMap<NodeName, StepId>,
     ) -> Vec<StepId> {
         let mut ends = Vec::new();
-        for (node, there) in self.surplus() {
+        for (node, has_state) in self.surplus() {
             let is_member = self.observed.members.contains(&node);
             let mut last: Vec<StepId> = after.iter().chain(removed.get(&node)).copied().collect();
-            if let Some(through) = through.filter(|_| is_member && there) {
+            if let Some(through) = through.filter(|_| is_member && has_state) {
                 let seen = self.observed.nodes.get(&node).and_then(|o| o.spec.as_ref());
                 let worker = seen.is_some_and(is_worker);
                 let evacuate = Action::Evacuate { node: node.clone(), through: through.clone(), worker };
@@ -546,9 +546,9 @@ impl<'a> Maker<'a> {
             }
             // Kill nodes with an engine: their data has been evacuated, and the engine may ignore a clean stop while it
             // resets. Without an engine, services may have work to finish.
-            let how = if self.plan.engine.is_none() { StopHow::Clean } else { StopHow::Kill };
-            let why = vec!["no longer in the cluster".to_owned()];
-            let stopped = self.push(Action::Stop { node: node.clone(), how, why }, &last);
+            let mode = if self.plan.engine.is_none() { StopMode::Clean } else { StopMode::Kill };
+            let reasons = vec!["no longer in the cluster".to_owned()];
+            let stopped = self.push(Action::Stop { node: node.clone(), mode, reasons }, &last);
             ends.push(self.push(Action::Delete { node }, &[stopped]));
         }
         if ends.is_empty() { after.to_vec() } else { ends }
@@ -563,21 +563,21 @@ impl<'a> Maker<'a> {
 /// Returns whether a member is drained before its restart, which requires another node that can take its pods.
 fn is_drained(views: &[View<'_>], at: usize) -> bool {
     let others = views.iter().enumerate().filter(|(other, _)| *other != at);
-    views[at].standing == Standing::Online && others.into_iter().any(|(_, other)| other.takes_work())
+    views[at].membership == Membership::Online && others.into_iter().any(|(_, other)| other.can_take_pods())
 }
 
 /// Returns how to stop a member of a surviving cluster.
-fn clean_stop(view: &View<'_>) -> StopHow {
-    if view.saves_state { StopHow::SaveState } else { StopHow::Clean }
+fn clean_stop(view: &View<'_>) -> StopMode {
+    if view.saves_state { StopMode::SaveState } else { StopMode::Clean }
 }
 
-fn how_to_stop(keeps_state: bool) -> StopHow {
-    if keeps_state { StopHow::Clean } else { StopHow::Kill }
+fn stop_mode(keeps_state: bool) -> StopMode {
+    if keeps_state { StopMode::Clean } else { StopMode::Kill }
 }
 
 /// Returns the reason, if any, why an otherwise unchanged node must restart when a new engine cluster is created.
 fn fresh_start(view: &View<'_>, is_first: bool, cluster: Option<Option<&String>>) -> Option<&'static str> {
-    let role = view.seen.and_then(|o| o.spec.as_ref()?.engine.as_ref()).map(|e| e.role);
+    let role = view.observed.and_then(|o| o.spec.as_ref()?.engine.as_ref()).map(|e| e.role);
     if is_first && role != Some(EngineRole::Init) {
         return Some("it must initialise the engine's cluster");
     }
@@ -589,14 +589,14 @@ fn fresh_start(view: &View<'_>, is_first: bool, cluster: Option<Option<&String>>
 }
 
 /// Returns the reason, if any, why an otherwise unchanged node must restart before it can join.
-fn other_cluster(view: &View<'_>, the_cluster: Option<Option<&String>>) -> Option<&'static str> {
-    if view.standing != Standing::Stranger {
+fn other_cluster(view: &View<'_>, surviving: Option<Option<&String>>) -> Option<&'static str> {
+    if view.membership != Membership::NonMember {
         return None;
     }
     if view.engine() == Some(EngineState::Offline) {
         return Some("its engine has lost quorum");
     }
     view.cluster()
-        .is_some_and(|c| Some(c) != the_cluster)
+        .is_some_and(|c| Some(c) != surviving)
         .then_some("its engine belongs to a cluster that no longer exists")
 }

@@ -13,7 +13,7 @@ mod view;
 
 pub use deletions::{Deletion, DeletionKind};
 pub use make::plan;
-pub use steps::{Action, NetworkChange, Plan, Step, StepId, StopHow};
+pub use steps::{Action, NetworkChange, Plan, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;
 

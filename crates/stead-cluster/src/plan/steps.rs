@@ -54,8 +54,8 @@ pub enum Action {
     /// Stops a machine.
     Stop {
         node: NodeName,
-        how: StopHow,
-        why: Vec<String>,
+        #[serde(rename = "how")] mode: StopMode,
+        #[serde(rename = "why")] reasons: Vec<String>,
     },
     /// Starts a machine.
     Start {
@@ -108,7 +108,7 @@ pub enum Action {
         through: NodeName,
         /// Whether the node is a former member that lost its state. Its old membership is removed first.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        anew: bool,
+        #[serde(rename = "anew")] rejoin: bool,
         /// Whether the node joins as a Kubernetes worker, which does not run the database.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         worker: bool,
@@ -142,7 +142,7 @@ pub enum Action {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkChange {
-    Make,
+    #[serde(rename = "make")] Create,
     /// The network is updated in place.
     Update,
 }
@@ -150,7 +150,7 @@ pub enum NetworkChange {
 /// How a machine is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum StopHow {
+pub enum StopMode {
     /// Stop the services in order, and kill whatever is still running after the deadline.
     Clean,
     /// Move the engine's state from memory to the node's new data disk, then stop cleanly.
@@ -193,7 +193,7 @@ impl Action {
     }
     /// Returns whether the action changes the database's membership. The databases accept one such change at a time, so
     /// these steps run one after another, in any order.
-    pub fn takes_turns(&self) -> bool {
+    pub fn is_exclusive(&self) -> bool {
         match self {
             Self::Join { worker, .. } | Self::Evacuate { worker, .. } => !worker,
             Self::Remove { .. } => true,

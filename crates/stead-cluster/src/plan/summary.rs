@@ -24,7 +24,7 @@ pub struct Summary {
 pub enum NetworkAction {
     #[default]
     Keep,
-    Make,
+    #[serde(rename = "make")] Create,
     /// The network is updated in place.
     Update,
 }
@@ -44,7 +44,7 @@ pub enum NodeAction {
     Keep,
     Start,
     Restart {
-        why: Vec<String>,
+        #[serde(rename = "why")] reasons: Vec<String>,
     },
 }
 
@@ -74,7 +74,7 @@ pub struct Removal {
     pub force: bool,
 }
 
-pub(super) fn of(plan: &Plan, desired: &Desired, observed: &Observed) -> Summary {
+pub(super) fn summarise(plan: &Plan, desired: &Desired, observed: &Observed) -> Summary {
     let first = plan.initialises();
     let is_member = |node: &NodeName| first.is_none() && observed.members.contains(node);
     let is_up = |node: &NodeName| observed.nodes.get(node).is_some_and(|seen| seen.is_up());
@@ -82,10 +82,10 @@ pub(super) fn of(plan: &Plan, desired: &Desired, observed: &Observed) -> Summary
     let mut actions = BTreeMap::new();
     for step in &plan.steps {
         match &step.action {
-            Action::Network { change: NetworkChange::Make } => summary.network = NetworkAction::Make,
+            Action::Network { change: NetworkChange::Create } => summary.network = NetworkAction::Create,
             Action::Network { change: NetworkChange::Update } => summary.network = NetworkAction::Update,
-            Action::Stop { node, why, .. } if is_up(node) => {
-                actions.insert(node, NodeAction::Restart { why: why.clone() });
+            Action::Stop { node, reasons: why, .. } if is_up(node) => {
+                actions.insert(node, NodeAction::Restart { reasons: why.clone() });
             }
             Action::Start { node, .. } => {
                 actions.entry(node).or_insert(NodeAction::Start);

@@ -4,7 +4,7 @@ use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
     check::check,
     desired::Desired,
-    fixtures::{DATA, POOL, as_applied, name, try_want, want},
+    fixtures::{DATA, POOL, as_applied, name, try_desired_state, desired_state},
     observe::{Observed, ObservedNode},
 };
 use stead_machine::{Accelerator, MachinePhase};
@@ -15,12 +15,12 @@ use stead_model::{
 };
 
 fn incus(yaml: &str, layer: u8) -> Desired {
-    want(yaml, layer, EngineKind::Incus)
+    desired_state(yaml, layer, EngineKind::Incus)
 }
 
 /// Returns the plan after verifying it.
 #[track_caller]
-fn sound(desired: &Desired, observed: &Observed) -> Plan {
+fn verified(desired: &Desired, observed: &Observed) -> Plan {
     let plan = plan(desired, observed);
     assert_eq!(check(&plan, desired, observed), Ok(()), "{plan}");
     plan
@@ -34,11 +34,11 @@ fn node<'a>(observed: &'a mut Observed, node: &str) -> &'a mut ObservedNode {
 fn nodes_as_desired_are_left_unchanged() {
     let d = incus("nodes: 3", 7);
     let observed = as_applied(&d, EngineState::Online, &["node1", "node2", "node3"]);
-    let p = sound(&d, &observed);
+    let p = verified(&d, &observed);
     assert!(p.is_empty() && p.to_string() == "cluster demo: nothing to do\n", "{p}");
-    let mut unwell = observed.clone();
-    node(&mut unwell, "node2").status = None;
-    assert_eq!(sound(&d, &unwell).to_string(), "cluster demo: nothing to do; waiting for node2\n");
+    let mut unhealthy = observed.clone();
+    node(&mut unhealthy, "node2").status = None;
+    assert_eq!(verified(&d, &unhealthy).to_string(), "cluster demo: nothing to do; waiting for node2\n");
 }
 
 #[test]
@@ -49,21 +49,21 @@ fn a_new_ca_is_a_reason_to_restart_but_a_renewed_certificate_is_not() {
         change(node(o, "node1").spec.as_mut().unwrap().agent.as_mut().unwrap());
     };
     agent(&mut observed, |a| a.certificate_pem = "older".into());
-    assert!(sound(&d, &observed).is_empty());
+    assert!(verified(&d, &observed).is_empty());
     agent(&mut observed, |a| a.ca_pem = "another".into());
-    assert!(sound(&d, &observed).to_string().contains("node1: kill (its node spec changed)"));
+    assert!(verified(&d, &observed).to_string().contains("node1: kill (its node spec changed)"));
 }
 
 #[test]
-fn an_ending_machine_is_restarted_and_not_relied_on() {
+fn stopping_machine_is_restarted_and_not_relied_on() {
     let d = incus("nodes: 2", 7);
     let mut observed = as_applied(&d, EngineState::Online, &["node1", "node2"]);
     node(&mut observed, "node2").running.as_mut().unwrap().phase = MachinePhase::Stopping;
-    let down = sound(&d, &observed).to_string();
+    let down = verified(&d, &observed).to_string();
     assert!(down.contains("node2: stop cleanly (it was already stopping)"), "{down}");
     node(&mut observed, "node2").running.as_mut().unwrap().phase = MachinePhase::Running;
     node(&mut observed, "node2").status.as_mut().unwrap().phase = NodePhase::Stopping;
-    assert_eq!(sound(&d, &observed).to_string(), down);
+    assert_eq!(verified(&d, &observed).to_string(), down);
 }
 
 #[test]
@@ -76,9 +76,9 @@ fn a_member_of_another_cluster_starts_over() {
     };
     show(&mut observed, "node1", "one");
     show(&mut observed, "node2", "one");
-    assert_eq!(sound(&d, &observed).to_string(), "cluster demo: nothing to do; waiting for node2\n");
+    assert_eq!(verified(&d, &observed).to_string(), "cluster demo: nothing to do; waiting for node2\n");
     show(&mut observed, "node2", "two");
-    insta::assert_snapshot!(sound(&d, &observed), @r"
+    insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
       1  node2: kill (its engine is in a cluster that no longer exists)
       2  node2: start                                                    after 1
@@ -100,7 +100,7 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     node(&mut observed, "node3").status.as_mut().unwrap().engine.as_mut().unwrap().state =
         EngineState::Failed;
     let d = incus(&format!("nodes: 3\n{DATA}"), 8);
-    insta::assert_snapshot!(sound(&d, &observed), @r"
+    insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
        1  node3: stop cleanly (layers changed)
        2  node3: start                               after 1
@@ -120,7 +120,7 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     for n in ["node1", "node2", "node3"] {
         node(&mut observed, n).status = None;
     }
-    insta::assert_snapshot!(sound(&d, &observed), @r"
+    insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
        1  node1: stop cleanly (layers changed)
        2  node1: start                               after 1
@@ -150,13 +150,13 @@ fn with_state_in_memory(nodes: &[&str]) -> Observed {
 }
 
 #[test]
-fn state_in_memory_is_no_reason_for_a_restart_and_is_saved_at_the_next() {
+fn in_memory_state_is_saved_at_the_next_restart_but_does_not_cause_one() {
     let observed = with_state_in_memory(&["node1"]);
-    insta::assert_snapshot!(sound(&incus(&format!("nodes: 1\n{POOL}"), 7), &observed), @r"
+    insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 7), &observed), @r"
     cluster demo: nothing to do
       warning: node1 keeps the state of incus in memory: `stead reboot demo node1` moves it to a disk
     ");
-    insta::assert_snapshot!(sound(&incus(&format!("nodes: 1\n{POOL}"), 8), &observed), @r"
+    insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 8), &observed), @r"
     cluster demo:
       1  node1: save its state to disk and stop (layers changed)
       2  node1: start                                             after 1
@@ -174,7 +174,7 @@ fn instances_are_listed_as_deleted_only_without_a_pool() {
     observed.records = Some(vec![instance("node1", "c1"), instance("node2", "c2")]);
     (node(&mut observed, "node2").running, node(&mut observed, "node2").status) = (None, None);
     let desired = incus(&format!("nodes: 2\n{POOL}"), 7);
-    let deletes = |observed: &Observed| Vec::from_iter(Deletion::by_node(&sound(&desired, observed).deletes));
+    let deletes = |observed: &Observed| Vec::from_iter(Deletion::by_node(&verified(&desired, observed).deletes));
     assert_eq!(deletes(&observed), ["on node3: disk pool"]);
     node(&mut observed, "node2").has_pool = false;
     assert_eq!(deletes(&observed), ["on node2: instance c2", "on node3: disk pool"]);
@@ -192,7 +192,7 @@ fn the_json_of_a_plan_has_network_nodes_and_removals() {
         { "name": "node1", "action": "start", "engine": "initialise" },
         { "name": "node2", "action": "start", "engine": "join" },
     ], []]);
-    assert_eq!(keys(sound(&incus("nodes: 2", 7), &Observed::default())), first);
+    assert_eq!(keys(verified(&incus("nodes: 2", 7), &Observed::default())), first);
     let observed =
         as_applied(&incus(&format!("nodes: 2\n{DATA}"), 7), EngineState::Online, &["node1", "node2"]);
     let smaller = serde_json::json!([
@@ -200,13 +200,13 @@ fn the_json_of_a_plan_has_network_nodes_and_removals() {
         [{ "name": "node1", "action": { "restart": { "why": ["layers changed"] } }, "engine": "member" }],
         [{ "name": "node2", "member": true, "force": false }],
     ]);
-    assert_eq!(keys(sound(&incus(&format!("nodes: 1\n{DATA}"), 8), &observed)), smaller);
+    assert_eq!(keys(verified(&incus(&format!("nodes: 1\n{DATA}"), 8), &observed)), smaller);
 }
 
 #[test]
-fn a_plan_is_a_value() {
+fn plan_round_trips_through_json() {
     let d = incus("nodes: 2", 7);
-    let p = sound(&d, &Observed::default());
+    let p = verified(&d, &Observed::default());
     let text = serde_json::to_string(&p).unwrap();
     assert_eq!(serde_json::from_str::<Plan>(&text).unwrap(), p);
     let join = serde_json::to_value(&p.steps[p.steps.len() - 2]).unwrap();
@@ -217,16 +217,16 @@ fn a_plan_is_a_value() {
 }
 
 #[test]
-fn a_backend_that_does_not_work_here_is_refused() {
-    let refused = try_want("nodes: 1\nmachine: {backend: firecracker}", 7, EngineKind::Incus).unwrap_err();
+fn unavailable_backend_is_rejected() {
+    let refused = try_desired_state("nodes: 1\nmachine: {backend: firecracker}", 7, EngineKind::Incus).unwrap_err();
     assert!(refused.to_string().contains("node node1: backend firecracker is not available"), "{refused}");
 }
 
 #[test]
-fn qemu_gets_what_it_needs() {
+fn qemu_machine_gets_cpus_memory_and_kernel() {
     let d = incus("nodes: 1\nmachine: {backend: qemu, memory: 25%}", 7);
     let m = &d.nodes[0].machine;
-    assert_eq!(m.memory, Some("25%".parse::<Memory>().unwrap().of(Bytes::gib(8))));
+    assert_eq!(m.memory, Some("25%".parse::<Memory>().unwrap().resolve(Bytes::gib(8))));
     assert!(m.cpus.is_some() && m.vmlinux.is_some());
     // The host has no KVM.
     assert_eq!(m.accelerator, Some(Accelerator::Tcg));

@@ -2,13 +2,13 @@
 
 use super::{
     deletions::Deletion,
-    steps::{Action, NetworkChange, Plan, StepId, StopHow},
+    steps::{Action, NetworkChange, Plan, StepId, StopMode},
 };
 use std::fmt;
 use stead_model::{EngineKind, NodeName};
 
 /// Maximum width of the description column. Longer descriptions overflow it.
-const WIDEST: usize = 72;
+const MAX_WIDTH: usize = 72;
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -23,7 +23,7 @@ impl fmt::Display for Plan {
         } else {
             writeln!(f, "cluster {}:", self.cluster)?;
             let texts: Vec<String> = self.steps.iter().map(|s| text(&s.action, self.engine)).collect();
-            let width = texts.iter().map(String::len).filter(|w| *w <= WIDEST).max().unwrap_or(0);
+            let width = texts.iter().map(String::len).filter(|w| *w <= MAX_WIDTH).max().unwrap_or(0);
             let digits = self.steps.len().to_string().len();
             for (step, text) in self.steps.iter().zip(texts) {
                 match step.after.is_empty() {
@@ -42,15 +42,15 @@ impl fmt::Display for Plan {
 /// Returns the description of a step.
 pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
     // On Kubernetes, the record does not distinguish an interrupted restart from an interrupted removal.
-    let cut = if engine.has_control_planes() { "removal or restart" } else { "removal" };
+    let operation = if engine.has_control_planes() { "removal or restart" } else { "removal" };
     match action {
-        Action::Network { change: NetworkChange::Make } => "create the network".into(),
+        Action::Network { change: NetworkChange::Create } => "create the network".into(),
         Action::Network { change: NetworkChange::Update } => "update the network".into(),
-        Action::Stop { node, how, why } => {
+        Action::Stop { node, mode: how, reasons: why } => {
             let how = match how {
-                StopHow::Clean => "stop cleanly",
-                StopHow::SaveState => "save its state to disk and stop",
-                StopHow::Kill => "kill",
+                StopMode::Clean => "stop cleanly",
+                StopMode::SaveState => "save its state to disk and stop",
+                StopMode::Kill => "kill",
             };
             format!("{node}: {how} ({})", why.join(", "))
         }
@@ -64,12 +64,12 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         Action::Drain { node, through } => format!("{node}: drain through {through}"),
         Action::Readmit { node, through, drained: true } => format!("{node}: uncordon through {through}"),
         Action::Readmit { node, through, .. } if node == through => {
-            format!("{node}: restore in {engine}: its {cut} was interrupted")
+            format!("{node}: restore in {engine}: its {operation} was interrupted")
         }
         Action::Readmit { node, through, .. } => {
-            format!("{node}: restore in {engine} through {through}: its {cut} was interrupted")
+            format!("{node}: restore in {engine} through {through}: its {operation} was interrupted")
         }
-        Action::Join { node, through, anew, worker } => {
+        Action::Join { node, through, rejoin: anew, worker } => {
             let join = if *anew { "rejoin" } else { "join" };
             let part = if engine.has_control_planes() && !worker { " as a control plane" } else { "" };
             format!("{node}: {join} {engine}{part} through {through}")
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_that_follow_each_other_are_a_range() {
+    fn consecutive_numbers_form_a_range() {
         let text = |n: &[u32]| ids(&n.iter().map(|n| StepId(*n)).collect::<Vec<_>>());
         assert_eq!(text(&[1]), "1");
         assert_eq!(text(&[4, 1, 2]), "1, 2, 4");

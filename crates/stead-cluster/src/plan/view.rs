@@ -14,37 +14,37 @@ use stead_model::{
 };
 
 /// Returns the node's Kubernetes configuration, if it has one.
-fn part(spec: &NodeSpec) -> Option<&KubernetesSpec> {
+fn kubernetes(spec: &NodeSpec) -> Option<&KubernetesSpec> {
     spec.engine.as_ref()?.kubernetes.as_deref()
 }
 
 /// Returns whether the node is a Kubernetes worker, which stores no cluster state.
 pub(super) fn is_worker(spec: &NodeSpec) -> bool {
-    part(spec).is_some_and(|part| !part.control_plane)
+    kubernetes(spec).is_some_and(|part| !part.control_plane)
 }
 
 /// A node's status in the engine's cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Membership {
     /// A running member that is online, or was evacuated manually.
     Online,
     /// A running member whose engine state is not known yet.
-    Unsure,
+    Unknown,
     /// A running member that still has no quorum after waiting.
     Offline,
     /// A stopped member that will come back with its state.
-    Away,
+    Stopped,
     /// A former member that has lost its state, or that is stopped and had its state in memory.
     Lost,
     /// Not a known member.
-    Stranger,
+    NonMember,
 }
 
 /// A desired node and its observed state.
 pub(super) struct View<'a> {
-    pub(super) want: &'a DesiredNode,
-    pub(super) seen: Option<&'a ObservedNode>,
-    pub(super) standing: Standing,
+    pub(super) desired: &'a DesiredNode,
+    pub(super) observed: Option<&'a ObservedNode>,
+    pub(super) membership: Membership,
     /// Whether the engine's state survives a restart.
     pub(super) keeps_state: bool,
     /// Whether the engine's state is still in memory and must be saved to disk before a restart.
@@ -67,33 +67,33 @@ impl<'a> View<'a> {
             && state != Some(EngineState::Waiting);
         let keeps_state = has_disk || saves_state;
         let standing = if !observed.members.contains(&want.machine.name) {
-            Standing::Stranger
+            Membership::NonMember
         } else {
             match (up, state) {
-                (_, Some(EngineState::Waiting)) => Standing::Lost,
-                (None, _) if keeps_state => Standing::Away,
-                (None, _) => Standing::Lost,
-                (Some(_), Some(EngineState::Online | EngineState::Evacuated)) => Standing::Online,
-                (Some(_), Some(EngineState::Offline)) => Standing::Offline,
-                (Some(_), _) => Standing::Unsure,
+                (_, Some(EngineState::Waiting)) => Membership::Lost,
+                (None, _) if keeps_state => Membership::Stopped,
+                (None, _) => Membership::Lost,
+                (Some(_), Some(EngineState::Online | EngineState::Evacuated)) => Membership::Online,
+                (Some(_), Some(EngineState::Offline)) => Membership::Offline,
+                (Some(_), _) => Membership::Unknown,
             }
         };
-        Self { want, seen, standing, keeps_state, saves_state, changes: up.map(|o| changes(want, o)) }
+        Self { desired: want, observed: seen, membership: standing, keeps_state, saves_state, changes: up.map(|o| changes(want, o)) }
     }
     pub(super) fn name(&self) -> &'a NodeName {
-        &self.want.machine.name
+        &self.desired.machine.name
     }
     /// Returns whether the node is a Kubernetes worker. Only control planes handle joins and removals.
     pub(super) fn is_worker(&self) -> bool {
-        is_worker(&self.want.spec)
+        is_worker(&self.desired.spec)
     }
     /// Returns whether the node can take pods from a drained member.
-    pub(super) fn takes_work(&self) -> bool {
-        part(&self.want.spec)
+    pub(super) fn can_take_pods(&self) -> bool {
+        kubernetes(&self.desired.spec)
             .is_some_and(|part| part.taints.iter().all(|taint| taint.effect == TaintEffect::PreferNoSchedule))
     }
     /// Returns whether the node is running with its desired configuration.
-    pub(super) fn is_kept(&self) -> bool {
+    pub(super) fn is_unchanged(&self) -> bool {
         self.changes.as_ref().is_some_and(Vec::is_empty)
     }
     /// Returns whether the node is running and must be restarted.
@@ -101,37 +101,37 @@ impl<'a> View<'a> {
         self.changes.as_ref().is_some_and(|c| !c.is_empty())
     }
     pub(super) fn engine(&self) -> Option<EngineState> {
-        self.seen.and_then(ObservedNode::engine)
+        self.observed.and_then(ObservedNode::engine)
     }
     /// Returns whether the node reports being the database leader.
     pub(super) fn leads(&self) -> bool {
-        self.status().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.leads)
+        self.status().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.is_leader)
     }
     pub(super) fn status(&self) -> Option<&'a NodeStatus> {
-        self.seen?.status.as_ref()
+        self.observed?.status.as_ref()
     }
     /// Returns whether the node's supervisor is running, even if the machine is stopping.
     pub(super) fn is_supervised(&self) -> bool {
-        self.seen.is_some_and(|o| o.running.is_some())
+        self.observed.is_some_and(|o| o.running.is_some())
     }
     /// Returns whether the engine's cluster survives on this node.
     ///
     /// A node that loses its state on restart still counts if it can rejoin through another node. `nodes` is the number
     /// of nodes that store the cluster's state.
     pub(super) fn survives(&self, nodes: usize) -> bool {
-        match self.standing {
+        match self.membership {
             _ if self.is_worker() => false,
-            Standing::Online => self.is_kept() || self.keeps_state || nodes > 1,
-            Standing::Unsure => self.is_kept() || self.keeps_state,
+            Membership::Online => self.is_unchanged() || self.keeps_state || nodes > 1,
+            Membership::Unknown => self.is_unchanged() || self.keeps_state,
             // In-memory state is useless once the majority has lost its state.
-            Standing::Offline => self.keeps_state && !self.saves_state,
-            Standing::Away => true,
-            Standing::Lost | Standing::Stranger => false,
+            Membership::Offline => self.keeps_state && !self.saves_state,
+            Membership::Stopped => true,
+            Membership::Lost | Membership::NonMember => false,
         }
     }
     /// Returns `None` if the node is not in a cluster, and otherwise the cluster's certificate if it is known.
     pub(super) fn cluster(&self) -> Option<Option<&'a String>> {
-        let engine = self.seen?.status.as_ref()?.engine.as_ref()?;
+        let engine = self.observed?.status.as_ref()?.engine.as_ref()?;
         matches!(engine.state, EngineState::Online | EngineState::Evacuated)
             .then_some(engine.certificate.as_ref())
     }
@@ -139,9 +139,9 @@ impl<'a> View<'a> {
 
 /// Lists the differences between a running machine and the desired one.
 fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
-    let mut why = Vec::new();
+    let mut reasons = Vec::new();
     match &observed.machine {
-        None => why.push("its machine.json is damaged".to_owned()),
+        None => reasons.push("its machine.json is damaged".to_owned()),
         Some(m) => {
             let fields = |spec| match serde_json::to_value(spec) {
                 Ok(serde_json::Value::Object(fields)) => fields.into_iter().collect(),
@@ -157,7 +157,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
             let mut keys: Vec<&String> =
                 should.keys().chain(is.keys().filter(|k| !should.contains_key(*k))).collect();
             keys.retain(differs);
-            why.extend(keys.iter().map(|k| match k.as_str() {
+            reasons.extend(keys.iter().map(|k| match k.as_str() {
                 "layers" => "layers changed".to_owned(),
                 "stead_node" => "stead-node changed".to_owned(),
                 k => format!("{k} changed"),
@@ -165,11 +165,11 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
         }
     }
     match &observed.spec {
-        None => why.push("its node.json is damaged".to_owned()),
-        Some(s) if comparable(s) != comparable(&desired.spec) => why.push("its node spec changed".to_owned()),
+        None => reasons.push("its node.json is damaged".to_owned()),
+        Some(s) if comparable(s) != comparable(&desired.spec) => reasons.push("its node spec changed".to_owned()),
         Some(_) => {}
     }
-    why
+    reasons
 }
 
 /// Returns the spec without the fields that never require a restart: the engine role, which the plan decides; the

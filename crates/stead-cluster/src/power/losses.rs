@@ -16,14 +16,14 @@ use stead_model::{ClusterName, NodeName, agent::DiskOutcome};
 /// Kept short, because a cluster without quorum never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many members are queried concurrently. The first response is used.
-const ASKED: usize = 2;
+const MEMBERS_QUERIED: usize = 2;
 
 /// Returns warnings about the ephemeral instances and in-memory engine state of nodes that are about to stop.
 ///
 /// `clean` is false if the nodes are killed. An empty `nodes` selects all nodes.
-pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
-    if bare::is_one(host, cluster).unwrap_or(false) {
-        return join_all(nodes.iter().map(|node| of_bare_machine(host, cluster, node)))
+pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
+    if bare::is_bare_metal(host, cluster).unwrap_or(false) {
+        return join_all(nodes.iter().map(|node| bare_metal_warning(host, cluster, node)))
             .await
             .into_iter()
             .flatten()
@@ -32,9 +32,9 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
     let layout = host.layout(cluster);
     let Ok(Some(record)) = Record::load(&layout) else { return Vec::new() };
     let engine = record.engine;
-    let is_meant = |node: &&NodeName| nodes.is_empty() || nodes.iter().any(|name| name == node.as_str());
+    let is_selected = |node: &&NodeName| nodes.is_empty() || nodes.iter().any(|name| name == node.as_str());
     let (mut warnings, mut diskless) = (Vec::new(), Vec::new());
-    for node in record.members.iter().filter(is_meant) {
+    for node in record.members.iter().filter(is_selected) {
         let seen = ObservedNode::from_files(&layout, node);
         let (Some(_), Some(machine), Some(spec)) = (&seen.running, &seen.machine, &seen.spec) else {
             continue;
@@ -56,7 +56,7 @@ pub async fn of_stop(host: &Host, cluster: &ClusterName, nodes: &[String], clean
         }
     }
     if clean {
-        let stopping: Vec<&NodeName> = record.members.iter().filter(is_meant).collect();
+        let stopping: Vec<&NodeName> = record.members.iter().filter(is_selected).collect();
         warnings.extend(ephemeral(&layout, &record, &stopping).await);
     }
     let lost = instances(&layout, &record, &diskless).await;
@@ -78,12 +78,12 @@ async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec
         return Vec::new();
     };
     let found =
-        nodes.iter().flat_map(|node| records.of(node, members::engine_address(&layout.node_spec_dir(node))));
-    found.map(|one| format!("stopping {} deletes the ephemeral instance {}", one.node, one.name)).collect()
+        nodes.iter().flat_map(|node| records.for_node(node, members::engine_address(&layout.node_spec_dir(node))));
+    found.map(|instance| format!("stopping {} deletes the ephemeral instance {}", instance.node, instance.name)).collect()
 }
 
 /// Returns the warning for a bare-metal node. Only its agent can report whether it found a data disk.
-async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Option<String> {
+async fn bare_metal_warning(host: &Host, cluster: &ClusterName, node: &str) -> Option<String> {
     let agent = remote::connect(host, cluster, node).ok()?;
     let status = agent.status().await.ok()?;
     let engine = status.engine?.kind;
@@ -92,7 +92,7 @@ async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Opti
     }
     let listed = tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await.ok().and_then(Result::ok);
     let own: Vec<String> =
-        listed.into_iter().flatten().filter(|one| one.node == node).map(|one| one.name).collect();
+        listed.into_iter().flatten().filter(|instance| instance.node == node).map(|instance| instance.name).collect();
     let own = if own.is_empty() {
         String::new()
     } else {
@@ -102,7 +102,7 @@ async fn of_bare_machine(host: &Host, cluster: &ClusterName, node: &str) -> Opti
 }
 
 /// Returns the instances, volumes and disks that `down` deletes, sorted.
-pub async fn of_down(host: &Host, cluster: &ClusterName) -> Vec<Deletion> {
+pub async fn down_deletions(host: &Host, cluster: &ClusterName) -> Vec<Deletion> {
     let layout = host.layout(cluster);
     let mut found = Vec::new();
     if let Ok(Some(record)) = Record::load(&layout) {
@@ -126,7 +126,7 @@ async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<
     // A node that is being reset may be hung, so query the others first.
     running.sort_by_key(|node| nodes.contains(node));
     let agents: Vec<_> =
-        running.into_iter().filter_map(|node| down::agent(layout, node)).take(ASKED).collect();
+        running.into_iter().filter_map(|node| down::agent(layout, node)).take(MEMBERS_QUERIED).collect();
     let mut records = None;
     if !agents.is_empty() {
         let first = select_ok(agents.iter().map(|agent| Box::pin(Records::read(agent, engine))));
@@ -134,7 +134,7 @@ async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<
             tokio::time::timeout(LIST_TIMEOUT, first).await.ok().and_then(Result::ok).map(|found| found.0);
     }
     let of_node = |node: &NodeName| match &records {
-        Some(records) => records.of(node, members::engine_address(&layout.node_spec_dir(node))),
+        Some(records) => records.for_node(node, members::engine_address(&layout.node_spec_dir(node))),
         None => {
             vec![Deletion {
                 node: node.clone(),

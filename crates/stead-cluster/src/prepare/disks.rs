@@ -10,8 +10,8 @@ pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
     if layout.existing_nodes()?.iter().all(|node| observe::disk_files(layout, node).is_empty()) {
         return Ok(());
     }
-    let why = "the file is missing, but the cluster's nodes have disks".to_owned();
-    Err(ClusterError::Damaged { path: layout.record(), why })
+    let reason = "the file is missing, but the cluster's nodes have disks".to_owned();
+    Err(ClusterError::Damaged { path: layout.record(), reason })
 }
 
 /// Returns the disk that holds the engine's storage pool.

@@ -7,19 +7,19 @@ mod town;
 
 use crate::fixtures::DATA;
 use stead_model::EngineKind;
-use town::Town;
+use town::Simulator;
 
 /// A sequence of events, and the transcript that is compared with a golden file.
-struct Story {
-    town: Town,
+struct Scenario {
+    cluster: Simulator,
     text: String,
 }
 
-impl Story {
+impl Scenario {
     fn new(engine: EngineKind) -> Self {
-        Self { town: Town::new(engine), text: String::new() }
+        Self { cluster: Simulator::new(engine), text: String::new() }
     }
-    fn tell(&mut self, heading: &str) {
+    fn section(&mut self, heading: &str) {
         if !self.text.is_empty() {
             self.text.push('\n');
         }
@@ -27,13 +27,13 @@ impl Story {
     }
     /// Runs `up` with this cluster file. `layer` selects the image's root layer.
     fn up(&mut self, yaml: &str, layer: u8) {
-        self.tell(&format!("up: {}, image {layer}", yaml.replace('\n', "; ")));
-        self.text.push_str(&self.town.up(yaml, layer));
+        self.section(&format!("up: {}, image {layer}", yaml.replace('\n', "; ")));
+        self.text.push_str(&self.cluster.up(yaml, layer));
     }
-    fn happens(&mut self, what: &str, change: impl FnOnce(&mut Town)) {
-        self.tell(what);
-        change(&mut self.town);
-        self.text.push_str(&self.town.state());
+    fn event(&mut self, what: &str, change: impl FnOnce(&mut Simulator)) {
+        self.section(what);
+        change(&mut self.cluster);
+        self.text.push_str(&self.cluster.state());
     }
     fn end(self, name: &str) {
         insta::with_settings!({ snapshot_path => "golden", prepend_module_to_snapshot => false, omit_expression => true }, {
@@ -48,7 +48,7 @@ fn data(nodes: u32) -> String {
 
 #[test]
 fn first_up_and_no_change() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
     s.up("nodes: 3", 1);
     s.end("first-up-and-no-change");
@@ -56,7 +56,7 @@ fn first_up_and_no_change() {
 
 #[test]
 fn without_an_engine() {
-    let mut s = Story::new(EngineKind::None);
+    let mut s = Scenario::new(EngineKind::None);
     s.up("nodes: 2", 1);
     s.up("nodes: 3", 2);
     s.up(&data(1), 2);
@@ -65,7 +65,7 @@ fn without_an_engine() {
 
 #[test]
 fn scale_out_and_in() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 1", 1);
     s.up("nodes: 3", 1);
     s.up("nodes: 1", 1);
@@ -74,7 +74,7 @@ fn scale_out_and_in() {
 
 #[test]
 fn a_rolling_change_of_the_image_with_data_disks() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
     s.up(&data(3), 2);
     s.end("rolling-change-with-data");
@@ -82,7 +82,7 @@ fn a_rolling_change_of_the_image_with_data_disks() {
 
 #[test]
 fn a_rolling_change_of_the_image_without_data_disks() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
     s.up("nodes: 2", 2);
     s.up("nodes: 3", 3);
@@ -91,7 +91,7 @@ fn a_rolling_change_of_the_image_without_data_disks() {
 
 #[test]
 fn the_only_node_is_changed() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 1", 1);
     s.up("nodes: 1", 2);
     s.up("nodes: 2", 3);
@@ -100,68 +100,68 @@ fn the_only_node_is_changed() {
 
 #[test]
 fn one_node_dies() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
-    s.happens("node1 crashes", |t| t.crash("node1"));
+    s.event("node1 crashes", |t| t.crash("node1"));
     s.up("nodes: 3", 1);
     s.end("one-node-dies");
 }
 
 #[test]
 fn one_node_with_a_data_disk_dies_during_a_change() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("node2 crashes", |t| t.crash("node2"));
+    s.event("node2 crashes", |t| t.crash("node2"));
     s.up(&data(3), 2);
     s.end("one-node-with-data-dies-and-image-changes");
 }
 
 #[test]
 fn all_die_with_data_disks() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("the host reboots", Town::reboot);
+    s.event("the host reboots", Simulator::reboot);
     s.up(&data(4), 1);
     s.end("all-die-with-data");
 }
 
 #[test]
 fn all_die_without_data_disks() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
-    s.happens("the host reboots", Town::reboot);
+    s.event("the host reboots", Simulator::reboot);
     s.up("nodes: 2", 1);
     s.end("all-die-without-data");
 }
 
 #[test]
-fn a_removal_is_cut_short() {
-    let mut s = Story::new(EngineKind::Incus);
+fn removal_is_interrupted() {
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed while node3 is evacuated", |t| {
-        t.cut_removal_short("node3", "node1", false)
+    s.event("`scale 2` is killed while node3 is evacuated", |t| {
+        t.interrupt_removal("node3", "node1", false)
     });
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed, and the engine finishes the removal", |t| t.cut_removal_short("node3", "node1", true));
+    s.event("`scale 2` is killed, and the engine finishes the removal", |t| t.interrupt_removal("node3", "node1", true));
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed, the engine finishes the removal, node1 crashes", |t| {
-        t.cut_removal_short("node3", "node1", true);
+    s.event("`scale 2` is killed, the engine finishes the removal, node1 crashes", |t| {
+        t.interrupt_removal("node3", "node1", true);
         t.crash("node1");
     });
     s.up("nodes: 3", 1);
-    s.happens("`scale 2` is killed while node3 is evacuated", |t| {
-        t.cut_removal_short("node3", "node1", false)
+    s.event("`scale 2` is killed while node3 is evacuated", |t| {
+        t.interrupt_removal("node3", "node1", false)
     });
     s.up("nodes: 2", 1);
     s.end("a-removal-is-cut-short");
 }
 
 #[test]
-fn a_removal_goes_on_while_its_node_is_taken_back() {
-    let mut s = Story::new(EngineKind::Incus);
+fn removal_completes_during_readmission() {
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
-    s.happens("`scale 1` is killed; node1 finishes removing node2 during the readmission", |t| {
-        t.cut_removal_short("node2", "node1", false);
+    s.event("`scale 1` is killed; node1 finishes removing node2 during the readmission", |t| {
+        t.interrupt_removal("node2", "node1", false);
         t.when("node2: restore in incus through node1: its removal was interrupted", |t| t.expel("node2"));
     });
     s.up("nodes: 2", 1);
@@ -170,9 +170,9 @@ fn a_removal_goes_on_while_its_node_is_taken_back() {
 
 #[test]
 fn the_quorum_is_lost() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
-    s.happens("node1 and node2 crash", |t| {
+    s.event("node1 and node2 crash", |t| {
         t.crash("node1");
         t.crash("node2");
     });
@@ -182,9 +182,9 @@ fn the_quorum_is_lost() {
 
 #[test]
 fn the_quorum_is_lost_and_kept_on_data_disks() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("node1 and node2 crash", |t| {
+    s.event("node1 and node2 crash", |t| {
         t.crash("node1");
         t.crash("node2");
     });
@@ -194,7 +194,7 @@ fn the_quorum_is_lost_and_kept_on_data_disks() {
 
 #[test]
 fn only_the_network_changes() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
     s.up("nodes: 2\npublish: ['127.0.0.1:0:node1:8484']", 1);
     s.end("only-the-network-changes");
@@ -202,9 +202,9 @@ fn only_the_network_changes() {
 
 #[test]
 fn a_member_lost_its_state() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("node2 crashes and its disk is replaced", |t| {
+    s.event("node2 crashes and its disk is replaced", |t| {
         t.crash("node2");
         t.lose_disk("node2");
     });
@@ -214,9 +214,9 @@ fn a_member_lost_its_state() {
 
 #[test]
 fn the_member_that_others_join_through_dies() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
-    s.happens("node1 crashes as soon as node4 joins through it", |t| {
+    s.event("node1 crashes as soon as node4 joins through it", |t| {
         t.when("node4: join incus through node1", |t| t.crash("node1"));
     });
     s.up("nodes: 5", 1);
@@ -226,9 +226,9 @@ fn the_member_that_others_join_through_dies() {
 /// A command never discards the remaining state unless its first plan said so.
 #[test]
 fn the_quorum_dies_with_the_member_that_others_join_through() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 2", 1);
-    s.happens("node1 crashes as soon as node3 joins through it", |t| {
+    s.event("node1 crashes as soon as node3 joins through it", |t| {
         t.when("node3: join incus through node1", |t| t.crash("node1"));
     });
     s.up("nodes: 3", 1);
@@ -238,9 +238,9 @@ fn the_quorum_dies_with_the_member_that_others_join_through() {
 
 #[test]
 fn the_member_that_others_join_through_dies_each_time() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("every member that node4 joins through crashes", |t| {
+    s.event("every member that node4 joins through crashes", |t| {
         for through in ["node1", "node2", "node1", "node2"] {
             t.when(&format!("node4: join incus through {through}"), move |t| t.crash(through));
         }
@@ -252,8 +252,8 @@ fn the_member_that_others_join_through_dies_each_time() {
 
 #[test]
 fn the_first_node_does_not_start() {
-    let mut s = Story::new(EngineKind::Incus);
-    s.happens("node1 exits before its agent responds", |t| {
+    let mut s = Scenario::new(EngineKind::Incus);
+    s.event("node1 exits before its agent responds", |t| {
         t.when("node1: wait for its agent", |t| t.crash("node1"));
     });
     s.up("nodes: 2", 1);
@@ -263,9 +263,9 @@ fn the_first_node_does_not_start() {
 
 #[test]
 fn a_member_does_not_come_back_from_a_rolling_change() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up(&data(3), 1);
-    s.happens("node1 exits before its agent responds", |t| {
+    s.event("node1 exits before its agent responds", |t| {
         t.when("node1: wait for its agent", |t| t.crash("node1"));
     });
     s.up(&data(3), 2);
@@ -275,10 +275,10 @@ fn a_member_does_not_come_back_from_a_rolling_change() {
 
 #[test]
 fn nodes_are_replaced_by_others() {
-    let mut s = Story::new(EngineKind::Incus);
+    let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: [{name: a}, {name: b}]", 1);
     s.up("nodes: [{name: b}, {name: c}]", 1);
-    s.happens("b crashes", |t| t.crash("b"));
+    s.event("b crashes", |t| t.crash("b"));
     s.up("nodes: [{name: c}]", 1);
     s.end("nodes-are-replaced");
 }
@@ -291,7 +291,7 @@ fn kubernetes(nodes: u32, control_planes: u32, with_data: bool) -> String {
 
 #[test]
 fn kubernetes_with_one_control_plane() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up("nodes: 3", 1);
     s.up("nodes: 3", 1);
     s.up("nodes: 5", 1);
@@ -301,16 +301,16 @@ fn kubernetes_with_one_control_plane() {
 
 #[test]
 fn kubernetes_with_three_control_planes() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up(&kubernetes(5, 3, false), 1);
-    s.happens("node1 crashes", |t| t.crash("node1"));
+    s.event("node1 crashes", |t| t.crash("node1"));
     s.up(&kubernetes(5, 3, false), 1);
     s.end("kubernetes-three-control-planes");
 }
 
 #[test]
 fn kubernetes_is_upgraded() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up(&kubernetes(5, 3, true), 1);
     s.up(&kubernetes(5, 3, true), 2);
     s.end("kubernetes-is-upgraded");
@@ -318,7 +318,7 @@ fn kubernetes_is_upgraded() {
 
 #[test]
 fn kubernetes_is_upgraded_without_data_disks() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up(&kubernetes(4, 3, false), 1);
     s.up(&kubernetes(4, 3, false), 2);
     s.up(&kubernetes(0, 1, false).replace("nodes: 0", "nodes: [{name: a}, {name: b}]"), 2);
@@ -327,24 +327,24 @@ fn kubernetes_is_upgraded_without_data_disks() {
 
 #[test]
 fn a_lone_control_plane_is_upgraded() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up(&kubernetes(2, 1, true), 1);
-    s.happens("node2 does not come back from its restart", |t| {
+    s.event("node2 does not come back from its restart", |t| {
         t.when("node2: wait for its agent", |t| t.crash("node2"));
     });
     s.up(&kubernetes(2, 1, true), 2);
     s.up(&kubernetes(2, 1, true), 2);
-    s.happens("the host reboots", Town::reboot);
+    s.event("the host reboots", Simulator::reboot);
     s.up(&kubernetes(2, 1, true), 2);
     s.end("a-lone-control-plane-is-upgraded");
 }
 
 #[test]
 fn the_only_control_plane_loses_its_state() {
-    let mut s = Story::new(EngineKind::Kubernetes);
+    let mut s = Scenario::new(EngineKind::Kubernetes);
     s.up("nodes: 3", 1);
     s.up("nodes: 3", 2);
-    s.happens("node1 crashes", |t| t.crash("node1"));
+    s.event("node1 crashes", |t| t.crash("node1"));
     s.up("nodes: 3", 2);
     s.end("the-only-control-plane-loses-its-state");
 }

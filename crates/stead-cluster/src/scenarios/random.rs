@@ -1,36 +1,36 @@
 //! Property tests on random scenarios and cluster states: plans pass the checker and reach the desired state, and
 //! mutated plans are rejected.
 
-use super::{data, town::Town};
+use super::{data, town::Simulator};
 use crate::{
     Events,
     check::{Flaw, check},
     desired::Desired,
-    fixtures::{as_applied, name, want},
+    fixtures::{as_applied, name, desired_state},
     observe::Observed,
-    plan::{Action, Plan, Step, StepId, StopHow, plan},
+    plan::{Action, Plan, Step, StepId, StopMode, plan},
 };
 use proptest::{prelude::*, sample::Index};
 use stead_model::{EngineKind, agent::EngineState};
 
 /// An event in a random scenario.
 #[derive(Debug, Clone)]
-enum Turn {
+enum ScenarioEvent {
     Up { nodes: u32, data: bool, image: u8 },
     Crash(Index),
     LoseDisk(Index),
     Reboot,
-    CutRemovalShort { node: Index, through: Index, removed: bool },
+    InterruptRemoval { node: Index, through: Index, removed: bool },
 }
 
-fn turn() -> impl Strategy<Value = Turn> {
+fn scenario_event() -> impl Strategy<Value = ScenarioEvent> {
     prop_oneof![
-        4 => (1u32..5, any::<bool>(), 1u8..3).prop_map(|(nodes, data, image)| Turn::Up { nodes, data, image }),
-        2 => any::<Index>().prop_map(Turn::Crash),
-        1 => any::<Index>().prop_map(Turn::LoseDisk),
-        1 => Just(Turn::Reboot),
+        4 => (1u32..5, any::<bool>(), 1u8..3).prop_map(|(nodes, data, image)| ScenarioEvent::Up { nodes, data, image }),
+        2 => any::<Index>().prop_map(ScenarioEvent::Crash),
+        1 => any::<Index>().prop_map(ScenarioEvent::LoseDisk),
+        1 => Just(ScenarioEvent::Reboot),
         1 => (any::<Index>(), any::<Index>(), any::<bool>())
-            .prop_map(|(node, through, removed)| Turn::CutRemovalShort { node, through, removed }),
+            .prop_map(|(node, through, removed)| ScenarioEvent::InterruptRemoval { node, through, removed }),
     ]
 }
 
@@ -57,7 +57,7 @@ fn engine() -> impl Strategy<Value = Engine> {
 }
 
 /// Generates a random pair of desired and observed states.
-fn world() -> impl Strategy<Value = (Desired, Observed)> {
+fn cluster_state() -> impl Strategy<Value = (Desired, Observed)> {
     let state = prop_oneof![
         4 => Just(Some(EngineState::Online)),
         1 => Just(Some(EngineState::Evacuated)),
@@ -76,8 +76,8 @@ fn world() -> impl Strategy<Value = (Desired, Observed)> {
         prop::bool::weighted(0.8),
     )
         .prop_map(|(engine, (nodes, with_data, image), (had, had_data), seen, network_runs)| {
-            let desired = want(&file(nodes, with_data, engine), image, engine.0);
-            let old = want(&file(had.max(1), had_data, engine), 1, engine.0);
+            let desired = desired_state(&file(nodes, with_data, engine), image, engine.0);
+            let old = desired_state(&file(had.max(1), had_data, engine), 1, engine.0);
             let engine = engine.0;
             let mut observed = as_applied(&old, EngineState::Online, &[]);
             if had == 0 {
@@ -129,9 +129,9 @@ fn without(plan: &Plan, id: StepId) -> Plan {
 }
 
 /// Returns whether `then` depends on `first`, directly or indirectly.
-fn waits(plan: &Plan, then: StepId, first: StepId) -> bool {
+fn depends_on(plan: &Plan, then: StepId, first: StepId) -> bool {
     let step: &Step = plan.steps.iter().find(|s| s.id == then).unwrap();
-    step.after.iter().any(|s| *s == first || waits(plan, *s, first))
+    step.after.iter().any(|s| *s == first || depends_on(plan, *s, first))
 }
 
 proptest! {
@@ -139,7 +139,7 @@ proptest! {
 
     /// Every plan passes the checker, and planning is deterministic.
     #[test]
-    fn every_plan_is_sound((desired, observed) in world()) {
+    fn every_plan_is_sound((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         prop_assert_eq!(check(&made, &desired, &observed), Ok(()), "{}", made);
         prop_assert_eq!(&plan(&desired, &observed), &made);
@@ -150,17 +150,17 @@ proptest! {
     /// Whatever happens between commands, `up` reaches the desired state without losing an existing quorum, and a
     /// second `up` has nothing to do.
     #[test]
-    fn every_story_ends_well(engine in engine(), turns in prop::collection::vec(turn(), 1..12)) {
-        let mut town = Town::new(engine.0);
+    fn every_scenario_converges(engine in engine(), turns in prop::collection::vec(scenario_event(), 1..12)) {
+        let mut town = Simulator::new(engine.0);
         let mut last = (file(1, false, engine), 1);
-        let up = |town: &mut Town, (yaml, image): &(String, u8)| {
+        let up = |town: &mut Simulator, (yaml, image): &(String, u8)| {
             town.file(yaml, *image);
             let mut result = town.converge(&Events::none());
-            if let Err(crate::ClusterError::LostMeanwhile { .. }) = result {
+            if let Err(crate::ClusterError::StateLost { .. }) = result {
                 result = town.converge(&Events::none());
             }
             prop_assert!(result.is_ok(), "{}", crate::error::chain(&result.unwrap_err()));
-            prop_assert!(town.is_well(), "{}", town.state());
+            prop_assert!(town.is_healthy(), "{}", town.state());
             prop_assert_eq!(town.outages(), Vec::<String>::new());
             Ok(())
         };
@@ -168,21 +168,21 @@ proptest! {
         for turn in turns {
             let nodes = town.nodes();
             match turn {
-                Turn::Up { nodes, data, image } => {
+                ScenarioEvent::Up { nodes, data, image } => {
                     // Do not scale in while voters are missing.
                     let there = if town.has_quorum() { 0 } else { town.nodes().len() as u32 };
                     last = (file(nodes.max(there), data, engine), image);
                     up(&mut town, &last)?;
                 }
-                Turn::Crash(at) => town.crash(at.get(&nodes).as_str()),
+                ScenarioEvent::Crash(at) => town.crash(at.get(&nodes).as_str()),
                 // No plan can recover once a majority of voters has lost its disks.
-                Turn::LoseDisk(at) if !town.votes(at.get(&nodes)) => town.lose_disk(at.get(&nodes).as_str()),
-                Turn::LoseDisk(_) => {}
-                Turn::Reboot => town.reboot(),
-                Turn::CutRemovalShort { node, through, removed } => {
+                ScenarioEvent::LoseDisk(at) if !town.votes(at.get(&nodes)) => town.lose_disk(at.get(&nodes).as_str()),
+                ScenarioEvent::LoseDisk(_) => {}
+                ScenarioEvent::Reboot => town.reboot(),
+                ScenarioEvent::InterruptRemoval { node, through, removed } => {
                     let (node, through) = (node.get(&nodes), through.get(&nodes));
                     if town.may_remove(node, through) {
-                        town.cut_removal_short(node.as_str(), through.as_str(), removed);
+                        town.interrupt_removal(node.as_str(), through.as_str(), removed);
                     }
                 }
             }
@@ -193,7 +193,7 @@ proptest! {
     }
 
     #[test]
-    fn a_plan_that_lacks_a_step_is_refused((desired, observed) in world()) {
+    fn a_plan_that_lacks_a_step_is_refused((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         for step in &made.steps {
             let broken = without(&made, step.id);
@@ -202,7 +202,7 @@ proptest! {
     }
 
     #[test]
-    fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in world()) {
+    fn a_plan_that_hides_a_deletion_is_refused((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         for at in 0..made.deletes.len() {
             let mut broken = made.clone();
@@ -214,7 +214,7 @@ proptest! {
 
     /// Removing any necessary dependency invalidates the plan.
     #[test]
-    fn a_plan_that_does_not_wait_is_refused((desired, observed) in world()) {
+    fn a_plan_that_does_not_wait_is_refused((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         // A permanently lost member may be removed at any time.
         let bound = |s: &&Step| !matches!(s.action, Action::Remove { .. });
@@ -224,7 +224,7 @@ proptest! {
                 let mut broken = made.clone();
                 broken.steps[at].after.retain(|s| s != on);
                 // The dependency may still hold indirectly.
-                if !waits(&broken, step.id, *on) {
+                if !depends_on(&broken, step.id, *on) {
                     let checked = check(&broken, &desired, &observed);
                     prop_assert!(checked.is_err(), "{} not after {}:\n{}", step.id, on, made);
                 }
@@ -234,7 +234,7 @@ proptest! {
 
     /// A step may not precede its dependencies.
     #[test]
-    fn a_plan_in_another_order_is_refused((desired, observed) in world()) {
+    fn a_plan_in_another_order_is_refused((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         for (at, step) in made.steps.iter().enumerate() {
             for on in &step.after {
@@ -252,7 +252,7 @@ proptest! {
 
     /// Changing a step's intermediary or its stop mode invalidates the plan.
     #[test]
-    fn a_plan_that_goes_astray_is_refused((desired, observed) in world()) {
+    fn plan_with_a_mutated_step_is_rejected((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);
         let refused = |at: usize, action: Action| {
             let mut broken = made.clone();
@@ -266,28 +266,28 @@ proptest! {
         });
         for (at, step) in made.steps.iter().enumerate() {
             match step.action.clone() {
-                Action::Join { node, anew, worker, .. } => {
-                    refused(at, Action::Join { node: node.clone(), through: node.clone(), anew, worker })?;
-                    refused(at, Action::Join { node: node.clone(), through: name("nobody"), anew, worker })?;
+                Action::Join { node, rejoin: anew, worker, .. } => {
+                    refused(at, Action::Join { node: node.clone(), through: node.clone(), rejoin: anew, worker })?;
+                    refused(at, Action::Join { node: node.clone(), through: name("nobody"), rejoin: anew, worker })?;
                     if let Some(through) = joins_later(at).find(|n| !observed.members.contains(n)) {
-                        refused(at, Action::Join { node, through, anew, worker })?;
+                        refused(at, Action::Join { node, through, rejoin: anew, worker })?;
                     }
                 }
                 Action::Evacuate { node, through, worker } => {
                     refused(at, Action::Evacuate { node: node.clone(), through: node.clone(), worker })?;
                     refused(at, Action::Evacuate { node: through.clone(), through: node, worker })?;
                 }
-                Action::Stop { node, how: StopHow::Clean, why } => {
+                Action::Stop { node, mode: StopMode::Clean, reasons: why } => {
                     let runs = observed.nodes[&node].running.is_some();
                     let data = desired.nodes.iter().any(|d| d.machine.name == node && d.data_disk.is_some());
                     let had = observed.nodes[&node].machine.as_ref().is_some_and(|m| !m.disks.is_empty());
                     if runs && data && had {
-                        refused(at, Action::Stop { node: node.clone(), how: StopHow::Kill, why })?;
+                        refused(at, Action::Stop { node: node.clone(), mode: StopMode::Kill, reasons: why })?;
                     }
                     refused(at, Action::Start { node, initialises: false })?;
                 }
-                Action::Stop { node, how: StopHow::SaveState, why } => {
-                    refused(at, Action::Stop { node, how: StopHow::Clean, why })?;
+                Action::Stop { node, mode: StopMode::SaveState, reasons: why } => {
+                    refused(at, Action::Stop { node, mode: StopMode::Clean, reasons: why })?;
                 }
                 Action::Start { node, initialises } => {
                     if !desired.engine.is_none() {

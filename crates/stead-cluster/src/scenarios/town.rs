@@ -5,10 +5,10 @@ use crate::{
     ClusterError, Events, Plan,
     desired::Desired,
     event::Event,
-    execute::{Setback, World, converge},
-    fixtures::{machine_state, name, status, want},
+    execute::{StepError, Target, converge},
+    fixtures::{machine_state, name, status, desired_state},
     observe::{Observed, ObservedNode},
-    plan::{Action, StopHow, text},
+    plan::{Action, StopMode, text},
 };
 use std::{
     cell::RefCell,
@@ -18,10 +18,10 @@ use stead_machine::{MachinePhase, MachineSpec, network::HostNetworkSpec};
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
 
 /// How many times a wait step yields before it times out.
-const PATIENCE: u32 = 200;
+const MAX_YIELDS: u32 = 200;
 
 #[derive(Clone)]
-struct House {
+struct SimNode {
     machine: MachineSpec,
     spec: NodeSpec,
     keeps_state: bool,
@@ -31,10 +31,10 @@ struct House {
 }
 
 #[derive(Clone, Default)]
-struct Facts {
+struct SimState {
     network: Option<HostNetworkSpec>,
     network_runs: bool,
-    houses: BTreeMap<NodeName, House>,
+    nodes: BTreeMap<NodeName, SimNode>,
     /// The members according to the cluster record.
     members: BTreeSet<NodeName>,
     leaving: BTreeMap<NodeName, NodeName>,
@@ -44,32 +44,32 @@ struct Facts {
     voters: BTreeSet<NodeName>,
     evacuated: BTreeSet<NodeName>,
     /// Whether the current plan initialises a new engine cluster.
-    anew: bool,
+    new_cluster: bool,
     /// The steps during which the cluster lost quorum.
     outages: Vec<String>,
 }
 
-type Trigger = (String, Box<dyn FnOnce(&mut Town)>);
+type Trigger = (String, Box<dyn FnOnce(&mut Simulator)>);
 
 /// A simulated cluster and its scheduled failures.
-pub(super) struct Town {
+pub(super) struct Simulator {
     engine: EngineKind,
-    facts: RefCell<Facts>,
+    state: RefCell<SimState>,
     desired: Desired,
     triggers: RefCell<Vec<Trigger>>,
 }
 
-impl Facts {
-    fn is_there(&self, node: &NodeName) -> bool {
-        self.houses.get(node).is_some_and(|h| h.runs && h.state == Some(self.cluster))
+impl SimState {
+    fn is_present(&self, node: &NodeName) -> bool {
+        self.nodes.get(node).is_some_and(|h| h.runs && h.state == Some(self.cluster))
     }
     fn quorum(&self) -> bool {
-        let there = self.voters.iter().filter(|v| self.is_there(v)).count();
-        !self.voters.is_empty() && there * 2 > self.voters.len()
+        let present = self.voters.iter().filter(|v| self.is_present(v)).count();
+        !self.voters.is_empty() && present * 2 > self.voters.len()
     }
     fn engine(&self, node: &NodeName) -> EngineState {
-        let Some(house) = self.houses.get(node) else { return EngineState::Starting };
-        match house.state {
+        let Some(sim_node) = self.nodes.get(node) else { return EngineState::Starting };
+        match sim_node.state {
             None => EngineState::Waiting,
             Some(n) if n == self.cluster && self.registry.contains(node) && self.quorum() => {
                 match self.evacuated.contains(node) {
@@ -81,24 +81,24 @@ impl Facts {
         }
     }
     fn online(&self, node: &NodeName) -> bool {
-        let runs = self.houses.get(node).is_some_and(|h| h.runs);
+        let runs = self.nodes.get(node).is_some_and(|h| h.runs);
         runs && matches!(self.engine(node), EngineState::Online | EngineState::Evacuated)
     }
     fn is_worker(&self, node: &NodeName) -> bool {
-        let engine = self.houses.get(node).and_then(|h| h.spec.engine.as_ref());
+        let engine = self.nodes.get(node).and_then(|h| h.spec.engine.as_ref());
         engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|part| !part.control_plane)
     }
     /// Assigns voters like the engines do: three for Incus and LXD, or one with fewer than three members. On Kubernetes
     /// every control plane votes.
     fn choose_voters(&mut self) {
-        if self.houses.values().any(|h| h.spec.engine.as_ref().is_some_and(|e| e.kubernetes.is_some())) {
+        if self.nodes.values().any(|h| h.spec.engine.as_ref().is_some_and(|e| e.kubernetes.is_some())) {
             self.voters = self.registry.iter().filter(|m| !self.is_worker(m)).cloned().collect();
             return;
         }
         let count = if self.registry.len() < 3 { 1 } else { 3 };
         self.voters.retain(|v| self.registry.contains(v));
-        let there: Vec<NodeName> = self.registry.iter().filter(|m| self.is_there(m)).cloned().collect();
-        for node in there {
+        let present: Vec<NodeName> = self.registry.iter().filter(|m| self.is_present(m)).cloned().collect();
+        for node in present {
             if self.voters.len() < count {
                 self.voters.insert(node);
             }
@@ -107,18 +107,18 @@ impl Facts {
             self.voters.pop_last();
         }
     }
-    fn ends(&mut self, node: &NodeName) {
-        if let Some(house) = self.houses.get_mut(node) {
-            house.runs = false;
-            if !house.keeps_state {
-                house.state = None;
+    fn power_off(&mut self, node: &NodeName) {
+        if let Some(sim_node) = self.nodes.get_mut(node) {
+            sim_node.runs = false;
+            if !sim_node.keeps_state {
+                sim_node.state = None;
             }
         }
     }
     /// Transfers this node's vote to another member before a clean shutdown.
-    fn hands_over(&mut self, node: &NodeName) {
+    fn hand_over_vote(&mut self, node: &NodeName) {
         let may =
-            |m: &&NodeName| *m != node && self.is_there(m) && !self.voters.contains(*m) && !self.is_worker(m);
+            |m: &&NodeName| *m != node && self.is_present(m) && !self.voters.contains(*m) && !self.is_worker(m);
         let other = self.registry.iter().find(may);
         if let Some(other) = other.cloned()
             && self.voters.remove(node)
@@ -126,24 +126,24 @@ impl Facts {
             self.voters.insert(other);
         }
     }
-    fn leaves(&mut self, node: &NodeName) {
+    fn remove_member(&mut self, node: &NodeName) {
         self.registry.remove(node);
         self.evacuated.remove(node);
         self.choose_voters();
-        if let Some(house) = self.houses.get_mut(node) {
-            house.state = None;
+        if let Some(sim_node) = self.nodes.get_mut(node) {
+            sim_node.state = None;
         }
     }
 }
 
-impl Town {
+impl Simulator {
     pub(super) fn new(engine: EngineKind) -> Self {
-        let desired = want("nodes: 1", 1, engine);
-        Self { engine, facts: RefCell::default(), desired, triggers: RefCell::default() }
+        let desired = desired_state("nodes: 1", 1, engine);
+        Self { engine, state: RefCell::default(), desired, triggers: RefCell::default() }
     }
     /// Sets the desired state from a cluster file.
     pub(super) fn file(&mut self, yaml: &str, layer: u8) {
-        self.desired = want(yaml, layer, self.engine);
+        self.desired = desired_state(yaml, layer, self.engine);
     }
     pub(super) fn desired(&self) -> &Desired {
         &self.desired
@@ -154,11 +154,11 @@ impl Town {
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         let result = self.converge(&Events::to(sender));
         let mut out = String::new();
-        let mut said = Vec::new();
+        let mut warnings = Vec::new();
         while let Ok(Event::Warning { text }) = receiver.try_recv() {
-            said.push(text);
+            warnings.push(text);
         }
-        let mut again = said.iter().filter(|t| t.starts_with("replanning"));
+        let mut again = warnings.iter().filter(|t| t.starts_with("replanning"));
         match result {
             Ok((first, later)) => {
                 out.push_str(&first.to_string());
@@ -167,7 +167,7 @@ impl Town {
                 }
             }
             Err(e) => {
-                for text in &said {
+                for text in &warnings {
                     out.push_str(&format!("{text}\n"));
                 }
                 out.push_str(&format!("error: {}\n", crate::error::chain(&e)));
@@ -182,18 +182,18 @@ impl Town {
     }
     /// Formats the state of every node.
     pub(super) fn state(&self) -> String {
-        let f = self.facts.borrow();
-        let nodes = f.houses.iter().map(|(node, h)| match (h.runs, self.engine) {
+        let f = self.state.borrow();
+        let nodes = f.nodes.iter().map(|(node, h)| match (h.runs, self.engine) {
             (false, _) => format!("{node} down"),
             (true, EngineKind::None) => format!("{node} running"),
-            (true, _) => format!("{node} {}", crate::health::word(&f.engine(node))),
+            (true, _) => format!("{node} {}", crate::health::serde_name(&f.engine(node))),
         });
         let nodes = nodes.collect::<Vec<_>>().join(", ");
         format!("-> {}\n", if nodes.is_empty() { "no nodes" } else { &nodes })
     }
     pub(super) fn observed(&self) -> Observed {
-        let f = self.facts.borrow();
-        let nodes = f.houses.iter().map(|(node, h)| {
+        let f = self.state.borrow();
+        let nodes = f.nodes.iter().map(|(node, h)| {
             let engine = (!self.engine.is_none()).then(|| (f.engine(node), Some(format!("{:?}", h.state))));
             let seen = ObservedNode {
                 running: h.runs.then(|| machine_state(MachinePhase::Running)),
@@ -214,19 +214,19 @@ impl Town {
         }
     }
     pub(super) fn nodes(&self) -> Vec<NodeName> {
-        self.facts.borrow().houses.keys().cloned().collect()
+        self.state.borrow().nodes.keys().cloned().collect()
     }
     /// Returns whether a majority of the voters is running.
     pub(super) fn has_quorum(&self) -> bool {
-        self.facts.borrow().quorum()
+        self.state.borrow().quorum()
     }
     /// Returns whether the member is a voter.
     pub(super) fn votes(&self, node: &NodeName) -> bool {
-        self.facts.borrow().voters.contains(node)
+        self.state.borrow().voters.contains(node)
     }
     /// Returns whether `through` could be asked to remove `node`.
     pub(super) fn may_remove(&self, node: &NodeName, through: &NodeName) -> bool {
-        let f = self.facts.borrow();
+        let f = self.state.borrow();
         node != through
             && !f.is_worker(through)
             && f.members.contains(node)
@@ -234,124 +234,124 @@ impl Town {
             && f.online(through)
     }
     /// Returns whether all desired nodes are running and online.
-    pub(super) fn is_well(&self) -> bool {
-        let f = self.facts.borrow();
+    pub(super) fn is_healthy(&self) -> bool {
+        let f = self.state.borrow();
         let names: BTreeSet<&NodeName> = self.desired.nodes.iter().map(|d| &d.machine.name).collect();
-        let houses: BTreeSet<&NodeName> = f.houses.keys().collect();
-        let well = |n: &&NodeName| {
-            f.houses.get(*n).is_some_and(|h| h.runs) && (self.engine.is_none() || f.online(n))
+        let houses: BTreeSet<&NodeName> = f.nodes.keys().collect();
+        let is_healthy = |n: &&NodeName| {
+            f.nodes.get(*n).is_some_and(|h| h.runs) && (self.engine.is_none() || f.online(n))
         };
         // An evacuated Incus member counts as healthy, but a drained Kubernetes node must have been uncordoned.
         let drained = self.engine.has_control_planes() && !f.evacuated.is_empty();
-        names == houses && names.iter().all(well) && !drained
+        names == houses && names.iter().all(is_healthy) && !drained
     }
     /// Returns the steps during which the cluster lost quorum since the last call.
     pub(super) fn outages(&self) -> Vec<String> {
-        std::mem::take(&mut self.facts.borrow_mut().outages)
+        std::mem::take(&mut self.state.borrow_mut().outages)
     }
 
     // Failure injection.
 
     /// Schedules `happens` to run when the step with this description begins.
-    pub(super) fn when(&mut self, step: &str, happens: impl FnOnce(&mut Town) + 'static) {
+    pub(super) fn when(&mut self, step: &str, happens: impl FnOnce(&mut Simulator) + 'static) {
         self.triggers.get_mut().push((step.to_owned(), Box::new(happens)));
     }
     pub(super) fn crash(&mut self, node: &str) {
-        self.facts.get_mut().ends(&name(node));
+        self.state.get_mut().power_off(&name(node));
     }
     pub(super) fn reboot(&mut self) {
-        let f = self.facts.get_mut();
-        for node in f.houses.keys().cloned().collect::<Vec<_>>() {
-            f.ends(&node);
+        let f = self.state.get_mut();
+        for node in f.nodes.keys().cloned().collect::<Vec<_>>() {
+            f.power_off(&node);
         }
         f.network_runs = false;
     }
     pub(super) fn lose_disk(&mut self, node: &str) {
-        self.facts.get_mut().houses.get_mut(&name(node)).unwrap().state = None;
+        self.state.get_mut().nodes.get_mut(&name(node)).unwrap().state = None;
     }
     /// Simulates the engine removing a member.
     pub(super) fn expel(&mut self, node: &str) {
-        self.facts.get_mut().leaves(&name(node));
+        self.state.get_mut().remove_member(&name(node));
     }
     /// Simulates a command being killed while it removes a member. If `removed` is set, the engine completes the
     /// removal.
-    pub(super) fn cut_removal_short(&mut self, node: &str, through: &str, removed: bool) {
-        let f = self.facts.get_mut();
+    pub(super) fn interrupt_removal(&mut self, node: &str, through: &str, removed: bool) {
+        let f = self.state.get_mut();
         f.leaving.insert(name(node), name(through));
         f.evacuated.insert(name(node));
         if removed {
-            f.leaves(&name(node));
+            f.remove_member(&name(node));
         }
     }
 
     /// Runs the failure scheduled for this step, if any.
-    fn begins(&self, action: &Action) {
+    fn fire_triggers(&self, action: &Action) {
         let text = text(action, self.engine);
         let mut triggers = self.triggers.borrow_mut();
         if let Some(at) = triggers.iter().position(|(step, _)| *step == text) {
             let (_, happens) = triggers.remove(at);
             drop(triggers);
-            let mut town = Town {
+            let mut simulator = Simulator {
                 engine: self.engine,
-                facts: RefCell::new(self.facts.take()),
+                state: RefCell::new(self.state.take()),
                 desired: self.desired.clone(),
                 triggers: RefCell::default(),
             };
-            happens(&mut town);
-            self.facts.replace(town.facts.into_inner());
+            happens(&mut simulator);
+            self.state.replace(simulator.state.into_inner());
         }
     }
     /// Yields until the condition holds.
-    async fn until(&self, node: &NodeName, what: &str, is: impl Fn(&Facts) -> bool) -> Result<(), Setback> {
-        for _ in 0..PATIENCE {
-            if !self.facts.borrow().houses.get(node).is_some_and(|h| h.runs) {
-                return Err(Setback::Failed(failure(
+    async fn until(&self, node: &NodeName, what: &str, is: impl Fn(&SimState) -> bool) -> Result<(), StepError> {
+        for _ in 0..MAX_YIELDS {
+            if !self.state.borrow().nodes.get(node).is_some_and(|h| h.runs) {
+                return Err(StepError::Failed(failure(
                     node,
                     &format!("its machine exited while waiting for {what}"),
                 )));
             }
-            if is(&self.facts.borrow()) {
+            if is(&self.state.borrow()) {
                 return Ok(());
             }
             tokio::task::yield_now().await;
         }
-        Err(Setback::Failed(failure(node, &format!("timed out waiting for {what}"))))
+        Err(StepError::Failed(failure(node, &format!("timed out waiting for {what}"))))
     }
     fn remember(&self, node: &NodeName) {
-        let mut f = self.facts.borrow_mut();
+        let mut f = self.state.borrow_mut();
         f.members.insert(node.clone());
         f.leaving.remove(node);
     }
     /// Marks the plan as stale if `through` is not online.
-    fn goes_through(&self, node: &NodeName, through: &NodeName) -> Result<(), Setback> {
-        match self.facts.borrow().online(through) {
+    fn require_online(&self, node: &NodeName, through: &NodeName) -> Result<(), StepError> {
+        match self.state.borrow().online(through) {
             true => Ok(()),
-            false => Err(Setback::Moved(format!("cannot manage {node} through {through}: it is not online"))),
+            false => Err(StepError::Stale(format!("cannot manage {node} through {through}: it is not online"))),
         }
     }
-    async fn act(&self, action: &Action) -> Result<(), Setback> {
+    async fn act(&self, action: &Action) -> Result<(), StepError> {
         match action {
             Action::Network { .. } => {
-                let mut f = self.facts.borrow_mut();
+                let mut f = self.state.borrow_mut();
                 f.network = Some(self.desired.network.clone());
                 f.network_runs = true;
             }
-            Action::Stop { node, how, .. } => {
-                let mut f = self.facts.borrow_mut();
-                if *how != StopHow::Kill {
-                    f.hands_over(node);
+            Action::Stop { node, mode: how, .. } => {
+                let mut f = self.state.borrow_mut();
+                if *how != StopMode::Kill {
+                    f.hand_over_vote(node);
                 }
-                if let (StopHow::SaveState, Some(house)) = (how, f.houses.get_mut(node)) {
+                if let (StopMode::SaveState, Some(sim_node)) = (how, f.nodes.get_mut(node)) {
                     let want = self.desired.nodes.iter().find(|d| &d.machine.name == node).unwrap();
-                    house.machine.disks.clone_from(&want.machine.disks);
-                    house.keeps_state = true;
+                    sim_node.machine.disks.clone_from(&want.machine.disks);
+                    sim_node.keeps_state = true;
                 }
-                f.ends(node);
+                f.power_off(node);
             }
             Action::Start { node, initialises } => {
                 let want = self.desired.nodes.iter().find(|d| &d.machine.name == node).unwrap();
-                let mut f = self.facts.borrow_mut();
-                let old = f.houses.get(node);
+                let mut f = self.state.borrow_mut();
+                let old = f.nodes.get(node);
                 assert!(!old.is_some_and(|h| h.runs), "{node} is started twice");
                 let mut spec = want.spec.clone();
                 let state =
@@ -364,29 +364,29 @@ impl Town {
                     f.voters = f.registry.clone();
                     f.evacuated.clear();
                 }
-                let house = House {
+                let sim_node = SimNode {
                     machine: want.machine.clone(),
                     spec,
                     keeps_state: want.data_disk.is_some(),
                     runs: true,
                     state: if *initialises { Some(f.cluster) } else { state },
                 };
-                f.houses.insert(node.clone(), house);
+                f.nodes.insert(node.clone(), sim_node);
             }
             Action::AwaitServices { node } | Action::AwaitAgent { node } => {
                 self.until(node, "its services to start", |_| true).await?;
             }
             Action::Initialise { node } => {
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;
-                let mut f = self.facts.borrow_mut();
-                f.houses.get_mut(node).unwrap().spec.engine.as_mut().unwrap().role = EngineRole::Join;
+                let mut f = self.state.borrow_mut();
+                f.nodes.get_mut(node).unwrap().spec.engine.as_mut().unwrap().role = EngineRole::Join;
                 f.members.insert(node.clone());
             }
             Action::AwaitMember { node } => {
-                let waits = |f: &Facts| f.engine(node) == EngineState::Waiting;
+                let waits = |f: &SimState| f.engine(node) == EngineState::Waiting;
                 self.until(node, "its engine to come online", |f| f.online(node) || waits(f)).await?;
-                if waits(&self.facts.borrow()) {
-                    return Err(Setback::Moved(format!("{node} is no longer a member")));
+                if waits(&self.state.borrow()) {
+                    return Err(StepError::Stale(format!("{node} is no longer a member")));
                 }
                 self.remember(node);
             }
@@ -394,45 +394,45 @@ impl Town {
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;
             }
             Action::Drain { node, through } => {
-                self.facts.borrow_mut().leaving.insert(node.clone(), through.clone());
-                self.goes_through(node, through)?;
-                self.facts.borrow_mut().evacuated.insert(node.clone());
+                self.state.borrow_mut().leaving.insert(node.clone(), through.clone());
+                self.require_online(node, through)?;
+                self.state.borrow_mut().evacuated.insert(node.clone());
             }
             Action::Readmit { node, through, .. } => {
                 if node != through {
-                    self.goes_through(node, through)?;
+                    self.require_online(node, through)?;
                 }
-                self.facts.borrow_mut().evacuated.remove(node);
+                self.state.borrow_mut().evacuated.remove(node);
             }
-            Action::Join { node, through, anew, worker } => {
+            Action::Join { node, through, rejoin: anew, worker } => {
                 self.until(node, "its engine", |_| true).await?;
-                let other = |f: &Facts| *worker && f.houses[node].state != Some(f.cluster);
-                if self.facts.borrow().engine(node) == EngineState::Waiting || other(&self.facts.borrow()) {
-                    self.goes_through(node, through)?;
-                    let mut f = self.facts.borrow_mut();
+                let other = |f: &SimState| *worker && f.nodes[node].state != Some(f.cluster);
+                if self.state.borrow().engine(node) == EngineState::Waiting || other(&self.state.borrow()) {
+                    self.require_online(node, through)?;
+                    let mut f = self.state.borrow_mut();
                     if f.registry.contains(node) {
                         assert!(*anew, "{node} is still a member");
-                        f.leaves(node);
+                        f.remove_member(node);
                     }
                     f.registry.insert(node.clone());
                     let cluster = f.cluster;
-                    f.houses.get_mut(node).unwrap().state = Some(cluster);
+                    f.nodes.get_mut(node).unwrap().state = Some(cluster);
                     f.choose_voters();
                 }
                 self.until(node, "its engine to come online", |f| f.online(node)).await?;
                 self.remember(node);
             }
             Action::Evacuate { node, through, .. } | Action::Remove { node, through } => {
-                self.facts.borrow_mut().leaving.insert(node.clone(), through.clone());
-                self.goes_through(node, through)?;
-                let mut f = self.facts.borrow_mut();
-                f.leaves(node);
+                self.state.borrow_mut().leaving.insert(node.clone(), through.clone());
+                self.require_online(node, through)?;
+                let mut f = self.state.borrow_mut();
+                f.remove_member(node);
                 f.members.remove(node);
                 f.leaving.remove(node);
             }
             Action::Delete { node } => {
-                let house = self.facts.borrow_mut().houses.remove(node);
-                assert!(!house.is_some_and(|h| h.runs), "{node} is deleted while it is running");
+                let sim_node = self.state.borrow_mut().nodes.remove(node);
+                assert!(!sim_node.is_some_and(|h| h.runs), "{node} is deleted while it is running");
             }
             Action::AwaitSteady { nodes } => {
                 for node in nodes {
@@ -444,35 +444,35 @@ impl Town {
     }
 }
 
-fn failure(node: &NodeName, why: &str) -> ClusterError {
-    ClusterError::Program { node: node.clone(), why: why.to_owned() }
+fn failure(node: &NodeName, reason: &str) -> ClusterError {
+    ClusterError::Program { node: node.clone(), reason: reason.to_owned() }
 }
 
-impl World for Town {
-    async fn look(&mut self) -> Result<Observed, ClusterError> {
+impl Target for Simulator {
+    async fn observe(&mut self) -> Result<Observed, ClusterError> {
         Ok(self.observed())
     }
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
-        let f = self.facts.get_mut();
-        f.anew = plan.initialises().is_some();
-        if f.anew {
+        let f = self.state.get_mut();
+        f.new_cluster = plan.initialises().is_some();
+        if f.new_cluster {
             f.members.clear();
             f.leaving.clear();
         }
         Ok(())
     }
-    async fn perform(&self, action: &Action) -> Result<(), Setback> {
-        self.begins(action);
+    async fn perform(&self, action: &Action) -> Result<(), StepError> {
+        self.fire_triggers(action);
         // A single-member cluster cannot restart without an outage, so it is exempt.
         let had = {
-            let f = self.facts.borrow();
-            f.quorum() && f.registry.iter().filter(|m| !f.is_worker(m)).count() > 1 && !f.anew
+            let f = self.state.borrow();
+            f.quorum() && f.registry.iter().filter(|m| !f.is_worker(m)).count() > 1 && !f.new_cluster
         };
         // Let other steps interleave.
         tokio::task::yield_now().await;
-        let cluster = self.facts.borrow().cluster;
+        let cluster = self.state.borrow().cluster;
         let result = self.act(action).await;
-        let mut f = self.facts.borrow_mut();
+        let mut f = self.state.borrow_mut();
         if had && f.cluster == cluster && !f.quorum() {
             f.outages.push(text(action, self.engine));
         }

@@ -32,14 +32,14 @@ use stead_model::{
 use stead_placement::snapshot::InstanceId;
 
 /// Prefix of the server configuration keys that hold channel records.
-const RECORDS: &str = "user.stead.channel.";
+const KEY_PREFIX: &str = "user.stead.channel.";
 /// Names the server as the owner of a setting in error messages.
 const SERVER: &str = "the server";
 /// Maximum number of attempts to move an alias that is being modified concurrently.
-const TRIES: u32 = 5;
-const LONGEST: usize = 100;
+const MAX_ATTEMPTS: u32 = 5;
+const MAX_NAME_BYTES: usize = 100;
 /// Length of an abbreviated fingerprint, as in the `incus` and `lxc` clients.
-const DIGITS: usize = 12;
+const SHORT_FINGERPRINT_LEN: usize = 12;
 
 /// The name of a channel, which is also its image alias.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -51,7 +51,7 @@ impl FromStr for ChannelName {
     fn from_str(name: &str) -> Result<Self, String> {
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-/".contains(&b);
         let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
-        match begins && name.len() <= LONGEST && name.bytes().all(plain) {
+        match begins && name.len() <= MAX_NAME_BYTES && name.bytes().all(plain) {
             true => Ok(Self(name.to_owned())),
             false => {
                 Err("a channel name may contain only letters, digits, '.', '_', '-' and '/', for example alpine/stable"
@@ -71,28 +71,28 @@ pub enum ChannelError {
     #[error("channel {0} not found")]
     Unknown(ChannelName),
     #[error("channel {0} has no previous version")]
-    NoFormer(ChannelName),
-    #[error("image {image} not found on {on}")]
+    NoPrevious(ChannelName),
+    #[error("image {image} not found on {server}")]
     NoImage {
         image: String,
-        on: String,
+        server: String,
     },
     #[error("image {} is only cached, and the engine will delete it once it is unused", short(.0))]
     Cached(String),
-    #[error("cannot rebuild {instance}: {why}")]
-    Unfit {
+    #[error("cannot rebuild {instance}: {reason}")]
+    NotRebuildable {
         instance: InstanceId,
-        why: String,
+        reason: String,
     },
     /// An operation started by an earlier run has not finished.
     #[error("an operation on {0} is still running after an hour")]
     Busy(InstanceId),
-    #[error("{instance} failed to run on the new image: {why}; {now}")]
-    Unwell {
+    #[error("{instance} failed to run on the new image: {reason}; {outcome}")]
+    Unhealthy {
         instance: InstanceId,
-        why: String,
+        reason: String,
         /// The state of the instance after the rollback.
-        now: String,
+        outcome: String,
     },
     /// A record in the server's or an instance's configuration is invalid or was written by a newer release. It is left
     /// unchanged.
@@ -113,18 +113,18 @@ pub enum ChannelError {
         source: Box<Error>,
     },
     /// A rebuild failed, and so did its rollback.
-    #[error("the rebuild of {instance} failed, and so did the rollback ({why})")]
+    #[error("the rebuild of {instance} failed, and so did the rollback ({reason})")]
     NotRestored {
         instance: InstanceId,
         /// The reason why the rollback failed.
-        why: String,
+        reason: String,
         /// The reason why the rebuild failed.
         #[source]
         source: Box<ChannelError>,
     },
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
@@ -135,10 +135,10 @@ impl Failure for ChannelError {
         match self {
             Self::Busy(_)
             | Self::Record { .. }
-            | Self::Unwell { .. }
+            | Self::Unhealthy { .. }
             | Self::Probe { .. }
             | Self::NotRestored { .. } => FailureKind::Failed,
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
             _ => FailureKind::BadInput,
         }
     }
@@ -158,14 +158,14 @@ impl Failure for ChannelError {
                  (suffix -before), if there is one"
                     .into(),
             ),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
             _ => None,
         }
     }
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> ChannelError {
-    move |e| ChannelError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> ChannelError {
+    move |e| ChannelError::Request { action, source: Box::new(e) }
 }
 
 /// Decodes the record in a setting. An empty value counts as unset, as it does for the engines.
@@ -180,7 +180,7 @@ fn encode<T: Stored>(record: &T) -> String {
 
 /// Abbreviates a fingerprint for display.
 pub fn short(fingerprint: &str) -> &str {
-    fingerprint.get(..DIGITS).unwrap_or(fingerprint)
+    fingerprint.get(..SHORT_FINGERPRINT_LEN).unwrap_or(fingerprint)
 }
 
 /// The channels of a project.
@@ -190,7 +190,7 @@ pub struct Channels<'a> {
     /// The project whose instances use the channels.
     project: &'a str,
     /// The project that stores the images.
-    home: &'a str,
+    image_project: &'a str,
 }
 
 /// The result of moving a channel to another image.
@@ -205,15 +205,15 @@ pub struct Moved {
 
 impl<'a> Channels<'a> {
     /// Opens the channels of `project`. A project without `features.images` uses the channels of the default project.
-    pub async fn of(client: &'a Client, project: &'a str) -> Result<Self, ChannelError> {
+    pub async fn open(client: &'a Client, project: &'a str) -> Result<Self, ChannelError> {
         let has_own = project == "default"
             || client
                 .project(project)
                 .await
-                .map_err(asking("get the project"))?
+                .map_err(request_failed("get the project"))?
                 .value
                 .is("features.images");
-        Ok(Self { client, project, home: if has_own { project } else { "default" } })
+        Ok(Self { client, project, image_project: if has_own { project } else { "default" } })
     }
 
     /// Resolves an alias, a fingerprint or a fingerprint prefix to an image on this server.
@@ -223,14 +223,14 @@ impl<'a> Channels<'a> {
             None => image.to_owned(),
         };
         let missing =
-            || ChannelError::NoImage { image: image.to_owned(), on: self.client.endpoint().to_string() };
+            || ChannelError::NoImage { image: image.to_owned(), server: self.client.endpoint().to_string() };
         if fingerprint.is_empty() || !fingerprint.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(missing());
         }
-        match self.client.image(self.home, &fingerprint).await {
+        match self.client.image(self.image_project, &fingerprint).await {
             Ok(found) => Ok(found.value),
             Err(e) if e.is_not_found() => Err(missing()),
-            Err(e) => Err(asking("get the image")(e)),
+            Err(e) => Err(request_failed("get the image")(e)),
         }
     }
 
@@ -240,14 +240,14 @@ impl<'a> Channels<'a> {
         &self,
         from: &Channels<'_>,
         image: &str,
-        folder: &Path,
+        dir: &Path,
     ) -> Result<String, ChannelError> {
         let Image { fingerprint, .. } = from.find(image).await?;
         match self.find(&fingerprint).await {
             Err(ChannelError::NoImage { .. }) => {
-                let server = OnServer { client: from.client, project: from.home };
-                let copied = self.client.relay_image(self.home, server, &fingerprint, folder).await;
-                copied.map_err(asking("copy the image from the other cluster"))?;
+                let server = OnServer { client: from.client, project: from.image_project };
+                let copied = self.client.relay_image(self.image_project, server, &fingerprint, dir).await;
+                copied.map_err(request_failed("copy the image from the other cluster"))?;
             }
             found => drop(found?),
         }
@@ -256,14 +256,14 @@ impl<'a> Channels<'a> {
 
     /// Uploads a system container image unless it is already present, and returns its fingerprint.
     pub async fn upload(&self, metadata: &Path, rootfs: &Path) -> Result<String, ChannelError> {
-        let uploaded = self.client.upload_image(self.home, metadata, Some(rootfs)).await;
-        uploaded.map_err(asking("upload the image"))
+        let uploaded = self.client.upload_image(self.image_project, metadata, Some(rootfs)).await;
+        uploaded.map_err(request_failed("upload the image"))
     }
 
     /// Makes the server download an image from a public image server, and returns its fingerprint.
     pub async fn fetch(&self, server: &str, alias: &str, kind: InstanceKind) -> Result<String, ChannelError> {
-        let fetched = self.client.fetch_public_image(self.home, server, alias, kind).await;
-        fetched.map_err(asking("download the image to the server"))
+        let fetched = self.client.fetch_public_image(self.image_project, server, alias, kind).await;
+        fetched.map_err(request_failed("download the image to the server"))
     }
 
     /// Points a channel at an image on this server, creating the channel if needed. On failure the channel keeps its
@@ -280,22 +280,22 @@ impl<'a> Channels<'a> {
         }
         let before = self.alias(&channel.0).await?;
         // Write the record first, so that an unreadable record fails the command before anything changes.
-        self.note(channel, before.as_deref(), &fingerprint, now).await?;
+        self.record_version(channel, before.as_deref(), &fingerprint, now).await?;
         self.client
-            .pin_image(self.home, &fingerprint)
+            .pin_image(self.image_project, &fingerprint)
             .await
-            .map_err(asking("disable auto-update of the image"))?;
-        self.point(channel, before, fingerprint).await
+            .map_err(request_failed("disable auto-update of the image"))?;
+        self.move_alias(channel, before, fingerprint).await
     }
 
     /// Moves a channel back to its previous version. Fails if there is none or its image has been deleted.
     pub async fn roll_back(&self, channel: &ChannelName) -> Result<Moved, ChannelError> {
-        let now = self.target(channel).await?;
+        let current = self.target(channel).await?;
         let records = self.records().await?;
-        let former = records.get(channel).and_then(|record| record.former(&now));
-        let Version { image, .. } = former.ok_or_else(|| ChannelError::NoFormer(channel.clone()))?;
+        let previous = records.get(channel).and_then(|record| record.previous(&current));
+        let Version { image, .. } = previous.ok_or_else(|| ChannelError::NoPrevious(channel.clone()))?;
         let Image { fingerprint, .. } = self.find(image).await?;
-        self.point(channel, Some(now), fingerprint).await
+        self.move_alias(channel, Some(current), fingerprint).await
     }
 
     /// Returns the fingerprint of a channel's current image.
@@ -308,14 +308,14 @@ impl<'a> Channels<'a> {
     }
 
     async fn alias(&self, name: &str) -> Result<Option<String>, ChannelError> {
-        match self.client.image_alias(self.home, name).await {
+        match self.client.image_alias(self.image_project, name).await {
             Ok(alias) => Ok(Some(alias.value.target)),
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(asking("get the image alias")(e)),
+            Err(e) => Err(request_failed("get the image alias")(e)),
         }
     }
 
-    async fn point(
+    async fn move_alias(
         &self,
         channel: &ChannelName,
         from: Option<String>,
@@ -323,11 +323,11 @@ impl<'a> Channels<'a> {
     ) -> Result<Moved, ChannelError> {
         let mut tries = 1;
         loop {
-            match self.client.set_image_alias(self.home, &channel.0, &to).await {
+            match self.client.set_image_alias(self.image_project, &channel.0, &to).await {
                 // The last request of an interrupted run may have changed the alias concurrently.
-                Err(Error::Changed { .. }) if tries < TRIES => tries += 1,
+                Err(Error::Changed { .. }) if tries < MAX_ATTEMPTS => tries += 1,
                 moved => {
-                    moved.map_err(asking("update the channel's alias"))?;
+                    moved.map_err(request_failed("update the channel's alias"))?;
                     return Ok(Moved { channel: channel.clone(), from, to });
                 }
             }
@@ -336,19 +336,19 @@ impl<'a> Channels<'a> {
 
     /// Returns the configuration key of a channel's record. The key is unambiguous because project names contain no
     /// colon.
-    fn setting(&self, channel: &str) -> String {
-        match self.home {
-            "default" => format!("{RECORDS}{channel}"),
-            home => format!("{RECORDS}{home}:{channel}"),
+    fn config_key(&self, channel: &str) -> String {
+        match self.image_project {
+            "default" => format!("{KEY_PREFIX}{channel}"),
+            home => format!("{KEY_PREFIX}{home}:{channel}"),
         }
     }
 
     async fn records(&self) -> Result<BTreeMap<ChannelName, Record>, ChannelError> {
-        let server = self.client.server().await.map_err(asking("get the channel records"))?.value;
-        let beginning = self.setting("");
+        let server = self.client.server().await.map_err(request_failed("get the channel records"))?.value;
+        let prefix = self.config_key("");
         let mut records = BTreeMap::new();
         for key in server.config.keys() {
-            let Some(name) = key.strip_prefix(&beginning).and_then(|name| name.parse().ok()) else {
+            let Some(name) = key.strip_prefix(&prefix).and_then(|name| name.parse().ok()) else {
                 continue;
             };
             records.extend(read_setting(&server.config, key, SERVER)?.map(|record| (name, record)));
@@ -357,23 +357,23 @@ impl<'a> Channels<'a> {
     }
 
     /// Adds the new version to the channel's record. Must be called before the alias moves.
-    async fn note(
+    async fn record_version(
         &self,
         channel: &ChannelName,
         from: Option<&str>,
         to: &str,
         at: Timestamp,
     ) -> Result<(), ChannelError> {
-        let key = self.setting(&channel.0);
+        let key = self.config_key(&channel.0);
         let unreadable = Cell::new(None);
-        let noted = |now: &Config| {
+        let update = |now: &Config| {
             let record =
                 read_setting::<Record>(now, &key, SERVER).map_err(|e| unreadable.set(Some(e))).ok()?;
             let record = record.unwrap_or_default();
             let next = record.set(from, to, at);
             (next != record).then(|| Config::from([(key.clone(), encode(&next))]))
         };
-        self.client.change_config(noted).await.map_err(asking("write the channel's record"))?;
+        self.client.change_config(update).await.map_err(request_failed("write the channel's record"))?;
         unreadable.into_inner().map_or(Ok(()), Err)
     }
 }
@@ -387,7 +387,7 @@ pub struct Channel {
     /// Time at which the current image was added to the channel.
     pub since: Option<Timestamp>,
     /// Fingerprint of the previous image.
-    pub former: Option<String>,
+    #[serde(rename = "former")] pub previous: Option<String>,
 }
 
 /// An instance that was created from one of a channel's images.
@@ -415,14 +415,14 @@ impl Channels<'_> {
     pub async fn status(&self) -> Result<Status, ChannelError> {
         let records = self.records().await?;
         let aliases =
-            self.client.image_aliases(self.home).await.map_err(asking("list the image aliases"))?;
+            self.client.image_aliases(self.image_project).await.map_err(request_failed("list the image aliases"))?;
         let channels = records.iter().map(|(name, record)| {
             let image = aliases.iter().find(|alias| alias.name == name.0).map(|alias| alias.target.clone());
             let version = |of: &dyn Fn(&str) -> Option<Version>| image.as_deref().and_then(of);
             Channel {
                 name: name.clone(),
                 since: version(&|image| record.version(image).cloned()).map(|v| v.since),
-                former: version(&|image| record.former(image).cloned()).map(|v| v.image),
+                previous: version(&|image| record.previous(image).cloned()).map(|v| v.image),
                 image,
             }
         });
@@ -434,7 +434,7 @@ impl Channels<'_> {
 
     async fn instances(&self) -> Result<Vec<Instance>, ChannelError> {
         let listed = self.client.list_instances(Scope::Project(self.project), Detail::State, None).await;
-        listed.map_err(asking("list the project's instances"))
+        listed.map_err(request_failed("list the project's instances"))
     }
 }
 
@@ -453,7 +453,7 @@ fn follower(
     let lags = channels.iter().filter(|channel| named.is_none_or(|name| *name == channel.name.0));
     let lags = lags.filter_map(|channel| {
         let lag = records.get(&channel.name)?.lag(channel.image.as_deref()?, image);
-        (named.is_some() || lag != Lag::Foreign).then_some((lag, &channel.name))
+        (named.is_some() || lag != Lag::Unrelated).then_some((lag, &channel.name))
     });
     let (lag, channel) = lags.min()?;
     Some(Follower {
@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_aliases_and_settings() {
+    fn channel_names_are_validated() {
         for good in ["alpine/stable", "a", "debian-12.7_x"] {
             assert_eq!(good.parse::<ChannelName>().unwrap().to_string(), good);
         }
@@ -487,7 +487,7 @@ mod tests {
     /// After a promotion from testing to stable, an instance launched from stable must not fall behind when testing
     /// advances.
     #[test]
-    fn an_instance_follows_the_channel_that_it_is_least_behind() {
+    fn instance_follows_the_channel_where_its_image_is_newest() {
         let name = |name: &str| name.parse::<ChannelName>().unwrap();
         let record = |images: &[&str]| {
             images.windows(2).fold(Record::default(), |r, w| r.set(Some(w[0]), w[1], Timestamp::UNIX_EPOCH))
@@ -500,7 +500,7 @@ mod tests {
             name: name(of),
             image: Some(image.into()),
             since: None,
-            former: None,
+            previous: None,
         };
         let channels = [channel("stable", "2"), channel("testing", "4")];
         let of = |image: &str, named: &str| {
@@ -513,6 +513,6 @@ mod tests {
         assert_eq!(of("1", ""), Some(("stable".into(), Lag::Behind(1))));
         assert_eq!(of("3", ""), Some(("testing".into(), Lag::Behind(1))));
         assert_eq!(of("2", "testing"), Some(("testing".into(), Lag::Behind(2))));
-        assert_eq!((of("9", ""), of("9", "stable")), (None, Some(("stable".into(), Lag::Foreign))));
+        assert_eq!((of("9", ""), of("9", "stable")), (None, Some(("stable".into(), Lag::Unrelated))));
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use stead_model::format::{Format, Stored};
 
 /// Number of versions to keep. Each adds 100 bytes to the server configuration, which every client reads.
-const MOST: usize = 30;
+const MAX_VERSIONS: usize = 30;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -44,37 +44,37 @@ pub enum Lag {
     /// The image was rolled back.
     Withdrawn,
     /// The image is not in the channel's history.
-    Foreign,
+    #[serde(rename = "foreign")] Unrelated,
 }
 
 impl Record {
     /// Returns the record with `image` appended after `current`, the image that the alias points to.
     #[must_use]
-    pub fn set(&self, now: Option<&str>, image: &str, at: Timestamp) -> Self {
+    pub fn set(&self, current: Option<&str>, image: &str, at: Timestamp) -> Self {
         let mut next = self.clone();
         let version = |image: &str| Version { image: image.to_owned(), since: at };
-        if let Some(now) = now {
-            match next.position(now) {
+        if let Some(current) = current {
+            match next.position(current) {
                 // A later rollback must not return to versions that were already rolled back.
                 Some(n) => next.withdrawn.extend(next.versions.drain(n + 1..).map(|v| v.image)),
                 // The alias was moved outside Stead.
-                None => next.versions.push(version(now)),
+                None => next.versions.push(version(current)),
             }
         }
-        if now != Some(image) {
+        if current != Some(image) {
             next.versions.retain(|v| v.image != image);
             next.versions.push(version(image));
         }
         let Self { versions, withdrawn } = &mut next;
         withdrawn.retain(|old| versions.iter().all(|v| v.image != *old));
-        versions.drain(..versions.len().saturating_sub(MOST));
-        withdrawn.drain(..withdrawn.len().saturating_sub(MOST));
+        versions.drain(..versions.len().saturating_sub(MAX_VERSIONS));
+        withdrawn.drain(..withdrawn.len().saturating_sub(MAX_VERSIONS));
         next
     }
 
     /// Returns the version that precedes `current`.
-    pub fn former(&self, now: &str) -> Option<&Version> {
-        self.versions.get(self.position(now)?.checked_sub(1)?)
+    pub fn previous(&self, current: &str) -> Option<&Version> {
+        self.versions.get(self.position(current)?.checked_sub(1)?)
     }
 
     pub fn version(&self, image: &str) -> Option<&Version> {
@@ -82,13 +82,13 @@ impl Record {
     }
 
     /// Compares `image` with the channel's current image.
-    pub fn lag(&self, now: &str, image: &str) -> Lag {
-        match (self.position(now), self.position(image)) {
-            _ if now == image => Lag::None,
-            (Some(now), Some(image)) if image < now => Lag::Behind(now - image),
+    pub fn lag(&self, current: &str, image: &str) -> Lag {
+        match (self.position(current), self.position(image)) {
+            _ if current == image => Lag::None,
+            (Some(current), Some(image)) if image < current => Lag::Behind(current - image),
             (_, Some(_)) => Lag::Withdrawn,
             (_, None) if self.withdrawn.iter().any(|old| old == image) => Lag::Withdrawn,
-            (_, None) => Lag::Foreign,
+            (_, None) => Lag::Unrelated,
         }
     }
 
@@ -105,9 +105,9 @@ mod tests {
     const AT: Timestamp = Timestamp::UNIX_EPOCH;
 
     #[test]
-    fn a_channel_goes_forward_and_back() {
+    fn history_supports_set_and_rollback() {
         let r = Record::default().set(Some("a"), "b", AT).set(Some("b"), "c", AT);
-        let former = |r: &Record, now: &str| r.former(now).map(|v| v.image.clone());
+        let former = |r: &Record, current: &str| r.previous(current).map(|v| v.image.clone());
         assert_eq!(
             (former(&r, "c"), former(&r, "b"), former(&r, "a")),
             (Some("b".into()), Some("a".into()), None)
@@ -119,43 +119,43 @@ mod tests {
         // Set a new image after rolling back to b. Rollbacks skip c, but instances on c are still recognized.
         let r = r.set(Some("b"), "d", AT);
         assert_eq!((former(&r, "d"), r.lag("d", "c")), (Some("b".into()), Lag::Withdrawn));
-        assert_eq!(r.lag("d", "x"), Lag::Foreign);
+        assert_eq!(r.lag("d", "x"), Lag::Unrelated);
         // Set an old version again.
         let r = r.set(Some("d"), "a", AT);
         assert_eq!((former(&r, "a"), former(&r, "b")), (Some("d".into()), None));
     }
 
     #[derive(Debug, Clone)]
-    enum Act {
+    enum Action {
         Set(u8),
         /// A `set` that was interrupted before the alias moved.
-        HalfSet(u8),
-        Back,
+        InterruptedSet(u8),
+        Rollback,
     }
 
     proptest! {
         /// `rollback` undoes `set` after any sequence of commands, including interrupted ones.
         #[test]
-        fn going_back_undoes(acts in prop::collection::vec(
-            prop_oneof![(0u8..6).prop_map(Act::Set), (0u8..6).prop_map(Act::HalfSet), Just(Act::Back)], 0..40)) {
+        fn rollback_undoes_set(acts in prop::collection::vec(
+            prop_oneof![(0u8..6).prop_map(Action::Set), (0u8..6).prop_map(Action::InterruptedSet), Just(Action::Rollback)], 0..40)) {
             let (mut record, mut alias) = (Record::default(), None::<String>);
             for act in acts {
                 match act {
-                    Act::Set(n) => {
+                    Action::Set(n) => {
                         let image = n.to_string();
                         record = record.set(alias.as_deref(), &image, AT);
                         if let Some(before) = alias.filter(|before| *before != image) {
-                            prop_assert_eq!(&record.former(&image).unwrap().image, &before);
+                            prop_assert_eq!(&record.previous(&image).unwrap().image, &before);
                         }
                         alias = Some(image);
                     }
-                    Act::HalfSet(n) => record = record.set(alias.as_deref(), &n.to_string(), AT),
-                    Act::Back => {
-                        let former = alias.as_deref().and_then(|now| record.former(now));
+                    Action::InterruptedSet(n) => record = record.set(alias.as_deref(), &n.to_string(), AT),
+                    Action::Rollback => {
+                        let former = alias.as_deref().and_then(|current| record.previous(current));
                         alias = former.map(|v| v.image.clone()).or(alias);
                     }
                 }
-                prop_assert!(record.versions.len() <= MOST);
+                prop_assert!(record.versions.len() <= MAX_VERSIONS);
                 let versions = record.versions.iter().map(|v| &v.image);
                 let mut images: Vec<&String> = versions.chain(&record.withdrawn).collect();
                 let count = images.len();

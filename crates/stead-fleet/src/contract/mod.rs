@@ -15,8 +15,8 @@ pub mod plan;
 
 use crate::{ground::project_of, shell::Shell, snapshot::id_of};
 use futures_util::{StreamExt, stream};
-use kernel::{Kernel, NOTE, Question};
-use needs::{Contract, Needs, Refusal};
+use kernel::{Kernel, RECORD_KEY, Query};
+use needs::{ClusterRequirements, Requirements, Refusal};
 use plan::{MemberPlan, Plan, Step};
 use std::collections::BTreeMap;
 use stead_incus::{
@@ -30,49 +30,49 @@ use stead_model::{
 use stead_placement::snapshot::{Bar, MemberName, Workload};
 
 /// Number of members that are queried or changed in parallel.
-const AT_ONCE: usize = 8;
-const GIVE: &str = include_str!("give.sh");
+const CONCURRENCY: usize = 8;
+const APPLY_SCRIPT: &str = include_str!("give.sh");
 
 #[derive(Debug, thiserror::Error)]
-pub enum ContractError {
+pub enum SysctlError {
     #[error("the server at {0} is not clustered")]
     NotClustered(String),
     #[error("no shell access to {}", .0.join(", "))]
     Unreachable(Vec<String>),
     /// A member's kernel record was written by a newer release.
-    #[error("cannot read {NOTE} of member {member}")]
+    #[error("cannot read {RECORD_KEY} of member {member}")]
     Newer {
         member: String,
         #[source]
         source: NewerFormat,
     },
-    #[error("cannot {what}")]
-    Ask {
-        what: &'static str,
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
         #[source]
         source: Box<Error>,
     },
 }
 
-impl Failure for ContractError {
+impl Failure for SysctlError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             Self::NotClustered(_) | Self::Unreachable(_) => FailureKind::BadInput,
             Self::Newer { .. } => FailureKind::Failed,
-            Self::Ask { source, .. } => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
         }
     }
     fn hint(&self) -> Option<String> {
         match self {
             Self::NotClustered(_) | Self::Newer { .. } => None,
             Self::Unreachable(_) => Some("provide shell access, for example with --shell 'ssh root@{member}'".into()),
-            Self::Ask { source, .. } => source.hint(),
+            Self::Request { source, .. } => source.hint(),
         }
     }
 }
 
-fn asking(what: &'static str) -> impl Fn(Error) -> ContractError {
-    move |e| ContractError::Ask { what, source: Box::new(e) }
+fn request_failed(action: &'static str) -> impl Fn(Error) -> SysctlError {
+    move |e| SysctlError::Request { action, source: Box::new(e) }
 }
 
 /// The known state of each member's kernel, by member name.
@@ -82,35 +82,35 @@ pub struct Kernels(BTreeMap<String, Result<Kernel, FormatError>>);
 impl Kernels {
     /// Queries the kernels of all online members. For a member without shell access, falls back to the record that
     /// [`apply`] stored. Does nothing if there are no requirements.
-    pub async fn of(client: &Client, members: &[&Member], shell: &dyn Shell, all: &[Needs]) -> Self {
-        let question = Question::about(all);
-        if question.is_empty() {
+    pub async fn query(client: &Client, members: &[&Member], shell: &dyn Shell, all: &[Requirements]) -> Self {
+        let query = Query::for_requirements(all);
+        if query.is_empty() {
             return Self::default();
         }
         let directory = client.dialect().facts().directory;
         let ask = async |member: &Member| {
             let name = member.server_name.clone();
-            let looked = match shell.reaches(&name) {
-                true => Kernel::look(shell, &name, directory, &question).await.ok(),
+            let result = match shell.reaches(&name) {
+                true => Kernel::query(shell, &name, directory, &query).await.ok(),
                 false => None,
             };
-            Some((name, looked.map(Ok).or_else(|| Kernel::noted(member))?))
+            Some((name, result.map(Ok).or_else(|| Kernel::from_record(member))?))
         };
         let online = members.iter().copied().filter(|m| m.status != "Offline");
-        let kernels: Vec<_> = stream::iter(online).map(ask).buffered(AT_ONCE).collect().await;
+        let kernels: Vec<_> = stream::iter(online).map(ask).buffered(CONCURRENCY).collect().await;
         Self(kernels.into_iter().flatten().collect())
     }
 
     /// Returns the members that cannot meet these requirements, each with its constraint.
-    pub fn bars(&self, needs: &Needs) -> BTreeMap<MemberName, Bar> {
+    pub fn constraints(&self, needs: &Requirements) -> BTreeMap<MemberName, Bar> {
         if needs.is_empty() {
             return BTreeMap::new();
         }
         let bar = |kernel: &Result<Kernel, FormatError>| match kernel {
-            Ok(kernel) => kernel.bar(needs),
+            Ok(kernel) => kernel.constraint(needs),
             // Only members with limits have a record, so an unreadable record excludes the member.
             Err(error) => Some(Bar::Parameter {
-                key: NOTE.to_owned(),
+                key: RECORD_KEY.to_owned(),
                 needs: "a readable record".to_owned(),
                 why: error.to_string(),
             }),
@@ -121,23 +121,23 @@ impl Kernels {
 
 /// Excludes members that cannot meet a new instance's requirements. Excludes all members if the requirements conflict
 /// with those of an existing instance.
-pub async fn admit(
+pub async fn add_constraints(
     client: &Client,
     members: &[&Member],
     instances: &[Instance],
     shell: &dyn Shell,
     batch: &mut [Workload],
 ) {
-    let needs: Vec<Needs> = batch.iter().map(|w| Needs::of(&w.settings)).collect();
-    let kernels = Kernels::of(client, members, shell, &needs).await;
+    let needs: Vec<Requirements> = batch.iter().map(|w| Requirements::parse(&w.settings)).collect();
+    let kernels = Kernels::query(client, members, shell, &needs).await;
     let others =
-        Contract::of(instances.iter().map(|i| (id_of(i).to_string(), Needs::of(&i.expanded_config))));
+        ClusterRequirements::merge(instances.iter().map(|i| (id_of(i).to_string(), Requirements::parse(&i.expanded_config))));
     for (workload, needs) in batch.iter_mut().zip(needs) {
-        workload.barred.extend(kernels.bars(&needs));
+        workload.barred.extend(kernels.constraints(&needs));
         let conflict = needs.parameters.iter().find_map(|(key, want)| {
             let term = others.parameters.get(key).filter(|term| term.want.and(want).is_none())?;
-            let why = format!("{} needs {}", term.by.join(", "), term.want);
-            Some(Bar::Parameter { key: key.to_string(), needs: want.to_string(), why })
+            let reason = format!("{} needs {}", term.by.join(", "), term.want);
+            Some(Bar::Parameter { key: key.to_string(), needs: want.to_string(), why: reason })
         });
         let everywhere = members.iter().map(|m| MemberName(m.server_name.clone()));
         workload.barred.extend(everywhere.filter_map(|member| Some((member, conflict.clone()?))));
@@ -146,59 +146,59 @@ pub async fn admit(
 
 /// Compares every member's kernel with the cluster's requirements. A member that cannot be queried appears in the plan
 /// with the reason.
-pub async fn plan(client: &Client, shell: &dyn Shell) -> Result<Plan, ContractError> {
+pub async fn plan(client: &Client, shell: &dyn Shell) -> Result<Plan, SysctlError> {
     Ok(observe(client, shell).await?.0)
 }
 
 async fn observe(
     client: &Client,
     shell: &dyn Shell,
-) -> Result<(Plan, BTreeMap<String, Kernel>), ContractError> {
-    let server = client.server_info().await.map_err(asking("get the server's information"))?;
+) -> Result<(Plan, BTreeMap<String, Kernel>), SysctlError> {
+    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
     if !server.environment.server_clustered {
-        return Err(ContractError::NotClustered(client.endpoint().to_string()));
+        return Err(SysctlError::NotClustered(client.endpoint().to_string()));
     }
-    let members = client.members().await.map_err(asking("list the cluster's members"))?;
+    let members = client.members().await.map_err(request_failed("list the cluster's members"))?;
     for member in &members {
-        if let Some(Err(FormatError::Newer(source))) = Kernel::noted(member) {
-            return Err(ContractError::Newer { member: member.server_name.clone(), source });
+        if let Some(Err(FormatError::Newer(source))) = Kernel::from_record(member) {
+            return Err(SysctlError::Newer { member: member.server_name.clone(), source });
         }
     }
     let names = || members.iter().map(|m| &m.server_name);
     if !names().any(|name| shell.reaches(name)) {
-        return Err(ContractError::Unreachable(names().cloned().collect()));
+        return Err(SysctlError::Unreachable(names().cloned().collect()));
     }
     let instances = client
         .list_instances(Scope::AllProjects, requests::instances::Detail::Settings, None)
         .await
-        .map_err(asking("list the cluster's instances"))?;
-    let projects = client.projects().await.map_err(asking("list the cluster's projects"))?;
-    let profiles = profiles(client, &projects).await.map_err(asking("list the cluster's profiles"))?;
-    let contract = contract(&projects, &profiles, &instances);
-    let mut here: BTreeMap<&str, Vec<(String, Needs)>> = BTreeMap::new();
+        .map_err(request_failed("list the cluster's instances"))?;
+    let projects = client.projects().await.map_err(request_failed("list the cluster's projects"))?;
+    let profiles = profiles(client, &projects).await.map_err(request_failed("list the cluster's profiles"))?;
+    let contract = collect_requirements(&projects, &profiles, &instances);
+    let mut by_member: BTreeMap<&str, Vec<(String, Requirements)>> = BTreeMap::new();
     for i in &instances {
-        here.entry(&i.location).or_default().push((id_of(i).to_string(), Needs::of(&i.expanded_config)));
+        by_member.entry(&i.location).or_default().push((id_of(i).to_string(), Requirements::parse(&i.expanded_config)));
     }
-    let question = Question::about(here.values().flatten().map(|(_, needs)| needs)).and(&contract);
+    let query = Query::for_requirements(by_member.values().flatten().map(|(_, needs)| needs)).and(&contract);
     let directory = client.dialect().facts().directory;
-    let look = async |member: &Member| {
+    let query_member = async |member: &Member| {
         let name = &member.server_name;
-        let looked = match (member.status.as_str(), shell.reaches(name)) {
+        let result = match (member.status.as_str(), shell.reaches(name)) {
             ("Offline", _) => Err("the member is offline".to_owned()),
             (_, false) => Err("no shell access to the member".to_owned()),
-            _ => Kernel::look(shell, name, directory, &question).await,
+            _ => Kernel::query(shell, name, directory, &query).await,
         };
-        (name.clone(), looked)
+        (name.clone(), result)
     };
-    let looked: Vec<_> = stream::iter(&members).map(look).buffered(AT_ONCE).collect().await;
+    let result: Vec<_> = stream::iter(&members).map(query_member).buffered(CONCURRENCY).collect().await;
     let mut kernels = BTreeMap::new();
     let mut plans = Vec::new();
-    for (name, looked) in looked {
-        plans.push(match looked {
-            Err(why) => MemberPlan::unknown(&name, why),
+    for (name, result) in result {
+        plans.push(match result {
+            Err(reason) => MemberPlan::unknown(&name, reason),
             Ok(kernel) => {
-                let here = here.get(name.as_str()).map_or(&[][..], Vec::as_slice);
-                let plan = MemberPlan::make(&name, &kernel, &contract, here);
+                let by_member = by_member.get(name.as_str()).map_or(&[][..], Vec::as_slice);
+                let plan = MemberPlan::new(&name, &kernel, &contract, by_member);
                 kernels.insert(name, kernel);
                 plan
             }
@@ -222,7 +222,7 @@ async fn profiles(client: &Client, projects: &[Project]) -> Result<Vec<(String, 
 
 /// Merges the requirements of instances and profiles. Restricted projects are refused, because their users do not
 /// administer the hosts.
-fn contract(projects: &[Project], profiles: &[(String, Profile)], instances: &[Instance]) -> Contract {
+fn collect_requirements(projects: &[Project], profiles: &[(String, Profile)], instances: &[Instance]) -> ClusterRequirements {
     let of_profiles = profiles.iter().map(|(project, profile)| {
         let name = match project.as_str() {
             "default" => format!("profile {}", profile.name),
@@ -231,25 +231,25 @@ fn contract(projects: &[Project], profiles: &[(String, Profile)], instances: &[I
         (project.as_str(), name, &profile.config)
     });
     let of_instances = instances.iter().map(|i| (project_of(i), id_of(i).to_string(), &i.config));
-    let all = of_profiles.chain(of_instances).map(|(project, who, config)| {
-        let mut needs = Needs::of(config);
+    let all = of_profiles.chain(of_instances).map(|(project, owner, config)| {
+        let mut needs = Requirements::parse(config);
         if projects.iter().any(|p| p.name == project && p.is("restricted")) && !needs.is_empty() {
             let parameters = needs.parameters.keys().map(ToString::to_string);
             let what: Vec<String> =
                 parameters.chain(needs.modules.iter().map(|name| format!("module {name}"))).collect();
-            let why = format!(
+            let reason = format!(
                 "project {project} is restricted and may not change host kernels; move the setting to a \
                  profile in an unrestricted project"
             );
-            needs = Needs { bad: vec![Refusal { what: what.join(", "), why }], ..Needs::default() };
+            needs = Requirements { invalid: vec![Refusal { what: what.join(", "), reason }], ..Requirements::default() };
         }
-        (who, needs)
+        (owner, needs)
     });
-    Contract::of(all)
+    ClusterRequirements::merge(all)
 }
 
 /// A member's name, and the steps applied there or the reason for the failure.
-pub type Told = (String, Result<Vec<Step>, String>);
+pub type MemberResult = (String, Result<Vec<Step>, String>);
 
 /// Applies a plan and returns a new plan that reflects the result. A failure on one member does not stop the others.
 ///
@@ -258,27 +258,27 @@ pub async fn apply(
     client: &Client,
     shell: &dyn Shell,
     plan: &Plan,
-    tell: &dyn Fn(Told),
-) -> Result<Plan, ContractError> {
+    emit: &dyn Fn(MemberResult),
+) -> Result<Plan, SysctlError> {
     let changed = plan.members.iter().filter(|m| !m.steps.is_empty());
     let mut work = stream::iter(changed)
         .map(|m| async move {
-            let given = give(shell, &m.member, &m.steps).await;
+            let given = apply_steps(shell, &m.member, &m.steps).await;
             (m.member.clone(), given.map(|()| m.steps.clone()))
         })
-        .buffered(AT_ONCE);
-    while let Some(told) = work.next().await {
-        tell(told);
+        .buffered(CONCURRENCY);
+    while let Some(result) = work.next().await {
+        emit(result);
     }
     let (after, kernels) = observe(client, shell).await?;
     for (member, kernel) in kernels {
-        note(client, &member, kernel.for_good().note()).await.map_err(asking("save the member's kernel record"))?;
+        save_record(client, &member, kernel.fixed_limits().to_record()).await.map_err(request_failed("save the member's kernel record"))?;
     }
     Ok(after)
 }
 
-async fn give(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), String> {
-    let mut argv = ["sh", "-c", GIVE, "sh"].map(str::to_owned).to_vec();
+async fn apply_steps(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), String> {
+    let mut argv = ["sh", "-c", APPLY_SCRIPT, "sh"].map(str::to_owned).to_vec();
     for step in steps {
         argv.extend(match step {
             Step::Set(key, value) => vec!["set".to_owned(), key.path().to_owned(), value.clone()],
@@ -286,25 +286,25 @@ async fn give(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), Str
             Step::Write(path, text) => vec!["write".to_owned(), path.clone(), text.clone()],
         });
     }
-    let ran = shell.run(member, &argv).await?;
-    match ran.code {
+    let output = shell.run(member, &argv).await?;
+    match output.code {
         0 => Ok(()),
-        code if ran.stderr.trim().is_empty() => Err(format!("the script exited with status {code}")),
-        _ => Err(ran.stderr.trim().replace('\n', "; ")),
+        code if output.stderr.trim().is_empty() => Err(format!("the script exited with status {code}")),
+        _ => Err(output.stderr.trim().replace('\n', "; ")),
     }
 }
 
 /// Writes or removes a member's kernel record if it has changed.
-async fn note(client: &Client, member: &str, text: Option<String>) -> Result<(), Error> {
-    let noted = |now: &Member| {
+async fn save_record(client: &Client, member: &str, text: Option<String>) -> Result<(), Error> {
+    let update = |now: &Member| {
         let mut new = now.writable();
         match &text {
-            Some(text) => drop(new.config.insert(NOTE.to_owned(), text.clone())),
-            None => drop(new.config.remove(NOTE)),
+            Some(text) => drop(new.config.insert(RECORD_KEY.to_owned(), text.clone())),
+            None => drop(new.config.remove(RECORD_KEY)),
         }
         new
     };
-    client.change_member(member, noted).await
+    client.change_member(member, update).await
 }
 
 #[cfg(test)]
@@ -314,7 +314,7 @@ mod tests {
 
     /// A user who can set `user.*` keys in a restricted project must not gain control of the hosts.
     #[test]
-    fn a_restricted_project_rules_no_host() {
+    fn restricted_project_cannot_change_hosts() {
         let config = |pairs: &[(&str, &str)]| -> Config {
             pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
         };
@@ -334,13 +334,13 @@ mod tests {
             ..Instance::default()
         };
         let projects = [project("default", &[]), project("dev", &[("restricted", "true")])];
-        let contract = contract(&projects, &[], &[instance("dev")]);
+        let contract = collect_requirements(&projects, &[], &[instance("dev")]);
         assert!(contract.parameters.is_empty() && contract.modules.is_empty());
-        let why = contract.refused[0].to_string();
+        let reason = contract.refused[0].to_string();
         assert!(
-            why.starts_with("dev/c1: kernel.yama.ptrace_scope, module dccp: project dev is restricted"),
-            "{why}"
+            reason.starts_with("dev/c1: kernel.yama.ptrace_scope, module dccp: project dev is restricted"),
+            "{reason}"
         );
-        assert_eq!(super::contract(&projects, &[], &[instance("default")]).parameters.len(), 1);
+        assert_eq!(super::collect_requirements(&projects, &[], &[instance("default")]).parameters.len(), 1);
     }
 }

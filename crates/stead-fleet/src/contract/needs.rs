@@ -14,9 +14,9 @@ use stead_model::{
 };
 
 /// Limit on the numbers in one value. Real sysctls have at most four.
-const MOST_NUMBERS: usize = 16;
+const MAX_NUMBERS: usize = 16;
 /// The kernel's limit on module names: 64 bytes minus the size of a pointer.
-const LONGEST_MODULE: usize = 55;
+const MAX_MODULE_NAME_BYTES: usize = 55;
 
 /// A sysctl name, stored as its path below /proc/sys. It is displayed with dots, as in sysctl(8), unless a path
 /// component contains a dot.
@@ -56,7 +56,7 @@ impl TryFrom<String> for Key {
 /// Parses a sysctl value as a list of integers.
 pub fn numbers(text: &str) -> Option<Vec<i128>> {
     let all: Result<Vec<i128>, _> = text.split_whitespace().map(str::parse).collect();
-    all.ok().filter(|all| (1..=MOST_NUMBERS).contains(&all.len()))
+    all.ok().filter(|all| (1..=MAX_NUMBERS).contains(&all.len()))
 }
 
 /// Formats integers as a sysctl value.
@@ -67,12 +67,12 @@ pub fn text(numbers: &[i128]) -> String {
 /// The required value of a sysctl. A value with several numbers, such as `net.ipv4.tcp_rmem`, is compared element by
 /// element.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Want {
+pub enum Bound {
     AtLeast(Vec<i128>),
     Exactly(Vec<i128>),
 }
 
-impl Want {
+impl Bound {
     /// Returns the bound that satisfies both, or `None` if they conflict.
     pub fn and(&self, other: &Self) -> Option<Self> {
         let (Self::AtLeast(a) | Self::Exactly(a), Self::AtLeast(b) | Self::Exactly(b)) = (self, other);
@@ -91,7 +91,7 @@ impl Want {
     pub fn is_met_by(&self, value: &[i128]) -> bool {
         match self {
             Self::AtLeast(least) => {
-                least.len() == value.len() && least.iter().zip(value).all(|(least, now)| now >= least)
+                least.len() == value.len() && least.iter().zip(value).all(|(least, current)| current >= least)
             }
             Self::Exactly(exact) => exact == value,
         }
@@ -99,16 +99,16 @@ impl Want {
 
     /// Returns the value to set, given the current one. A minimum never lowers a number. Returns `None` if the two
     /// values differ in length.
-    pub fn new_value(&self, now: &[i128]) -> Option<Vec<i128>> {
+    pub fn new_value(&self, current: &[i128]) -> Option<Vec<i128>> {
         match self {
-            Self::AtLeast(v) | Self::Exactly(v) if v.len() != now.len() => None,
-            Self::AtLeast(least) => Some(least.iter().zip(now).map(|(least, now)| *least.max(now)).collect()),
+            Self::AtLeast(v) | Self::Exactly(v) if v.len() != current.len() => None,
+            Self::AtLeast(least) => Some(least.iter().zip(current).map(|(least, current)| *least.max(current)).collect()),
             Self::Exactly(exact) => Some(exact.clone()),
         }
     }
 }
 
-impl FromStr for Want {
+impl FromStr for Bound {
     type Err = ();
     fn from_str(value: &str) -> Result<Self, ()> {
         match value.trim().strip_prefix('=') {
@@ -119,7 +119,7 @@ impl FromStr for Want {
     }
 }
 
-impl fmt::Display for Want {
+impl fmt::Display for Bound {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AtLeast(least) => f.pad(&format!("{} or more", text(least))),
@@ -130,22 +130,22 @@ impl fmt::Display for Want {
 
 /// The kernel requirements of one instance or profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Needs {
-    pub parameters: BTreeMap<Key, Want>,
+pub struct Requirements {
+    pub parameters: BTreeMap<Key, Bound>,
     /// Module names as `modprobe` normalizes them, with `_` in place of `-`.
     pub modules: BTreeSet<String>,
     /// Invalid settings, each with the reason.
-    pub bad: Vec<Refusal>,
+    pub invalid: Vec<Refusal>,
 }
 
-impl Needs {
+impl Requirements {
     /// Parses an instance's or profile's configuration. The engines accept any `user.*` value, so this is the only
     /// validation.
-    pub fn of(config: &Config) -> Self {
+    pub fn parse(config: &Config) -> Self {
         let mut needs = Self::default();
-        let mut bad = |key: &str, value: &str, why: &str| {
+        let mut bad = |key: &str, value: &str, reason: &str| {
             let setting = format!("{key}={}", value.chars().take(80).collect::<String>());
-            needs.bad.push(Refusal { what: setting, why: why.to_owned() });
+            needs.invalid.push(Refusal { what: setting, reason: reason.to_owned() });
         };
         for (setting, value) in config.iter().filter(|(_, value)| !value.trim().is_empty()) {
             if let Some(name) = setting.strip_prefix(SYSCTL) {
@@ -153,7 +153,7 @@ impl Needs {
                     bad(setting, value, "invalid kernel parameter name; expected a name such as vm.max_map_count");
                     continue;
                 };
-                let Ok(want) = value.parse::<Want>() else {
+                let Ok(want) = value.parse::<Bound>() else {
                     bad(setting, value, "invalid value; use 262144 for a minimum or =10 for an exact value");
                     continue;
                 };
@@ -181,7 +181,7 @@ impl Needs {
 }
 
 fn is_module(name: &str) -> bool {
-    (1..=LONGEST_MODULE).contains(&name.len())
+    (1..=MAX_MODULE_NAME_BYTES).contains(&name.len())
         && !name.starts_with('-')
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
 }
@@ -192,18 +192,18 @@ pub struct Refusal {
     /// The setting or parameter.
     pub what: String,
     /// The reason, including the instances and profiles involved.
-    pub why: String,
+    #[serde(rename = "why")] pub reason: String,
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.what, self.why)
+        write!(f, "{}: {}", self.what, self.reason)
     }
 }
 
 /// A merged requirement and its sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Term<T> {
+pub struct Merged<T> {
     pub want: T,
     /// The instances and profiles that require it.
     pub by: Vec<String>,
@@ -211,40 +211,40 @@ pub struct Term<T> {
 
 /// The requirements that every member must meet so that any instance can run on any member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Contract {
+pub struct ClusterRequirements {
     /// Sysctls without conflicts.
-    pub parameters: BTreeMap<Key, Term<Want>>,
+    pub parameters: BTreeMap<Key, Merged<Bound>>,
     /// Module names, each with the instances and profiles that require it.
     pub modules: BTreeMap<String, Vec<String>>,
     /// Sysctls with conflicting requirements. These are left unchanged.
-    pub disputed: BTreeSet<Key>,
+    pub conflicting: BTreeSet<Key>,
     pub refused: Vec<Refusal>,
 }
 
-impl Contract {
+impl ClusterRequirements {
     /// Merges (owner, requirements) pairs. Their order affects only which names appear in refusals.
-    pub fn of(all: impl IntoIterator<Item = (String, Needs)>) -> Self {
+    pub fn merge(all: impl IntoIterator<Item = (String, Requirements)>) -> Self {
         let mut contract = Self::default();
-        let mut wants: BTreeMap<Key, Vec<(String, Want)>> = BTreeMap::new();
-        for (who, needs) in all {
-            let bad = needs.bad.into_iter().map(|r| Refusal { what: format!("{who}: {}", r.what), ..r });
+        let mut wants: BTreeMap<Key, Vec<(String, Bound)>> = BTreeMap::new();
+        for (owner, needs) in all {
+            let bad = needs.invalid.into_iter().map(|r| Refusal { what: format!("{owner}: {}", r.what), ..r });
             contract.refused.extend(bad);
             for (key, want) in needs.parameters {
-                wants.entry(key).or_default().push((who.clone(), want));
+                wants.entry(key).or_default().push((owner.clone(), want));
             }
             for name in needs.modules {
-                contract.modules.entry(name).or_default().push(who.clone());
+                contract.modules.entry(name).or_default().push(owner.clone());
             }
         }
         for (key, wants) in wants {
-            match agreed(&wants) {
+            match intersect(&wants) {
                 Ok(want) => {
-                    let by = wants.into_iter().map(|(who, _)| who).collect();
-                    contract.parameters.insert(key, Term { want, by });
+                    let by = wants.into_iter().map(|(owner, _)| owner).collect();
+                    contract.parameters.insert(key, Merged { want, by });
                 }
-                Err(why) => {
-                    contract.refused.push(Refusal { what: key.to_string(), why });
-                    contract.disputed.insert(key);
+                Err(reason) => {
+                    contract.refused.push(Refusal { what: key.to_string(), reason });
+                    contract.conflicting.insert(key);
                 }
             }
         }
@@ -253,13 +253,13 @@ impl Contract {
 }
 
 /// Returns the bound that satisfies all of `wants`, or describes two that conflict.
-fn agreed(wants: &[(String, Want)]) -> Result<Want, String> {
+fn intersect(wants: &[(String, Bound)]) -> Result<Bound, String> {
     // If any bound is exact, every conflict involves it, so report conflicts against that one.
-    let strictest = wants.iter().find(|(_, want)| matches!(want, Want::Exactly(_))).unwrap_or(&wants[0]);
+    let strictest = wants.iter().find(|(_, want)| matches!(want, Bound::Exactly(_))).unwrap_or(&wants[0]);
     let mut both = strictest.1.clone();
-    for (who, want) in wants {
+    for (owner, want) in wants {
         both = both.and(want).ok_or_else(|| {
-            format!("{} needs {}, but {who} needs {want}; change one of them", strictest.0, strictest.1)
+            format!("{} needs {}, but {owner} needs {want}; change one of them", strictest.0, strictest.1)
         })?;
     }
     Ok(both)
@@ -275,8 +275,8 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_read() {
-        let needs = Needs::of(&config(&[
+    fn parses_settings() {
+        let needs = Requirements::parse(&config(&[
             ("limits.memory", "1GiB"),
             ("user.stead.sysctl.vm.max_map_count", "262144"),
             ("user.stead.sysctl.vm/max_map_count", "524288"),
@@ -295,12 +295,12 @@ mod tests {
                 "vm.max_map_count: 524288 or more",
             ]
         );
-        assert_eq!((needs.modules, needs.bad), (BTreeSet::from(["br_netfilter".to_owned()]), Vec::new()));
+        assert_eq!((needs.modules, needs.invalid), (BTreeSet::from(["br_netfilter".to_owned()]), Vec::new()));
     }
 
     /// The engines accept these settings, but they must never reach a kernel.
     #[test]
-    fn names_and_values_that_are_none_are_refused() {
+    fn invalid_names_and_values_are_refused() {
         for (setting, value) in [
             ("user.stead.sysctl.vm/../kernel/core_pattern", "1"),
             ("user.stead.sysctl.vm/./x", "1"),
@@ -314,58 +314,58 @@ mod tests {
             ("user.stead.module.-r", "true"),
             ("user.stead.module.zfs", "perhaps"),
         ] {
-            let needs = Needs::of(&config(&[(setting, value)]));
-            assert!(needs.is_empty() && needs.bad.len() == 1, "{setting}={value}: {needs:?}");
+            let needs = Requirements::parse(&config(&[(setting, value)]));
+            assert!(needs.is_empty() && needs.invalid.len() == 1, "{setting}={value}: {needs:?}");
         }
     }
 
     #[test]
     fn a_conflict_names_both_sides() {
-        let of = |who: &str, value: &str| {
-            (who.to_owned(), Needs::of(&config(&[("user.stead.sysctl.vm.max_map_count", value)])))
+        let of = |owner: &str, value: &str| {
+            (owner.to_owned(), Requirements::parse(&config(&[("user.stead.sysctl.vm.max_map_count", value)])))
         };
-        let contract = Contract::of([of("a", "100"), of("b", "300"), of("c", "=300")]);
-        assert_eq!(contract.parameters.values().next().unwrap().want, Want::Exactly(vec![300]));
-        let contract = Contract::of([of("a", "100"), of("b", "=200"), of("c", "300")]);
+        let contract = ClusterRequirements::merge([of("a", "100"), of("b", "300"), of("c", "=300")]);
+        assert_eq!(contract.parameters.values().next().unwrap().want, Bound::Exactly(vec![300]));
+        let contract = ClusterRequirements::merge([of("a", "100"), of("b", "=200"), of("c", "300")]);
         assert_eq!(
             contract.refused[0].to_string(),
             "vm.max_map_count: b needs exactly 200, but c needs 300 or more; change one of them"
         );
-        assert!(contract.parameters.is_empty() && contract.disputed.len() == 1);
-        let contract = Contract::of([of("a", "100"), of("b", "1 2 3")]);
-        assert!(contract.refused[0].why.starts_with("a needs 100 or more, but b needs 1 2 3 or more"));
+        assert!(contract.parameters.is_empty() && contract.conflicting.len() == 1);
+        let contract = ClusterRequirements::merge([of("a", "100"), of("b", "1 2 3")]);
+        assert!(contract.refused[0].reason.starts_with("a needs 100 or more, but b needs 1 2 3 or more"));
     }
 
     fn value() -> impl Strategy<Value = Vec<i128>> {
         prop::collection::vec(-2i128..4, 1..3)
     }
-    fn want() -> impl Strategy<Value = Want> {
+    fn want() -> impl Strategy<Value = Bound> {
         (value(), any::<bool>())
-            .prop_map(|(v, exact)| if exact { Want::Exactly(v) } else { Want::AtLeast(v) })
+            .prop_map(|(v, exact)| if exact { Bound::Exactly(v) } else { Bound::AtLeast(v) })
     }
 
     proptest! {
         /// In any order, the merged bound accepts exactly the values that all bounds accept.
         #[test]
-        fn merging_is_and(all in prop::collection::vec(want(), 1..5), now in value(), turn in 0usize..5) {
-            let mut named: Vec<(String, Want)> =
+        fn merging_intersects_bounds(all in prop::collection::vec(want(), 1..5), current in value(), turn in 0usize..5) {
+            let mut named: Vec<(String, Bound)> =
                 all.iter().enumerate().map(|(n, want)| (format!("i{n}"), want.clone())).collect();
-            let merged = agreed(&named).ok();
+            let merged = intersect(&named).ok();
             named.rotate_left(turn % all.len());
-            prop_assert_eq!(&agreed(&named).ok(), &merged);
+            prop_assert_eq!(&intersect(&named).ok(), &merged);
             let meets_all = |value: &[i128]| all.iter().all(|want| want.is_met_by(value));
-            prop_assert_eq!(merged.as_ref().is_some_and(|want| want.is_met_by(&now)), meets_all(&now));
-            if let Some(new) = merged.as_ref().and_then(|want| want.new_value(&now)) {
-                prop_assert!(meets_all(&new), "{:?} -> {:?}", now, new);
+            prop_assert_eq!(merged.as_ref().is_some_and(|want| want.is_met_by(&current)), meets_all(&current));
+            if let Some(new) = merged.as_ref().and_then(|want| want.new_value(&current)) {
+                prop_assert!(meets_all(&new), "{:?} -> {:?}", current, new);
                 // Only an exact bound lowers a value, and a sufficient value is never changed.
-                let exact = matches!(merged, Some(Want::Exactly(_)));
-                prop_assert!(exact || new.iter().zip(&now).all(|(new, now)| new >= now));
-                prop_assert!(!meets_all(&now) || new == now);
+                let exact = matches!(merged, Some(Bound::Exactly(_)));
+                prop_assert!(exact || new.iter().zip(&current).all(|(new, current)| new >= current));
+                prop_assert!(!meets_all(&current) || new == current);
             }
         }
 
         #[test]
-        fn no_name_leads_elsewhere(name in "(vm|net|kernel|fs|[a-z./]{0,3})([./]{1,2}[a-z0-9_.-]{0,4}){0,4}") {
+        fn accepted_names_stay_below_proc_sys(name in "(vm|net|kernel|fs|[a-z./]{0,3})([./]{1,2}[a-z0-9_.-]{0,4}){0,4}") {
             if let Some(key) = Key::new(&name) {
                 let leads_away = |part: &str| ["", ".", ".."].contains(&part);
                 prop_assert!(!key.path().split('/').any(leads_away), "{}", key.path());

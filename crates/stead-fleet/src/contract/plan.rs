@@ -2,12 +2,12 @@
 
 use super::{
     kernel::{Files, Kernel, Module},
-    needs::{Contract, Key, Needs, Refusal, numbers, text},
+    needs::{ClusterRequirements, Key, Requirements, Refusal, numbers, text},
 };
-use crate::shell::quoted;
+use crate::shell::quote;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use stead_model::contract::{Given, modules_text, parameters_text};
+use stead_model::contract::{AppliedSysctl, format_modules, format_parameters};
 
 /// How a sysctl or module compares with its requirement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -17,11 +17,11 @@ pub enum State {
     /// The value will be changed to this one.
     Differs(String),
     /// The requirement cannot be met, for this reason.
-    Lacking(String),
+    #[serde(rename = "lacking")] Unsatisfiable(String),
     /// No longer required. The value will be reset to this one.
-    Surplus(String),
+    #[serde(rename = "surplus")] Unused(String),
     /// Met now, but not after the next boot, for this reason.
-    Fleeting(String),
+    #[serde(rename = "fleeting")] NotPersistent(String),
 }
 
 /// The state of one sysctl or module on one member.
@@ -74,34 +74,34 @@ pub struct Plan {
 
 impl Plan {
     /// Returns whether all requirements are known to be met, both now and after a reboot.
-    pub fn is_kept(&self) -> bool {
-        let is_kept = |item: &Item| match item.state {
+    pub fn is_satisfied(&self) -> bool {
+        let is_satisfied = |item: &Item| match item.state {
             State::Met => true,
             // Placement keeps affected instances off this member.
-            State::Lacking(_) => item.missed_by.is_empty(),
-            State::Differs(_) | State::Surplus(_) | State::Fleeting(_) => false,
+            State::Unsatisfiable(_) => item.missed_by.is_empty(),
+            State::Differs(_) | State::Unused(_) | State::NotPersistent(_) => false,
         };
         self.refused.is_empty()
-            && self.members.iter().all(|m| m.unknown.is_none() && m.items.iter().all(is_kept))
+            && self.members.iter().all(|m| m.unknown.is_none() && m.items.iter().all(is_satisfied))
     }
 }
 
 impl MemberPlan {
     /// Compares a kernel with the cluster's requirements. `local` lists the instances on the member with their
     /// requirements.
-    pub fn make(member: &str, kernel: &Kernel, contract: &Contract, here: &[(String, Needs)]) -> Self {
-        if let Some(file) = &kernel.files.foreign {
-            let why = format!("{file} already exists and was not written by Stead");
-            return Self::unknown(member, why);
+    pub fn new(member: &str, kernel: &Kernel, contract: &ClusterRequirements, local: &[(String, Requirements)]) -> Self {
+        if let Some(file) = &kernel.files.unmanaged {
+            let reason = format!("{file} already exists and was not written by Stead");
+            return Self::unknown(member, reason);
         }
         let mut draft =
-            Draft { kernel, contract, here, items: Vec::new(), set: Vec::new(), load: Vec::new() };
+            PlanBuilder { kernel, contract, local, items: Vec::new(), set: Vec::new(), load: Vec::new() };
         let (restored, parameters) = draft.parameters();
         let modules = draft.modules();
         let Files { parameters_path, modules_path, .. } = &kernel.files;
         let files = [
             (parameters_path, file(&kernel.files.parameters), file(&parameters)),
-            (modules_path, modules_text(&kernel.files.modules), modules_text(&modules)),
+            (modules_path, format_modules(&kernel.files.modules), format_modules(&modules)),
         ];
         let write = files.into_iter().filter(|(_, now, new)| now != new);
         // Revert values before removing them from the file, and add values to the file before setting them. The next
@@ -115,27 +115,27 @@ impl MemberPlan {
     }
 
     /// Returns the plan for a member whose kernel could not be inspected.
-    pub fn unknown(member: &str, why: String) -> Self {
-        Self { member: member.to_owned(), unknown: Some(why), items: Vec::new(), steps: Vec::new() }
+    pub fn unknown(member: &str, reason: String) -> Self {
+        Self { member: member.to_owned(), unknown: Some(reason), items: Vec::new(), steps: Vec::new() }
     }
 }
 
-fn file(parameters: &BTreeMap<Key, Given>) -> String {
-    parameters_text(&parameters.iter().map(|(key, given)| (key.to_string(), given.clone())).collect())
+fn file(parameters: &BTreeMap<Key, AppliedSysctl>) -> String {
+    format_parameters(&parameters.iter().map(|(key, given)| (key.to_string(), given.clone())).collect())
 }
 
-struct Draft<'a> {
+struct PlanBuilder<'a> {
     kernel: &'a Kernel,
-    contract: &'a Contract,
-    here: &'a [(String, Needs)],
+    contract: &'a ClusterRequirements,
+    local: &'a [(String, Requirements)],
     items: Vec<Item>,
     set: Vec<(Key, String)>,
     load: Vec<String>,
 }
 
-impl Draft<'_> {
+impl PlanBuilder<'_> {
     /// Returns the steps that revert unused sysctls, and the entries that the file should contain.
-    fn parameters(&mut self) -> (Vec<Step>, BTreeMap<Key, Given>) {
+    fn parameters(&mut self) -> (Vec<Step>, BTreeMap<Key, AppliedSysctl>) {
         let (kernel, contract) = (self.kernel, self.contract);
         let given = &kernel.files.parameters;
         let has = |key: &Key| kernel.parameters.get(key).map(|p| p.value.clone()).unwrap_or_default();
@@ -152,44 +152,44 @@ impl Draft<'_> {
             };
             let value = numbers(&now).and_then(|now| Some((term.want.new_value(&now)?, now)));
             match (kernel.obstacle(key, &term.want), value) {
-                (Some(mut why), value) => {
+                (Some(mut reason), value) => {
                     if let Some((new, _)) = value {
-                        let new = quoted(&text(&new));
-                        why += &format!("; run `sysctl -w {key}={new}` on the host and add the setting to its /etc/sysctl.d");
+                        let new = quote(&text(&new));
+                        reason += &format!("; run `sysctl -w {key}={new}` on the host and add the setting to its /etc/sysctl.d");
                     }
-                    let misses = |(_, needs): &&(String, Needs)| {
+                    let misses = |(_, needs): &&(String, Requirements)| {
                         needs.parameters.get(key).is_some_and(|want| kernel.obstacle(key, want).is_some())
                     };
-                    item.missed_by = self.here.iter().filter(misses).map(|(who, _)| who.clone()).collect();
-                    item.state = State::Lacking(why);
+                    item.missed_by = self.local.iter().filter(misses).map(|(owner, _)| owner.clone()).collect();
+                    item.state = State::Unsatisfiable(reason);
                 }
                 (None, Some((new, old))) if new != old => {
                     let value = text(&new);
                     let before = given.get(key).map_or_else(|| text(&old), |given| given.before.clone());
-                    keep.insert(key.clone(), Given { value: value.clone(), before });
+                    keep.insert(key.clone(), AppliedSysctl { value: value.clone(), before });
                     self.set.push((key.clone(), value.clone()));
                     item.state = State::Differs(value);
                 }
                 (None, value) => {
                     // An administrator may have raised the live value, so check that the persisted value is sufficient
                     // too.
-                    let does = |given: &&Given| {
+                    let suffices = |given: &&AppliedSysctl| {
                         numbers(&given.value).is_some_and(|value| term.want.is_met_by(&value))
                     };
                     if let Some(given) = given.get(key) {
-                        let value = match (Some(given).filter(does), value) {
+                        let value = match (Some(given).filter(suffices), value) {
                             (None, Some((new, _))) => text(&new),
                             _ => given.value.clone(),
                         };
-                        keep.insert(key.clone(), Given { value, before: given.before.clone() });
+                        keep.insert(key.clone(), AppliedSysctl { value, before: given.before.clone() });
                     }
                     let later = kernel
-                        .others
+                        .overrides
                         .get(key)
                         .filter(|(_, value)| numbers(value).is_none_or(|value| !term.want.is_met_by(&value)));
                     if let Some((file, value)) = later.filter(|_| kernel.is_own) {
                         item.state =
-                            State::Fleeting(format!("{file} sets it to {value} at boot; update that file"));
+                            State::NotPersistent(format!("{file} sets it to {value} at boot; update that file"));
                     }
                 }
             }
@@ -197,19 +197,19 @@ impl Draft<'_> {
         }
         let mut restored = Vec::new();
         for (key, given) in given.iter().filter(|(key, _)| !contract.parameters.contains_key(*key)) {
-            if contract.disputed.contains(key) {
+            if contract.conflicting.contains(key) {
                 keep.insert(key.clone(), given.clone());
                 continue;
             }
             // Keep a value that an administrator has changed since.
             let now = has(key);
-            let is_ours = numbers(&now).is_some_and(|now| Some(now) == numbers(&given.value));
-            let takes_back = is_ours && !given.before.is_empty();
-            if takes_back {
+            let set_by_stead = numbers(&now).is_some_and(|now| Some(now) == numbers(&given.value));
+            let reverts = set_by_stead && !given.before.is_empty();
+            if reverts {
                 restored.push(Step::Set(key.clone(), given.before.clone()));
             }
-            let next = if takes_back { given.before.clone() } else { now.clone() };
-            self.items.push(Item::surplus(key.to_string(), now, next));
+            let next = if reverts { given.before.clone() } else { now.clone() };
+            self.items.push(Item::unused(key.to_string(), now, next));
         }
         (restored, keep)
     }
@@ -221,8 +221,8 @@ impl Draft<'_> {
         for (name, by) in &self.contract.modules {
             let state = self.kernel.modules.get(name).copied().unwrap_or(Module::Missing);
             let is_missing = state == Module::Missing;
-            let misses = |(_, needs): &&(String, Needs)| is_missing && needs.modules.contains(name);
-            let missed_by = self.here.iter().filter(misses).map(|(who, _)| who.clone()).collect();
+            let misses = |(_, needs): &&(String, Requirements)| is_missing && needs.modules.contains(name);
+            let missed_by = self.local.iter().filter(misses).map(|(owner, _)| owner.clone()).collect();
             // List modules that are already loaded too, because they may not be after a reboot. A member that shares
             // its host's kernel loads nothing.
             let loads = self.kernel.is_own && matches!(state, Module::Loaded | Module::Available);
@@ -248,9 +248,9 @@ impl Draft<'_> {
                     _ if loads && (state == Module::Available || !listed.contains(name)) => {
                         State::Differs("loaded".to_owned())
                     }
-                    Module::Missing if self.kernel.is_own => State::Lacking("the member's kernel does not have this module".to_owned()),
+                    Module::Missing if self.kernel.is_own => State::Unsatisfiable("the member's kernel does not have this module".to_owned()),
                     Module::Missing => {
-                        State::Lacking("the module is not loaded, and the member shares its host's kernel".to_owned())
+                        State::Unsatisfiable("the module is not loaded, and the member shares its host's kernel".to_owned())
                     }
                     _ => State::Met,
                 },
@@ -260,7 +260,7 @@ impl Draft<'_> {
         // Never unload a module: other software may be using it.
         for name in listed.iter().filter(|name| !self.contract.modules.contains_key(*name)) {
             let item =
-                Item::surplus(format!("module {name}"), "loaded".to_owned(), "not loaded at boot".to_owned());
+                Item::unused(format!("module {name}"), "loaded".to_owned(), "not loaded at boot".to_owned());
             self.items.push(item);
         }
         keep
@@ -268,8 +268,8 @@ impl Draft<'_> {
 }
 
 impl Item {
-    fn surplus(what: String, has: String, next: String) -> Self {
-        let state = State::Surplus(next);
+    fn unused(what: String, has: String, next: String) -> Self {
+        let state = State::Unused(next);
         Self { what, has, needs: String::new(), by: Vec::new(), state, missed_by: Vec::new() }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
     use super::*;
     use crate::contract::kernel::Parameter;
     use proptest::prelude::*;
-    use stead_model::contract::{modules, parameters};
+    use stead_model::contract::{parse_modules, parse_parameters};
 
     /// Simulates the effect of `steps` on a kernel.
     fn after(kernel: &Kernel, steps: &[Step]) -> Kernel {
@@ -287,15 +287,15 @@ mod tests {
         for step in steps {
             match step {
                 Step::Set(key, value) => {
-                    let parameter = Parameter { value: value.clone(), is_free: true };
+                    let parameter = Parameter { value: value.clone(), is_writable: true };
                     next.parameters.insert(key.clone(), parameter);
                 }
                 Step::Load(name) => drop(next.modules.insert(name.clone(), Module::Loaded)),
                 Step::Write(path, text) if *path == next.files.modules_path => {
-                    next.files.modules = modules(text)
+                    next.files.modules = parse_modules(text)
                 }
                 Step::Write(_, text) => {
-                    let given = parameters(text).into_iter();
+                    let given = parse_parameters(text).into_iter();
                     next.files.parameters =
                         given.map(|(name, given)| (Key::new(&name).unwrap(), given)).collect();
                 }
@@ -304,8 +304,8 @@ mod tests {
         next
     }
 
-    fn needs(pairs: &[(&str, &str)]) -> Needs {
-        Needs::of(&pairs.iter().map(|(k, v)| (format!("user.stead.{k}"), (*v).to_owned())).collect())
+    fn needs(pairs: &[(&str, &str)]) -> Requirements {
+        Requirements::parse(&pairs.iter().map(|(k, v)| (format!("user.stead.{k}"), (*v).to_owned())).collect())
     }
     fn key(name: &str) -> Key {
         Key::new(name).unwrap()
@@ -314,7 +314,7 @@ mod tests {
         let files = Files { parameters_path: "/p".into(), modules_path: "/m".into(), ..Files::default() };
         let parameters = parameters
             .iter()
-            .map(|(name, value)| (key(name), Parameter { value: (*value).to_owned(), is_free: true }));
+            .map(|(name, value)| (key(name), Parameter { value: (*value).to_owned(), is_writable: true }));
         Kernel { parameters: parameters.collect(), is_own: true, files, ..Kernel::default() }
     }
     fn shown(plan: &MemberPlan) -> String {
@@ -325,12 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_needed_is_given_and_taken_back() {
+    fn requirements_are_applied_and_reverted() {
         let web = ("web".to_owned(), needs(&[("sysctl.vm.max_map_count", "262144"), ("module.zfs", "true")]));
         let mut kernel = host(&[("vm.max_map_count", "65530")]);
         kernel.modules.insert("zfs".into(), Module::Available);
-        let contract = Contract::of([web.clone()]);
-        let plan = MemberPlan::make("a", &kernel, &contract, &[]);
+        let contract = ClusterRequirements::merge([web.clone()]);
+        let plan = MemberPlan::new("a", &kernel, &contract, &[]);
         insta::assert_snapshot!(shown(&plan), @r##"
         vm.max_map_count 65530 [262144 or more] Differs("262144")
         module zfs not loaded [loaded] Differs("loaded")
@@ -340,8 +340,8 @@ mod tests {
         Set(Key("vm/max_map_count"), "262144")
         "##);
         let given = after(&kernel, &plan.steps);
-        assert_eq!(MemberPlan::make("a", &given, &contract, &[]).steps, []);
-        let plan = MemberPlan::make("a", &given, &Contract::default(), &[]);
+        assert_eq!(MemberPlan::new("a", &given, &contract, &[]).steps, []);
+        let plan = MemberPlan::new("a", &given, &ClusterRequirements::default(), &[]);
         insta::assert_snapshot!(shown(&plan), @r##"
         vm.max_map_count 262144 [] Surplus("65530")
         module zfs loaded [] Surplus("not at a boot")
@@ -353,68 +353,68 @@ mod tests {
         let mut theirs = given.clone();
         theirs
             .parameters
-            .insert(key("vm.max_map_count"), Parameter { value: "1000000".into(), is_free: true });
-        let plan = MemberPlan::make("a", &theirs, &Contract::default(), &[]);
+            .insert(key("vm.max_map_count"), Parameter { value: "1000000".into(), is_writable: true });
+        let plan = MemberPlan::new("a", &theirs, &ClusterRequirements::default(), &[]);
         assert!(!plan.steps.iter().any(|step| matches!(step, Step::Set(..))), "{plan:?}");
     }
 
     #[test]
-    fn a_kernel_of_the_host_is_never_changed() {
+    fn shared_kernel_is_never_changed() {
         let db = ("db".to_owned(), needs(&[("sysctl.vm.max_map_count", "262144"), ("module.zfs", "true")]));
         let mut kernel = host(&[("vm.max_map_count", "65530")]);
         kernel.is_own = false;
-        kernel.parameters.values_mut().for_each(|p| p.is_free = false);
+        kernel.parameters.values_mut().for_each(|p| p.is_writable = false);
         kernel.modules.insert("zfs".into(), Module::Loaded);
-        let contract = Contract::of([db.clone()]);
-        let plan = |here: &[(String, Needs)]| Plan {
+        let contract = ClusterRequirements::merge([db.clone()]);
+        let plan = |local: &[(String, Requirements)]| Plan {
             refused: Vec::new(),
-            members: vec![MemberPlan::make("a", &kernel, &contract, here)],
+            members: vec![MemberPlan::new("a", &kernel, &contract, local)],
         };
         insta::assert_snapshot!(shown(&plan(std::slice::from_ref(&db)).members[0]), @r##"
         vm.max_map_count 65530 [262144 or more] Lacking("it has 65530, and its kernel is that of its host: `sysctl -w vm.max_map_count=262144` there, and the same in its /etc/sysctl.d") db
         module zfs loaded [loaded] Met
         "##);
         // The limit is a problem only if an instance on the member is affected.
-        assert_eq!((plan(&[db]).is_kept(), plan(&[]).is_kept()), (false, true));
+        assert_eq!((plan(&[db]).is_satisfied(), plan(&[]).is_satisfied()), (false, true));
     }
 
     #[test]
-    fn a_file_that_wins_at_a_boot_is_named() {
+    fn reports_a_file_that_overrides_at_boot() {
         let web = ("web".to_owned(), needs(&[("sysctl.vm.max_map_count", "262144")]));
         let mut kernel = host(&[("vm.max_map_count", "262144")]);
-        kernel.others.insert(key("vm.max_map_count"), ("/etc/sysctl.conf".into(), "65530".into()));
-        let plan = MemberPlan::make("a", &kernel, &Contract::of([web]), &[]);
+        kernel.overrides.insert(key("vm.max_map_count"), ("/etc/sysctl.conf".into(), "65530".into()));
+        let plan = MemberPlan::new("a", &kernel, &ClusterRequirements::merge([web]), &[]);
         assert_eq!(
             plan.items[0].state,
-            State::Fleeting("/etc/sysctl.conf sets it to 65530 at boot; update that file".into())
+            State::NotPersistent("/etc/sysctl.conf sets it to 65530 at boot; update that file".into())
         );
     }
 
-    fn contract() -> impl Strategy<Value = Contract> {
+    fn contract() -> impl Strategy<Value = ClusterRequirements> {
         let setting = ("vm\\.[ab]", "=?[0-3]")
             .prop_map(|(key, value)| needs(&[(format!("sysctl.{key}").as_str(), value.as_str())]));
         prop::collection::vec(setting, 0..4).prop_map(|all| {
-            Contract::of(all.into_iter().enumerate().map(|(n, needs)| (format!("i{n}"), needs)))
+            ClusterRequirements::merge(all.into_iter().enumerate().map(|(n, needs)| (format!("i{n}"), needs)))
         })
     }
 
     proptest! {
         /// One apply always converges, and removing all requirements restores the host's original state.
         #[test]
-        fn everything_comes_back(contracts in prop::collection::vec(contract(), 1..4), a in 0u8..3, b in 0u8..3) {
+        fn removing_requirements_restores_the_host(contracts in prop::collection::vec(contract(), 1..4), a in 0u8..3, b in 0u8..3) {
             let first = host(&[("vm.a", &a.to_string()), ("vm.b", &b.to_string())]);
             let mut kernel = first.clone();
             for contract in &contracts {
-                let plan = MemberPlan::make("m", &kernel, contract, &[]);
+                let plan = MemberPlan::new("m", &kernel, contract, &[]);
                 kernel = after(&kernel, &plan.steps);
-                let again = MemberPlan::make("m", &kernel, contract, &[]);
+                let again = MemberPlan::new("m", &kernel, contract, &[]);
                 prop_assert!(again.steps.is_empty(), "{:?}", again.steps);
                 for (key, term) in &contract.parameters {
                     let now = numbers(&kernel.parameters[key].value).unwrap();
                     prop_assert!(term.want.is_met_by(&now), "{key} is {now:?}, not {}", term.want);
                 }
             }
-            let plan = MemberPlan::make("m", &kernel, &Contract::default(), &[]);
+            let plan = MemberPlan::new("m", &kernel, &ClusterRequirements::default(), &[]);
             prop_assert_eq!(after(&kernel, &plan.steps), first);
         }
     }

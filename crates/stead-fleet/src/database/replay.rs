@@ -4,7 +4,7 @@
 //! formats are defined in `src/fsm.c` and `src/command.h` of cowsql and dqlite.
 
 use super::{
-    FORMAT, Position, batch, number, segment, short, snapshot,
+    FORMAT, Position, batch, read_u64, segment, read_u32, snapshot,
     sqlite::{Database, big_endian},
 };
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
     let newest = complete.filter_map(|(name, content)| Some((snapshot(name)?, content))).max_by_key(|s| s.0);
     let mut applied = 0;
     if let Some((Position { entry, .. }, content)) = newest {
-        match short(content, 0)? {
+        match read_u32(content, 0)? {
             LZ4_MAGIC => restore(&mut database, &decompress(content)?)?,
             _ => restore(&mut database, content)?,
         }
@@ -60,7 +60,7 @@ pub fn replay(files: &BTreeMap<String, Vec<u8>>) -> Option<Database> {
 /// Returns the type and data of each complete entry in a segment.
 fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     let mut entries = Vec::new();
-    let mut rest = match number(segment, 0) {
+    let mut rest = match read_u64(segment, 0) {
         // The segment was preallocated but never written.
         None | Some(0) => return Some(entries),
         Some(FORMAT) => &segment[8..],
@@ -69,7 +69,7 @@ fn entries(segment: &[u8]) -> Option<Vec<(u8, &[u8])>> {
     while let Some((terms, after)) = batch(rest) {
         let (headers, mut data) = rest[16..].split_at(16 * terms.len());
         for header in headers.chunks_exact(16) {
-            let (entry, more) = data.split_at_checked(short(header, 12)? as usize)?;
+            let (entry, more) = data.split_at_checked(read_u32(header, 12)? as usize)?;
             entries.push((header[8], entry));
             data = more;
         }
@@ -90,22 +90,22 @@ fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
     let (name, frames) = text(command)?;
     // Only dqlite before 1.6 wrote transactions in several entries.
     let is_commit = *frames.get(12)? != 0;
-    let (count, page_size) = (short(frames, 16)? as usize, (short(frames, 20)? & 0xffff) as usize);
+    let (count, page_size) = (read_u32(frames, 16)? as usize, (read_u32(frames, 20)? & 0xffff) as usize);
     let (numbers, pages) = frames.get(24..)?.split_at_checked(8 * count).filter(|_| is_commit)?;
     for index in (0..count).filter(|_| name == DATABASE) {
         let page = pages.get(index * page_size..(index + 1) * page_size)?;
-        database.write_page(number(numbers, 8 * index)?, page);
+        database.write_page(read_u64(numbers, 8 * index)?, page);
     }
     Some(())
 }
 
 /// Loads a snapshot: first the pages of the main file, then those of its write-ahead log.
 fn restore(database: &mut Database, snapshot: &[u8]) -> Option<()> {
-    let mut rest = snapshot.get(16..).filter(|_| number(snapshot, 0) == Some(SNAPSHOT_FORMAT))?;
+    let mut rest = snapshot.get(16..).filter(|_| read_u64(snapshot, 0) == Some(SNAPSHOT_FORMAT))?;
     loop {
         let (name, sizes) = text(rest)?;
-        let (main, after) = sizes.get(16..)?.split_at_checked(number(sizes, 0)?.try_into().ok()?)?;
-        let (wal, after) = after.split_at_checked(number(sizes, 8)?.try_into().ok()?)?;
+        let (main, after) = sizes.get(16..)?.split_at_checked(read_u64(sizes, 0)?.try_into().ok()?)?;
+        let (wal, after) = after.split_at_checked(read_u64(sizes, 8)?.try_into().ok()?)?;
         if name != DATABASE {
             rest = after;
             continue;
@@ -136,7 +136,7 @@ fn decompress(frame: &[u8]) -> Option<Vec<u8>> {
     // The second byte of the descriptor gives the largest block size: 64 KiB to 4 MiB.
     let mut buffer = vec![0; 1 << (8 + 2 * ((frame.get(5)? >> 4) & 7))];
     while content.len() <= MAX_BYTES {
-        let header = short(rest, 0)?;
+        let header = read_u32(rest, 0)?;
         if header == 0 {
             return Some(content);
         }

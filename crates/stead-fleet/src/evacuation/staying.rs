@@ -4,9 +4,9 @@
 //! `force-stop`, and the engine's restore aborts at the first instance that fails to start. The affected instances are
 //! added to the member's [`EvacuationRecord`] first, so that `restore` starts them even after a failure or a crash.
 
-use super::{Evacuation, EvacuationError, asking, change, listed, mark};
+use super::{Evacuation, EvacuationError, request_failed, update_member, get_member, mark};
 use crate::{
-    note::{self, Note},
+    note::{self, EvacuationRecord},
     power,
     snapshot::id_of,
 };
@@ -43,22 +43,22 @@ impl Shutdown {
             let rules = MoveRules::gather(client, &pools, &networks).await?;
             Ok((rules, client.has(Feature::EvacuationMode).await?))
         };
-        let (rules, has_mode) = observed.await.map_err(asking("list the pools and networks"))?;
-        let mut staying = instances(client).await?;
-        staying.retain(|i| evacuation.staying.iter().any(|s| s.instance == id_of(i)));
+        let (rules, has_mode) = observed.await.map_err(request_failed("list the pools and networks"))?;
+        let mut remaining = instances(client).await?;
+        remaining.retain(|i| evacuation.remaining.iter().any(|s| s.instance == id_of(i)));
         let moved: Vec<String> =
-            staying.iter().filter(|i| !rules.engine_leaves(i)).map(|i| id_of(i).to_string()).collect();
+            remaining.iter().filter(|i| !rules.engine_leaves(i)).map(|i| id_of(i).to_string()).collect();
         if !moved.is_empty() && !has_mode {
-            return Err(EvacuationError::Unruly { member: evacuation.member.clone(), instances: moved });
+            return Err(EvacuationError::NoEvacuationMode { member: evacuation.member.clone(), instances: moved });
         }
-        staying.retain(power::is_running);
+        remaining.retain(power::is_running);
         let own_action = |i: &Instance| match i.setting(EVACUATE)? {
             "stateful-stop" => Some((id_of(i), StateAction::StopStateful)),
             "force-stop" => Some((id_of(i), StateAction::Kill)),
             _ => None,
         };
-        let first: Vec<_> = staying.iter().filter_map(own_action).collect();
-        let running = staying.iter().map(id_of).collect();
+        let first: Vec<_> = remaining.iter().filter_map(own_action).collect();
+        let running = remaining.iter().map(id_of).collect();
         Ok(match has_mode && (first.is_empty() || !moved.is_empty()) {
             true => Self { mode: Some(EvacuationMode::Stop), running, first },
             false => Self { mode: None, running, first: Vec::new() },
@@ -66,7 +66,7 @@ impl Shutdown {
     }
 
     pub(super) async fn apply(self, client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
-        change(client, member, |now| note::with_stopped(now, |noted| noted.extend(self.running.clone())))
+        update_member(client, member, |now| note::with_stopped(now, |recorded| recorded.extend(self.running.clone())))
             .await?;
         for (id, action) in &self.first {
             let stopped = client.set_instance_state(&id.project, &id.name, *action, Duration::ZERO).await;
@@ -78,8 +78,8 @@ impl Shutdown {
         let marked = mark(client, member, MemberAction::EvacuateAs(self.mode)).await;
         marked.map_err(|e| EvacuationError::Mark { member: member.clone(), source: Box::new(e) })?;
         let by_engine = started_by_engine(&instances(client).await?, member);
-        change(client, member, |now| {
-            note::with_stopped(now, |noted| noted.retain(|id| !by_engine.contains(id)))
+        update_member(client, member, |now| {
+            note::with_stopped(now, |recorded| recorded.retain(|id| !by_engine.contains(id)))
         })
         .await
     }
@@ -98,12 +98,12 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
     }
     // A failed start can clear the engine's own record that the instance was running.
     let waiting = started_by_engine(&all, member);
-    change(client, member, |now| note::with_stopped(now, |noted| noted.extend(waiting.clone()))).await?;
+    update_member(client, member, |now| note::with_stopped(now, |recorded| recorded.extend(waiting.clone()))).await?;
     let restored = match mark(client, member, MemberAction::Restore).await {
         Err(e) if e.is_refusal() && !waiting.is_empty() => restore_without_starts(client, member).await?,
         restored => restored,
     };
-    restored.map_err(asking("restore the member"))
+    restored.map_err(request_failed("restore the member"))
 }
 
 /// Restores a member without letting the engine start any instance, since Stead cannot start instances itself while the
@@ -125,13 +125,13 @@ async fn restore_without_starts(
 }
 
 /// Starts the instances that the member's record lists as stopped. Returns the failures, which stay in the record.
-pub(super) async fn start_noted(
+pub(super) async fn start_recorded(
     client: &Client,
     member: &MemberName,
 ) -> Result<Vec<(InstanceId, String)>, EvacuationError> {
-    let noted = Note::of(&listed(client, member).await?).unwrap_or_default().stopped;
+    let recorded = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().stopped;
     let mut stopped = instances(client).await?;
-    stopped.retain(|i| i.location == member.0 && !power::is_running(i) && noted.contains(&id_of(i)));
+    stopped.retain(|i| i.location == member.0 && !power::is_running(i) && recorded.contains(&id_of(i)));
     let mut failed = Vec::new();
     for instance in &stopped {
         let id = id_of(instance);
@@ -140,7 +140,7 @@ pub(super) async fn start_noted(
         }
     }
     let has_failed = |id: &InstanceId| failed.iter().any(|(failed, _)| failed == id);
-    change(client, member, |now| note::with_stopped(now, |noted| noted.retain(has_failed))).await?;
+    update_member(client, member, |now| note::with_stopped(now, |recorded| recorded.retain(has_failed))).await?;
     Ok(failed)
 }
 
@@ -160,5 +160,5 @@ async fn set_last_power(client: &Client, id: &InstanceId, power: &str) -> Result
 
 async fn instances(client: &Client) -> Result<Vec<Instance>, EvacuationError> {
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
-    all.map_err(asking("list the cluster's instances"))
+    all.map_err(request_failed("list the cluster's instances"))
 }

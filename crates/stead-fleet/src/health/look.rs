@@ -10,8 +10,8 @@
 //!
 //! The parent module evaluates the results.
 
-use super::{Seen, SeenMember};
-use crate::{daemon::rows, shell::Shell};
+use super::{Observation, MemberObservation};
+use crate::{daemon::table_rows, shell::Shell};
 use futures_util::future::{LocalBoxFuture, join_all};
 use jiff::Timestamp;
 use std::{cell::RefCell, collections::BTreeMap, path::Path, time::Duration};
@@ -25,26 +25,26 @@ use tokio::time::timeout;
 
 /// Time allowed for listing the members. An election takes a few seconds, and members without a quorum get 12 s to
 /// respond.
-const DATABASE: Duration = Duration::from_secs(20);
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of every other request. Values that take longer are reported as unknown.
-const ANSWER: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Contacts each known member directly.
-pub type Greet<'a> = &'a dyn Fn(Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>>;
+pub type ContactMembers<'a> = &'a dyn Fn(Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>>;
 
 /// Options for [`probe`].
 #[derive(Clone, Copy)]
-pub struct Ask<'a> {
+pub struct ProbeOptions<'a> {
     /// `None` if no member accepts requests.
     pub client: Option<&'a Client>,
-    pub greet: Greet<'a>,
+    pub contact_members: ContactMembers<'a>,
     /// Directory for caching the member list.
-    pub memory: &'a Path,
+    pub cache_dir: &'a Path,
     pub shell: &'a dyn Shell,
 }
 
-impl std::fmt::Debug for Ask<'_> {
+impl std::fmt::Debug for ProbeOptions<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ProbeOptions").field("client", &self.client).finish_non_exhaustive()
     }
@@ -52,23 +52,23 @@ impl std::fmt::Debug for Ask<'_> {
 
 /// Collects a cluster's health data within about 30 seconds. Falls back to the `known` members if the cluster cannot
 /// list them.
-pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
+pub async fn probe(options: ProbeOptions<'_>, known: Known) -> Observation {
     let without_majority = RefCell::new(None);
-    let listed = match ask.client {
+    let listed = match options.client {
         Some(client) => {
-            let probe = async || {
-                let found = (ask.greet)(known.clone()).await;
+            let probe_quorum = async || {
+                let found = (options.contact_members)(known.clone()).await;
                 let probed = Probed::from(found.as_slice());
                 without_majority.replace(probed.is_lost().then_some(found));
                 probed
             };
-            let members = timeout(DATABASE, by_majority(probe, client.members())).await;
+            let members = timeout(DATABASE_TIMEOUT, by_majority(probe_quorum, client.members())).await;
             members.ok().and_then(Result::ok).and_then(Result::ok)
         }
         None => None,
     };
-    let server = match ask.client {
-        Some(client) => timeout(ANSWER, client.server_info()).await.ok().and_then(Result::ok),
+    let server = match options.client {
+        Some(client) => timeout(REQUEST_TIMEOUT, client.server_info()).await.ok().and_then(Result::ok),
         None => None,
     };
     let known = match (&listed, &server) {
@@ -76,28 +76,28 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
             let fingerprint = server.environment.certificate_fingerprint.clone();
             let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
             // Best effort: the cache is only used when the cluster later has no quorum.
-            let _ = known.write(&ask.memory.join(format!("{}.members", known.fingerprint)));
+            let _ = known.write(&options.cache_dir.join(format!("{}.members", known.fingerprint)));
             known
         }
         _ => known,
     };
     let greeted = match without_majority.take() {
         Some(greeted) if listed.is_none() => greeted,
-        _ => (ask.greet)(known.clone()).await,
+        _ => (options.contact_members)(known.clone()).await,
     };
     // A leader keeps responding for a few seconds after losing its quorum. Contacting the members took longer than
     // that, so check again.
-    let database = match (ask.client, &listed) {
+    let database = match (options.client, &listed) {
         (Some(client), Some(_)) if Probed::from(greeted.as_slice()).is_lost() => {
-            timeout(ANSWER, client.members()).await.is_ok_and(|again| again.is_ok())
+            timeout(REQUEST_TIMEOUT, client.members()).await.is_ok_and(|again| again.is_ok())
         }
         _ => listed.is_some(),
     };
     let mut greeted: BTreeMap<String, (KnownMember, Contact)> =
         greeted.into_iter().map(|g| (g.0.name.clone(), g)).collect();
-    let answers = match (ask.client, &listed) {
-        (Some(client), Some(members)) => Answers::of(client, members, ask.shell).await,
-        _ => Answers::default(),
+    let answers = match (options.client, &listed) {
+        (Some(client), Some(members)) => ClusterDetails::gather(client, members, options.shell).await,
+        _ => ClusterDetails::default(),
     };
     let mut listed_by_name: BTreeMap<String, Member> =
         listed.iter().flatten().map(|m| (m.server_name.clone(), m.clone())).collect();
@@ -105,12 +105,12 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
         true => greeted.values().map(|(member, _)| member.clone()).collect(),
         false => known.members,
     };
-    let Answers { mut through, heartbeats, mut certificates } = answers;
+    let ClusterDetails { mut through, heartbeats, mut certificates } = answers;
     let members = names.into_iter().map(|known| {
         let listed = listed_by_name.remove(&known.name);
-        SeenMember {
+        MemberObservation {
             contact: greeted.remove(&known.name).map(|(_, contact)| contact),
-            through: through.remove(&known.name),
+            forwarded: through.remove(&known.name),
             heartbeat_age_ms: heartbeats
                 .get(&known.name)
                 .copied()
@@ -121,31 +121,31 @@ pub async fn look(ask: Ask<'_>, known: Known) -> Seen {
         }
     });
     let certificate_pem = server.map(|s| s.environment.certificate.clone()).filter(|pem| !pem.is_empty());
-    Seen { at: Timestamp::now(), database, certificate_pem, members: members.collect() }
+    Observation { at: Timestamp::now(), database, certificate_pem, members: members.collect() }
 }
 
 /// Per-member data that is available only with a quorum, keyed by member name.
 #[derive(Default)]
-struct Answers {
+struct ClusterDetails {
     through: BTreeMap<String, stead_incus::Greeting>,
     heartbeats: BTreeMap<String, u64>,
     certificates: BTreeMap<String, String>,
 }
 
-impl Answers {
-    async fn of(client: &Client, members: &[Member], shell: &dyn Shell) -> Self {
+impl ClusterDetails {
+    async fn gather(client: &Client, members: &[Member], shell: &dyn Shell) -> Self {
         let online = members.iter().filter(|m| m.status != "Offline").map(|m| m.server_name.as_str());
         let greetings = join_all(online.clone().map(|name| async move {
-            let greeting = timeout(ANSWER, client.greet(Some(name))).await.ok()?.ok()?;
+            let greeting = timeout(REQUEST_TIMEOUT, client.greet(Some(name))).await.ok()?.ok()?;
             Some((name.to_owned(), greeting))
         }));
         let certificates = async {
-            let all = timeout(ANSWER, client.certificates()).await;
+            let all = timeout(REQUEST_TIMEOUT, client.certificates()).await;
             let all = all.ok().and_then(Result::ok).unwrap_or_default();
             all.into_iter().filter(|c| c.kind == "server").map(|c| (c.name, c.certificate)).collect()
         };
         let heartbeats = async {
-            let asked = timeout(ANSWER, heartbeats(client, shell, online.clone().collect())).await;
+            let asked = timeout(REQUEST_TIMEOUT, heartbeats(client, shell, online.clone().collect())).await;
             asked.ok().flatten().unwrap_or_default()
         };
         let (greetings, certificates, heartbeats) = tokio::join!(greetings, certificates, heartbeats);
@@ -165,13 +165,13 @@ async fn heartbeats(client: &Client, shell: &dyn Shell, online: Vec<&str>) -> Op
         Dialect::Lxd => &["lxd", "sql", "global", requests::server::HEARTBEATS],
     };
     let argv: Vec<String> = program.iter().map(|word| (*word).to_owned()).collect();
-    let ran = shell.run(member, &argv).await.ok().filter(|ran| ran.code == 0)?;
-    Some(ages_in_table(&ran.stdout))
+    let output = shell.run(member, &argv).await.ok().filter(|output| output.code == 0)?;
+    Some(ages_in_table(&output.stdout))
 }
 
 /// Parses rows such as `| node1 | 2480 |` from the output of the engines' SQL command.
 pub fn ages_in_table(text: &str) -> BTreeMap<String, u64> {
-    rows(text).filter_map(|row| Some(((*row.first()?).to_owned(), row.get(1)?.parse().ok()?))).collect()
+    table_rows(text).filter_map(|row| Some(((*row.first()?).to_owned(), row.get(1)?.parse().ok()?))).collect()
 }
 
 /// Parses the heartbeat age in milliseconds from an offline member's status message, such as `No heartbeat for 1m2.5s
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_of_heartbeats() {
+    fn parses_heartbeat_ages() {
         let table = "+-------+--------+\n| name  | age_ms |\n+-------+--------+\n| node1 | 2480   |\n| node2 | 31     |\n+-------+--------+\n";
         assert_eq!(ages_in_table(table), BTreeMap::from([("node1".into(), 2480), ("node2".into(), 31)]));
         let age =

@@ -2,7 +2,7 @@
 //!
 //! Dashboards depend on the metric names. Unknown values produce no sample.
 
-use super::{Api, Health, Role};
+use super::{ApiState, Health, Role};
 use std::fmt::Write as _;
 
 /// Renders the metrics in the Prometheus text format, version 0.0.4.
@@ -35,7 +35,7 @@ pub fn text(health: &Health) -> String {
         let samples = health.members.iter().filter_map(|m| Some((labels(&[("member", &m.name)]), value(m)?)));
         family(name, help, samples.collect());
     };
-    each("member_up", "Whether the member's API is responding.", &|m| Some(flag(m.api? == Api::Ready)));
+    each("member_up", "Whether the member's API is responding.", &|m| Some(flag(m.api? == ApiState::Ready)));
     each("member_online", "Whether the cluster lists the member as online.", &|m| {
         Some(flag(m.state.as_deref()? == "online"))
     });
@@ -79,24 +79,24 @@ mod tests {
 
     /// Checks the output with the parser that also reads the engines' metrics.
     #[test]
-    fn it_is_in_the_format_and_leaves_out_what_is_unknown() {
+    fn output_parses_and_omits_unknown_values() {
         let member = |name: &str, api| MemberHealth {
             name: name.into(),
             api: Some(api),
             state: None,
             role: Some(Role::Voter),
-            heartbeat_age_ms: (api == Api::Ready).then_some(1500),
+            heartbeat_age_ms: (api == ApiState::Ready).then_some(1500),
             clock_ahead_s: None,
             certificate_expires: None,
-            version: (api == Api::Ready).then(|| "6.0\"4".into()),
+            version: (api == ApiState::Ready).then(|| "6.0\"4".into()),
             kernel: None,
         };
         let health = Health {
             level: Level::Critical,
-            quorum: Quorum::of(2, 1, Some(false)),
+            quorum: Quorum::new(2, 1, Some(false)),
             leader: None,
             certificate_expires: None,
-            members: vec![member("a", Api::Ready), member("b", Api::Silent)],
+            members: vec![member("a", ApiState::Ready), member("b", ApiState::Silent)],
             problems: Vec::new(),
         };
         let text = text(&health);

@@ -6,7 +6,7 @@
 pub mod look;
 pub mod metrics;
 
-pub use look::{Ask, look};
+pub use look::{ProbeOptions, probe};
 
 use jiff::{Timestamp, fmt::rfc2822, tz::TimeZone};
 use serde::Serialize;
@@ -23,25 +23,25 @@ use stead_incus::{
 
 /// Clock skew, in seconds, that causes a warning. A member is marked offline 20 s after its last heartbeat, measured
 /// with another member's clock. The `Date` header that reveals a clock has a resolution of one second.
-const CLOCKS_APART_S: i64 = 5;
+const MAX_CLOCK_SKEW_S: i64 = 5;
 
 /// A certificate that expires within 30 days causes a warning.
 const EXPIRES_SOON_S: i64 = 30 * 86_400;
 
 /// The raw health data of a cluster.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Seen {
+pub struct Observation {
     pub at: Timestamp,
     /// Whether the database responded, which requires a quorum.
     pub database: bool,
     /// The cluster certificate.
     pub certificate_pem: Option<String>,
-    pub members: Vec<SeenMember>,
+    pub members: Vec<MemberObservation>,
 }
 
 /// The raw health data of a member.
 #[derive(Debug, Clone, PartialEq)]
-pub struct SeenMember {
+pub struct MemberObservation {
     /// The member's name and last known voter status.
     pub known: KnownMember,
     /// The result of contacting the member directly, or `None` if that was not attempted.
@@ -49,7 +49,7 @@ pub struct SeenMember {
     /// The member's entry in the cluster's member list.
     pub listed: Option<Member>,
     /// The member's response to a request forwarded by another member.
-    pub through: Option<Greeting>,
+    pub forwarded: Option<Greeting>,
     pub heartbeat_age_ms: Option<u64>,
     /// The server certificate that identifies the member to its peers.
     pub certificate_pem: Option<String>,
@@ -59,7 +59,7 @@ pub struct SeenMember {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    Well,
+    #[serde(rename = "well")] Healthy,
     /// No member could be reached.
     Unknown,
     /// The cluster works but needs attention.
@@ -72,7 +72,7 @@ impl Level {
     /// Returns the Nagios-style exit code that monitoring systems expect.
     pub fn exit_code(self) -> u8 {
         match self {
-            Self::Well => 0,
+            Self::Healthy => 0,
             Self::Warning => 1,
             Self::Critical => 2,
             Self::Unknown => 3,
@@ -83,7 +83,7 @@ impl Level {
 impl fmt::Display for Level {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
-            Self::Well => "healthy",
+            Self::Healthy => "healthy",
             Self::Unknown => "unknown",
             Self::Warning => "warning",
             Self::Critical => "critical",
@@ -94,7 +94,7 @@ impl fmt::Display for Level {
 /// The state of a member's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Api {
+pub enum ApiState {
     Ready,
     /// The daemon is running but its API is not ready.
     Starting,
@@ -104,7 +104,7 @@ pub enum Api {
     Silent,
 }
 
-impl fmt::Display for Api {
+impl fmt::Display for ApiState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Ready => "ready",
@@ -158,7 +158,7 @@ impl fmt::Display for Role {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberHealth {
     pub name: String,
-    pub api: Option<Api>,
+    pub api: Option<ApiState>,
     /// The status that the cluster reports, in lower case: `online`, `offline`, `evacuated` or `blocked`.
     pub state: Option<String>,
     /// The database role. Without a quorum, this is the last known role.
@@ -189,7 +189,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    pub fn of(voters: usize, answering: usize, holds: Option<bool>) -> Self {
+    pub fn new(voters: usize, answering: usize, holds: Option<bool>) -> Self {
         let needed = voters / 2 + 1;
         Self { holds, voters, answering, needed, may_lose: answering.saturating_sub(needed) }
     }
@@ -243,19 +243,19 @@ impl Health {
 }
 
 /// Evaluates raw health data.
-pub fn judge(seen: &Seen) -> Health {
-    let clocks: BTreeMap<&str, i64> = seen
+pub fn evaluate(observation: &Observation) -> Health {
+    let clocks: BTreeMap<&str, i64> = observation
         .members
         .iter()
         .filter_map(|m| Some((m.known.name.as_str(), clock_ahead_s(greeting(m)?)?)))
         .collect();
     let median = median(clocks.values().copied().collect());
-    let members: Vec<MemberHealth> = seen
+    let members: Vec<MemberHealth> = observation
         .members
         .iter()
         .map(|m| {
-            let environment = m.through.as_ref().map(|g| &g.server.environment);
-            let told = |text: &String| Some(text.clone()).filter(|t| !t.is_empty());
+            let environment = m.forwarded.as_ref().map(|g| &g.server.environment);
+            let non_empty = |text: &String| Some(text.clone()).filter(|t| !t.is_empty());
             MemberHealth {
                 name: m.known.name.clone(),
                 api: api(m),
@@ -267,27 +267,27 @@ pub fn judge(seen: &Seen) -> Health {
                     .zip(median)
                     .map(|(ahead, median)| ahead - median),
                 certificate_expires: m.certificate_pem.as_deref().and_then(expires),
-                version: environment.and_then(|e| told(&e.server_version)),
-                kernel: environment.and_then(|e| told(&e.kernel_version)),
+                version: environment.and_then(|e| non_empty(&e.server_version)),
+                kernel: environment.and_then(|e| non_empty(&e.kernel_version)),
             }
         })
         .collect();
     let voters = members.iter().filter(|m| m.role.is_some_and(Role::votes));
-    let answering = voters.clone().filter(|m| m.api == Some(Api::Ready)).count();
-    let anybody = members.iter().any(|m| matches!(m.api, Some(Api::Ready | Api::Starting)));
-    let quorum = Quorum::of(voters.count(), answering, (seen.database || anybody).then_some(seen.database));
+    let answering = voters.clone().filter(|m| m.api == Some(ApiState::Ready)).count();
+    let any_reachable = members.iter().any(|m| matches!(m.api, Some(ApiState::Ready | ApiState::Starting)));
+    let quorum = Quorum::new(voters.count(), answering, (observation.database || any_reachable).then_some(observation.database));
     let leader = members.iter().find(|m| m.role == Some(Role::Leader)).map(|m| m.name.clone());
     let mut health = Health {
-        level: Level::Well,
+        level: Level::Healthy,
         quorum,
         leader,
-        certificate_expires: seen.certificate_pem.as_deref().and_then(expires),
+        certificate_expires: observation.certificate_pem.as_deref().and_then(expires),
         members,
         problems: Vec::new(),
     };
-    health.problems = problems(&health, seen.at);
+    health.problems = problems(&health, observation.at);
     health.problems.sort_by_key(|p| std::cmp::Reverse(p.level));
-    health.level = health.problems.iter().map(|p| p.level).max().unwrap_or(Level::Well);
+    health.level = health.problems.iter().map(|p| p.level).max().unwrap_or(Level::Healthy);
     health
 }
 
@@ -323,27 +323,27 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
         // An evacuated member may have been powered off on purpose.
         let away = if state == "evacuated" { Level::Warning } else { Level::Critical };
         match m.api {
-            Some(Api::Ready) if state == "offline" => {
+            Some(ApiState::Ready) if state == "offline" => {
                 add(Level::Critical, Some(m), "is responding, but its heartbeats are not reaching the leader".to_owned());
             }
-            Some(Api::Ready) | None => {}
+            Some(ApiState::Ready) | None => {}
             // No API becomes ready without a quorum, and that is already reported.
-            Some(Api::Starting) if holds == Some(false) => {}
-            Some(Api::Starting) => add(
+            Some(ApiState::Starting) if holds == Some(false) => {}
+            Some(ApiState::Starting) => add(
                 Level::Warning,
                 Some(m),
                 "is not ready: its daemon is starting or is waiting for other members to be upgraded".to_owned(),
             ),
-            Some(Api::Down) => add(away, Some(m), "is reachable, but its daemon is not running".to_owned()),
-            Some(Api::Silent) if holds.is_some() => add(away, Some(m), "is unreachable".to_owned()),
-            Some(Api::Silent) => {}
+            Some(ApiState::Down) => add(away, Some(m), "is reachable, but its daemon is not running".to_owned()),
+            Some(ApiState::Silent) if holds.is_some() => add(away, Some(m), "is unreachable".to_owned()),
+            Some(ApiState::Silent) => {}
         }
         if state == "blocked" {
             add(Level::Warning, Some(m), "is blocked until it is upgraded to the version of the other members".to_owned());
         }
-        if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > CLOCKS_APART_S) {
-            let way = if ahead > 0 { "ahead of" } else { "behind" };
-            add(Level::Warning, Some(m), format!("has a clock that is {} s {way} the other members", ahead.abs()));
+        if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > MAX_CLOCK_SKEW_S) {
+            let direction = if ahead > 0 { "ahead of" } else { "behind" };
+            add(Level::Warning, Some(m), format!("has a clock that is {} s {direction} the other members", ahead.abs()));
         }
         if let Some((level, when)) = m.certificate_expires.and_then(|at| expiry(at, now)) {
             add(level, Some(m), format!("has a certificate that {when}"));
@@ -374,28 +374,28 @@ fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
     }
 }
 
-fn greeting(m: &SeenMember) -> Option<&Greeting> {
-    match (&m.contact, &m.through) {
+fn greeting(m: &MemberObservation) -> Option<&Greeting> {
+    match (&m.contact, &m.forwarded) {
         (Some(Contact::Ready(greeting)), _) => Some(greeting),
         (_, through) => through.as_ref(),
     }
 }
 
-fn api(m: &SeenMember) -> Option<Api> {
+fn api(m: &MemberObservation) -> Option<ApiState> {
     match &m.contact {
-        _ if greeting(m).is_some() => Some(Api::Ready),
-        Some(Contact::Starting) => Some(Api::Starting),
-        Some(Contact::Refused) => Some(Api::Down),
-        Some(_) => Some(Api::Silent),
+        _ if greeting(m).is_some() => Some(ApiState::Ready),
+        Some(Contact::Starting) => Some(ApiState::Starting),
+        Some(Contact::Refused) => Some(ApiState::Down),
+        Some(_) => Some(ApiState::Silent),
         None => None,
     }
 }
 
 /// Returns the offset of a server's clock from this host's, in seconds.
 fn clock_ahead_s(greeting: &Greeting) -> Option<i64> {
-    let theirs = rfc2822::DateTimeParser::new().parse_timestamp(greeting.date.as_deref()?).ok()?;
-    let ours = Timestamp::try_from(greeting.answered_at).ok()?;
-    Some(theirs.as_second() - ours.as_second())
+    let server_time = rfc2822::DateTimeParser::new().parse_timestamp(greeting.date.as_deref()?).ok()?;
+    let local_time = Timestamp::try_from(greeting.answered_at).ok()?;
+    Some(server_time.as_second() - local_time.as_second())
 }
 
 /// Returns the lower median, or `None` if there are fewer than two values to compare.
@@ -412,7 +412,7 @@ fn expires(pem: &str) -> Option<Timestamp> {
 }
 
 /// Formats a timestamp as a UTC date.
-pub fn day(at: Timestamp) -> String {
+pub fn format_date(at: Timestamp) -> String {
     at.to_zoned(TimeZone::UTC).strftime("%Y-%m-%d").to_string()
 }
 
@@ -425,7 +425,7 @@ mod tests {
     const NOW: i64 = 1_800_000_000;
 
     /// Builds an observation from member names and flags, such as a role, an API state, `ahead` or `old`.
-    fn seen(database: bool, members: &[(&str, &[&str])]) -> Seen {
+    fn observation(database: bool, members: &[(&str, &[&str])]) -> Observation {
         let member = |(name, special): &(&str, &[&str])| {
             let is = |what: &str| special.contains(&what);
             let at = NOW + if is("ahead") { 9 } else { 0 };
@@ -454,7 +454,7 @@ mod tests {
             } else {
                 "Online"
             };
-            SeenMember {
+            MemberObservation {
                 known: KnownMember { name: (*name).into(), address: String::new(), votes: !is("spare") },
                 contact: Some(match () {
                     () if is("refused") => Contact::Refused,
@@ -468,12 +468,12 @@ mod tests {
                     roles: vec![role.into()],
                     ..Member::default()
                 }),
-                through: (database && up).then_some(greeting),
+                forwarded: (database && up).then_some(greeting),
                 heartbeat_age_ms: None,
                 certificate_pem: None,
             }
         };
-        Seen {
+        Observation {
             at: Timestamp::from_second(NOW).unwrap(),
             database,
             certificate_pem: None,
@@ -481,21 +481,21 @@ mod tests {
         }
     }
 
-    fn said(database: bool, members: &[(&str, &[&str])]) -> String {
-        let health = judge(&seen(database, members));
+    fn describe(database: bool, members: &[(&str, &[&str])]) -> String {
+        let health = evaluate(&observation(database, members));
         let Quorum { answering, voters, may_lose, .. } = health.quorum;
         let problems: String = health.problems.iter().map(|p| format!("{p}\n")).collect();
         format!("{} ({answering} of {voters}, {may_lose} may be lost)\n{problems}", health.level)
     }
 
     #[test]
-    fn each_fault_has_its_name() {
+    fn reports_each_kind_of_fault() {
         assert_eq!(
-            said(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]),
+            describe(true, &[("a", &["leader"]), ("b", &[]), ("c", &[])]),
             "healthy (3 of 3, 1 may be lost)\n"
         );
         assert_eq!(
-            said(
+            describe(
                 true,
                 &[
                     ("a", &["leader"]),
@@ -509,31 +509,31 @@ mod tests {
              different engine versions: 6.0.3, 6.0.4\n"
         );
         assert_eq!(
-            said(true, &[("a", &["leader"]), ("b", &["silent", "evacuated"]), ("c", &["starting"])]),
+            describe(true, &[("a", &["leader"]), ("b", &["silent", "evacuated"]), ("c", &["starting"])]),
             "warning (1 of 3, 0 may be lost)\nwarning: b is unreachable\nwarning: c is not ready: its \
              daemon is starting or is waiting for other members to be upgraded\n"
         );
     }
 
     #[test]
-    fn without_a_majority_or_an_answer() {
+    fn reports_lost_quorum_and_unreachable_cluster() {
         assert_eq!(
-            said(false, &[("a", &[]), ("b", &["refused"]), ("c", &["starting"])]),
+            describe(false, &[("a", &[]), ("b", &["refused"]), ("c", &["starting"])]),
             "critical (1 of 3, 0 may be lost)\ncritical: the cluster has no quorum: 1 of 3 voters are \
              responding, but 2 are required\ncritical: b is reachable, but its daemon is not running\n"
         );
         assert_eq!(
-            said(false, &[("a", &["silent"]), ("b", &["silent"])]),
+            describe(false, &[("a", &["silent"]), ("b", &["silent"])]),
             "unknown (0 of 2, 0 may be lost)\nunknown: no member is reachable\n"
         );
         assert!(
-            said(false, &[("a", &[]), ("b", &[]), ("c", &[])])
+            describe(false, &[("a", &[]), ("b", &[]), ("c", &[])])
                 .contains("although a majority of its voters is")
         );
     }
 
     #[test]
-    fn certificates_are_reported_in_time() {
+    fn reports_expiring_certificates() {
         let at = |days: i64| {
             let now = Timestamp::from_second(NOW).unwrap();
             expiry(Timestamp::from_second(NOW + days * 86_400).unwrap(), now)

@@ -41,7 +41,7 @@ async fn operations(client: &Client, project: &str, name: &str) -> Result<Vec<Op
 
 impl<F: Fn(Event)> Mover<'_, F> {
     /// Waits, for at most the stop timeout, until no operation is running on an instance.
-    pub(super) async fn settled(&self, project: &str, name: &str) -> Result<(), RetryReason> {
+    pub(super) async fn wait_until_idle(&self, project: &str, name: &str) -> Result<(), RetryReason> {
         self.await_operations(project, name, self.limits.stop_timeout.max(MIN_TIMEOUT), |_| true).await
     }
 
@@ -69,7 +69,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }
             if !reported && start.elapsed() > REPORT_AFTER {
                 reported = true;
-                (self.tell)(Event::Waits(format!("waiting up to {seconds} s for {operation} on {name}")));
+                (self.emit)(Event::Waiting(format!("waiting up to {seconds} s for {operation} on {name}")));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

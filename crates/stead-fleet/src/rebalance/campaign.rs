@@ -1,15 +1,15 @@
 //! Runs a complete rebalance: finishes interrupted moves, then plans and executes moves within the maintenance windows
 //! until none are left.
 
-use super::{Clock, Event, Executor, Limits, Opening, Outcome, Summary, warm::saved_settings};
+use super::{Clock, Event, Executor, Limits, StartWindow, Outcome, Summary, warm::saved_settings};
 use crate::{
-    aim::Aim,
-    facts::Asking,
+    aim::Goal,
+    facts::GatherOptions,
     journal::{Journal, JournalError},
-    plan::{self, PlanError, Planned, Sight},
+    plan::{self, PlanError, ClusterPlan, ObserveOptions},
     shell::Shell,
     snapshot::id_of,
-    window::{self, Moment, Window},
+    window::{self, WindowState, Window},
 };
 use jiff::Zoned;
 use std::{path::Path, time::Duration};
@@ -24,18 +24,18 @@ use tokio::sync::watch;
 
 /// Interval for rereading the clock while waiting for a window. The clock may be adjusted, or the host may be
 /// suspended.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of times to replan because a target rejected an instance.
-const DETOURS: usize = 3;
+const MAX_REPLANS: usize = 3;
 
 /// What to do when no maintenance window is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outside {
+pub enum OutsideWindow {
     /// Wait for the next window.
     Wait,
     /// Return without starting any move.
-    End,
+    Exit,
 }
 
 /// The parameters of a rebalance.
@@ -43,10 +43,10 @@ pub enum Outside {
 pub struct Request<'a> {
     pub client: &'a Client,
     pub policy: &'a Policy,
-    pub aim: &'a Aim,
+    pub goal: &'a Goal,
     /// The windows in which moves may start. If empty, moves may start at any time.
     pub windows: &'a [Window],
-    pub outside: Outside,
+    pub outside_window: OutsideWindow,
     pub limits: &'a Limits,
     /// The directory that holds journals and cached member lists.
     pub journals: &'a Path,
@@ -95,7 +95,7 @@ pub enum RebalanceError {
         instances: Vec<String>,
         mib_per_s: u64,
     },
-    /// No longer returned: an unfinished move is reported in [`Summary::owed`], and other moves continue.
+    /// No longer returned: an unfinished move is reported in [`Summary::pending_restarts`], and other moves continue.
     #[error("cannot start new moves until these interrupted moves are finished: {}", .0.join(", "))]
     Unfinished(Vec<String>),
 }
@@ -134,61 +134,61 @@ pub async fn rebalance(
     request: Request<'_>,
     clock: Clock<'_>,
     mut stop: watch::Receiver<bool>,
-    tell: impl Fn(Event),
+    emit: impl Fn(Event),
 ) -> Result<Report, RebalanceError> {
-    let Request { client, policy, aim, limits, shell, .. } = request;
+    let Request { client, policy, goal: aim, limits, shell, .. } = request;
     let server = client.server_info().await.map_err(|e| RebalanceError::Server(Box::new(e)))?;
     check_records(client).await?;
-    let (journal, past) = Journal::open(request.journals, &server.environment.certificate_fingerprint)?;
+    let (journal, state) = Journal::open(request.journals, &server.environment.certificate_fingerprint)?;
     let executor =
-        Executor::new(client, journal, &past, limits.clone(), clock, stop.clone(), &tell).with_shell(shell);
-    let mut summary = Box::pin(executor.resume(past.unfinished)).await?;
+        Executor::new(client, journal, &state, limits.clone(), clock, stop.clone(), &emit).with_shell(shell);
+    let mut summary = Box::pin(executor.resume(state.unfinished)).await?;
     // Unfinished moves are reported as pending restarts instead.
     summary.moves.retain(|(_, outcome)| !matches!(outcome, Outcome::Unfinished(_)));
     // Reset the flag: the first plan already takes these rejections into account.
-    executor.obstructed();
-    Box::pin(executor.pay()).await?;
-    Box::pin(executor.tidy()).await?;
-    let waits = |who| tell(Event::Waits(who));
-    let mut detours = 0;
+    executor.take_rejected();
+    Box::pin(executor.restart_pending()).await?;
+    Box::pin(executor.clean_up()).await?;
+    let waits = |message| emit(Event::Waiting(message));
+    let mut replans = 0;
     loop {
-        let opening = opening(&request, clock, &mut stop, &tell).await;
+        let opening = wait_for_window(&request, clock, &mut stop, &emit).await;
         // Plan only now, because the wait and the resumed moves may have changed the cluster.
-        let learned = executor.learned();
-        let asking = Asking { memory: Some(request.journals), tell: &waits };
-        let sight = Sight { asking, shell, learned: &learned };
-        let Planned { fingerprint, plan, .. } =
-            Box::pin(plan::of_cluster(client, policy, aim, sight)).await?;
-        is_measured(&plan, limits)?;
+        let rejections = executor.rejections();
+        let gather = GatherOptions { cache_dir: Some(request.journals), on_wait: &waits };
+        let options = ObserveOptions { gather, shell, rejections: &rejections };
+        let ClusterPlan { fingerprint, plan, .. } =
+            Box::pin(plan::for_cluster(client, policy, aim, options)).await?;
+        check_sizes_known(&plan, limits)?;
         let Summary { mut moves, .. } = executor.run(&fingerprint, &plan, opening).await?;
         let closed = executor.is_closed(opening);
         let stopped = *stop.borrow();
-        let left = moves.iter().any(|(_, o)| *o == Outcome::Left);
+        let left = moves.iter().any(|(_, o)| *o == Outcome::Skipped);
         let unfinished = moves.iter().any(|(_, o)| matches!(o, Outcome::Unfinished(_)));
-        let waits = request.outside == Outside::Wait;
+        let waits = request.outside_window == OutsideWindow::Wait;
         // Moves that will be replanned have no final outcome yet.
-        let obstructed = executor.obstructed();
-        let has_ended = |(m, o): &(Move, Outcome)| *o != Outcome::Left && !obstructed.contains(&m.instance);
+        let obstructed = executor.take_rejected();
+        let has_ended = |(m, o): &(Move, Outcome)| *o != Outcome::Skipped && !obstructed.contains(&m.instance);
         if closed && left && waits && !stopped && !unfinished {
             moves.retain(has_ended);
             summary.moves.extend(moves);
             continue;
         }
-        if !obstructed.is_empty() && detours < DETOURS && !closed && !stopped && !unfinished {
+        if !obstructed.is_empty() && replans < MAX_REPLANS && !closed && !stopped && !unfinished {
             // Another member may accept the instance that this target rejected.
-            detours += 1;
-            tell(Event::GoesRound);
+            replans += 1;
+            emit(Event::Replanning);
             moves.retain(has_ended);
             summary.moves.extend(moves);
             continue;
         }
-        if closed && left && !waits && !stopped && opening != Opening::NotNow {
-            tell(Event::WindowClosed);
+        if closed && left && !waits && !stopped && opening != StartWindow::Closed {
+            emit(Event::WindowClosed);
         }
-        executor.catch_late_stops().await?;
+        executor.restart_late_stops().await?;
         summary.moves.extend(moves);
         summary.forget_retried();
-        summary.owed = executor.owed();
+        summary.pending_restarts = executor.pending_restarts();
         return Ok(Report { plan, summary });
     }
 }
@@ -204,7 +204,7 @@ pub(crate) async fn check_records(client: &Client) -> Result<(), RebalanceError>
 }
 
 /// Fails if a bandwidth limit is set and the size of a moved instance is unknown.
-fn is_measured(plan: &Plan, limits: &Limits) -> Result<(), RebalanceError> {
+fn check_sizes_known(plan: &Plan, limits: &Limits) -> Result<(), RebalanceError> {
     let Some(rate) = limits.mib_per_s else { return Ok(()) };
     let unknown = plan.moves.iter().filter(|m| m.size_mib.is_none());
     let instances: Vec<String> = unknown.map(|m| m.instance.to_string()).collect();
@@ -215,34 +215,34 @@ fn is_measured(plan: &Plan, limits: &Limits) -> Result<(), RebalanceError> {
 }
 
 /// Returns the period in which moves may start, waiting for the next window if the request allows it.
-pub(crate) async fn opening(
+pub(crate) async fn wait_for_window(
     request: &Request<'_>,
     clock: Clock<'_>,
     stop: &mut watch::Receiver<bool>,
-    tell: &impl Fn(Event),
-) -> Opening {
+    emit: &impl Fn(Event),
+) -> StartWindow {
     let mut told: Option<Zoned> = None;
     loop {
         let now = clock();
-        let opens = match window::at(request.windows, &now) {
-            None => return Opening::Always,
-            Some(Moment::Open { until }) => return Opening::Until(until.timestamp()),
-            Some(Moment::Shut { until }) => until,
+        let opens = match window::state_at(request.windows, &now) {
+            None => return StartWindow::Always,
+            Some(WindowState::Open { until }) => return StartWindow::Until(until.timestamp()),
+            Some(WindowState::Closed { until }) => until,
         };
-        let waits = request.outside == Outside::Wait;
+        let waits = request.outside_window == OutsideWindow::Wait;
         if told.as_ref() != Some(&opens) {
-            tell(Event::OutsideWindows { opens: opens.clone(), waits });
+            emit(Event::OutsideWindows { opens: opens.clone(), waits });
             told = Some(opens.clone());
         }
         if !waits {
-            return Opening::NotNow;
+            return StartWindow::Closed;
         }
         let left = Duration::try_from(now.duration_until(&opens)).unwrap_or_default();
         tokio::select! {
-            () = tokio::time::sleep(left.min(LOOK)) => {}
+            () = tokio::time::sleep(left.min(POLL_INTERVAL)) => {}
             stopped = stop.wait_for(|stop| *stop) => {
                 if stopped.is_ok() {
-                    return Opening::NotNow;
+                    return StartWindow::Closed;
                 }
             }
         }

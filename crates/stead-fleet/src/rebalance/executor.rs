@@ -2,14 +2,14 @@
 
 use super::{
     Clock, Event, Limits, Outcome, Summary,
-    mover::{Mover, Payment, now_s},
-    warm::{concerns, is_abandoned, name_of_original},
+    mover::{Mover, RestartOutcome, now_s},
+    warm::{moved_name, is_abandoned, name_of_original},
 };
 use crate::{
-    journal::{Barred, Debt, Entry, Journal, JournalError, Past, Unfinished},
+    journal::{Rejection, PendingRestart, Entry, Journal, JournalError, JournalState, UnfinishedMove},
     power::Power,
     shell::{NoShell, Shell},
-    snapshot::{Learned, id_of},
+    snapshot::{Rejections, id_of},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use jiff::Timestamp;
@@ -27,21 +27,21 @@ use tokio::sync::watch;
 
 /// The period in which moves may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Opening {
+pub enum StartWindow {
     Always,
     Until(Timestamp),
-    NotNow,
+    Closed,
 }
 
 /// Interval for checking instances whose shutdown timed out.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Executes moves and records them in the journal.
 pub struct Executor<'a, F> {
     mover: Mover<'a, F>,
     stop: watch::Receiver<bool>,
     /// Unix time at which this run started.
-    began_s: u64,
+    started_s: u64,
 }
 
 impl<'a, F: Fn(Event)> Executor<'a, F> {
@@ -50,25 +50,25 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     pub fn new(
         client: &'a Client,
         journal: Journal,
-        past: &Past,
+        state: &JournalState,
         limits: Limits,
         clock: Clock<'a>,
         stop: watch::Receiver<bool>,
-        tell: F,
+        emit: F,
     ) -> Self {
-        let owed = past.owed.iter().map(|debt| (debt.instance.clone(), debt.clone())).collect();
+        let pending = state.pending_restarts.iter().map(|restart| (restart.instance.clone(), restart.clone())).collect();
         let mover = Mover {
             client,
             journal: RefCell::new(journal),
             limits,
             clock,
-            tell,
-            owed: RefCell::new(owed),
-            barred: RefCell::new(past.barred.clone()),
-            obstructed: RefCell::default(),
+            emit,
+            pending_restarts: RefCell::new(pending),
+            rejections: RefCell::new(state.rejections.clone()),
+            rejected: RefCell::default(),
             shell: &NoShell,
         };
-        Self { mover, stop, began_s: now_s(clock) }
+        Self { mover, stop, started_s: now_s(clock) }
     }
 
     /// Enables shell access, which lets the preflight check inspect the target's disk.
@@ -84,123 +84,123 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     ///
     /// # Errors
     /// Fails only if the journal cannot be written.
-    pub async fn resume(&self, unfinished: Vec<Unfinished>) -> Result<Summary, JournalError> {
+    pub async fn resume(&self, unfinished: Vec<UnfinishedMove>) -> Result<Summary, JournalError> {
         let mover = &self.mover;
         let mut summary = Summary::default();
-        let mut unwritten = None;
+        let mut journal_error = None;
         for left in unfinished {
-            (mover.tell)(Event::Begins { planned: left.planned.clone(), resumed: true });
-            match mover.carry_out(left.number, &left.planned, Some(&left)).await {
+            (mover.emit)(Event::Started { planned: left.planned.clone(), resumed: true });
+            match mover.execute(left.number, &left.planned, Some(&left)).await {
                 Ok(outcome) => {
-                    if let Outcome::Unfinished(why) = &outcome {
-                        unwritten = unwritten.or(mover.defer(&left, why).await.err());
+                    if let Outcome::Unfinished(reason) = &outcome {
+                        journal_error = journal_error.or(mover.defer(&left, reason).await.err());
                     }
-                    mover.ended(&left.planned, &outcome);
+                    mover.report_finished(&left.planned, &outcome);
                     summary.moves.push((left.planned, outcome));
                 }
-                Err(e) => unwritten = unwritten.or(Some(e)),
+                Err(e) => journal_error = journal_error.or(Some(e)),
             }
         }
-        unwritten.map_or(Ok(summary), Err)
+        journal_error.map_or(Ok(summary), Err)
     }
 
     /// Starts the instances that earlier runs left stopped. Those that still fail remain in [`Self::pending_restarts`].
-    pub async fn pay(&self) -> Result<(), JournalError> {
-        let debts: Vec<Debt> = self.mover.owed.borrow().values().cloned().collect();
-        for debt in debts {
-            self.pay_one(debt).await?;
+    pub async fn restart_pending(&self) -> Result<(), JournalError> {
+        let restarts: Vec<PendingRestart> = self.mover.pending_restarts.borrow().values().cloned().collect();
+        for restart in restarts {
+            self.restart_one(restart).await?;
         }
         Ok(())
     }
 
     /// Cleans up after abandoned copy-and-refresh moves, such as another operator's, and starts the instances that they
     /// stopped. Anything that cannot be removed yet is left for the next run.
-    pub async fn tidy(&self) -> Result<(), JournalError> {
+    pub async fn clean_up(&self) -> Result<(), JournalError> {
         let all = self.mover.client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
         let all = all.unwrap_or_default();
-        let of = |i| Some((InstanceId { name: concerns(i)?.to_owned(), ..id_of(i) }, i));
+        let of = |i| Some((InstanceId { name: moved_name(i)?.to_owned(), ..id_of(i) }, i));
         let touched: Vec<_> = all.iter().filter_map(of).collect();
         for instance in touched.iter().map(|(id, _)| id).collect::<BTreeSet<_>>() {
-            let halves = touched.iter().filter(|(id, _)| id == instance).map(|(_, i)| *i);
-            let home = halves
+            let parts = touched.iter().filter(|(id, _)| id == instance).map(|(_, i)| *i);
+            let home = parts
                 .clone()
                 .min_by_key(|i| (i.name != name_of_original(&instance.name), i.name != instance.name));
-            let home = home.filter(|_| is_abandoned(&instance.name, halves));
-            if let Some(home) = home.filter(|_| !self.mover.owed.borrow().contains_key(instance)) {
-                let debt = Debt {
+            let home = home.filter(|_| is_abandoned(&instance.name, parts));
+            if let Some(home) = home.filter(|_| !self.mover.pending_restarts.borrow().contains_key(instance)) {
+                let restart = PendingRestart {
                     instance: instance.clone(),
                     home: home.location.as_str().into(),
                     power: Power::Running,
                     uuid: None,
-                    why: "its move was interrupted".to_owned(),
+                    reason: "its move was interrupted".to_owned(),
                     shutting_down: false,
                     at_s: now_s(self.mover.clock),
                 };
-                self.mover.journal.borrow_mut().write(&Entry::Owed(debt.clone()))?;
-                self.mover.owed.borrow_mut().insert(instance.clone(), debt.clone());
-                self.pay_one(debt).await?;
+                self.mover.journal.borrow_mut().write(&Entry::RestartPending(restart.clone()))?;
+                self.mover.pending_restarts.borrow_mut().insert(instance.clone(), restart.clone());
+                self.restart_one(restart).await?;
             }
-            let _ = self.mover.tidy(instance).await;
+            let _ = self.mover.clean_up(instance).await;
         }
         Ok(())
     }
 
-    async fn pay_one(&self, debt: Debt) -> Result<(), JournalError> {
-        let still = match self.mover.pay(&debt).await? {
-            Payment::Paid => None,
-            Payment::Pending | Payment::Void => return Ok(()),
-            Payment::Owed(why) => Some(why),
+    async fn restart_one(&self, restart: PendingRestart) -> Result<(), JournalError> {
+        let error = match self.mover.restart(&restart).await? {
+            RestartOutcome::Started => None,
+            RestartOutcome::StillStopping | RestartOutcome::NotNeeded => return Ok(()),
+            RestartOutcome::Failed(reason) => Some(reason),
         };
-        if let Some(why) = &still
-            && let Some(owed) = self.mover.owed.borrow_mut().get_mut(&debt.instance)
+        if let Some(reason) = &error
+            && let Some(pending) = self.mover.pending_restarts.borrow_mut().get_mut(&restart.instance)
         {
-            owed.why.clone_from(why);
-            owed.shutting_down = false;
+            pending.reason.clone_from(reason);
+            pending.shutting_down = false;
         }
-        (self.mover.tell)(Event::Debt { instance: debt.instance, still });
+        (self.mover.emit)(Event::Restarted { instance: restart.instance, error });
         Ok(())
     }
 
     /// Restarts instances that stop after their shutdown timed out. A shutdown cannot be cancelled, so this watches
     /// them for one more stop timeout.
-    pub async fn catch_late_stops(&self) -> Result<(), JournalError> {
+    pub async fn restart_late_stops(&self) -> Result<(), JournalError> {
         let mover = &self.mover;
-        let mut told = false;
+        let mut announced = false;
         loop {
             let since = now_s(mover.clock).saturating_sub(mover.limits.stop_timeout.as_secs());
-            let is_late = |d: &&Debt| d.shutting_down && d.at_s >= since.max(self.began_s);
-            let late: Vec<Debt> = mover.owed.borrow().values().filter(is_late).cloned().collect();
+            let is_late = |d: &&PendingRestart| d.shutting_down && d.at_s >= since.max(self.started_s);
+            let late: Vec<PendingRestart> = mover.pending_restarts.borrow().values().filter(is_late).cloned().collect();
             if late.is_empty() || *self.stop.borrow() {
                 return Ok(());
             }
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut announced, true) {
                 let names: Vec<String> = late.iter().map(|d| d.instance.to_string()).collect();
                 let text = format!("waiting in case {} still shuts down and has to be restarted", names.join(", "));
-                (mover.tell)(Event::Waits(text));
+                (mover.emit)(Event::Waiting(text));
             }
-            for debt in late {
-                self.pay_one(debt).await?;
+            for restart in late {
+                self.restart_one(restart).await?;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns the instances that should be running but are stopped, each with the reason.
-    pub fn owed(&self) -> Vec<(InstanceId, String)> {
-        let owed = self.mover.owed.borrow();
-        let stopped = owed.values().filter(|d| !d.shutting_down);
-        stopped.map(|d| (d.instance.clone(), d.why.clone())).collect()
+    pub fn pending_restarts(&self) -> Vec<(InstanceId, String)> {
+        let pending = self.mover.pending_restarts.borrow();
+        let stopped = pending.values().filter(|d| !d.shutting_down);
+        stopped.map(|d| (d.instance.clone(), d.reason.clone())).collect()
     }
 
     /// Returns the instances that a target has rejected since the last call.
-    pub fn obstructed(&self) -> BTreeSet<InstanceId> {
-        self.mover.obstructed.take()
+    pub fn take_rejected(&self) -> BTreeSet<InstanceId> {
+        self.mover.rejected.take()
     }
 
     /// Returns the rejections that are still in effect.
-    pub fn learned(&self) -> Learned {
-        let barred: Vec<Barred> = self.mover.barred.borrow().clone();
-        Past { barred, ..Past::default() }.learned(now_s(self.mover.clock))
+    pub fn rejections(&self) -> Rejections {
+        let rejections: Vec<Rejection> = self.mover.rejections.borrow().clone();
+        JournalState { rejections, ..JournalState::default() }.active_rejections(now_s(self.mover.clock))
     }
 
     /// Executes a plan. Each move starts after its prerequisites have finished and only while `window` is open. A
@@ -208,21 +208,21 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     ///
     /// # Errors
     /// Fails if the journal cannot be written. Running moves are finished first, and no new ones start.
-    pub async fn run(&self, cluster: &str, plan: &Plan, opening: Opening) -> Result<Summary, JournalError> {
-        if opening == Opening::NotNow {
-            let left = |planned: &Move| (planned.clone(), Outcome::Left);
-            return Ok(Summary { moves: plan.moves.iter().map(left).collect(), owed: Vec::new() });
+    pub async fn run(&self, cluster: &str, plan: &Plan, window: StartWindow) -> Result<Summary, JournalError> {
+        if window == StartWindow::Closed {
+            let left = |planned: &Move| (planned.clone(), Outcome::Skipped);
+            return Ok(Summary { moves: plan.moves.iter().map(left).collect(), pending_restarts: Vec::new() });
         }
         let mover = &self.mover;
-        let owed = mover.owed.borrow().values().cloned().collect();
-        let barred = mover.barred.borrow().clone();
-        mover.journal.borrow_mut().begin(cluster, plan, owed, barred, now_s(mover.clock))?;
+        let pending = mover.pending_restarts.borrow().values().cloned().collect();
+        let rejections = mover.rejections.borrow().clone();
+        mover.journal.borrow_mut().begin(cluster, plan, pending, rejections, now_s(mover.clock))?;
         let began = Instant::now();
         let mut outcomes: Vec<Option<Outcome>> = vec![None; plan.moves.len()];
         let mut begun = vec![false; plan.moves.len()];
-        let (mut copied_mib, mut told_rate) = (0, None);
+        let (mut copied_mib, mut announced_throttle) = (0, None);
         let mut running = FuturesUnordered::new();
-        let mut unwritten = None;
+        let mut journal_error = None;
         loop {
             // Skip moves that depend on capacity that a failed or skipped move was supposed to free.
             for n in 0..plan.moves.len() {
@@ -233,50 +233,50 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                             Outcome::Failed(_)
                                 | Outcome::Stranded(_)
                                 | Outcome::Unfinished(_)
-                                | Outcome::Left
+                                | Outcome::Skipped
                         )
                     )
                 };
                 if !begun[n] && plan.moves[n].after.iter().any(|a| outcomes.get(*a).is_some_and(lost)) {
                     begun[n] = true;
-                    outcomes[n] = Some(Outcome::Left);
+                    outcomes[n] = Some(Outcome::Skipped);
                 }
             }
             let ready = (0..plan.moves.len()).find(|n| {
                 !begun[*n]
                     && plan.moves[*n].after.iter().all(|a| outcomes.get(*a).is_none_or(Option::is_some))
             });
-            let stopping = *self.stop.borrow() || self.is_closed(opening) || unwritten.is_some();
+            let stopping = *self.stop.borrow() || self.is_closed(window) || journal_error.is_some();
             // A copy runs at full speed, so the bandwidth budget must cover all of it before it starts.
             let size = |n: usize| plan.moves[n].size_mib.unwrap_or(0);
             let due = self.due(copied_mib + ready.map_or(0, size));
             match ready {
                 Some(n)
-                    if !stopping && running.len() < mover.limits.at_once.max(1) && began.elapsed() >= due =>
+                    if !stopping && running.len() < mover.limits.parallel.max(1) && began.elapsed() >= due =>
                 {
                     begun[n] = true;
                     copied_mib += size(n);
-                    (mover.tell)(Event::Begins { planned: plan.moves[n].clone(), resumed: false });
-                    running.push(async move { (n, mover.carry_out(n, &plan.moves[n], None).await) });
+                    (mover.emit)(Event::Started { planned: plan.moves[n].clone(), resumed: false });
+                    running.push(async move { (n, mover.execute(n, &plan.moves[n], None).await) });
                 }
                 None if running.is_empty() => break,
                 _ if stopping && running.is_empty() => break,
                 _ => {
                     let mut stop = self.stop.clone();
                     let waits_for_rate =
-                        ready.is_some() && !stopping && running.len() < mover.limits.at_once.max(1);
+                        ready.is_some() && !stopping && running.len() < mover.limits.parallel.max(1);
                     let wait = due.saturating_sub(began.elapsed());
-                    if let Some(n) = ready.filter(|n| waits_for_rate && told_rate != Some(*n)) {
-                        told_rate = Some(n);
-                        (mover.tell)(Event::WaitsForRate { planned: plan.moves[n].clone(), wait });
+                    if let Some(n) = ready.filter(|n| waits_for_rate && announced_throttle != Some(*n)) {
+                        announced_throttle = Some(n);
+                        (mover.emit)(Event::Throttled { planned: plan.moves[n].clone(), wait });
                     }
                     tokio::select! {
                         Some((n, outcome)) = running.next() => match outcome {
                             Ok(outcome) => {
-                                mover.ended(&plan.moves[n], &outcome);
+                                mover.report_finished(&plan.moves[n], &outcome);
                                 outcomes[n] = Some(outcome);
                             }
-                            Err(e) => unwritten = unwritten.or(Some(e)),
+                            Err(e) => journal_error = journal_error.or(Some(e)),
                         },
                         () = tokio::time::sleep(wait), if waits_for_rate => {}
                         Ok(()) = stop.changed(), if !stopping => {}
@@ -284,20 +284,20 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                 }
             }
         }
-        if let Some(e) = unwritten {
+        if let Some(e) = journal_error {
             return Err(e);
         }
         mover.journal.borrow_mut().write(&Entry::Ended { at_s: now_s(mover.clock) })?;
-        let outcomes = outcomes.into_iter().map(|o| o.unwrap_or(Outcome::Left));
-        Ok(Summary { moves: plan.moves.iter().cloned().zip(outcomes).collect(), owed: Vec::new() })
+        let outcomes = outcomes.into_iter().map(|o| o.unwrap_or(Outcome::Skipped));
+        Ok(Summary { moves: plan.moves.iter().cloned().zip(outcomes).collect(), pending_restarts: Vec::new() })
     }
 
     /// Returns whether moves may no longer start.
-    pub(super) fn is_closed(&self, opening: Opening) -> bool {
-        match opening {
-            Opening::Always => false,
-            Opening::Until(moment) => (self.mover.clock)().timestamp() >= moment,
-            Opening::NotNow => true,
+    pub(super) fn is_closed(&self, window: StartWindow) -> bool {
+        match window {
+            StartWindow::Always => false,
+            StartWindow::Until(moment) => (self.mover.clock)().timestamp() >= moment,
+            StartWindow::Closed => true,
         }
     }
 

@@ -5,10 +5,10 @@
 //! settings listed here, which the differential test in `crates/stead/tests/it/fleet/differential.rs` covers. Extend
 //! that test before extending a list.
 
-use super::warm::{BASE, name_of_original};
+use super::warm::{BASE_SNAPSHOT, name_of_original};
 use stead_incus::types::{Config, Instance, Network, Project, StoragePool};
 
-const NAME_BYTES: usize = 63;
+const MAX_NAME_BYTES: usize = 63;
 
 /// Prefixes of the settings that the copy preserves.
 const SETTING_PREFIXES: [&str; 9] = [
@@ -43,38 +43,38 @@ const PROJECT_PREFIXES: [&str; 4] = ["backups.", "features.", "images.", "user."
 
 /// How a running container's root disk is transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum MoveMethod {
     /// Copy it while the container runs, then copy the changes after it has stopped.
-    Running,
+    CopyAndRefresh,
     /// No transfer is needed because the disk is on shared storage.
-    Shared,
+    SharedStorage,
     /// Stop the container and use the engine's move, for the given reason.
     Stopped(String),
 }
 
 /// Chooses the method from the instance's pool, devices and settings. The instance must have been fetched with its
 /// snapshots.
-pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> Way {
+pub fn move_method(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> MoveMethod {
     let Some(pool) = instance.root_pool().and_then(|name| pools.iter().find(|p| p.name == name)) else {
-        return Way::Stopped("its storage pool is unknown".into());
+        return MoveMethod::Stopped("its storage pool is unknown".into());
     };
     if pool.is_shared() {
-        return Way::Shared;
+        return MoveMethod::SharedStorage;
     }
     let device = instance.expanded_devices.iter().find(|(_, device)| !is_covered_device(device, networks));
     let setting = instance.expanded_config.keys().find(|key| !is_covered_setting(key));
-    Way::Stopped(if instance.kind == "virtual-machine" {
+    MoveMethod::Stopped(if instance.kind == "virtual-machine" {
         "it is a virtual machine".into()
     } else if pool.driver == "zfs" {
         "copying a running container is not verified on ZFS".into()
     } else if pool.driver != "btrfs" {
         // Incus 6.0 and 7.0 drop `allow_inconsistent` between members (instances_post.go, clusterCopyContainerInternal).
         "its storage driver would freeze it for the duration of the copy".into()
-    } else if name_of_original(&instance.name).len() > NAME_BYTES {
+    } else if name_of_original(&instance.name).len() > MAX_NAME_BYTES {
         "its name is too long to add the prefix of a temporary copy".into()
     } else if instance.stateful {
         "it has a saved process state".into()
-    } else if instance.snapshots.iter().flatten().any(|s| s.name != BASE || s.stateful) {
+    } else if instance.snapshots.iter().flatten().any(|s| s.name != BASE_SNAPSHOT || s.stateful) {
         // Incus 6.0 resends the snapshots that an earlier move transferred, and then fails.
         "it has snapshots, which prevent the engine from refreshing a copy".into()
     } else if let Some((name, _)) = device {
@@ -82,7 +82,7 @@ pub fn way(instance: &Instance, pools: &[StoragePool], networks: &[Network]) -> 
     } else if let Some(key) = setting {
         format!("a copy is not known to preserve its setting {key}")
     } else {
-        return Way::Running;
+        return MoveMethod::CopyAndRefresh;
     })
 }
 

@@ -13,10 +13,10 @@ mod mover;
 mod warm;
 
 pub(crate) use busy::is_busy;
-pub use campaign::{Outside, RebalanceError, Report, Request, rebalance};
-pub(crate) use campaign::{check_records, opening};
-pub use executor::{Executor, Opening};
-pub use method::{Way, way};
+pub use campaign::{OutsideWindow, RebalanceError, Report, Request, rebalance};
+pub(crate) use campaign::{check_records, wait_for_window};
+pub use executor::{Executor, StartWindow};
+pub use method::{MoveMethod, move_method};
 pub(crate) use mover::now_s;
 pub use warm::temporary_instances;
 pub(crate) use warm::{belongs_to, name_of_original};
@@ -32,7 +32,7 @@ pub type Clock<'a> = &'a dyn Fn() -> Zoned;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum number of concurrent moves.
-    pub at_once: usize,
+    pub parallel: usize,
     /// Limit on the average copy rate. It is enforced by delaying the start of moves; individual copies are not
     /// throttled.
     pub mib_per_s: Option<NonZeroU64>,
@@ -40,19 +40,19 @@ pub struct Limits {
     /// longer is not moved.
     pub stop_timeout: Duration,
     /// Time to wait for an unavailable server.
-    pub server_patience: Duration,
+    pub server_timeout: Duration,
     /// Time to wait for a moved instance to get an IPv4 address, if it had one before.
-    pub address_patience: Duration,
+    pub address_timeout: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            at_once: 1,
+            parallel: 1,
             mib_per_s: None,
             stop_timeout: Duration::from_secs(60),
-            server_patience: Duration::from_secs(300),
-            address_patience: Duration::from_secs(30),
+            server_timeout: Duration::from_secs(300),
+            address_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -60,47 +60,47 @@ impl Default for Limits {
 /// Progress of a rebalance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    Begins {
+    Started {
         planned: Move,
         /// Whether an earlier run started this move.
         resumed: bool,
     },
-    Ended {
+    Finished {
         planned: Move,
         outcome: Outcome,
     },
     /// A running container must be stopped before it is copied, which increases its downtime.
-    CopiesStopped {
+    StopsBeforeCopy {
         planned: Move,
-        why: String,
+        reason: String,
     },
     /// An instance failed to start on its target and is being moved back.
-    MovesBack {
+    MovingBack {
         planned: Move,
-        why: String,
+        reason: String,
     },
     /// A moved instance is running but did not get an IPv4 address in time.
-    LacksAddress {
+    AddressTimeout {
         planned: Move,
         after: Duration,
     },
     /// The result of trying to start an instance that had been left stopped.
-    Debt {
+    Restarted {
         instance: InstanceId,
         /// The reason why it is still stopped, or `None` if it is running.
-        still: Option<String>,
+        error: Option<String>,
     },
     /// The next move is delayed by the bandwidth limit.
-    WaitsForRate {
+    Throttled {
         planned: Move,
         wait: Duration,
     },
     /// A target rejected an instance, so the remaining moves are being replanned.
-    GoesRound,
+    Replanning,
     /// The run is waiting for something that the message describes.
-    Waits(String),
+    Waiting(String),
     /// The run is waiting for an unavailable server. The message is the last error.
-    ServerAway(String),
+    ServerUnavailable(String),
     /// No maintenance window is open.
     OutsideWindows {
         /// Start of the next window.
@@ -129,7 +129,7 @@ pub enum Outcome {
     /// A server became unavailable during the move, so the instance's state is unknown. The next run resumes the move.
     Unfinished(String),
     /// The move never started, because the run was interrupted, the window closed, or a prerequisite move failed.
-    Left,
+    Skipped,
 }
 
 /// The outcomes of a plan's moves.
@@ -138,14 +138,14 @@ pub struct Summary {
     /// The outcome of each move, starting with resumed moves.
     pub moves: Vec<(Move, Outcome)>,
     /// Instances that should be running but are still stopped, each with the reason.
-    pub owed: Vec<(InstanceId, String)>,
+    pub pending_restarts: Vec<(InstanceId, String)>,
 }
 
 impl Summary {
     /// Returns whether every move succeeded and no restart is pending.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_success(&self) -> bool {
         let done = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
-        self.owed.is_empty() && self.moves.iter().all(|(_, o)| done(o))
+        self.pending_restarts.is_empty() && self.moves.iter().all(|(_, o)| done(o))
     }
 
     /// Drops failures that a later move of the same instance has superseded.
@@ -162,7 +162,7 @@ impl Summary {
     }
 
     /// Counts the moves whose outcome matches `predicate`.
-    pub fn count(&self, like: impl Fn(&Outcome) -> bool) -> usize {
-        self.moves.iter().filter(|(_, o)| like(o)).count()
+    pub fn count(&self, predicate: impl Fn(&Outcome) -> bool) -> usize {
+        self.moves.iter().filter(|(_, o)| predicate(o)).count()
     }
 }

@@ -9,9 +9,9 @@
 //! start on its target is moved back and started on its source. If that fails too, the journal records a pending
 //! restart.
 
-use super::{Clock, Event, Limits, Outcome, warm::COPY};
+use super::{Clock, Event, Limits, Outcome, warm::COPY_PREFIX};
 use crate::{
-    journal::{Barred, Debt, Entry, Journal, JournalError, Unfinished},
+    journal::{Rejection, PendingRestart, Entry, Journal, JournalError, UnfinishedMove},
     power::{self, Power},
     preflight::{self, Obstacle},
     shell::Shell,
@@ -34,31 +34,31 @@ use stead_placement::{
 };
 
 /// Maximum number of attempts if a server becomes unavailable during a move.
-const TRIES: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 /// Number of retries when a resumed move is refused. The interrupted run's last request may reach the server after this
 /// run has checked the instance, and then the two conflict.
-const RESUMED_TRIES: u32 = 2;
-const AGAIN: Duration = Duration::from_secs(1);
+const RESUMED_RETRIES: u32 = 2;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling an instance's address. It matches the precision of the reported downtime.
-const ADDRESS_LOOK: Duration = Duration::from_millis(100);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Engine errors caused by a leftover volume from an earlier move (`CreateInstanceFromMigration` in
 /// internal/server/storage/backend.go, and its LXD equivalent).
-const LEFT_OVER: [&str; 3] = [
+const LEFTOVER_ERRORS: [&str; 3] = [
     "already exists on storage but not in database",
     "exists in database but not on storage",
     "already exists on migration target storage",
 ];
 
 /// Prefix of the temporary name that LXD gives an instance during a move. The instance's `volatile.uuid` follows.
-const TEMPORARY: &str = "lxd-move-of-";
+const LXD_MOVE_PREFIX: &str = "lxd-move-of-";
 
 /// Seconds for which a guest may still shut down after its stop has timed out.
-const LATE_S: u64 = 600;
+const LATE_STOP_S: u64 = 600;
 
 /// Returns whether an engine error is caused by a leftover from an earlier move.
-fn is_left_over(why: &str) -> bool {
-    LEFT_OVER.iter().any(|l| why.contains(l)) || why.contains(TEMPORARY) && why.ends_with("file exists")
+fn is_leftover_error(cause: &str) -> bool {
+    LEFTOVER_ERRORS.iter().any(|l| cause.contains(l)) || cause.contains(LXD_MOVE_PREFIX) && cause.ends_with("file exists")
 }
 
 pub struct Mover<'a, F> {
@@ -66,16 +66,16 @@ pub struct Mover<'a, F> {
     pub journal: RefCell<Journal>,
     pub limits: Limits,
     pub clock: Clock<'a>,
-    pub tell: F,
-    pub owed: RefCell<BTreeMap<InstanceId, Debt>>,
-    pub barred: RefCell<Vec<Barred>>,
+    pub emit: F,
+    pub pending_restarts: RefCell<BTreeMap<InstanceId, PendingRestart>>,
+    pub rejections: RefCell<Vec<Rejection>>,
     /// Instances that a target has rejected and that should be replanned.
-    pub obstructed: RefCell<BTreeSet<InstanceId>>,
+    pub rejected: RefCell<BTreeSet<InstanceId>>,
     pub shell: &'a dyn Shell,
 }
 
 /// The state of a move that carries over between attempts.
-pub(super) struct Known {
+pub(super) struct MoveState {
     /// The power state before the move, or `None` until it has been written to the journal.
     power: Option<Power>,
     /// Time at which the instance was stopped for the move.
@@ -94,32 +94,32 @@ pub(super) struct Known {
 
 /// The result of an attempt to resolve a pending restart.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Payment {
+pub enum RestartOutcome {
     /// The instance is running again.
-    Paid,
+    Started,
     /// The instance is still running but may yet shut down.
-    Pending,
+    StillStopping,
     /// No restart is needed: the instance never stopped or no longer exists.
-    Void,
+    NotNeeded,
     /// The instance is still stopped, for this reason.
-    Owed(String),
+    Failed(String),
 }
 
-impl Known {
+impl MoveState {
     fn moved(&self) -> Outcome {
         let until_now = || self.down_since.map_or(Duration::ZERO, |d| d.elapsed());
         Outcome::Moved { downtime: self.downtime.unwrap_or_else(until_now) }
     }
 
     /// Ends the downtime measurement.
-    pub(super) fn runs_again(&mut self) {
+    pub(super) fn end_downtime(&mut self) {
         let since = self.down_since;
         self.downtime = self.downtime.or_else(|| since.map(|d| d.elapsed()));
     }
 }
 
 /// The current location of an instance that is being moved.
-enum Found {
+enum Location {
     /// Still on the source. Includes the cluster's members.
     AtSource(Box<Instance>, Vec<Member>),
     /// Already on the target, so the move is complete.
@@ -130,7 +130,7 @@ enum Found {
 #[derive(Debug)]
 pub(super) enum RetryReason {
     /// A server is unavailable or has lost its database. The state of the move must be checked again once it is back.
-    Away(String),
+    Unavailable(String),
     /// The server reports the instance as busy but lists no operation. It is cleaning up after an earlier run.
     Busy(String),
     /// Another operation on the instance did not finish in time.
@@ -151,9 +151,9 @@ impl From<Error> for RetryReason {
             Error::Connect { .. }
             | Error::Http { .. }
             | Error::Timeout { .. }
-            | Error::OutcomeUnknown { .. } => Self::Away(chain(&error)),
-            Error::Api { code, .. } if code >= 500 => Self::Away(chain(&error)),
-            offline if offline.is_offline() => Self::Away(chain(&offline)),
+            | Error::OutcomeUnknown { .. } => Self::Unavailable(chain(&error)),
+            Error::Api { code, .. } if code >= 500 => Self::Unavailable(chain(&error)),
+            offline if offline.is_offline() => Self::Unavailable(chain(&offline)),
             busy if busy.is_busy() => Self::Busy(chain(&busy)),
             other => Self::Refused(chain(&other)),
         }
@@ -164,57 +164,57 @@ impl From<Error> for RetryReason {
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     /// Retry after a pause.
-    Again,
+    Retry,
     /// Retry when the servers are available again.
-    WhenServersAnswer(String),
+    WaitForServers(String),
     /// Give up with this outcome.
     End(Outcome),
 }
 
 /// The remaining retries of a move.
 #[derive(Debug)]
-struct Patience {
-    aways: u32,
+struct RetryBudget {
+    outages: u32,
     refusals_left: u32,
     busy_since: Option<Instant>,
-    busy_longest: Duration,
+    busy_timeout: Duration,
 }
 
-impl Patience {
+impl RetryBudget {
     fn new(resumed: bool, limits: &Limits) -> Self {
-        let refusals_left = if resumed { RESUMED_TRIES } else { 0 };
-        Self { aways: 0, refusals_left, busy_since: None, busy_longest: limits.server_patience }
+        let refusals_left = if resumed { RESUMED_RETRIES } else { 0 };
+        Self { outages: 0, refusals_left, busy_since: None, busy_timeout: limits.server_timeout }
     }
 
     fn next(&mut self, reason: RetryReason, now: Instant) -> Next {
         match reason {
-            RetryReason::Busy(why) => {
+            RetryReason::Busy(cause) => {
                 let since = *self.busy_since.get_or_insert(now);
-                match now.duration_since(since) > self.busy_longest {
-                    true => Next::End(Outcome::Unfinished(why)),
-                    false => Next::Again,
+                match now.duration_since(since) > self.busy_timeout {
+                    true => Next::End(Outcome::Unfinished(cause)),
+                    false => Next::Retry,
                 }
             }
-            RetryReason::Away(why) => {
-                self.aways += 1;
-                match self.aways == TRIES {
+            RetryReason::Unavailable(cause) => {
+                self.outages += 1;
+                match self.outages == MAX_ATTEMPTS {
                     true => {
-                        Next::End(Outcome::Unfinished(format!("a server became unavailable {TRIES} times: {why}")))
+                        Next::End(Outcome::Unfinished(format!("a server became unavailable {MAX_ATTEMPTS} times: {cause}")))
                     }
-                    false => Next::WhenServersAnswer(why),
+                    false => Next::WaitForServers(cause),
                 }
             }
             RetryReason::Refused(_) if self.refusals_left > 0 => {
                 self.refusals_left -= 1;
-                Next::Again
+                Next::Retry
             }
-            RetryReason::Refused(why) => Next::End(Outcome::Failed(why)),
+            RetryReason::Refused(cause) => Next::End(Outcome::Failed(cause)),
             RetryReason::Obstructed(obstacles) => {
                 let all: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
                 Next::End(Outcome::Failed(all.join("; ")))
             }
-            RetryReason::Undone(why) | RetryReason::Occupied(why) => Next::End(Outcome::Failed(why)),
-            RetryReason::Stranded(why) => Next::End(Outcome::Stranded(why)),
+            RetryReason::Undone(cause) | RetryReason::Occupied(cause) => Next::End(Outcome::Failed(cause)),
+            RetryReason::Stranded(cause) => Next::End(Outcome::Stranded(cause)),
         }
     }
 }
@@ -225,62 +225,62 @@ pub fn now_s(clock: Clock<'_>) -> u64 {
 }
 
 impl<F: Fn(Event)> Mover<'_, F> {
-    pub fn ended(&self, planned: &Move, outcome: &Outcome) {
-        (self.tell)(Event::Ended { planned: planned.clone(), outcome: outcome.clone() });
+    pub fn report_finished(&self, planned: &Move, outcome: &Outcome) {
+        (self.emit)(Event::Finished { planned: planned.clone(), outcome: outcome.clone() });
     }
 
     /// Performs one move and records it in the journal. `begun` is the journal entry if an earlier run started the
     /// move.
-    pub async fn carry_out(
+    pub async fn execute(
         &self,
         number: usize,
         planned: &Move,
-        begun: Option<&Unfinished>,
+        begun: Option<&UnfinishedMove>,
     ) -> Result<Outcome, JournalError> {
         // If an earlier move left the instance stopped, start it after this move.
-        let owed = self.owed.borrow().get(&planned.instance).cloned();
+        let pending = self.pending_restarts.borrow().get(&planned.instance).cloned();
         // If it has been started since, ignore the pending restart.
         let (project, name) = id(planned);
-        let runs = owed.is_some()
+        let runs = pending.is_some()
             && self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value));
-        let left = owed.as_ref().filter(|_| !runs).map(|debt| debt.power);
+        let left = pending.as_ref().filter(|_| !runs).map(|restart| restart.power);
         let power = begun.map(|b| b.power).or(left);
-        let uuid = begun.and_then(|b| b.uuid.clone()).or(owed.as_ref().and_then(|debt| debt.uuid.clone()));
-        let mut known = Known {
+        let uuid = begun.and_then(|b| b.uuid.clone()).or(pending.as_ref().and_then(|restart| restart.uuid.clone()));
+        let mut state = MoveState {
             power,
             down_since: None,
             had_address: false,
             uuid,
             shutting_down: false,
-            copied: begun.is_some() || owed.is_some(),
+            copied: begun.is_some() || pending.is_some(),
             downtime: None,
         };
         // Boxed because this large future would otherwise dominate the size of every caller's.
-        let outcome = Box::pin(self.until_it_ends(number, planned, &mut known)).await?;
+        let outcome = Box::pin(self.retry_until_done(number, planned, &mut state)).await?;
         let outcome = match outcome {
-            Outcome::Failed(why) => match Box::pin(self.start_after_failure(planned, &known)).await {
-                Ok(()) => Outcome::Failed(why),
-                Err(reason) => Outcome::Stranded(format!("{why}; {}", reason.text())),
+            Outcome::Failed(cause) => match Box::pin(self.start_after_failure(planned, &state)).await {
+                Ok(()) => Outcome::Failed(cause),
+                Err(reason) => Outcome::Stranded(format!("{cause}; {}", reason.into_message())),
             },
             other => other,
         };
-        if known.copied && matches!(outcome, Outcome::Failed(_) | Outcome::Stranded(_)) {
+        if state.copied && matches!(outcome, Outcome::Failed(_) | Outcome::Stranded(_)) {
             // Best effort: the next run retries the cleanup.
-            let _ = self.tidy(&planned.instance).await;
+            let _ = self.clean_up(&planned.instance).await;
         }
         let at_s = now_s(self.clock);
         match &outcome {
             // Write no entry, so that the next run resumes the move.
             Outcome::Unfinished(_) => {}
-            Outcome::Failed(why) => {
-                if known.shutting_down {
-                    self.owe(planned, &known, owed, why).await?;
+            Outcome::Failed(cause) => {
+                if state.shutting_down {
+                    self.add_pending_restart(planned, &state, pending, cause).await?;
                 }
-                self.journal.borrow_mut().write(&Entry::Failed { number, why: why.clone(), at_s })?;
+                self.journal.borrow_mut().write(&Entry::Failed { number, reason: cause.clone(), at_s })?;
             }
-            Outcome::Stranded(why) => self.owe(planned, &known, owed, why).await?,
+            Outcome::Stranded(cause) => self.add_pending_restart(planned, &state, pending, cause).await?,
             _ => {
-                self.owed.borrow_mut().remove(&planned.instance);
+                self.pending_restarts.borrow_mut().remove(&planned.instance);
                 self.journal.borrow_mut().write(&Entry::Done { number, at_s })?;
             }
         }
@@ -288,170 +288,170 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Starts an instance that a failed move left stopped, regardless of which step failed.
-    async fn start_after_failure(&self, planned: &Move, known: &Known) -> Result<(), RetryReason> {
+    async fn start_after_failure(&self, planned: &Move, state: &MoveState) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
-        if known.power.is_none_or(|power| power == Power::Stopped)
-            || known.shutting_down
+        if state.power.is_none_or(|power| power == Power::Stopped)
+            || state.shutting_down
             || self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value))
-            || self.was_stopped_by_evacuation(planned, known).await?
+            || self.was_stopped_by_evacuation(planned, state).await?
         {
             return Ok(());
         }
-        self.pay_once(&self.debt(planned, known, None, "").await).await.map(drop)
+        self.try_restart(&self.pending_restart(planned, state, None, "").await).await.map(drop)
     }
 
     /// Abandons a move that cannot be finished now, so that other moves can start. The instance gets a pending restart,
     /// which every later run retries.
-    pub async fn defer(&self, left: &Unfinished, why: &str) -> Result<(), JournalError> {
+    pub async fn defer(&self, left: &UnfinishedMove, cause: &str) -> Result<(), JournalError> {
         let (instance, home) = (left.planned.instance.clone(), left.planned.from.clone());
         // LXD changes the UUID when a move succeeds, so the UUID identifies only an instance that still has its
         // temporary name.
         let has_name = self.client.instance(&instance.project, &instance.name).await;
         let lost_name = has_name.is_err_and(|e| e.is_not_found());
         let uuid = left.uuid.clone().filter(|_| lost_name || self.client.dialect() != Dialect::Lxd);
-        let (power, why, at_s) = (left.power, why.to_owned(), now_s(self.clock));
-        self.record(Debt { instance, home, power, uuid, why, shutting_down: false, at_s })
+        let (power, cause, at_s) = (left.power, cause.to_owned(), now_s(self.clock));
+        self.record(PendingRestart { instance, home, power, uuid, reason: cause, shutting_down: false, at_s })
     }
 
     /// Records a pending restart for the instance.
-    async fn owe(
+    async fn add_pending_restart(
         &self,
         planned: &Move,
-        known: &Known,
-        owed: Option<Debt>,
-        why: &str,
+        state: &MoveState,
+        pending: Option<PendingRestart>,
+        cause: &str,
     ) -> Result<(), JournalError> {
-        self.record(self.debt(planned, known, owed, why).await)
+        self.record(self.pending_restart(planned, state, pending, cause).await)
     }
 
-    fn record(&self, debt: Debt) -> Result<(), JournalError> {
-        self.owed.borrow_mut().insert(debt.instance.clone(), debt.clone());
-        self.journal.borrow_mut().write(&Entry::Owed(debt))
+    fn record(&self, restart: PendingRestart) -> Result<(), JournalError> {
+        self.pending_restarts.borrow_mut().insert(restart.instance.clone(), restart.clone());
+        self.journal.borrow_mut().write(&Entry::RestartPending(restart))
     }
 
-    async fn debt(&self, planned: &Move, known: &Known, owed: Option<Debt>, why: &str) -> Debt {
+    async fn pending_restart(&self, planned: &Move, state: &MoveState, pending: Option<PendingRestart>, cause: &str) -> PendingRestart {
         let (project, name) = id(planned);
         let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
         // LXD assigns a new UUID on every move. In Incus, a different UUID means a different instance.
-        let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || known.uuid.is_none());
-        Debt {
+        let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || state.uuid.is_none());
+        PendingRestart {
             instance: planned.instance.clone(),
-            home: owed.map_or_else(|| planned.from.clone(), |debt| debt.home),
-            power: known.power.unwrap_or(Power::Running),
-            uuid: now.or_else(|| known.uuid.clone()),
-            why: why.to_owned(),
-            shutting_down: known.shutting_down,
+            home: pending.map_or_else(|| planned.from.clone(), |restart| restart.home),
+            power: state.power.unwrap_or(Power::Running),
+            uuid: now.or_else(|| state.uuid.clone()),
+            reason: cause.to_owned(),
+            shutting_down: state.shutting_down,
             at_s: now_s(self.clock),
         }
     }
 
     /// Starts an instance that was left stopped, either on its current member or back on its source.
-    pub async fn pay(&self, debt: &Debt) -> Result<Payment, JournalError> {
+    pub async fn restart(&self, restart: &PendingRestart) -> Result<RestartOutcome, JournalError> {
         // Do not wait for an unavailable server, because that would hold up the rest of the run.
-        let payment =
-            Box::pin(self.pay_once(debt)).await.unwrap_or_else(|reason| Payment::Owed(reason.text()));
-        if payment == Payment::Paid {
+        let outcome =
+            Box::pin(self.try_restart(restart)).await.unwrap_or_else(|reason| RestartOutcome::Failed(reason.into_message()));
+        if outcome == RestartOutcome::Started {
             // Best effort: the next run retries the cleanup.
-            let _ = self.tidy(&debt.instance).await;
+            let _ = self.clean_up(&restart.instance).await;
         }
-        if matches!(payment, Payment::Paid | Payment::Void) {
-            self.owed.borrow_mut().remove(&debt.instance);
-            let paid = Entry::Paid { instance: debt.instance.clone(), at_s: now_s(self.clock) };
+        if matches!(outcome, RestartOutcome::Started | RestartOutcome::NotNeeded) {
+            self.pending_restarts.borrow_mut().remove(&restart.instance);
+            let paid = Entry::RestartResolved { instance: restart.instance.clone(), at_s: now_s(self.clock) };
             self.journal.borrow_mut().write(&paid)?;
         }
-        Ok(payment)
+        Ok(outcome)
     }
 
-    async fn pay_once(&self, debt: &Debt) -> Result<Payment, RetryReason> {
-        let (project, name) = (debt.instance.project.as_str(), debt.instance.name.as_str());
-        self.settled(project, name).await?;
-        self.untangle(&debt.instance).await?;
+    async fn try_restart(&self, restart: &PendingRestart) -> Result<RestartOutcome, RetryReason> {
+        let (project, name) = (restart.instance.project.as_str(), restart.instance.name.as_str());
+        self.wait_until_idle(project, name).await?;
+        self.undo_swap(&restart.instance).await?;
         let there = match self.client.instance(project, name).await {
             Ok(found) => found.value,
-            Err(e) if e.is_not_found() => return self.pay_renamed(debt).await,
+            Err(e) if e.is_not_found() => return self.restart_renamed(restart).await,
             Err(e) => return Err(e.into()),
         };
-        if uuid_of(&there).zip(debt.uuid.clone()).is_some_and(|(is, was)| is != was) {
+        if uuid_of(&there).zip(restart.uuid.clone()).is_some_and(|(is, was)| is != was) {
             // The instance was deleted and another one has taken its name.
-            return Ok(Payment::Void);
+            return Ok(RestartOutcome::NotNeeded);
         }
-        if debt.shutting_down && power::may_run(&there) {
-            let may_stop = now_s(self.clock).saturating_sub(debt.at_s) < LATE_S;
-            return Ok(if may_stop { Payment::Pending } else { Payment::Void });
+        if restart.shutting_down && power::may_run(&there) {
+            let may_stop = now_s(self.clock).saturating_sub(restart.at_s) < LATE_STOP_S;
+            return Ok(if may_stop { RestartOutcome::StillStopping } else { RestartOutcome::NotNeeded });
         }
-        self.start_somewhere(debt, there.location).await.map(|()| Payment::Paid)
+        self.start_somewhere(restart, there.location).await.map(|()| RestartOutcome::Started)
     }
 
     /// Handles an instance that is not found by name, because LXD may have left it under a temporary one.
-    async fn pay_renamed(&self, debt: &Debt) -> Result<Payment, RetryReason> {
-        let Some(uuid) = &debt.uuid else { return Ok(Payment::Void) };
-        let copy = match self.client.instance(&debt.instance.project, &format!("{TEMPORARY}{uuid}")).await {
+    async fn restart_renamed(&self, restart: &PendingRestart) -> Result<RestartOutcome, RetryReason> {
+        let Some(uuid) = &restart.uuid else { return Ok(RestartOutcome::NotNeeded) };
+        let copy = match self.client.instance(&restart.instance.project, &format!("{LXD_MOVE_PREFIX}{uuid}")).await {
             Ok(copy) => copy.value,
             // The instance was deleted.
-            Err(e) if e.is_not_found() => return Ok(Payment::Void),
+            Err(e) if e.is_not_found() => return Ok(RestartOutcome::NotNeeded),
             Err(e) => return Err(e.into()),
         };
-        let ends = [copy.location.as_str(), debt.home.0.as_str()];
-        self.rescue(&ends, &debt.instance, uuid).await?;
-        self.restore(&ends, &debt.instance, debt.power).await.map(|()| Payment::Paid)
+        let ends = [copy.location.as_str(), restart.home.0.as_str()];
+        self.restore_name(&ends, &restart.instance, uuid).await?;
+        self.restore(&ends, &restart.instance, restart.power).await.map(|()| RestartOutcome::Started)
     }
 
     /// Starts an instance on the member `at`, falling back to its source.
-    async fn start_somewhere(&self, debt: &Debt, at: String) -> Result<(), RetryReason> {
-        let ends = [at.as_str(), debt.home.0.as_str()];
-        let why = match self.restore(&ends, &debt.instance, debt.power).await {
-            Err(RetryReason::Refused(why)) => why,
+    async fn start_somewhere(&self, restart: &PendingRestart, at: String) -> Result<(), RetryReason> {
+        let ends = [at.as_str(), restart.home.0.as_str()];
+        let cause = match self.restore(&ends, &restart.instance, restart.power).await {
+            Err(RetryReason::Refused(cause)) => cause,
             done => return done,
         };
-        if at == debt.home.0 {
-            return Err(RetryReason::Refused(why));
+        if at == restart.home.0 {
+            return Err(RetryReason::Refused(cause));
         }
         let home = async {
-            self.bring_home(&ends, &debt.instance).await?;
-            self.restore(&ends, &debt.instance, debt.power).await
+            self.move_back(&ends, &restart.instance).await?;
+            self.restore(&ends, &restart.instance, restart.power).await
         };
         match home.await {
-            Err(RetryReason::Refused(back)) => Err(RetryReason::Refused(format!("on {at}, {why}; {back}"))),
+            Err(RetryReason::Refused(back)) => Err(RetryReason::Refused(format!("on {at}, {cause}; {back}"))),
             done => done,
         }
     }
 
     /// Retries a move until it completes or its retry budget is used up.
-    async fn until_it_ends(
+    async fn retry_until_done(
         &self,
         number: usize,
         planned: &Move,
-        known: &mut Known,
+        state: &mut MoveState,
     ) -> Result<Outcome, JournalError> {
-        let mut patience = Patience::new(known.power.is_some(), &self.limits);
+        let mut retries = RetryBudget::new(state.power.is_some(), &self.limits);
         loop {
-            let reason = match self.attempt(number, planned, known).await? {
+            let reason = match self.attempt(number, planned, state).await? {
                 Ok(outcome) => return Ok(outcome),
                 Err(reason) => reason,
             };
             let reason = match reason {
                 // The instance may be halfway through its move.
-                RetryReason::Occupied(why) if known.power.is_some() => return Ok(Outcome::Unfinished(why)),
-                RetryReason::Refused(why) if is_left_over(&why) => {
+                RetryReason::Occupied(cause) if state.power.is_some() => return Ok(Outcome::Unfinished(cause)),
+                RetryReason::Refused(cause) if is_leftover_error(&cause) => {
                     let bar = Bar::LeftOver(PoolName(self.root_pool(planned).await));
-                    RetryReason::Obstructed(vec![Obstacle::Barred(bar)])
+                    RetryReason::Obstructed(vec![Obstacle::Rejected(bar)])
                 }
                 reason => reason,
             };
             if let RetryReason::Obstructed(all) = &reason {
-                let left_over = |o: &&Obstacle| matches!(o, Obstacle::Barred(Bar::LeftOver(_)));
-                if let Some(Obstacle::Barred(bar)) = all.iter().find(left_over) {
-                    self.learn(planned, bar)?;
+                let left_over = |o: &&Obstacle| matches!(o, Obstacle::Rejected(Bar::LeftOver(_)));
+                if let Some(Obstacle::Rejected(bar)) = all.iter().find(left_over) {
+                    self.record_rejection(planned, bar)?;
                 }
             }
-            if matches!(&reason, RetryReason::Obstructed(all) if all.iter().any(Obstacle::is_of_the_target)) {
-                self.obstructed.borrow_mut().insert(planned.instance.clone());
+            if matches!(&reason, RetryReason::Obstructed(all) if all.iter().any(Obstacle::is_target_specific)) {
+                self.rejected.borrow_mut().insert(planned.instance.clone());
             }
-            match patience.next(reason, Instant::now()) {
-                Next::Again => tokio::time::sleep(AGAIN).await,
-                Next::WhenServersAnswer(why) => {
-                    if let Err(why) = self.wait_for_server(planned, why).await {
-                        return Ok(Outcome::Unfinished(why));
+            match retries.next(reason, Instant::now()) {
+                Next::Retry => tokio::time::sleep(RETRY_INTERVAL).await,
+                Next::WaitForServers(cause) => {
+                    if let Err(cause) = self.wait_for_server(planned, cause).await {
+                        return Ok(Outcome::Unfinished(cause));
                     }
                 }
                 Next::End(outcome) => return Ok(outcome),
@@ -460,19 +460,19 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Records that the target rejects the instance.
-    fn learn(&self, planned: &Move, bar: &Bar) -> Result<(), JournalError> {
-        let barred = Barred {
+    fn record_rejection(&self, planned: &Move, bar: &Bar) -> Result<(), JournalError> {
+        let rejection = Rejection {
             instance: planned.instance.clone(),
             member: planned.to.clone(),
-            bar: bar.clone(),
+            constraint: bar.clone(),
             at_s: now_s(self.clock),
         };
-        let known = |b: &Barred| (&b.instance, &b.member) == (&barred.instance, &barred.member);
-        if self.barred.borrow().iter().any(known) {
+        let is_same = |b: &Rejection| (&b.instance, &b.member) == (&rejection.instance, &rejection.member);
+        if self.rejections.borrow().iter().any(is_same) {
             return Ok(());
         }
-        self.journal.borrow_mut().write(&Entry::Barred(barred.clone()))?;
-        self.barred.borrow_mut().push(barred);
+        self.journal.borrow_mut().write(&Entry::Rejected(rejection.clone()))?;
+        self.rejections.borrow_mut().push(rejection);
         Ok(())
     }
 
@@ -488,83 +488,83 @@ impl<F: Fn(Event)> Mover<'_, F> {
         &self,
         number: usize,
         planned: &Move,
-        known: &mut Known,
+        state: &mut MoveState,
     ) -> Result<Result<Outcome, RetryReason>, JournalError> {
-        let (instance, members) = match self.find(planned, known).await {
-            Ok(Found::AtSource(instance, members)) => (instance, members),
-            Ok(Found::AtTarget(outcome)) => return Ok(Ok(outcome)),
+        let (instance, members) = match self.find(planned, state).await {
+            Ok(Location::AtSource(instance, members)) => (instance, members),
+            Ok(Location::AtTarget(outcome)) => return Ok(Ok(outcome)),
             Err(reason) => return Ok(Err(reason)),
         };
         // Run the preflight check before the instance is stopped and before the journal entry is written.
-        known.uuid = uuid_of(&instance).or(known.uuid.take());
+        state.uuid = uuid_of(&instance).or(state.uuid.take());
         let obstacles = preflight::obstacles(self.client, self.shell, &instance, planned, &members);
         let obstacles = match obstacles.await {
             Ok(obstacles) => obstacles,
             Err(e) => return Ok(Err(e.into())),
         };
         // The instance may have been started since the journal entry was written.
-        known.power.take_if(|power| *power == Power::Stopped && power::is_running(&instance));
-        let power = match known.power {
+        state.power.take_if(|power| *power == Power::Stopped && power::is_running(&instance));
+        let power = match state.power {
             Some(power) => power,
             None if !obstacles.is_empty() => return Ok(Err(RetryReason::Obstructed(obstacles))),
             None => {
                 let at = members.iter().find(|m| m.server_name == instance.location);
                 let power = Power::of(&instance, at);
-                let (uuid, at_s) = (known.uuid.clone(), now_s(self.clock));
+                let (uuid, at_s) = (state.uuid.clone(), now_s(self.clock));
                 self.journal.borrow_mut().write(&Entry::Begun { number, power, uuid, at_s })?;
-                known.power = Some(power);
+                state.power = Some(power);
                 power
             }
         };
         if !obstacles.is_empty() {
             // An earlier attempt may have stopped the instance.
-            let at_source = self.restore_at_source(planned, power, known).await;
+            let at_source = self.restore_at_source(planned, power, state).await;
             return Ok(Err(
                 at_source.map_or_else(RetryReason::stranded, |()| RetryReason::Obstructed(obstacles))
             ));
         }
-        Ok(self.transfer(planned, &instance, power, known).await)
+        Ok(self.transfer(planned, &instance, power, state).await)
     }
 
     /// Waits until the instance is idle and finds its location. If it is already on the target, restores its power
     /// state.
-    async fn find(&self, planned: &Move, known: &mut Known) -> Result<Found, RetryReason> {
+    async fn find(&self, planned: &Move, state: &mut MoveState) -> Result<Location, RetryReason> {
         let (project, name) = id(planned);
-        if known.power.is_some() {
+        if state.power.is_some() {
             self.await_transfer(project, name).await?;
-            self.await_transfer(project, &format!("{COPY}{name}")).await?;
+            self.await_transfer(project, &format!("{COPY_PREFIX}{name}")).await?;
         }
-        self.settled(project, name).await?;
+        self.wait_until_idle(project, name).await?;
         let members = self.online(&ends(planned)).await?;
-        if known.copied {
-            self.untangle(&planned.instance).await.map_err(RetryReason::stranded)?;
+        if state.copied {
+            self.undo_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
         }
-        let now = match (self.client.instance(project, name).await, &known.uuid) {
+        let now = match (self.client.instance(project, name).await, &state.uuid) {
             // LXD was interrupted while the instance had its temporary name.
             (Err(e), Some(uuid)) if e.is_not_found() => {
-                self.rescue(&ends(planned), &planned.instance, uuid).await?;
+                self.restore_name(&ends(planned), &planned.instance, uuid).await?;
                 self.client.instance(project, name).await?.value
             }
             (found, _) => found?.value,
         };
         if now.location == planned.to.0 {
-            if let Some(power) = known.power {
-                self.arrive(planned, power, known).await?;
+            if let Some(power) = state.power {
+                self.start_on_target(planned, power, state).await?;
             }
-            return Ok(Found::AtTarget(match known.power {
-                Some(_) => known.moved(),
+            return Ok(Location::AtTarget(match state.power {
+                Some(_) => state.moved(),
                 None => Outcome::AlreadyThere,
             }));
         }
         if now.location != planned.from.0 {
-            let why = format!("it is now on {}, not on {}", now.location, planned.from);
-            return Err(RetryReason::Refused(why));
+            let cause = format!("it is now on {}, not on {}", now.location, planned.from);
+            return Err(RetryReason::Refused(cause));
         }
-        let is_another = uuid_of(&now).zip(known.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
+        let is_another = uuid_of(&now).zip(state.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
         if is_another && self.client.dialect() != Dialect::Lxd && !now.config.contains_key(IDENTITY) {
             return Err(RetryReason::Refused("it was deleted, and another instance has taken its name".into()));
         }
-        Ok(Found::AtSource(Box::new(now), members))
+        Ok(Location::AtSource(Box::new(now), members))
     }
 
     /// Transfers the instance from its source to its target and restores its power state.
@@ -573,69 +573,69 @@ impl<F: Fn(Event)> Mover<'_, F> {
         planned: &Move,
         instance: &Instance,
         power: Power,
-        known: &mut Known,
+        state: &mut MoveState,
     ) -> Result<Outcome, RetryReason> {
         let to = planned.to.0.as_str();
-        let (live, refresh) = Box::pin(preflight::ways(self.client, instance)).await?;
-        if power == Power::Running && !live && !refresh && self.replaced(planned, known).await? {
-            self.arrive(planned, power, known).await?;
-            return Ok(known.moved());
+        let (live, refresh) = Box::pin(preflight::online_methods(self.client, instance)).await?;
+        if power == Power::Running && !live && !refresh && self.replace_with_copy(planned, state).await? {
+            self.start_on_target(planned, power, state).await?;
+            return Ok(state.moved());
         }
         if power::may_run(instance) && !live && !refresh {
-            self.shut_down(planned, known).await?;
+            self.shut_down(planned, state).await?;
         }
         let moved = self.move_to(&ends(planned), &planned.instance, to, (live, refresh)).await;
         match moved {
-            Err(RetryReason::Refused(why)) => {
+            Err(RetryReason::Refused(cause)) => {
                 let undone = async {
-                    if let Some(uuid) = &known.uuid {
-                        self.rescue(&ends(planned), &planned.instance, uuid).await?;
+                    if let Some(uuid) = &state.uuid {
+                        self.restore_name(&ends(planned), &planned.instance, uuid).await?;
                     }
-                    self.restore_at_source(planned, power, known).await
+                    self.restore_at_source(planned, power, state).await
                 };
-                undone.await.map_err(|e| e.after(&why))?;
-                return Err(RetryReason::Refused(why));
+                undone.await.map_err(|e| e.after(&cause))?;
+                return Err(RetryReason::Refused(cause));
             }
             moved => moved?,
         }
         let (project, name) = id(planned);
         let there = self.client.instance(project, name).await?.value;
         if there.location != to {
-            let why = format!("the server reported a successful move, but the instance is on {}", there.location);
-            self.restore_at_source(planned, power, known).await.map_err(|e| e.after(&why))?;
-            return Err(RetryReason::Refused(why));
+            let cause = format!("the server reported a successful move, but the instance is on {}", there.location);
+            self.restore_at_source(planned, power, state).await.map_err(|e| e.after(&cause))?;
+            return Err(RetryReason::Refused(cause));
         }
-        self.arrive(planned, power, known).await?;
-        Ok(known.moved())
+        self.start_on_target(planned, power, state).await?;
+        Ok(state.moved())
     }
 
     /// Restores the instance's power state on its target. Moves it back if it fails to start there.
-    async fn arrive(&self, planned: &Move, power: Power, known: &mut Known) -> Result<(), RetryReason> {
+    async fn start_on_target(&self, planned: &Move, power: Power, state: &mut MoveState) -> Result<(), RetryReason> {
         let (ends, to) = (ends(planned), &planned.to);
         let started = self.restore(&ends, &planned.instance, power).await;
-        if started.is_ok() && power == Power::Running && std::mem::take(&mut known.had_address) {
+        if started.is_ok() && power == Power::Running && std::mem::take(&mut state.had_address) {
             self.await_address(planned).await;
         }
-        let (why, has_run) = match started {
-            Err(RetryReason::Refused(why)) => (why, false),
-            Ok(()) if known.copied && !self.conclude(&planned.instance, Some(known)).await? => {
+        let (cause, has_run) = match started {
+            Err(RetryReason::Refused(cause)) => (cause, false),
+            Ok(()) if state.copied && !self.commit(&planned.instance, Some(state)).await? => {
                 ("it stopped right after starting".to_owned(), true)
             }
             done => return done,
         };
-        (self.tell)(Event::MovesBack { planned: planned.clone(), why: why.clone() });
-        let (why, from) = (format!("on {to}, {why}"), &planned.from);
+        (self.emit)(Event::MovingBack { planned: planned.clone(), reason: cause.clone() });
+        let (cause, from) = (format!("on {to}, {cause}"), &planned.from);
         let back = async {
-            if known.copied && !has_run && self.untangle_refused(&planned.instance).await? {
+            if state.copied && !has_run && self.undo_swap_after_failed_start(&planned.instance).await? {
                 return Ok(());
             }
-            self.bring_home(&ends, &planned.instance).await?;
+            self.move_back(&ends, &planned.instance).await?;
             // Keep the copy: only it has the data that the instance wrote on the target.
-            if known.copied { self.replace_for_good(&planned.instance).await } else { Ok(()) }
+            if state.copied { self.delete_original(&planned.instance).await } else { Ok(()) }
         };
-        back.await.map_err(|e: RetryReason| e.after(&why))?;
-        let undone = format!("{why}; it was moved back to {from}");
-        match self.restore_at_source(planned, power, known).await {
+        back.await.map_err(|e: RetryReason| e.after(&cause))?;
+        let undone = format!("{cause}; it was moved back to {from}");
+        match self.restore_at_source(planned, power, state).await {
             Ok(()) => Err(RetryReason::Undone(undone)),
             Err(reason) => Err(reason.after(&undone)),
         }
@@ -644,16 +644,16 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Waits until a started instance has an IPv4 address, since it is unreachable for its clients until then.
     async fn await_address(&self, planned: &Move) {
         let ((project, name), began) = (id(planned), Instant::now());
-        let after = self.limits.address_patience;
+        let after = self.limits.address_timeout;
         // If the server is unavailable or the instance has stopped, the next step reports it.
         while let Ok(state) = self.client.instance_state(project, name).await
             && state.status == "Running"
             && !has_address(&state)
         {
             if began.elapsed() > after {
-                return (self.tell)(Event::LacksAddress { planned: planned.clone(), after });
+                return (self.emit)(Event::AddressTimeout { planned: planned.clone(), after });
             }
-            tokio::time::sleep(ADDRESS_LOOK).await;
+            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
@@ -662,15 +662,15 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// LXD 5.0 copies the instance under that name, deletes the original and renames the copy (lxd/instance_post.go).
     /// If the rename fails, only the copy remains. It is moved to the second of `ends`, where the name is also free on
     /// disk.
-    async fn rescue(&self, ends: &[&str; 2], instance: &InstanceId, uuid: &str) -> Result<(), RetryReason> {
+    async fn restore_name(&self, ends: &[&str; 2], instance: &InstanceId, uuid: &str) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         match self.client.instance(project, name).await {
             Ok(_) => return Ok(()),
             Err(e) if !e.is_not_found() => return Err(e.into()),
             Err(_) => {}
         }
-        let temporary = format!("{TEMPORARY}{uuid}");
-        self.settled(project, &temporary).await?;
+        let temporary = format!("{LXD_MOVE_PREFIX}{uuid}");
+        self.wait_until_idle(project, &temporary).await?;
         let copy = match self.client.instance(project, &temporary).await {
             Ok(copy) => copy.value,
             Err(e) if e.is_not_found() => {
@@ -689,9 +689,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
             };
             self.client.move_instance(project, &temporary, &home).await.map(drop)
         };
-        match self.act(ends, named).await {
-            Err(RetryReason::Refused(why)) => Err(RetryReason::Refused(format!(
-                "it is named {temporary} on {} and cannot be renamed back: {why}",
+        match self.run_request(ends, named).await {
+            Err(RetryReason::Refused(cause)) => Err(RetryReason::Refused(format!(
+                "it is named {temporary} on {} and cannot be renamed back: {cause}",
                 copy.location
             ))),
             done => done,
@@ -699,11 +699,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Moves an instance that failed to start back to the second of `ends`.
-    async fn bring_home(&self, ends: &[&str; 2], instance: &InstanceId) -> Result<(), RetryReason> {
+    async fn move_back(&self, ends: &[&str; 2], instance: &InstanceId) -> Result<(), RetryReason> {
         let moved = self.move_to(ends, instance, ends[1], (false, false)).await;
         match moved {
-            Err(RetryReason::Refused(why)) => {
-                Err(RetryReason::Refused(format!("it cannot be moved back to {}: {why}", ends[1])))
+            Err(RetryReason::Refused(cause)) => {
+                Err(RetryReason::Refused(format!("it cannot be moved back to {}: {cause}", ends[1])))
             }
             moved => moved,
         }
@@ -715,17 +715,17 @@ impl<F: Fn(Event)> Mover<'_, F> {
         &self,
         planned: &Move,
         power: Power,
-        known: &Known,
+        state: &MoveState,
     ) -> Result<(), RetryReason> {
-        if self.was_stopped_by_evacuation(planned, known).await? {
+        if self.was_stopped_by_evacuation(planned, state).await? {
             return Ok(());
         }
         self.restore(&ends(planned), &planned.instance, power).await
     }
 
     /// Returns whether the instance is stopped because its source is evacuated rather than because of this move.
-    async fn was_stopped_by_evacuation(&self, planned: &Move, known: &Known) -> Result<bool, RetryReason> {
-        if known.down_since.is_some() {
+    async fn was_stopped_by_evacuation(&self, planned: &Move, state: &MoveState) -> Result<bool, RetryReason> {
+        if state.down_since.is_some() {
             return Ok(false);
         }
         let members = self.online(&ends(planned)).await?;
@@ -740,20 +740,20 @@ impl<F: Fn(Event)> Mover<'_, F> {
         (live, refresh): (bool, bool),
     ) -> Result<(), RetryReason> {
         let request = MoveRequest { target: Some(to.to_owned()), live, refresh, ..MoveRequest::default() };
-        self.act(ends, self.client.move_instance(&instance.project, &instance.name, &request)).await
+        self.run_request(ends, self.client.move_instance(&instance.project, &instance.name, &request)).await
     }
 
     /// Stops an instance for its move and starts the downtime measurement.
-    pub(super) async fn shut_down(&self, planned: &Move, known: &mut Known) -> Result<(), RetryReason> {
-        if known.down_since.is_none() {
+    pub(super) async fn shut_down(&self, planned: &Move, state: &mut MoveState) -> Result<(), RetryReason> {
+        if state.down_since.is_none() {
             let (project, name) = id(planned);
-            known.had_address = has_address(&self.client.instance_state(project, name).await?);
-            known.down_since = Some(Instant::now());
+            state.had_address = has_address(&self.client.instance_state(project, name).await?);
+            state.down_since = Some(Instant::now());
         }
         // Stays set unless the stop is confirmed.
-        known.shutting_down = true;
+        state.shutting_down = true;
         self.stop(planned).await?;
-        known.shutting_down = false;
+        state.shutting_down = false;
         Ok(())
     }
 
@@ -763,15 +763,15 @@ impl<F: Fn(Event)> Mover<'_, F> {
         // A frozen init cannot shut down, and with cgroup v1 Incus 6.0 leaves it frozen and reports it as running.
         if self.status(&planned.instance).await? == "Frozen" {
             let thaw = self.client.set_instance_state(project, name, StateAction::Unfreeze, timeout);
-            self.act(&ends(planned), thaw).await?;
+            self.run_request(&ends(planned), thaw).await?;
         }
         let stop = self.client.set_instance_state(project, name, StateAction::Stop, timeout);
-        match self.act(&ends(planned), stop).await {
+        match self.run_request(&ends(planned), stop).await {
             // The instance may have stopped despite the error.
-            Err(RetryReason::Refused(why)) if self.status(&planned.instance).await? != "Stopped" => {
+            Err(RetryReason::Refused(cause)) if self.status(&planned.instance).await? != "Stopped" => {
                 let seconds = timeout.as_secs();
                 Err(RetryReason::Refused(format!(
-                    "it did not stop within {seconds} s and is still running: {why}"
+                    "it did not stop within {seconds} s and is still running: {cause}"
                 )))
             }
             Err(RetryReason::Refused(_)) => Ok(()),
@@ -817,12 +817,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
             let stateful = self.client.instance(project, name).await?.value.stateful;
             self.client.start_instance(project, name, stateful).await
         };
-        match self.act(ends, set).await {
-            Err(RetryReason::Refused(why)) => match self.status(instance).await?.as_str() {
+        match self.run_request(ends, set).await {
+            Err(RetryReason::Refused(cause)) => match self.status(instance).await?.as_str() {
                 // The instance reached the requested state despite the error.
                 "Running" if action == StateAction::Start => Ok(()),
                 "Frozen" if action == StateAction::Freeze => Ok(()),
-                _ => Err(RetryReason::Refused(format!("{fails}: {why}"))),
+                _ => Err(RetryReason::Refused(format!("{fails}: {cause}"))),
             },
             other => other,
         }
@@ -830,12 +830,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Runs a request and classifies its error. If either daemon restarted in the meantime, a refusal counts as an
     /// outage, because a restarted daemon reports lost operations with many different errors.
-    pub(super) async fn act<T>(
+    pub(super) async fn run_request<T>(
         &self,
         ends: &[&str; 2],
         what: impl Future<Output = Result<T, Error>>,
     ) -> Result<(), RetryReason> {
-        let before = self.daemons(ends).await?;
+        let before = self.daemon_pids(ends).await?;
         let classify = |error: Error| match error {
             // The engines return 500 for many requests that they will never accept.
             Error::Api { code: 500, .. } if error.is_refusal() && !error.is_unready() => {
@@ -844,8 +844,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
             other => other.into(),
         };
         match what.await.map_err(classify) {
-            Err(RetryReason::Refused(why)) if self.daemons(ends).await? != before => {
-                Err(RetryReason::Away(why))
+            Err(RetryReason::Refused(cause)) if self.daemon_pids(ends).await? != before => {
+                Err(RetryReason::Unavailable(cause))
             }
             done => done.map(drop),
         }
@@ -853,12 +853,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Returns the PIDs of the source and target daemons, which change on a restart. A member that responds but is
     /// listed as offline counts as unavailable, because the cluster refuses moves until its next heartbeat.
-    async fn daemons(&self, ends: &[&str; 2]) -> Result<[i64; 2], RetryReason> {
+    async fn daemon_pids(&self, ends: &[&str; 2]) -> Result<[i64; 2], RetryReason> {
         self.online(ends).await?;
         let pid = async |member: &str| match self.client.server_of(member).await {
             Ok(server) => Ok(server.environment.server_pid),
             // Any error from the forwarding member means that this member is unavailable.
-            Err(e) => Err(RetryReason::Away(chain(&e))),
+            Err(e) => Err(RetryReason::Unavailable(chain(&e))),
         };
         Ok([pid(ends[0]).await?, pid(ends[1]).await?])
     }
@@ -868,26 +868,26 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let members = self.client.members().await?;
         let is_end = |m: &&Member| ends.contains(&m.server_name.as_str());
         match members.iter().filter(is_end).find(|m| m.status == "Offline") {
-            Some(m) => Err(RetryReason::Away(format!("{} is offline: {}", m.server_name, m.message))),
+            Some(m) => Err(RetryReason::Unavailable(format!("{} is offline: {}", m.server_name, m.message))),
             None => Ok(members),
         }
     }
 
     /// Waits until both members of a move respond and the instance can be queried. Returns the last error on a timeout.
-    async fn wait_for_server(&self, planned: &Move, why: String) -> Result<(), String> {
-        (self.tell)(Event::ServerAway(why));
-        let deadline = Instant::now() + self.limits.server_patience;
+    async fn wait_for_server(&self, planned: &Move, cause: String) -> Result<(), String> {
+        (self.emit)(Event::ServerUnavailable(cause));
+        let deadline = Instant::now() + self.limits.server_timeout;
         loop {
-            tokio::time::sleep(AGAIN).await;
-            let well = async {
-                self.daemons(&ends(planned)).await?;
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let available = async {
+                self.daemon_pids(&ends(planned)).await?;
                 self.status(&planned.instance).await.map(drop)
             };
-            match well.await {
-                Err(RetryReason::Away(why)) if Instant::now() > deadline => {
-                    return Err(format!("no response for {} s: {why}", self.limits.server_patience.as_secs()));
+            match available.await {
+                Err(RetryReason::Unavailable(cause)) if Instant::now() > deadline => {
+                    return Err(format!("no response for {} s: {cause}", self.limits.server_timeout.as_secs()));
                 }
-                Err(RetryReason::Away(_)) => {}
+                Err(RetryReason::Unavailable(_)) => {}
                 _ => return Ok(()),
             }
         }
@@ -895,14 +895,14 @@ impl<F: Fn(Event)> Mover<'_, F> {
 }
 
 impl RetryReason {
-    fn text(self) -> String {
+    fn into_message(self) -> String {
         match self {
-            Self::Away(why)
-            | Self::Busy(why)
-            | Self::Occupied(why)
-            | Self::Refused(why)
-            | Self::Undone(why)
-            | Self::Stranded(why) => why,
+            Self::Unavailable(cause)
+            | Self::Busy(cause)
+            | Self::Occupied(cause)
+            | Self::Refused(cause)
+            | Self::Undone(cause)
+            | Self::Stranded(cause) => cause,
             Self::Obstructed(obstacles) => {
                 obstacles.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
             }
@@ -912,7 +912,7 @@ impl RetryReason {
     /// Converts a refusal into `Stranded`, for a request that should have started the instance.
     pub(super) fn stranded(self) -> Self {
         match self {
-            Self::Refused(why) => Self::Stranded(why),
+            Self::Refused(cause) => Self::Stranded(cause),
             other => other,
         }
     }
@@ -920,7 +920,7 @@ impl RetryReason {
     /// Like [`Self::stranded`], but prefixes the message with an earlier failure.
     fn after(self, first: &str) -> Self {
         match self.stranded() {
-            Self::Stranded(why) => Self::Stranded(format!("{first}; {why}")),
+            Self::Stranded(cause) => Self::Stranded(format!("{first}; {cause}")),
             other => other,
         }
     }
@@ -951,27 +951,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_ends() {
-        let limits = Limits { server_patience: Duration::from_secs(10), ..Limits::default() };
-        let (now, why) = (Instant::now(), || "why".to_owned());
-        let mut new = Patience::new(false, &limits);
-        assert_eq!(new.next(RetryReason::Refused(why()), now), Next::End(Outcome::Failed(why())));
-        for _ in 1..TRIES {
-            assert_eq!(new.next(RetryReason::Away(why()), now), Next::WhenServersAnswer(why()));
+    fn retry_budget_runs_out() {
+        let limits = Limits { server_timeout: Duration::from_secs(10), ..Limits::default() };
+        let (now, cause) = (Instant::now(), || "why".to_owned());
+        let mut new = RetryBudget::new(false, &limits);
+        assert_eq!(new.next(RetryReason::Refused(cause()), now), Next::End(Outcome::Failed(cause())));
+        for _ in 1..MAX_ATTEMPTS {
+            assert_eq!(new.next(RetryReason::Unavailable(cause()), now), Next::WaitForServers(cause()));
         }
-        assert!(matches!(new.next(RetryReason::Away(why()), now), Next::End(Outcome::Unfinished(_))));
+        assert!(matches!(new.next(RetryReason::Unavailable(cause()), now), Next::End(Outcome::Unfinished(_))));
 
-        let mut resumed = Patience::new(true, &limits);
-        for _ in 0..RESUMED_TRIES {
-            assert_eq!(resumed.next(RetryReason::Refused(why()), now), Next::Again);
+        let mut resumed = RetryBudget::new(true, &limits);
+        for _ in 0..RESUMED_RETRIES {
+            assert_eq!(resumed.next(RetryReason::Refused(cause()), now), Next::Retry);
         }
-        assert_eq!(resumed.next(RetryReason::Refused(why()), now), Next::End(Outcome::Failed(why())));
+        assert_eq!(resumed.next(RetryReason::Refused(cause()), now), Next::End(Outcome::Failed(cause())));
 
-        let mut busy = Patience::new(false, &limits);
+        let mut busy = RetryBudget::new(false, &limits);
         for s in [0, 5, 10] {
-            assert_eq!(busy.next(RetryReason::Busy(why()), now + Duration::from_secs(s)), Next::Again);
+            assert_eq!(busy.next(RetryReason::Busy(cause()), now + Duration::from_secs(s)), Next::Retry);
         }
         let late = now + Duration::from_secs(11);
-        assert_eq!(busy.next(RetryReason::Busy(why()), late), Next::End(Outcome::Unfinished(why())));
+        assert_eq!(busy.next(RetryReason::Busy(cause()), late), Next::End(Outcome::Unfinished(cause())));
     }
 }

@@ -16,8 +16,8 @@
 
 use super::{
     Event, is_busy,
-    method::{Way, project_obstacle, way},
-    mover::{Known, Mover, RetryReason, ends, id, now_s},
+    method::{MoveMethod, project_obstacle, move_method},
+    mover::{MoveState, Mover, RetryReason, ends, id, now_s},
 };
 use crate::{power, snapshot::id_of};
 use jiff::Timestamp;
@@ -35,12 +35,12 @@ use stead_model::{
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
 /// Name prefix of a copy that is in progress.
-pub(super) const COPY: &str = "stead-copy-of-";
+pub(super) const COPY_PREFIX: &str = "stead-copy-of-";
 /// Name prefix of an original whose copy has taken its name.
-const ORIGINAL: &str = "stead-original-of-";
+const ORIGINAL_PREFIX: &str = "stead-original-of-";
 
 /// The snapshot that serves as the base for copying the remaining changes.
-pub(super) const BASE: &str = "stead-move";
+pub(super) const BASE_SNAPSHOT: &str = "stead-move";
 /// Seconds after which the engine deletes that snapshot if Stead has not.
 const BASE_EXPIRES_S: u64 = 24 * 3600;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,7 +55,7 @@ const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
 const TEMPLATE: &str = "volatile.apply_template";
 /// Settings that change during a move and are restored afterwards. Stead disables autostart, and a rename resets the
 /// cloud-init ID.
-const PASSING: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
+const TEMPORARY_KEYS: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
 /// Prefixes of the ID map settings. The copy keeps its own, which its member assigned.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
 
@@ -68,21 +68,21 @@ pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Err
 
 /// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.
 pub fn belongs_to(instance: &Instance) -> Option<&str> {
-    let of = concerns(instance).filter(|_| !power::may_run(instance));
+    let of = moved_name(instance).filter(|_| !power::may_run(instance));
     of.filter(|name| *name != instance.name)
 }
 
 /// If `instance` is part of a copy-and-refresh move, returns the name of the instance being moved.
-pub fn concerns(instance: &Instance) -> Option<&str> {
+pub fn moved_name(instance: &Instance) -> Option<&str> {
     let name = instance.name.as_str();
-    let of = name.strip_prefix(COPY).or_else(|| name.strip_prefix(ORIGINAL)).unwrap_or(name);
+    let of = name.strip_prefix(COPY_PREFIX).or_else(|| name.strip_prefix(ORIGINAL_PREFIX)).unwrap_or(name);
     instance.config.contains_key(IDENTITY).then_some(of)
 }
 
 /// Returns whether an interrupted move left both the instance and its copy stopped. `all` lists the instances of its
 /// project.
 pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> bool {
-    let original = format!("{ORIGINAL}{name}");
+    let original = format!("{ORIGINAL_PREFIX}{name}");
     let held: Vec<_> =
         all.filter(|i| i.config.contains_key(IDENTITY) && (i.name == name || i.name == original)).collect();
     !held.is_empty() && !held.iter().any(|i| power::may_run(i))
@@ -90,14 +90,14 @@ pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> 
 
 /// Returns the name that an original has while its copy replaces it.
 pub fn name_of_original(name: &str) -> String {
-    format!("{ORIGINAL}{name}")
+    format!("{ORIGINAL_PREFIX}{name}")
 }
 
 /// Returns the error for a name that belongs to neither the original nor its copy. Nothing may be renamed, copied or
 /// deleted then.
-fn stranger(name: &str) -> RetryReason {
+fn name_conflict(name: &str) -> RetryReason {
     RetryReason::Refused(format!(
-        "another instance has taken its name, so it is still named {ORIGINAL}{name}; rename the other instance"
+        "another instance has taken its name, so it is still named {ORIGINAL_PREFIX}{name}; rename the other instance"
     ))
 }
 
@@ -127,26 +127,26 @@ fn readable(instance: Instance) -> Result<Instance, RetryReason> {
     }
 }
 
-fn remembered(config: &Config) -> String {
-    let [autostart, cloud_init_id] = PASSING.map(|key| config.get(key).cloned());
+fn encode_saved_settings(config: &Config) -> String {
+    let [autostart, cloud_init_id] = TEMPORARY_KEYS.map(|key| config.get(key).cloned());
     format::encode(&SavedSettings { autostart, cloud_init_id }).expect("strings always serialize").to_string()
 }
 
 /// Returns the configuration with autostart disabled and the original settings saved.
-fn held(config: &Config) -> Config {
+fn with_hold(config: &Config) -> Config {
     let mut held = config.clone();
-    held.entry(IDENTITY.to_owned()).or_insert_with(|| remembered(config));
+    held.entry(IDENTITY.to_owned()).or_insert_with(|| encode_saved_settings(config));
     held.insert(AUTOSTART.to_owned(), "false".to_owned());
     held
 }
 
 /// Returns the configuration from before [`with_hold`], or `None` if it is not on hold.
-fn released(config: &Config) -> Option<Config> {
+fn without_hold(config: &Config) -> Option<Config> {
     let SavedSettings { autostart, cloud_init_id } = saved_settings(config).ok()??;
-    let gone = |key: &str| PASSING.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
+    let gone = |key: &str| TEMPORARY_KEYS.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
     let mut now: Config =
         config.iter().filter(|(k, _)| !gone(k)).map(|(k, v)| (k.clone(), v.clone())).collect();
-    let saved = PASSING.into_iter().zip([autostart, cloud_init_id]);
+    let saved = TEMPORARY_KEYS.into_iter().zip([autostart, cloud_init_id]);
     now.extend(saved.filter_map(|(key, value)| Some((key.to_owned(), value?))));
     Some(now)
 }
@@ -180,7 +180,7 @@ fn has_run(instance: &Instance) -> bool {
 impl<F: Fn(Event)> Mover<'_, F> {
     /// Replaces a running instance with a stopped copy on the target. Returns false if the engine's move must be used
     /// instead. In that case the copy has been removed, and the instance may already be stopped.
-    pub(super) async fn replaced(&self, planned: &Move, known: &mut Known) -> Result<bool, RetryReason> {
+    pub(super) async fn replace_with_copy(&self, planned: &Move, state: &mut MoveState) -> Result<bool, RetryReason> {
         // LXD 5.0 sends the entire btrfs volume on every refresh, and a snapshot taken in between breaks the copy
         // permanently: it can be neither refreshed nor deleted (lxd/storage/drivers/driver_btrfs_volumes.go).
         if self.client.dialect() == Dialect::Lxd {
@@ -189,49 +189,49 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let (project, name) = id(planned);
         let instance = readable(self.client.instance_full(project, name).await?)?;
         if self.original(&planned.instance).await?.is_some() {
-            return Err(stranger(name));
+            return Err(name_conflict(name));
         }
         let runs = power::may_run(&instance);
-        let copy = self.find_instance(project, &format!("{COPY}{name}")).await?;
+        let copy = self.find_instance(project, &format!("{COPY_PREFIX}{name}")).await?;
         let is_there = copy.as_ref().is_some_and(|c| c.location == planned.to.0);
         let pools = self.client.storage_pools().await?;
         let shared = self.client.shared_pools(&pools).await?;
-        let way = match way(&instance, &pools, &self.client.networks(project).await?) {
-            _ if instance.root_pool().is_some_and(|pool| shared.contains(pool)) => Way::Shared,
-            Way::Running => project_obstacle(&instance, &self.client.project(project).await?.value)
-                .map_or(Way::Running, Way::Stopped),
+        let method = match move_method(&instance, &pools, &self.client.networks(project).await?) {
+            _ if instance.root_pool().is_some_and(|pool| shared.contains(pool)) => MoveMethod::SharedStorage,
+            MoveMethod::CopyAndRefresh => project_obstacle(&instance, &self.client.project(project).await?.value)
+                .map_or(MoveMethod::CopyAndRefresh, MoveMethod::Stopped),
             other => other,
         };
-        match way {
+        match method {
             // If an earlier attempt stopped the instance and left no copy, the engine's move is just as fast.
-            Way::Running if runs || is_there => {}
-            Way::Stopped(why) if runs => return self.give_up(planned, known, why).await,
-            _ if known.copied => return self.discard(&planned.instance).await.map(|()| false),
+            MoveMethod::CopyAndRefresh if runs || is_there => {}
+            MoveMethod::Stopped(cause) if runs => return self.fall_back(planned, state, cause).await,
+            _ if state.copied => return self.discard(&planned.instance).await.map(|()| false),
             _ => return Ok(false),
         }
-        known.copied = true;
+        state.copied = true;
         if runs {
             if copy.is_some() && !is_there {
                 self.delete_copy(&planned.instance).await?;
             }
             match self.copy_running(planned, &instance).await {
                 // A full target is an error, because the engine's move would fail in the same way.
-                Err(RetryReason::Refused(why)) if !TARGET_IS_FULL.iter().all(|words| why.contains(words)) => {
-                    return self.give_up(planned, known, why).await;
+                Err(RetryReason::Refused(cause)) if !TARGET_IS_FULL.iter().all(|words| cause.contains(words)) => {
+                    return self.fall_back(planned, state, cause).await;
                 }
                 done => done?,
             }
-            self.shut_down(planned, known).await?;
+            self.shut_down(planned, state).await?;
         }
-        match self.exchange(planned).await {
-            Err(RetryReason::Refused(why)) => self.give_up(planned, known, why).await,
+        match self.swap(planned).await {
+            Err(RetryReason::Refused(cause)) => self.fall_back(planned, state, cause).await,
             done => done.map(|()| true),
         }
     }
 
     async fn copy_running(&self, planned: &Move, instance: &Instance) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
-        let has_base = instance.snapshots.iter().flatten().any(|s| s.name == BASE);
+        let has_base = instance.snapshots.iter().flatten().any(|s| s.name == BASE_SNAPSHOT);
         let copied = async {
             if !has_base {
                 let expires_s = now_s(self.clock) + BASE_EXPIRES_S;
@@ -240,13 +240,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
                     true => expires.map(|at| at.to_string()),
                     false => None,
                 };
-                let snapshot = instances::create_snapshot(project, name, BASE, false, expires.as_deref());
+                let snapshot = instances::create_snapshot(project, name, BASE_SNAPSHOT, false, expires.as_deref());
                 self.client.run(&snapshot, SNAPSHOT_TIMEOUT).await?;
             }
             self.copy(planned, instance, true).await?;
-            self.rewrite(project, name, |now| Some(held(&now.config))).await
+            self.rewrite(project, name, |now| Some(with_hold(&now.config))).await
         };
-        self.act(&ends(planned), copied).await
+        self.run_request(&ends(planned), copied).await
     }
 
     /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
@@ -256,8 +256,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         // Drop Stead's settings so that the copy does not count as a member of a placement group.
         let config = like.config.into_iter().filter(|(key, _)| !key.starts_with("user.stead."));
         let new = NewInstance {
-            name: format!("{COPY}{name}"),
-            config: held(&config.collect()),
+            name: format!("{COPY_PREFIX}{name}"),
+            config: with_hold(&config.collect()),
             source: InstanceSource::Copy {
                 name: name.to_owned(),
                 project: None,
@@ -272,47 +272,47 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Refreshes the copy of a stopped instance, then gives it the instance's name and identity.
-    async fn exchange(&self, planned: &Move) -> Result<(), RetryReason> {
+    async fn swap(&self, planned: &Move) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
         let exchanged = async {
             self.rewrite(project, name, |now| {
-                (!now.config.contains_key(IDENTITY)).then(|| held(&now.config))
+                (!now.config.contains_key(IDENTITY)).then(|| with_hold(&now.config))
             })
             .await?;
             let original = self.client.instance_full(project, name).await?;
             self.copy(planned, &original, false).await?;
-            self.client.rename_instance(project, name, &format!("{ORIGINAL}{name}")).await?;
-            self.client.rename_instance(project, &format!("{COPY}{name}"), name).await?;
+            self.client.rename_instance(project, name, &format!("{ORIGINAL_PREFIX}{name}")).await?;
+            self.client.rename_instance(project, &format!("{COPY_PREFIX}{name}"), name).await?;
             let Tagged { value: copy, etag } = self.client.instance(project, name).await?;
             self.client.update_instance(project, name, &identity(&original, &copy), etag).await
         };
-        self.act(&ends(planned), exchanged).await
+        self.run_request(&ends(planned), exchanged).await
     }
 
     /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns
     /// whether the original was renamed back.
-    pub(super) async fn untangle(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
-        self.untangle_if(instance, |copy| !has_run(copy)).await
+    pub(super) async fn undo_swap(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
+        self.undo_swap_if(instance, |copy| !has_run(copy)).await
     }
 
     /// Like [`Self::undo_swap`], for a copy that just failed to start. The engines record even a failed start as a use.
-    pub(super) async fn untangle_refused(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
-        self.untangle_if(instance, |_| true).await
+    pub(super) async fn undo_swap_after_failed_start(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
+        self.undo_swap_if(instance, |_| true).await
     }
 
-    async fn untangle_if(
+    async fn undo_swap_if(
         &self,
         instance: &InstanceId,
         is_unused: impl Fn(&Instance) -> bool,
     ) -> Result<bool, RetryReason> {
         let InstanceId { project, name } = instance;
-        let [copy, original] = [COPY, ORIGINAL].map(|prefix| format!("{prefix}{name}"));
-        self.settled(project, &copy).await?;
-        self.settled(project, &original).await?;
+        let [copy, original] = [COPY_PREFIX, ORIGINAL_PREFIX].map(|prefix| format!("{prefix}{name}"));
+        self.wait_until_idle(project, &copy).await?;
+        self.wait_until_idle(project, &original).await?;
         let is_replaced = self.original(instance).await?.is_some();
         if is_replaced {
             match self.find_instance(project, name).await? {
-                Some(now) if !now.config.contains_key(IDENTITY) => return Err(stranger(name)),
+                Some(now) if !now.config.contains_key(IDENTITY) => return Err(name_conflict(name)),
                 Some(now) if power::may_run(&now) || !is_unused(&now) => return Ok(false),
                 Some(_) => self.client.rename_instance(project, name, &copy).await?,
                 None => {}
@@ -330,21 +330,21 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Completes a move by deleting the original once the copy runs. Returns false if the copy is not running.
-    pub(super) async fn conclude(
+    pub(super) async fn commit(
         &self,
         instance: &InstanceId,
-        known: Option<&mut Known>,
+        state: Option<&mut MoveState>,
     ) -> Result<bool, RetryReason> {
         let InstanceId { project, name } = instance;
         let now = readable(self.client.instance(project, name).await?.value)?;
         let runs = power::may_run(&now);
-        if let Some(known) = known.filter(|_| runs) {
-            known.runs_again();
+        if let Some(state) = state.filter(|_| runs) {
+            state.end_downtime();
         }
         if !now.config.contains_key(IDENTITY) {
             return Ok(true);
         }
-        let original = format!("{ORIGINAL}{name}");
+        let original = format!("{ORIGINAL_PREFIX}{name}");
         let concluded = async {
             if let Some(replaced) = self.original(instance).await? {
                 if !runs {
@@ -359,23 +359,23 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 }
                 self.client.delete_instance(project, &original).await?;
             }
-            self.forget_base(instance).await?;
+            self.delete_base_snapshot(instance).await?;
             self.release(instance).await.map(|()| true)
         };
         concluded.await.map_err(|reason| match reason {
             // The instance is running, so leave the cleanup to a retry or to the next run.
-            RetryReason::Refused(why) => RetryReason::Busy(format!("it is running, but {original} could not be removed: {why}")),
+            RetryReason::Refused(cause) => RetryReason::Busy(format!("it is running, but {original} could not be removed: {cause}")),
             other => other,
         })
     }
 
     /// Deletes the original of a copy that has already run and is about to start on the same member with the same
     /// addresses.
-    pub(super) async fn replace_for_good(
+    pub(super) async fn delete_original(
         &self,
         InstanceId { project, name }: &InstanceId,
     ) -> Result<(), RetryReason> {
-        let original = format!("{ORIGINAL}{name}");
+        let original = format!("{ORIGINAL_PREFIX}{name}");
         if let Some(found) = self.find_instance(project, &original).await?
             && belongs_to(&found).is_some()
         {
@@ -387,12 +387,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Deletes an unneeded copy and the base snapshot.
     async fn discard(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         self.delete_copy(instance).await?;
-        self.forget_base(instance).await
+        self.delete_base_snapshot(instance).await
     }
 
     async fn delete_copy(&self, InstanceId { project, name }: &InstanceId) -> Result<(), RetryReason> {
-        let copy = format!("{COPY}{name}");
-        self.settled(project, &copy).await?;
+        let copy = format!("{COPY_PREFIX}{name}");
+        self.wait_until_idle(project, &copy).await?;
         if let Some(found) = self.find_instance(project, &copy).await?
             && belongs_to(&found).is_some()
         {
@@ -403,30 +403,30 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Cleans up after an abandoned move: deletes the copy if the instance exists, or the original if its copy is
     /// running.
-    pub(super) async fn tidy(&self, instance: &InstanceId) -> Result<(), RetryReason> {
+    pub(super) async fn clean_up(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
-        for name in [name, &format!("{COPY}{name}"), &format!("{ORIGINAL}{name}")] {
+        for name in [name, &format!("{COPY_PREFIX}{name}"), &format!("{ORIGINAL_PREFIX}{name}")] {
             if is_busy(self.client, project, name).await? {
                 return Ok(());
             }
         }
-        if self.find_instance(project, name).await?.is_some() && self.conclude(instance, None).await? {
+        if self.find_instance(project, name).await?.is_some() && self.commit(instance, None).await? {
             self.discard(instance).await?;
         }
         Ok(())
     }
 
     /// Removes the copy and falls back to the engine's move.
-    async fn give_up(&self, planned: &Move, known: &Known, why: String) -> Result<bool, RetryReason> {
-        if known.copied {
-            self.untangle(&planned.instance).await.map_err(RetryReason::stranded)?;
+    async fn fall_back(&self, planned: &Move, state: &MoveState, cause: String) -> Result<bool, RetryReason> {
+        if state.copied {
+            self.undo_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
             match self.discard(&planned.instance).await {
                 // Plans ignore a leftover copy, and the next run tries to delete it again.
                 Ok(()) | Err(RetryReason::Refused(_)) => {}
                 Err(other) => return Err(other),
             }
         }
-        (self.tell)(Event::CopiesStopped { planned: planned.clone(), why });
+        (self.emit)(Event::StopsBeforeCopy { planned: planned.clone(), reason: cause });
         Ok(false)
     }
 
@@ -434,11 +434,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let InstanceId { project, name } = instance;
         // A project with limits or restrictions forbids changing the cloud-init ID. That must not keep the instance stopped.
         let with_current_id = |now: &Instance| {
-            let mut config = released(&now.config)?;
+            let mut config = without_hold(&now.config)?;
             config.extend(now.config.get(CLOUD_INIT_ID).map(|id| (CLOUD_INIT_ID.to_owned(), id.clone())));
             Some(config)
         };
-        match self.rewrite(project, name, |now| released(&now.config)).await {
+        match self.rewrite(project, name, |now| without_hold(&now.config)).await {
             Err(Error::Api { message, .. }) if message.ends_with("is forbidden") => {
                 Ok(self.rewrite(project, name, with_current_id).await?)
             }
@@ -446,8 +446,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    async fn forget_base(&self, InstanceId { project, name }: &InstanceId) -> Result<(), RetryReason> {
-        match self.client.delete_snapshot(project, name, BASE).await {
+    async fn delete_base_snapshot(&self, InstanceId { project, name }: &InstanceId) -> Result<(), RetryReason> {
+        match self.client.delete_snapshot(project, name, BASE_SNAPSHOT).await {
             Err(e) if !e.is_not_found() => Err(e.into()),
             _ => Ok(()),
         }

@@ -3,11 +3,11 @@
 use super::{
     RecoveryError,
     inventory::{Inventory, Item},
-    plan::{Plan, Step, Use},
+    plan::{Plan, Step, RunMode},
 };
 use crate::{
     backup,
-    shell::{Shell, typed},
+    shell::{Shell, format_command},
 };
 use std::{
     path::Path,
@@ -24,13 +24,13 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn recover(
     shell: &dyn Shell,
     plan: &Plan,
-    folder: &Path,
+    dir: &Path,
     timeout: Duration,
     on_step: &dyn Fn(&Step),
 ) -> Result<(), RecoveryError> {
     let mut is_checked = false;
     for step in &plan.steps {
-        if step.way == Use::Remove && !is_checked {
+        if step.mode == RunMode::Remove && !is_checked {
             let unexpected = plan.unexpected(on_lost_members(shell, plan).await?);
             if !unexpected.is_empty() {
                 return Err(RecoveryError::WouldDelete(unexpected));
@@ -38,10 +38,10 @@ pub async fn recover(
             is_checked = true;
         }
         on_step(step);
-        match step.way {
-            Use::Keep => backup::write_text(shell, &step.member, &step.argv, folder).await?,
-            Use::Once | Use::Remove => run(shell, step).await.map_err(|why| failed(step, why))?,
-            Use::Until | Use::Move(_) => repeat(shell, plan, step, timeout).await?,
+        match step.mode {
+            RunMode::SaveOutput => backup::write_dump(shell, &step.member, &step.argv, dir).await?,
+            RunMode::Once | RunMode::Remove => run(shell, step).await.map_err(|reason| failed(step, reason))?,
+            RunMode::Retry | RunMode::Move(_) => repeat(shell, plan, step, timeout).await?,
         }
     }
     Ok(())
@@ -50,24 +50,24 @@ pub async fn recover(
 async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) -> Result<(), RecoveryError> {
     let began = Instant::now();
     // A move keeps running on the server after its client exits, so do not retry it while it may still be in progress.
-    let attempt_timeout = if step.way == Use::Until { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
+    let attempt_timeout = if step.mode == RunMode::Retry { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
     loop {
-        let why = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
+        let reason = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(why)) => why,
+            Ok(Err(reason)) => reason,
             Err(_) => "it timed out".to_owned(),
         };
         // A timed-out attempt or the engine's automatic healing may have moved the instance.
-        if let Use::Move(item) = &step.way
+        if let RunMode::Move(item) = &step.mode
             && let Ok(now) = on_lost_members(shell, plan).await
             && !now.iter().any(|other| other.label() == item.label())
         {
             return Ok(());
         }
         if began.elapsed() > timeout {
-            return Err(match &step.way {
-                Use::Move(item) => RecoveryError::Move { item: Box::new(item.clone()), why },
-                _ => failed(step, why),
+            return Err(match &step.mode {
+                RunMode::Move(item) => RecoveryError::Move { item: Box::new(item.clone()), reason },
+                _ => failed(step, reason),
             });
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -75,17 +75,17 @@ async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) 
 }
 
 async fn run(shell: &dyn Shell, step: &Step) -> Result<(), String> {
-    let ran = shell.run(&step.member.0, &step.argv).await?;
-    if ran.code == 0 { Ok(()) } else { Err(ran.stderr.trim().to_owned()) }
+    let output = shell.run(&step.member.0, &step.argv).await?;
+    if output.code == 0 { Ok(()) } else { Err(output.stderr.trim().to_owned()) }
 }
 
-fn failed(step: &Step, why: String) -> RecoveryError {
-    RecoveryError::Command { member: step.member.clone(), command: typed(&step.argv), why }
+fn failed(step: &Step, reason: String) -> RecoveryError {
+    RecoveryError::Command { member: step.member.clone(), command: format_command(&step.argv), reason }
 }
 
 /// Lists what the running cluster currently records on the lost members.
 async fn on_lost_members(shell: &dyn Shell, plan: &Plan) -> Result<Vec<Item>, RecoveryError> {
-    let (member, daemon) = &plan.through;
+    let (member, daemon) = &plan.query_member;
     let inventory = Inventory::query(shell, member, daemon).await;
-    Ok(inventory.map_err(|why| RecoveryError::Query { member: member.clone(), why })?.fates(&plan.lost))
+    Ok(inventory.map_err(|reason| RecoveryError::Query { member: member.clone(), reason })?.items_on(&plan.lost))
 }

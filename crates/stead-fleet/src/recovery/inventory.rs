@@ -7,7 +7,7 @@
 //! The tables are read from a running cluster or from a backup.
 
 use crate::{
-    daemon::{Daemon, rows, sql_list},
+    daemon::{Daemon, table_rows, sql_list},
     database::sqlite::Database,
     shell::Shell,
 };
@@ -68,7 +68,7 @@ pub enum Kind {
 /// What a recovery does with an [`Item`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fate {
+pub enum Disposition {
     /// The record is moved to this member.
     Moved(MemberName),
     /// The record is deleted, because the data existed only on the lost member.
@@ -87,7 +87,7 @@ pub struct Item {
     pub name: String,
     /// Name and driver of the storage pool. `None` for an image or for an instance without a root volume.
     pub pool: Option<(String, String)>,
-    pub fate: Fate,
+    #[serde(rename = "fate")] pub disposition: Disposition,
 }
 
 impl Item {
@@ -110,14 +110,14 @@ impl fmt::Display for Item {
         write!(f, "{}: ", self.label())?;
         let pool =
             self.pool.as_ref().map(|(name, driver)| format!("pool {} ({driver})", name.escape_debug()));
-        match (&self.fate, pool) {
-            (Fate::Moved(to), pool) => {
+        match (&self.disposition, pool) {
+            (Disposition::Moved(to), pool) => {
                 write!(f, "moved to {to} and left stopped; its disk is in {}", pool.unwrap_or_default())
             }
-            (Fate::Deleted, Some(pool)) => write!(f, "deleted; its data is in the lost member's {pool}"),
-            (Fate::Deleted, None) => write!(f, "deleted; no surviving member has a copy"),
-            (Fate::Undecided, Some(pool)) => write!(f, "blocks the removal; {pool} may still hold its data"),
-            (Fate::Undecided, None) => write!(f, "blocks the removal; its storage pool is unknown"),
+            (Disposition::Deleted, Some(pool)) => write!(f, "deleted; its data is in the lost member's {pool}"),
+            (Disposition::Deleted, None) => write!(f, "deleted; no surviving member has a copy"),
+            (Disposition::Undecided, Some(pool)) => write!(f, "blocks the removal; {pool} may still hold its data"),
+            (Disposition::Undecided, None) => write!(f, "blocks the removal; its storage pool is unknown"),
         }
     }
 }
@@ -146,12 +146,12 @@ impl Inventory {
             };
             let values = values.join(" || '.' || ");
             let query = format!("SELECT 'x' || {values} AS v FROM {table}{filter} UNION ALL SELECT 'end'");
-            let ran = shell.run(&member.0, &daemon.sql(&query)).await?;
-            if table == OPTIONAL_TABLE && ran.stderr.contains("no such table") {
+            let output = shell.run(&member.0, &daemon.sql(&query)).await?;
+            if table == OPTIONAL_TABLE && output.stderr.contains("no such table") {
                 continue;
             }
-            let rows = decode(&ran.stdout, columns.len()).filter(|_| ran.code == 0);
-            let rows = rows.ok_or_else(|| format!("cannot read table {table}: {}", ran.stderr.trim()))?;
+            let rows = decode(&output.stdout, columns.len()).filter(|_| output.code == 0);
+            let rows = rows.ok_or_else(|| format!("cannot read table {table}: {}", output.stderr.trim()))?;
             inventory.add(table, columns, rows);
         }
         Ok(inventory)
@@ -182,14 +182,14 @@ impl Inventory {
     }
 
     /// Lists everything on the lost members, each with its disposition.
-    pub fn fates(&self, lost: &BTreeSet<MemberName>) -> Vec<Item> {
+    pub fn items_on(&self, lost: &BTreeSet<MemberName>) -> Vec<Item> {
         let member = |row: &Row| MemberName(self.name("nodes", &row["node_id"]));
         let is_lost = |row: &&Row| lost.contains(&member(row));
         let item = |kind, row: &Row, pool: Option<(String, String)>| {
             let is_local = pool.as_ref().is_some_and(|(_, driver)| LOCAL_DRIVERS.contains(&driver.as_str()));
-            let fate = if is_local { Fate::Deleted } else { Fate::Undecided };
+            let disposition = if is_local { Disposition::Deleted } else { Disposition::Undecided };
             let project = self.name("projects", &row["project_id"]);
-            Item { member: member(row), kind, project, name: row["name"].clone(), pool, fate }
+            Item { member: member(row), kind, project, name: row["name"].clone(), pool, disposition }
         };
         let mut load: BTreeMap<&str, usize> = BTreeMap::new();
         self.rows("instances").for_each(|instance| *load.entry(&instance["node_id"]).or_default() += 1);
@@ -205,12 +205,12 @@ impl Inventory {
             let survivors = self.rows("nodes").filter(|node| !lost.iter().any(|m| m.0 == node["name"]));
             let rank =
                 |node: &&Row| (self.mismatches(instance, node), load.get(node["id"].as_str()).copied());
-            if item.fate == Fate::Undecided
+            if item.disposition == Disposition::Undecided
                 && item.pool.is_some()
                 && let Some(target) = survivors.min_by_key(rank)
             {
                 *load.entry(&target["id"]).or_default() += 1;
-                item.fate = Fate::Moved(MemberName(target["name"].clone()));
+                item.disposition = Disposition::Moved(MemberName(target["name"].clone()));
             }
             items.push(item);
         }
@@ -229,7 +229,7 @@ impl Inventory {
                     project,
                     name,
                     pool: None,
-                    fate: Fate::Deleted,
+                    disposition: Disposition::Deleted,
                 });
             }
         }
@@ -282,7 +282,7 @@ impl Inventory {
 
 /// Decodes the output of one query made by [`Inventory::query`].
 fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
-    let mut cells: Vec<&str> = rows(output).filter_map(|row| row.first().copied()).collect();
+    let mut cells: Vec<&str> = table_rows(output).filter_map(|row| row.first().copied()).collect();
     cells.pop().filter(|last| *last == "end")?;
     let value = |hex: &str| {
         let bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok());
@@ -325,15 +325,15 @@ pub(super) mod tests {
         images_nodes 2 1
         images_nodes 2 2";
 
-    fn fates(more: &str) -> Vec<String> {
-        let items = Inventory::parse(&format!("{CLUSTER}\n{more}")).fates(&["b".into(), "c".into()].into());
+    fn describe_items(more: &str) -> Vec<String> {
+        let items = Inventory::parse(&format!("{CLUSTER}\n{more}")).items_on(&["b".into(), "c".into()].into());
         items.iter().map(Item::to_string).collect()
     }
 
     #[test]
     fn only_records_of_local_data_are_deleted() {
         assert_eq!(
-            fates("instances 5 broken 2 1 2 0\nstorage_volumes odd 2 1 3 2"),
+            describe_items("instances 5 broken 2 1 2 0\nstorage_volumes odd 2 1 3 2"),
             [
                 "instance broken on b (project default): blocks the removal; its storage pool is unknown",
                 "instance db on b (project default): deleted; its data is in the lost member's pool local (zfs)",
@@ -351,7 +351,7 @@ pub(super) mod tests {
     fn a_restricted_project_stays_in_its_cluster_groups() {
         let groups =
             "cluster_groups 1 g\nnodes_cluster_groups 1 1\nprojects_config 2 restricted.cluster.groups f,g";
-        assert!(fates(groups)[2].starts_with("instance db on b (project shop): moved to a "));
+        assert!(describe_items(groups)[2].starts_with("instance db on b (project shop): moved to a "));
     }
 
     #[test]

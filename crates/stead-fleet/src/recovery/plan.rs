@@ -4,9 +4,9 @@
 
 use super::{
     Observed, RecoveryError,
-    inventory::{Fate, Inventory, Item},
+    inventory::{Disposition, Inventory, Item},
 };
-use crate::{backup::Manifest, daemon::Daemon, database::Position, shell::typed};
+use crate::{backup::Manifest, daemon::Daemon, database::Position, shell::format_command};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,12 +17,12 @@ use stead_placement::snapshot::MemberName;
 /// How the command of a [`Step`] is run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Use {
+pub enum RunMode {
     Once,
     /// Retry until the command succeeds.
-    Until,
+    #[serde(rename = "until")] Retry,
     /// Save the command's output in the backup directory.
-    Keep,
+    #[serde(rename = "keep")] SaveOutput,
     /// Retry until this instance has left its lost member. The engine refuses the move until that member has missed
     /// enough heartbeats to count as offline.
     Move(Item),
@@ -36,21 +36,21 @@ pub struct Step {
     pub member: MemberName,
     pub argv: Vec<String>,
     /// What the command does, for display.
-    pub why: String,
-    pub way: Use,
+    #[serde(rename = "why")] pub description: String,
+    #[serde(rename = "way")] pub mode: RunMode,
 }
 
 /// Formats the step as `MEMBER: COMMAND`, followed by its description.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}\n   {}", self.member, typed(&self.argv), self.why)
+        write!(f, "{}: {}\n   {}", self.member, format_command(&self.argv), self.description)
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// The member whose database the cluster restarts from, and its last entry. `None` if the cluster has a quorum.
-    pub begins: Option<(MemberName, Position)>,
+    pub source: Option<(MemberName, Position)>,
     pub steps: Vec<Step>,
     /// The members to remove.
     pub lost: BTreeSet<MemberName>,
@@ -59,12 +59,12 @@ pub struct Plan {
     /// Effects on the instances of surviving members.
     pub warnings: Vec<String>,
     /// The member through which the database is queried.
-    pub(super) through: (MemberName, Daemon),
+    pub(super) query_member: (MemberName, Daemon),
 }
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((member, position)) = &self.begins {
+        if let Some((member, position)) = &self.source {
             writeln!(f, "the cluster restarts from the database of {member}, which ends with {position}")?;
         }
         self.steps.iter().enumerate().try_for_each(|(n, step)| writeln!(f, "{}. {step}", n + 1))?;
@@ -87,61 +87,61 @@ impl Plan {
         copies: &Manifest,
         inventory: Option<&Inventory>,
     ) -> Result<Self, RecoveryError> {
-        let left: BTreeMap<&MemberName, &Daemon> = observed
+        let survivors: BTreeMap<&MemberName, &Daemon> = observed
             .daemons
             .iter()
             .filter(|(member, _)| !lost.contains(member))
             .filter_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)))
             .collect();
         let (first, position) = newest_copy(copies)?;
-        let daemon = *left.get(first).ok_or(RecoveryError::NoDatabase)?;
+        let daemon = *survivors.get(first).ok_or(RecoveryError::NoDatabase)?;
         let (mut steps, mut warnings) = (Vec::new(), Vec::new());
-        let mut add = |member: &MemberName, argv, why: &str, way| {
-            steps.push(Step { member: member.clone(), argv, why: why.to_owned(), way });
+        let mut add = |member: &MemberName, argv, description: &str, mode| {
+            steps.push(Step { member: member.clone(), argv, description: description.to_owned(), mode });
         };
-        if !observed.holds {
-            for (member, daemon) in &left {
-                let why = if daemon.stop_shuts_down_instances() {
+        if !observed.has_quorum {
+            for (member, daemon) in &survivors {
+                let description = if daemon.stop_shuts_down_instances() {
                     warnings.push(shutdown_warning(member, inventory));
                     "stops the daemon and shuts down all instances on this member"
                 } else {
                     "stops the daemon; its instances keep running"
                 };
-                add(member, daemon.stop(), why, Use::Once);
+                add(member, daemon.stop(), description, RunMode::Once);
             }
-            add(first, daemon.take_database(), "makes this member the only database member", Use::Once);
-            add(first, daemon.start(), "starts the daemon", Use::Once);
-            add(first, daemon.members(), "retries until the cluster responds", Use::Until);
-            for (member, daemon) in left.iter().filter(|(member, _)| **member != first) {
-                add(member, daemon.start(), "starts the daemon, which rejoins the cluster", Use::Once);
-                add(member, daemon.members(), "retries until the cluster responds on this member", Use::Until);
+            add(first, daemon.recover_quorum(), "makes this member the only database member", RunMode::Once);
+            add(first, daemon.start(), "starts the daemon", RunMode::Once);
+            add(first, daemon.list_members(), "retries until the cluster responds", RunMode::Retry);
+            for (member, daemon) in survivors.iter().filter(|(member, _)| **member != first) {
+                add(member, daemon.start(), "starts the daemon, which rejoins the cluster", RunMode::Once);
+                add(member, daemon.list_members(), "retries until the cluster responds on this member", RunMode::Retry);
             }
         }
-        add(first, daemon.sql(".dump"), "saves an SQL dump in the backup directory", Use::Keep);
-        let items = inventory.map(|inventory| inventory.fates(lost));
+        add(first, daemon.sql(".dump"), "saves an SQL dump in the backup directory", RunMode::SaveOutput);
+        let items = inventory.map(|inventory| inventory.items_on(lost));
         for item in items.iter().flatten() {
-            if let Fate::Moved(target) = &item.fate {
-                let why = format!("moves {}; no data is copied", item.label());
+            if let Disposition::Moved(target) = &item.disposition {
+                let description = format!("moves {}; no data is copied", item.label());
                 add(
                     first,
                     daemon.move_instance(&item.project, &item.name, target),
-                    &why,
-                    Use::Move(item.clone()),
+                    &description,
+                    RunMode::Move(item.clone()),
                 );
             }
         }
         for member in lost {
-            let why =
+            let description =
                 format!("removes {member} and deletes its records, so that a new member can take its name");
-            add(first, daemon.forget(member), &why, Use::Remove);
+            add(first, daemon.force_remove(member), &description, RunMode::Remove);
         }
         Ok(Self {
-            begins: (!observed.holds).then(|| (first.clone(), position)),
+            source: (!observed.has_quorum).then(|| (first.clone(), position)),
             steps,
             lost: lost.clone(),
             items,
             warnings,
-            through: (first.clone(), daemon.clone()),
+            query_member: (first.clone(), daemon.clone()),
         })
     }
 
@@ -163,7 +163,7 @@ impl Plan {
     /// Filters the items that are currently on the lost members down to those that the plan does not list as deleted.
     pub(super) fn unexpected(&self, now: Vec<Item>) -> Vec<Item> {
         let planned = self.items.as_deref().unwrap_or_default();
-        now.into_iter().filter(|item| item.fate != Fate::Deleted || !planned.contains(item)).collect()
+        now.into_iter().filter(|item| item.disposition != Disposition::Deleted || !planned.contains(item)).collect()
     }
 }
 
@@ -180,7 +180,7 @@ fn shutdown_warning(member: &MemberName, inventory: Option<&Inventory>) -> Strin
 mod tests {
     use super::*;
     use crate::{
-        backup::Kept,
+        backup::MemberArchive,
         recovery::{
             inventory::tests::CLUSTER,
             tests::{names, observed},
@@ -191,7 +191,7 @@ mod tests {
     fn copies(of: &[(&str, u64, u64)]) -> Manifest {
         let kept = |(name, term, entry): &(&str, u64, u64)| {
             let position = Some(Position { term: *term, entry: *entry }).filter(|p| p.entry > 0);
-            (MemberName((*name).to_owned()), Kept { file: String::new(), bytes: 1, position })
+            (MemberName((*name).to_owned()), MemberArchive { file: String::new(), bytes: 1, position })
         };
         Manifest { at: Timestamp::UNIX_EPOCH, engine: "Incus".into(), members: of.iter().map(kept).collect() }
     }
@@ -210,9 +210,9 @@ mod tests {
         ));
         assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
         assert!(text.contains("\ncustom volume data on b (project default): deleted"), "{text}");
-        let with_quorum = plan(&Observed { holds: true, ..observed.clone() }, Some(&inventory));
+        let with_quorum = plan(&Observed { has_quorum: true, ..observed.clone() }, Some(&inventory));
         assert_eq!(
-            with_quorum.steps.iter().map(|step| typed(&step.argv)).collect::<Vec<_>>(),
+            with_quorum.steps.iter().map(|step| format_command(&step.argv)).collect::<Vec<_>>(),
             [
                 "incus admin sql global .dump",
                 "incus move local:web --project=default --target=a",
@@ -228,10 +228,10 @@ mod tests {
     #[test]
     fn the_plan_warns_that_the_snap_shuts_instances_down() {
         let mut observed = observed(&["a", "d"]);
-        observed.daemons.insert("a".into(), Daemon::of("/var/snap/lxd/common/lxd\n1\nsystemd\n"));
+        observed.daemons.insert("a".into(), Daemon::parse("/var/snap/lxd/common/lxd\n1\nsystemd\n"));
         let plan = plan(&observed, Some(&Inventory::parse(CLUSTER)));
-        assert!(plan.steps[0].why.contains("shuts down all instances"));
-        assert!(plan.steps[1].why.contains("keep running"));
+        assert!(plan.steps[0].description.contains("shuts down all instances"));
+        assert!(plan.steps[1].description.contains("keep running"));
         assert!(
             plan.to_string().ends_with("that deletes the ephemeral instances default/scratch\n"),
             "{plan}"
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn only_listed_deletions_are_expected() {
         let (observed, inventory) = (observed(&["a", "d"]), Inventory::parse(CLUSTER));
-        let now = inventory.fates(&names(&["b", "c"]));
+        let now = inventory.items_on(&names(&["b", "c"]));
         let not_moved = plan(&observed, Some(&inventory)).unexpected(now.clone());
         assert_eq!(not_moved.iter().map(|item| &item.name).collect::<Vec<_>>(), ["web", "db"]);
         assert_eq!(plan(&observed, None).unexpected(now.clone()), now);

@@ -27,7 +27,7 @@ pub(super) async fn check(address: &str, named: &[String]) -> io::Result<()> {
             Err(RouteError::DefaultRoute(_)) => route::check(ip, &routed(named).await?),
             checked => checked,
         };
-        checked.map_err(RouteError::with_remedy)?;
+        checked.map_err(RouteError::into_io_error_with_hint)?;
     }
     Ok(())
 }

@@ -7,22 +7,22 @@ use std::cmp::Ordering;
 
 /// Prints the running kernel's release, then the paths of all installed kernels. These are in /boot on Debian, Ubuntu
 /// and SUSE, and next to their modules on Fedora and Arch.
-pub const QUESTION: [&str; 3] =
+pub const QUERY: [&str; 3] =
     ["sh", "-c", "uname -r; ls -d /boot/vmlinuz-* /lib/modules/*/vmlinuz 2>/dev/null; true"];
 
 /// The running and the newest installed kernel of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Kernels {
+pub struct HostKernels {
     pub running: String,
     /// The newest installed release, preferring the running kernel's flavour. `None` if the host has no kernel of its
     /// own, like a container.
     pub newest: Option<String>,
 }
 
-impl Kernels {
+impl HostKernels {
     /// Parses the output of [`QUERY`].
-    pub fn of(answer: &str) -> Option<Self> {
-        let mut lines = answer.lines().map(str::trim).filter(|l| !l.is_empty());
+    pub fn parse(output: &str) -> Option<Self> {
+        let mut lines = output.lines().map(str::trim).filter(|l| !l.is_empty());
         let running = lines.next()?.to_owned();
         let installed = lines.filter_map(|path| match path.strip_prefix("/boot/vmlinuz-") {
             Some(release) => Some(release),
@@ -33,13 +33,13 @@ impl Kernels {
         // Prefer the running flavour. Otherwise a host that runs `amd64` and also has `rt-amd64` installed would always
         // look outdated.
         let is_alike = |release: &str| flavour(release) == flavour(&running);
-        let newest = installed.max_by(|a, b| is_alike(a).cmp(&is_alike(b)).then_with(|| order(a, b)));
+        let newest = installed.max_by(|a, b| is_alike(a).cmp(&is_alike(b)).then_with(|| compare_versions(a, b)));
         Some(Self { running, newest: newest.map(str::to_owned) })
     }
 
     /// Returns whether a reboot would boot a newer kernel.
     pub fn is_outdated(&self) -> bool {
-        self.newest.as_ref().is_some_and(|newest| order(newest, &self.running) == Ordering::Greater)
+        self.newest.as_ref().is_some_and(|newest| compare_versions(newest, &self.running) == Ordering::Greater)
     }
 }
 
@@ -50,7 +50,7 @@ fn flavour(release: &str) -> Vec<&str> {
 }
 
 /// Compares versions like `sort -V`: digits numerically and everything else as text.
-pub(crate) fn order(a: &str, b: &str) -> Ordering {
+pub(crate) fn compare_versions(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a, b);
     while !a.is_empty() && !b.is_empty() {
         let (left, right) = (part(&mut a), part(&mut b));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn a_newer_kernel_needs_a_reboot() {
-        let outdated = |answer: &str| Kernels::of(answer).map(|k| (k.is_outdated(), k.newest));
+        let outdated = |output: &str| HostKernels::parse(output).map(|k| (k.is_outdated(), k.newest));
         assert_eq!(
             outdated("6.1.0-9-amd64\n/boot/vmlinuz-6.1.0-9-amd64\n/boot/vmlinuz-6.1.0-13-amd64\n"),
             Some((true, Some("6.1.0-13-amd64".into())))
@@ -108,9 +108,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn releases_have_an_order(a in "[0-9a-b.+-]{0,12}", b in "[0-9a-b.+-]{0,12}", text in "\\PC{0,40}") {
-            prop_assert_eq!(order(&a, &b), order(&b, &a).reverse());
-            let _ = Kernels::of(&text);
+        fn version_order_is_antisymmetric(a in "[0-9a-b.+-]{0,12}", b in "[0-9a-b.+-]{0,12}", text in "\\PC{0,40}") {
+            prop_assert_eq!(compare_versions(&a, &b), compare_versions(&b, &a).reverse());
+            let _ = HostKernels::parse(&text);
         }
     }
 }

@@ -9,7 +9,7 @@ pub mod plan;
 pub mod progress;
 
 pub use apply::{Event, Report, UpgradeError, upgrade};
-pub use plan::{Plan, Wanted};
+pub use plan::{Plan, UpgradeOptions};
 
 use crate::health::Health;
 use futures_util::future::LocalBoxFuture;
@@ -29,8 +29,8 @@ pub trait World {
     /// Starts a reboot of a member's host without waiting for it.
     fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()>;
     /// Boots a member from another image and waits until it is up.
-    fn renew<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()>;
+    fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()>;
     /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
     /// waiting for other members.
-    fn renew_together<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()>;
+    fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()>;
 }

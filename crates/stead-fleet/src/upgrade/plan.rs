@@ -1,10 +1,10 @@
 //! Plans a host upgrade: the order of the members, the steps for each, and the checks before a member goes down and
 //! after it returns. This module does no I/O.
 
-use super::kernel::Kernels;
+use super::kernel::HostKernels;
 use crate::{
     evacuation::Evacuation,
-    health::{Api, Health, Level, MemberHealth, Problem, Quorum, Role},
+    health::{ApiState, Health, Level, MemberHealth, Problem, Quorum, Role},
 };
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
@@ -16,7 +16,7 @@ const OFFLINE_MS: u64 = 20_000;
 /// The options of a host upgrade. In `before`, `run` and `after`, `{member}` is replaced by the member's name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Wanted {
+pub struct UpgradeOptions {
     /// The members to upgrade, or empty for all.
     pub members: Vec<MemberName>,
     /// A shell command to run on this host before each turn.
@@ -33,7 +33,7 @@ pub struct Wanted {
     /// Skip members that already run their newest kernel.
     pub only_needed: bool,
     /// Stop instances that cannot be moved.
-    pub stop_stuck: bool,
+    #[serde(rename = "stop_stuck")] pub stop_unmovable: bool,
 }
 
 /// One step of a turn.
@@ -51,7 +51,7 @@ pub enum Step {
         command: String,
     },
     /// Boot the member from another image.
-    Renew {
+    #[serde(rename = "renew")] BootImage {
         image: String,
     },
     Reboot,
@@ -63,8 +63,8 @@ pub enum Step {
 
 impl Step {
     /// Returns whether the step can take the member down.
-    pub fn disrupts(&self) -> bool {
-        matches!(self, Self::Run { .. } | Self::Renew { .. } | Self::Reboot)
+    pub fn is_disruptive(&self) -> bool {
+        matches!(self, Self::Run { .. } | Self::BootImage { .. } | Self::Reboot)
     }
 }
 
@@ -74,7 +74,7 @@ impl fmt::Display for Step {
             Self::Hook { command } => write!(f, "run `{command}` locally"),
             Self::Evacuate => f.write_str("evacuate"),
             Self::Run { command } => write!(f, "run `{command}` on the member"),
-            Self::Renew { image } => write!(f, "boot image {image}"),
+            Self::BootImage { image } => write!(f, "boot image {image}"),
             Self::Reboot => f.write_str("reboot"),
             Self::Await => f.write_str("wait until healthy"),
             Self::Restore => f.write_str("restore"),
@@ -94,7 +94,7 @@ pub struct Turn {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Skipped {
     pub member: MemberName,
-    pub why: String,
+    #[serde(rename = "why")] pub reason: String,
 }
 
 /// The state of a cluster before a host upgrade.
@@ -102,7 +102,7 @@ pub struct Skipped {
 pub struct Observed {
     pub health: Health,
     /// The kernels of the members with shell access.
-    pub kernels: BTreeMap<MemberName, Kernels>,
+    pub kernels: BTreeMap<MemberName, HostKernels>,
     /// The evacuation plan for each member.
     pub evacuations: BTreeMap<MemberName, Evacuation>,
     /// The member at which an earlier upgrade was interrupted.
@@ -137,8 +137,8 @@ impl fmt::Display for Plan {
                 writeln!(f, "   blocked: {obstacle}")?;
             }
         }
-        for Skipped { member, why } in &self.skipped {
-            writeln!(f, "{member} is skipped: {why}")?;
+        for Skipped { member, reason } in &self.skipped {
+            writeln!(f, "{member} is skipped: {reason}")?;
         }
         if self.turns.is_empty() { writeln!(f, "nothing to do") } else { Ok(()) }
     }
@@ -146,7 +146,7 @@ impl fmt::Display for Plan {
 
 impl Plan {
     /// Plans a host upgrade. The database leader goes last, because taking the leader down triggers an election.
-    pub fn new(observed: &Observed, wanted: &Wanted) -> Self {
+    pub fn new(observed: &Observed, options: &UpgradeOptions) -> Self {
         let mut plan = Self {
             turns: Vec::new(),
             skipped: Vec::new(),
@@ -157,23 +157,23 @@ impl Plan {
             .health
             .members
             .iter()
-            .filter(|m| wanted.members.is_empty() || wanted.members.iter().any(|w| w.0 == m.name))
+            .filter(|m| options.members.is_empty() || options.members.iter().any(|w| w.0 == m.name))
             .collect();
         members.sort_by_key(|m| (m.role == Some(Role::Leader), m.name.clone()));
         for m in members {
             let member = MemberName(m.name.clone());
-            if let Some(why) = current(observed.kernels.get(&member)).filter(|_| wanted.only_needed) {
-                plan.skipped.push(Skipped { member, why });
+            if let Some(reason) = skip_reason(observed.kernels.get(&member)).filter(|_| options.only_needed) {
+                plan.skipped.push(Skipped { member, reason });
                 continue;
             }
             let evacuation = observed.evacuations.get(&member);
-            let obstacles = gate(&observed.health, &member, evacuation, wanted.stop_stuck);
+            let obstacles = blockers(&observed.health, &member, evacuation, options.stop_unmovable);
             if !obstacles.is_empty() {
                 plan.obstacles.insert(member.clone(), obstacles);
             }
             let moves = evacuation.map_or(0, |e| e.moves.len());
             plan.moves.insert(member.clone(), moves);
-            let mut steps = steps(&member, wanted);
+            let mut steps = steps(&member, options);
             // A member that an operator evacuated beforehand stays evacuated.
             if m.state.as_deref() == Some("evacuated") && observed.unfinished.as_ref() != Some(&member) {
                 steps.retain(|step| *step != Step::Restore);
@@ -185,7 +185,7 @@ impl Plan {
 }
 
 /// Returns the reason why a member needs no reboot, or `None` if it needs one.
-fn current(kernels: Option<&Kernels>) -> Option<String> {
+fn skip_reason(kernels: Option<&HostKernels>) -> Option<String> {
     match kernels {
         None => Some("its kernels cannot be inspected without shell access".to_owned()),
         Some(k) if k.is_outdated() => None,
@@ -193,44 +193,44 @@ fn current(kernels: Option<&Kernels>) -> Option<String> {
     }
 }
 
-fn steps(member: &MemberName, wanted: &Wanted) -> Vec<Step> {
+fn steps(member: &MemberName, options: &UpgradeOptions) -> Vec<Step> {
     let line =
         |command: &Option<String>| command.as_ref().map(|c| c.replace(crate::shell::MEMBER, &member.0));
     let hook = |command| line(command).map(|command| Step::Hook { command });
     let all = [
-        hook(&wanted.before),
+        hook(&options.before),
         Some(Step::Evacuate),
-        line(&wanted.run).map(|command| Step::Run { command }),
-        wanted.image.clone().map(|image| Step::Renew { image }),
-        wanted.reboot.then_some(Step::Reboot),
+        line(&options.run).map(|command| Step::Run { command }),
+        options.image.clone().map(|image| Step::BootImage { image }),
+        options.reboot.then_some(Step::Reboot),
         Some(Step::Await),
         Some(Step::Restore),
-        hook(&wanted.after),
+        hook(&options.after),
     ];
     all.into_iter().flatten().collect()
 }
 
 /// Lists the reasons why `member` cannot go down now: the cluster is unhealthy, it would lose its quorum, or instances
 /// cannot be moved.
-pub fn gate(
+pub fn blockers(
     health: &Health,
     member: &MemberName,
     evacuation: Option<&Evacuation>,
-    stop_stuck: bool,
+    stop_unmovable: bool,
 ) -> Vec<String> {
     let critical = health.problems.iter().filter(|p| p.level > Level::Warning);
     let mut obstacles: Vec<String> = critical.map(Problem::sentence).collect();
-    obstacles.extend(indispensable(health, member));
-    obstacles.extend(evacuation.into_iter().flat_map(|e| e.obstacles(stop_stuck)).map(ToString::to_string));
+    obstacles.extend(quorum_risk(health, member));
+    obstacles.extend(evacuation.into_iter().flat_map(|e| e.blockers(stop_unmovable)).map(ToString::to_string));
     obstacles
 }
 
 /// Returns an explanation if the cluster would have no quorum without `member`.
-pub fn indispensable(health: &Health, member: &MemberName) -> Option<String> {
+pub fn quorum_risk(health: &Health, member: &MemberName) -> Option<String> {
     let own = health.member(&member.0);
     let Quorum { voters, answering, needed, .. } = health.quorum;
     let left = answering
-        - usize::from(own.is_some_and(|m| m.api == Some(Api::Ready) && m.role.is_some_and(Role::votes)));
+        - usize::from(own.is_some_and(|m| m.api == Some(ApiState::Ready) && m.role.is_some_and(Role::votes)));
     (health.quorum.holds != Some(true) || left < needed).then(|| {
         format!("without {member}, only {left} of {voters} voters would be available, but the quorum is {needed}")
     })
@@ -241,11 +241,11 @@ pub fn indispensable(health: &Health, member: &MemberName) -> Option<String> {
 ///
 /// The engines do not report how far a member's raft log has caught up. Rejoining the database is enough: the member
 /// receives missed entries from the leader before it votes on them, and committed entries stay safe in the meantime.
-pub fn missing(health: &Health, member: &MemberName, voters: usize) -> Option<String> {
+pub fn not_ready_reason(health: &Health, member: &MemberName, voters: usize) -> Option<String> {
     let Some(m) = health.member(&member.0) else { return Some("the cluster does not list it".to_owned()) };
     match m.api {
-        Some(Api::Ready) => {}
-        Some(Api::Starting) => return Some("its API is not ready yet".to_owned()),
+        Some(ApiState::Ready) => {}
+        Some(ApiState::Starting) => return Some("its API is not ready yet".to_owned()),
         _ => return Some("it is not responding".to_owned()),
     }
     if health.quorum.holds != Some(true) || health.leader.is_none() {
@@ -264,16 +264,16 @@ pub fn missing(health: &Health, member: &MemberName, voters: usize) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::evacuation::Fate;
+    use crate::evacuation::Disposition;
 
-    fn health(members: &[(&str, Role, Api)]) -> Health {
-        let votes = |m: &&(&str, Role, Api)| m.1.votes();
-        let answering = members.iter().filter(votes).filter(|m| m.2 == Api::Ready).count();
+    fn health(members: &[(&str, Role, ApiState)]) -> Health {
+        let votes = |m: &&(&str, Role, ApiState)| m.1.votes();
+        let answering = members.iter().filter(votes).filter(|m| m.2 == ApiState::Ready).count();
         let voters = members.iter().filter(votes).count();
-        let down = members.iter().filter(|m| m.2 != Api::Ready);
+        let down = members.iter().filter(|m| m.2 != ApiState::Ready);
         Health {
-            level: Level::Well,
-            quorum: Quorum::of(voters, answering, Some(answering * 2 > voters)),
+            level: Level::Healthy,
+            quorum: Quorum::new(voters, answering, Some(answering * 2 > voters)),
             leader: members.iter().find(|m| m.1 == Role::Leader).map(|m| m.0.to_owned()),
             certificate_expires: None,
             members: members
@@ -300,26 +300,26 @@ mod tests {
         }
     }
 
-    const THREE: [(&str, Role, Api); 3] =
-        [("a", Role::Leader, Api::Ready), ("b", Role::Voter, Api::Ready), ("c", Role::Voter, Api::Ready)];
+    const THREE: [(&str, Role, ApiState); 3] =
+        [("a", Role::Leader, ApiState::Ready), ("b", Role::Voter, ApiState::Ready), ("c", Role::Voter, ApiState::Ready)];
 
     fn observed(health: Health) -> Observed {
         Observed { unfinished: None, health, kernels: BTreeMap::new(), evacuations: BTreeMap::new() }
     }
 
     #[test]
-    fn the_leader_is_last_and_each_turn_is_whole() {
-        let wanted = Wanted {
+    fn leader_goes_last_and_every_turn_has_all_steps() {
+        let options = UpgradeOptions {
             before: Some("page off {member}".into()),
             run: Some("apt-get -y dist-upgrade".into()),
             reboot: true,
             after: Some("page on {member}".into()),
-            ..Wanted::default()
+            ..UpgradeOptions::default()
         };
         let mut observed = observed(health(&THREE));
-        let stuck = Evacuation::example("b", &[("db", Fate::Stuck)]);
+        let stuck = Evacuation::example("b", &[("db", Disposition::Unmovable)]);
         observed.evacuations.insert("b".into(), stuck);
-        insta::assert_snapshot!(Plan::new(&observed, &wanted), @r"
+        insta::assert_snapshot!(Plan::new(&observed, &options), @r"
             1. b: run `page off b` here, evacuate, run `apt-get -y dist-upgrade` there, reboot, wait until it is well, restore, run `page on b` here
                but db runs and cannot be moved: it is tied to its member
             2. c: run `page off c` here, evacuate, run `apt-get -y dist-upgrade` there, reboot, wait until it is well, restore, run `page on c` here
@@ -328,13 +328,13 @@ mod tests {
     }
 
     #[test]
-    fn only_who_needs_it() {
+    fn only_needed_skips_members_with_a_current_kernel() {
         let mut observed = observed(health(&THREE));
-        let kernels = |installed: &str| Kernels { running: "6.1.0-9".into(), newest: Some(installed.into()) };
+        let kernels = |installed: &str| HostKernels { running: "6.1.0-9".into(), newest: Some(installed.into()) };
         observed.kernels =
             BTreeMap::from([("a".into(), kernels("6.1.0-13")), ("b".into(), kernels("6.1.0-9"))]);
-        let wanted = Wanted { reboot: true, only_needed: true, ..Wanted::default() };
-        insta::assert_snapshot!(Plan::new(&observed, &wanted), @r"
+        let options = UpgradeOptions { reboot: true, only_needed: true, ..UpgradeOptions::default() };
+        insta::assert_snapshot!(Plan::new(&observed, &options), @r"
             1. a: evacuate, reboot, wait until it is well, restore
             b stays as it is: it runs 6.1.0-9, and no newer kernel is installed
             c stays as it is: its kernels are unknown, because no program can be run there
@@ -342,32 +342,32 @@ mod tests {
     }
 
     #[test]
-    fn a_second_voter_never_goes() {
+    fn second_voter_is_never_taken_down() {
         let mut members = THREE;
-        members[2].2 = Api::Silent;
-        let gate = |members: &[_], name: &str| gate(&health(members), &name.into(), None, false);
+        members[2].2 = ApiState::Silent;
+        let gate = |members: &[_], name: &str| blockers(&health(members), &name.into(), None, false);
         insta::assert_snapshot!(gate(&members, "b").join("\n"), @r"
             c does not answer
             without b, 1 of 3 voters would answer, and the cluster's database needs 2
             ");
         assert_eq!(gate(&members, "c"), ["c is unreachable"]);
-        let with_spare = [&THREE[..], &[("d", Role::None, Api::Ready)]].concat();
+        let with_spare = [&THREE[..], &[("d", Role::None, ApiState::Ready)]].concat();
         assert_eq!(gate(&with_spare, "d"), Vec::<String>::new());
-        let two = [("a", Role::Leader, Api::Ready), ("b", Role::StandBy, Api::Ready)];
+        let two = [("a", Role::Leader, ApiState::Ready), ("b", Role::StandBy, ApiState::Ready)];
         assert_eq!(gate(&two, "b"), Vec::<String>::new());
         assert!(gate(&two, "a")[0].contains("0 of 1 voters"));
     }
 
     #[test]
-    fn a_member_is_back_when_it_is_part_of_the_database() {
-        let missing = |members: &[_]| missing(&health(members), &"b".into(), 3);
+    fn member_is_ready_once_it_has_rejoined_the_database() {
+        let missing = |members: &[_]| not_ready_reason(&health(members), &"b".into(), 3);
         assert_eq!(missing(&THREE), None);
         let with = |role, api| {
             let mut members = THREE;
             members[1] = ("b", role, api);
             missing(&members).unwrap_or_default()
         };
-        assert_eq!(with(Role::Voter, Api::Starting), "its API is not ready yet");
-        assert_eq!(with(Role::None, Api::Ready), "only 2 of 3 database voters are responding");
+        assert_eq!(with(Role::Voter, ApiState::Starting), "its API is not ready yet");
+        assert_eq!(with(Role::None, ApiState::Ready), "only 2 of 3 database voters are responding");
     }
 }

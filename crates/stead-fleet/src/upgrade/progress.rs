@@ -1,6 +1,6 @@
 //! The saved progress of a host upgrade. It is written before each step so that an interrupted upgrade can resume.
 
-use super::plan::{Step, Turn, Wanted};
+use super::plan::{Step, Turn, UpgradeOptions};
 use serde::{Deserialize, Serialize};
 use std::{
     fs,
@@ -17,7 +17,7 @@ const EXTENSION: &str = "upgrade";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Progress {
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")] pub options: UpgradeOptions,
     /// The remaining turns, starting with the current one.
     pub turns: Vec<Turn>,
     /// Index of the current step, which may already have completed.
@@ -37,14 +37,14 @@ impl Stored for Progress {
 /// until that member is back.
 ///
 /// All progress files in `directory` are searched, because identifying the cluster would require a response from it.
-pub fn taken_away(directory: &Path, wanted: &Wanted) -> Option<MemberName> {
+pub fn member_in_downtime(directory: &Path, options: &UpgradeOptions) -> Option<MemberName> {
     let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     files.filter(|path| path.extension().is_some_and(|e| e == EXTENSION)).find_map(|path| {
-        let left = ProgressFile(path).read().ok()?.filter(|left| left.wanted == *wanted)?;
-        let turn = left.turns.into_iter().next()?;
+        let saved = ProgressFile(path).read().ok()?.filter(|saved| saved.options == *options)?;
+        let turn = saved.turns.into_iter().next()?;
         turn.steps
-            .get(left.step)
-            .is_some_and(|step| step.disrupts() || *step == Step::Await)
+            .get(saved.step)
+            .is_some_and(|step| step.is_disruptive() || *step == Step::Await)
             .then_some(turn.member)
     })
 }
@@ -62,7 +62,7 @@ impl ProgressFile {
     pub fn write(&self, progress: &Progress) -> Result<(), PathError> {
         stead_files::write_json(&self.0, progress, Durability::Durable).at("write", &self.0)
     }
-    pub fn end(&self) -> Result<(), PathError> {
+    pub fn remove(&self) -> Result<(), PathError> {
         match fs::remove_file(&self.0) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.at("remove", &self.0),

@@ -11,7 +11,7 @@ pub mod outage;
 pub mod plan;
 pub mod progress;
 
-pub use apply::{Event, Report, VersionError, Way, upgrade};
-pub use plan::{Plan, Wanted};
+pub use apply::{Event, Report, EngineUpgradeError, Context, upgrade};
+pub use plan::{Plan, UpgradeOptions};
 
 use crate::upgrade::World;

@@ -6,21 +6,21 @@ use std::{cell::RefCell, convert::Infallible, time::Duration};
 use stead_incus::Client;
 use tokio::time::{sleep, timeout};
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A slower response, even from a host that is merely busy, counts as an outage until the next successful request.
-const ANSWER: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outage time accumulated so far.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
+struct Tally {
     answered_at: Timestamp,
     is_silent: bool,
     silent_ms: u64,
 }
 
-impl Seen {
-    fn next(self, answers: bool, now: Timestamp) -> Self {
-        if !answers {
+impl Tally {
+    fn next(self, responded: bool, now: Timestamp) -> Self {
+        if !responded {
             return Self { is_silent: true, ..self };
         }
         let since = now.duration_since(self.answered_at).as_millis().try_into().unwrap_or(0);
@@ -31,16 +31,16 @@ impl Seen {
 
 /// Polls a cluster and adds up the time in which it does not respond.
 #[derive(Debug)]
-pub struct Outage(RefCell<Seen>);
+pub struct OutageMonitor(RefCell<Tally>);
 
-impl Default for Outage {
+impl Default for OutageMonitor {
     /// Assumes that the cluster is available now.
     fn default() -> Self {
-        Self(RefCell::new(Seen { answered_at: Timestamp::now(), is_silent: false, silent_ms: 0 }))
+        Self(RefCell::new(Tally { answered_at: Timestamp::now(), is_silent: false, silent_ms: 0 }))
     }
 }
 
-impl Outage {
+impl OutageMonitor {
     /// Polls the cluster while `work` runs.
     pub async fn during<T>(&self, world: &dyn World, work: impl Future<Output = T>) -> T {
         tokio::select! {
@@ -52,31 +52,31 @@ impl Outage {
     async fn watch(&self, world: &dyn World) -> Infallible {
         let mut client = None;
         loop {
-            client = self.ask(world, client).await;
-            sleep(PAUSE).await;
+            client = self.poll(world, client).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Waits for an ongoing outage to end and returns the total outage in milliseconds.
-    pub async fn ended(&self, world: &dyn World) -> u64 {
+    pub async fn finish(&self, world: &dyn World) -> u64 {
         while self.0.borrow().is_silent {
-            self.ask(world, None).await;
+            self.poll(world, None).await;
         }
         self.0.borrow().silent_ms
     }
 
     /// Sends one request that needs the database. Returns the client for reuse if the request succeeded.
-    async fn ask(&self, world: &dyn World, client: Option<Client>) -> Option<Client> {
-        let asked = timeout(ANSWER, async {
+    async fn poll(&self, world: &dyn World, client: Option<Client>) -> Option<Client> {
+        let request = timeout(REQUEST_TIMEOUT, async {
             let client = match client {
                 Some(client) => client,
                 None => world.connect().await.ok()?,
             };
             client.members().await.ok().map(|_| client)
         });
-        let client = asked.await.ok().flatten();
-        let seen = self.0.borrow().next(client.is_some(), Timestamp::now());
-        self.0.replace(seen);
+        let client = request.await.ok().flatten();
+        let tally = self.0.borrow().next(client.is_some(), Timestamp::now());
+        self.0.replace(tally);
         client
     }
 }
@@ -86,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_silence_counts_and_all_of_it() {
+    fn sums_all_outages() {
         let at = |ms| Timestamp::from_millisecond(ms).unwrap();
-        let mut seen = Seen { answered_at: at(0), is_silent: false, silent_ms: 0 };
-        for (ms, answers) in
+        let mut tally = Tally { answered_at: at(0), is_silent: false, silent_ms: 0 };
+        for (ms, responded) in
             [(100, true), (300, false), (500, false), (800, true), (900, true), (950, false), (990, true)]
         {
-            seen = seen.next(answers, at(ms));
+            tally = tally.next(responded, at(ms));
         }
-        assert_eq!(seen.silent_ms, 700 + 90);
+        assert_eq!(tally.silent_ms, 700 + 90);
     }
 }

@@ -1,9 +1,9 @@
 //! Plans an engine upgrade and lists the problems that block it. This module does no I/O.
 
 use crate::{
-    health::{Api, Health, Level, MemberHealth, Problem, Role},
+    health::{ApiState, Health, Level, MemberHealth, Problem, Role},
     shell::check_substitution,
-    upgrade::kernel::order,
+    upgrade::kernel::compare_versions,
 };
 use serde::{Deserialize, Serialize};
 use std::{cmp::Ordering, collections::BTreeMap, fmt};
@@ -13,10 +13,10 @@ use stead_placement::snapshot::MemberName;
 /// The options of an engine upgrade. In commands, `{member}` is replaced by the member's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Wanted {
+pub struct UpgradeOptions {
     /// A shell command that prepares the new version on a member without activating it.
     pub stage: Option<String>,
-    pub way: How,
+    #[serde(rename = "way")] pub method: InstallMethod,
     /// The new version, if it is known in advance.
     pub version: Option<String>,
 }
@@ -24,7 +24,7 @@ pub struct Wanted {
 /// How a member gets the new version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "by", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum How {
+pub enum InstallMethod {
     /// Run a shell command on the member's host.
     Command {
         line: String,
@@ -35,7 +35,7 @@ pub enum How {
     },
 }
 
-impl fmt::Display for How {
+impl fmt::Display for InstallMethod {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Command { line } => write!(f, "run `{line}`"),
@@ -68,7 +68,7 @@ pub enum Step {
     /// Activate the new version on the members in parallel.
     Switch {
         members: Vec<MemberName>,
-        how: How,
+        #[serde(rename = "how")] method: InstallMethod,
     },
     /// Wait until a member has started with the new version, even if it is still waiting for the others.
     Prove {
@@ -83,20 +83,20 @@ pub enum Step {
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BackUp { members } => write!(f, "back up {} on this host", list(members)),
-            Self::Stage { members, line } => write!(f, "{}: run `{line}`", list(members)),
-            Self::Switch { members, how } if members.len() > 1 => {
-                write!(f, "{}: {how}, in parallel", list(members))
+            Self::BackUp { members } => write!(f, "back up {} on this host", join_names(members)),
+            Self::Stage { members, line } => write!(f, "{}: run `{line}`", join_names(members)),
+            Self::Switch { members, method } if members.len() > 1 => {
+                write!(f, "{}: {method}, in parallel", join_names(members))
             }
-            Self::Switch { members, how } => write!(f, "{}: {how}", list(members)),
+            Self::Switch { members, method } => write!(f, "{}: {method}", join_names(members)),
             Self::Prove { member } => write!(f, "{member}: wait until the new version has started"),
-            Self::Await { members } => write!(f, "{}: wait until all are healthy", list(members)),
+            Self::Await { members } => write!(f, "{}: wait until all are healthy", join_names(members)),
         }
     }
 }
 
 /// Joins member names with commas.
-pub fn list(members: &[MemberName]) -> String {
+pub fn join_names(members: &[MemberName]) -> String {
     members.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
 }
 
@@ -109,7 +109,7 @@ pub struct Observed {
     pub releases: BTreeMap<MemberName, Release>,
     pub instances: Vec<Instance>,
     /// The member that this host sends its requests to.
-    pub through: MemberName,
+    pub entry_member: MemberName,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -133,7 +133,7 @@ impl fmt::Display for Plan {
             writeln!(f, "{}. {step}", n + 1)?;
         }
         writeln!(f, "the API is unavailable from the last switch until all members have the new version")?;
-        match (self.stops, self.boots()) {
+        match (self.stops, self.reboots()) {
             (_, false) => writeln!(f, "instances keep running unless the command stops them")?,
             (0, true) => {}
             (1, true) => writeln!(f, "1 instance restarts with its member")?,
@@ -148,7 +148,7 @@ impl fmt::Display for Plan {
 impl Plan {
     /// Plans an engine upgrade. Members that already have a newer version are waiting for the rest and are not upgraded
     /// again.
-    pub fn new(observed: &Observed, wanted: &Wanted) -> Self {
+    pub fn new(observed: &Observed, options: &UpgradeOptions) -> Self {
         let mut all: Vec<&MemberHealth> = observed.health.members.iter().collect();
         let runs_on = |member: &str| {
             observed.instances.iter().filter(|i| i.location == member && i.status == "Running").count()
@@ -156,7 +156,7 @@ impl Plan {
         // Start with the member whose absence costs least: its instances stay down until the others are upgraded, and
         // losing the leader triggers an election.
         all.sort_by_key(|m| {
-            (m.role == Some(Role::Leader), m.name == observed.through.0, runs_on(&m.name), m.name.clone())
+            (m.role == Some(Role::Leader), m.name == observed.entry_member.0, runs_on(&m.name), m.name.clone())
         });
         let members: Vec<MemberName> = all.iter().map(|m| MemberName(m.name.clone())).collect();
         let newest = observed.releases.values().max();
@@ -170,10 +170,10 @@ impl Plan {
         };
         let everybody = sorted(members.clone());
         let mut steps = vec![Step::BackUp { members: everybody.clone() }];
-        if let Some(line) = &wanted.stage {
+        if let Some(line) = &options.stage {
             steps.push(Step::Stage { members: sorted(behind.clone()), line: line.clone() });
         }
-        let switch = |members| Step::Switch { members, how: wanted.way.clone() };
+        let switch = |members| Step::Switch { members, method: options.method.clone() };
         if ahead.is_empty() && behind.len() > 1 {
             let first = behind.remove(0);
             steps.extend([switch(vec![first.clone()]), Step::Prove { member: first }]);
@@ -181,7 +181,7 @@ impl Plan {
         steps.extend([switch(sorted(behind)), Step::Await { members: everybody }]);
         let mut plan = Self {
             from: observed.version.clone(),
-            to: wanted.version.clone(),
+            to: options.version.clone(),
             steps,
             stops: members.iter().filter(|m| !ahead.contains(m)).map(|m| runs_on(&m.0)).sum(),
             obstacles: Vec::new(),
@@ -191,32 +191,32 @@ impl Plan {
     }
 
     /// Returns whether the plan reboots members.
-    fn boots(&self) -> bool {
-        self.steps.iter().any(|step| matches!(step, Step::Switch { how: How::Image { .. }, .. }))
+    fn reboots(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::Switch { method: InstallMethod::Image { .. }, .. }))
     }
 }
 
 fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<String> {
-    let waits = |name: &str| ahead.iter().any(|m| m.0 == name);
+    let is_waiting = |name: &str| ahead.iter().any(|m| m.0 == name);
     let health = &observed.health;
-    let of_others = |p: &&Problem| p.member.as_ref().is_none_or(|member| !waits(member));
+    let of_others = |p: &&Problem| p.member.as_ref().is_none_or(|member| !is_waiting(member));
     let critical = health.problems.iter().filter(|p| p.level > Level::Warning).filter(of_others);
     let mut found: Vec<String> = critical.map(Problem::sentence).collect();
-    for m in health.members.iter().filter(|m| !waits(&m.name) && m.api != Some(Api::Ready)) {
-        let said = |p: &&Problem| p.member.as_ref() == Some(&m.name) && p.level > Level::Warning;
-        if !health.problems.iter().any(|p| said(&p)) {
+    for m in health.members.iter().filter(|m| !is_waiting(&m.name) && m.api != Some(ApiState::Ready)) {
+        let is_reported = |p: &&Problem| p.member.as_ref() == Some(&m.name) && p.level > Level::Warning;
+        if !health.problems.iter().any(|p| is_reported(&p)) {
             found.push(format!("{} is not ready, but every member needs the new version", m.name));
         }
     }
-    if let Some(to) = plan.to.as_ref().filter(|to| order(to, &plan.from) != Ordering::Greater) {
+    if let Some(to) = plan.to.as_ref().filter(|to| compare_versions(to, &plan.from) != Ordering::Greater) {
         found.push(format!("the image has version {to}, which is not newer than {}", plan.from));
     }
     for step in &plan.steps {
-        if let Step::Stage { members, line } | Step::Switch { members, how: How::Command { line } } = step {
+        if let Step::Stage { members, line } | Step::Switch { members, method: InstallMethod::Command { line } } = step {
             found.extend(members.iter().filter_map(|member| check_substitution(line, &member.0).err()));
         }
     }
-    if plan.boots() {
+    if plan.reboots() {
         let deleted = observed.instances.iter().filter(|i| i.ephemeral && i.status == "Running");
         found.extend(deleted.map(|i| format!("{} is ephemeral, so stopping it would delete it", i.name)));
     }
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
     use crate::health::Quorum;
 
-    fn member(name: &str, role: Role, api: Api) -> MemberHealth {
+    fn member(name: &str, role: Role, api: ApiState) -> MemberHealth {
         MemberHealth {
             name: name.into(),
             api: Some(api),
@@ -252,15 +252,15 @@ mod tests {
         };
         Observed {
             health: Health {
-                level: Level::Well,
-                quorum: Quorum::of(3, 3, Some(true)),
+                level: Level::Healthy,
+                quorum: Quorum::new(3, 3, Some(true)),
                 leader: Some("b".into()),
                 certificate_expires: None,
                 members: vec![
-                    member("a", Role::Voter, Api::Ready),
-                    member("b", Role::Leader, Api::Ready),
-                    member("c", Role::Voter, Api::Ready),
-                    member("d", Role::None, Api::Ready),
+                    member("a", Role::Voter, ApiState::Ready),
+                    member("b", Role::Leader, ApiState::Ready),
+                    member("c", Role::Voter, ApiState::Ready),
+                    member("d", Role::None, ApiState::Ready),
                 ],
                 problems: Vec::new(),
             },
@@ -269,29 +269,29 @@ mod tests {
                 ["a", "b", "c", "d"].map(|m| (m.into(), Release { schema: 73, extensions: 400 })),
             ),
             instances: vec![instance("web", "c", false), instance("db", "b", false)],
-            through: "a".into(),
+            entry_member: "a".into(),
         }
     }
 
-    fn by_command() -> Wanted {
-        Wanted {
+    fn by_command() -> UpgradeOptions {
+        UpgradeOptions {
             stage: Some("apt-get -y --download-only install incus".into()),
-            way: How::Command { line: "apt-get -y install incus".into() },
+            method: InstallMethod::Command { line: "apt-get -y install incus".into() },
             version: None,
         }
     }
 
     #[test]
-    fn one_shows_the_way_and_the_others_follow_together() {
+    fn one_member_goes_first_and_the_others_follow_in_parallel() {
         let text = Plan::new(&observed(), &by_command()).to_string();
         assert!(
             text.contains("2. a, b, c, d: run `apt-get -y --download-only install incus`\n3. d: run"),
             "{text}"
         );
         assert!(text.contains("5. a, b, c: run `apt-get -y install incus`, in parallel"), "{text}");
-        let by_image = Wanted {
+        let by_image = UpgradeOptions {
             stage: None,
-            way: How::Image { name: "incus7-node".into() },
+            method: InstallMethod::Image { name: "incus7-node".into() },
             version: Some("7.0.1".into()),
         };
         let text = Plan::new(&observed(), &by_image).to_string();
@@ -304,25 +304,25 @@ mod tests {
 
     /// This happens when a host upgrade also pulls in a new engine version.
     #[test]
-    fn who_waits_already_is_not_upgraded_again() {
+    fn waiting_member_is_not_upgraded_again() {
         let mut observed = observed();
         observed.releases.insert("a".into(), Release { schema: 77, extensions: 450 });
-        observed.health.members[0].api = Some(Api::Starting);
+        observed.health.members[0].api = Some(ApiState::Starting);
         let plan = Plan::new(&observed, &by_command());
         assert_eq!(plan.obstacles, Vec::<String>::new());
         assert!(
-            matches!(&plan.steps[2], Step::Switch { members, .. } if list(members) == "b, c, d"),
+            matches!(&plan.steps[2], Step::Switch { members, .. } if join_names(members) == "b, c, d"),
             "{plan}"
         );
     }
 
     #[test]
-    fn nothing_begins_that_cannot_end() {
+    fn lists_problems_that_block_the_upgrade() {
         let mut observed = observed();
-        observed.health.members[3].api = Some(Api::Silent);
+        observed.health.members[3].api = Some(ApiState::Silent);
         observed.instances[0].ephemeral = true;
         let back =
-            Wanted { way: How::Image { name: "old".into() }, version: Some("5.21".into()), stage: None };
+            UpgradeOptions { method: InstallMethod::Image { name: "old".into() }, version: Some("5.21".into()), stage: None };
         assert_eq!(
             Plan::new(&observed, &back).obstacles,
             [

@@ -1,7 +1,7 @@
 //! The saved progress of an engine upgrade. It is kept on this host because the cluster's API is unavailable during the
 //! upgrade.
 
-use super::plan::{Release, Step, Wanted};
+use super::plan::{Release, Step, UpgradeOptions};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use stead_placement::snapshot::MemberName;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Progress {
-    pub wanted: Wanted,
+    #[serde(rename = "wanted")] pub options: UpgradeOptions,
     /// The version before the upgrade.
     pub from: String,
     /// Each member's release before the upgrade.
@@ -41,7 +41,7 @@ pub struct ProgressFile {
 }
 
 /// Returns whether there is an unfinished upgrade.
-pub fn is_begun(path: &Path) -> bool {
+pub fn is_in_progress(path: &Path) -> bool {
     path.exists()
 }
 
@@ -60,7 +60,7 @@ impl ProgressFile {
     pub fn write(&self, progress: &Progress) -> Result<(), PathError> {
         stead_files::write_json(&self.path, progress, Durability::Durable).at("write", &self.path)
     }
-    pub fn end(&self) -> Result<(), PathError> {
+    pub fn remove(&self) -> Result<(), PathError> {
         match fs::remove_file(&self.path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed.at("remove", &self.path),

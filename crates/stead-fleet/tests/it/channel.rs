@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use std::{cell::Cell, path::Path, time::Duration};
-use stead_fleet::channel::{ChannelError, ChannelName, Channels, rebuild::Pace, record::Lag};
+use stead_fleet::channel::{ChannelError, ChannelName, Channels, rebuild::Timing, record::Lag};
 use stead_incus::{
     Client, Dialect,
     requests::instances::{NewInstance, StateAction},
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 const PROJECT: &str = "default";
 const SOON: Duration = Duration::from_secs(5);
-const PACE: Pace = Pace { stop_timeout: SOON, settle: Duration::ZERO };
+const PACE: Timing = Timing { stop_timeout: SOON, settle: Duration::ZERO };
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
 fn stable() -> ChannelName {
@@ -23,17 +23,17 @@ fn stable() -> ChannelName {
 }
 
 /// Uploads an image that consists only of `content`.
-async fn image(client: &Client, folder: &Path, content: &str) -> String {
-    let file = folder.join(content);
+async fn image(client: &Client, dir: &Path, content: &str) -> String {
+    let file = dir.join(content);
     std::fs::write(&file, content).unwrap();
     client.upload_image(PROJECT, &file, None).await.unwrap()
 }
 
 #[tokio::test]
-async fn a_killed_set_leaves_the_old_or_the_new() {
+async fn interrupted_set_leaves_the_old_or_the_new_image() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();
-    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
     let mut old = image(&client, dir.path(), "0").await;
     channels.set(&stable(), &old, NOW).await.unwrap();
     for n in 1..4 {
@@ -52,18 +52,18 @@ async fn a_killed_set_leaves_the_old_or_the_new() {
 }
 
 #[tokio::test]
-async fn an_image_goes_to_a_cluster_that_lacks_it() {
+async fn copy_transfers_a_missing_image() {
     let dir = tempfile::tempdir().unwrap();
-    let (there, here) = (Fake::cluster(Dialect::Incus, 1).start(), Fake::cluster(Dialect::Incus, 1).start());
-    let (there, here) = (there.client(), here.client());
-    let fingerprint = image(&there, dir.path(), "x").await;
-    there.set_image_alias(PROJECT, "x/stable", &fingerprint).await.unwrap();
-    let from = Channels::of(&there, PROJECT).await.unwrap();
-    let channels = Channels::of(&here, PROJECT).await.unwrap();
+    let (source, target) = (Fake::cluster(Dialect::Incus, 1).start(), Fake::cluster(Dialect::Incus, 1).start());
+    let (source, target) = (source.client(), target.client());
+    let fingerprint = image(&source, dir.path(), "x").await;
+    source.set_image_alias(PROJECT, "x/stable", &fingerprint).await.unwrap();
+    let from = Channels::open(&source, PROJECT).await.unwrap();
+    let channels = Channels::open(&target, PROJECT).await.unwrap();
     for _ in 0..2 {
         assert_eq!(channels.copy(&from, "x/stable", dir.path()).await.unwrap(), fingerprint);
     }
-    assert_eq!(here.images(PROJECT).await.unwrap().len(), 1);
+    assert_eq!(target.images(PROJECT).await.unwrap().len(), 1);
     let missing = channels.copy(&from, "y/stable", dir.path()).await.unwrap_err();
     assert!(matches!(missing, ChannelError::NoImage { .. }), "{missing}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the copy left a temporary file behind");
@@ -71,9 +71,9 @@ async fn an_image_goes_to_a_cluster_that_lacks_it() {
 
 /// Creates three instances of an old image and moves the channel to a new one. `b` is stopped, and `c` has not opted in
 /// to rebuilds.
-async fn outdated(client: &Client, folder: &Path) -> String {
-    let channels = Channels::of(client, PROJECT).await.unwrap();
-    let old = image(client, folder, "old").await;
+async fn outdated(client: &Client, dir: &Path) -> String {
+    let channels = Channels::open(client, PROJECT).await.unwrap();
+    let old = image(client, dir, "old").await;
     channels.set(&stable(), &old, NOW).await.unwrap();
     for (name, may) in [("a", "true"), ("b", "true"), ("c", "")] {
         let mut new = NewInstance::of_image(name, "tiny/stable");
@@ -83,17 +83,17 @@ async fn outdated(client: &Client, folder: &Path) -> String {
             client.set_instance_state(PROJECT, name, StateAction::Start, SOON).await.unwrap();
         }
     }
-    let new = image(client, folder, "new").await;
+    let new = image(client, dir, "new").await;
     channels.set(&stable(), &new, NOW).await.unwrap();
     new
 }
 
 #[tokio::test]
-async fn a_killed_rebuild_is_gone_on_with() {
+async fn interrupted_rebuild_resumes() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();
     let new = outdated(&client, dir.path()).await;
-    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
     let (_keep, stop) = watch::channel(false);
     let has_begun = Cell::new(false);
     let run = async || {
@@ -119,15 +119,15 @@ async fn a_killed_rebuild_is_gone_on_with() {
         );
     }
     let plan = run().await.unwrap();
-    assert!(plan.instances.is_empty() && plan.staying[0].1.contains("may hold data"), "{plan:?}");
+    assert!(plan.instances.is_empty() && plan.skipped[0].1.contains("may hold data"), "{plan:?}");
 }
 
 #[tokio::test]
-async fn an_instance_that_does_not_run_goes_back_and_its_copy_stays() {
+async fn failed_start_rolls_back_and_keeps_the_copy() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();
     outdated(&client, dir.path()).await;
-    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
     let (_keep, stop) = watch::channel(false);
     fake.inject(Fault::Fail { operation: "Starting instance".into(), message: "no init".into() }, 1);
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
@@ -140,17 +140,17 @@ async fn an_instance_that_does_not_run_goes_back_and_its_copy_stays() {
     assert!(status.followers.iter().all(|f| f.lag == Lag::Behind(1)), "{status:?}");
     // The copy may hold the only remaining data, so it must not be overwritten.
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    assert!(plan.staying[0].1.contains("needs the name a-before"), "{plan:?}");
+    assert!(plan.skipped[0].1.contains("needs the name a-before"), "{plan:?}");
 }
 
 #[tokio::test]
-async fn an_instance_that_cannot_be_copied_or_rebuilt_runs_again() {
+async fn instance_runs_again_after_a_failed_copy_or_rebuild() {
     // Fail the probe, the copy and the rebuild in turn.
     for operation in ["a-probe", "a-before", "Rebuilding instance"] {
         let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
         let client = fake.client();
         outdated(&client, dir.path()).await;
-        let channels = Channels::of(&client, PROJECT).await.unwrap();
+        let channels = Channels::open(&client, PROJECT).await.unwrap();
         let (_keep, stop) = watch::channel(false);
         let run = async || {
             let plan = channels.plan_rebuild(&stable(), &[]).await?;
@@ -166,11 +166,11 @@ async fn an_instance_that_cannot_be_copied_or_rebuilt_runs_again() {
 }
 
 #[tokio::test]
-async fn no_rebuild_begins_without_a_way_back_nor_is_continued_by_another_channel() {
+async fn rebuild_needs_a_rollback_image_and_stays_with_its_channel() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();
     outdated(&client, dir.path()).await;
-    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
     let other: ChannelName = "other/stable".parse().unwrap();
     channels.set(&other, &image(&client, dir.path(), "other").await, NOW).await.unwrap();
     let (_keep, stop) = watch::channel(false);
@@ -189,7 +189,7 @@ async fn no_rebuild_begins_without_a_way_back_nor_is_continued_by_another_channe
     assert_eq!(plan.instances.len(), 2, "{plan:?}");
     client.set_instance_state(PROJECT, "b", StateAction::Start, SOON).await.unwrap();
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    assert!(plan.staying.iter().any(|(id, why)| id.name == "b" && why.contains("could not be rolled back")), "{plan:?}");
+    assert!(plan.skipped.iter().any(|(id, why)| id.name == "b" && why.contains("could not be rolled back")), "{plan:?}");
 }
 
 /// Each run fails to rebuild and is killed after a different number of steps. The next run must restore the instance,
@@ -203,7 +203,7 @@ async fn a_failed_rebuild_is_undone_after_a_kill_at_any_point() {
         let fake = Fake::cluster(Dialect::Incus, 2).start();
         let client = fake.client();
         outdated(&client, dir.path()).await;
-        let channels = Channels::of(&client, PROJECT).await.unwrap();
+        let channels = Channels::open(&client, PROJECT).await.unwrap();
         let before = client.instance(PROJECT, "a").await.unwrap().value;
         fake.inject(Fault::Fail { operation: "Rebuilding instance".into(), message: "bad image".into() }, 9);
         let plan = channels.plan_rebuild(&stable(), &["a".into()]).await.unwrap();
@@ -236,7 +236,7 @@ async fn records_of_a_newer_release_are_refused_and_left_unchanged() {
     let (fake, dir) = (Fake::cluster(Dialect::Incus, 2).start(), tempfile::tempdir().unwrap());
     let client = fake.client();
     let current = outdated(&client, dir.path()).await;
-    let channels = Channels::of(&client, PROJECT).await.unwrap();
+    let channels = Channels::open(&client, PROJECT).await.unwrap();
     let newer =
         |key: &str| stead_incus::types::Config::from([(key.to_owned(), r#"{"schema":2}"#.to_owned())]);
     let refused =

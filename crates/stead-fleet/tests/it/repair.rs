@@ -7,10 +7,10 @@ use std::{
     sync::Mutex,
 };
 use stead_fleet::{
-    facts::{self, Asking},
-    journal::Past,
-    repair::{RepairError, left_overs, repair},
-    shell::{Ran, Shell},
+    facts::{self, GatherOptions},
+    journal::JournalState,
+    repair::{RepairError, find_leftovers, repair},
+    shell::{CommandOutput, Shell},
 };
 use stead_incus::{Dialect, requests::instances::NewInstance};
 use stead_testkit::fake::{Fake, Usage, Volume, VolumeKind};
@@ -21,11 +21,11 @@ const PATH: &str = "/var/lib/incus/storage-pools/default/containers/c0";
 #[derive(Default)]
 struct Members {
     /// Members whose shell reaches a different server, and that server's name.
-    answers: BTreeMap<&'static str, &'static str>,
+    redirects: BTreeMap<&'static str, &'static str>,
     /// Whether all members share one filesystem.
     shared: bool,
     files: Mutex<BTreeSet<String>>,
-    ran: Mutex<Vec<String>>,
+    commands: Mutex<Vec<String>>,
     /// Number of remaining queries that fail with a locked database.
     locked: Mutex<u32>,
     /// Called after the volume has been renamed.
@@ -42,12 +42,12 @@ impl Members {
     fn files(&self) -> Vec<String> {
         self.files.lock().unwrap().iter().cloned().collect()
     }
-    fn answer(&self, member: &str, argv: &[&str]) -> Ran {
+    fn answer(&self, member: &str, argv: &[&str]) -> CommandOutput {
         let mut files = self.files.lock().unwrap();
         let (mut code, mut stdout, mut stderr) = (0, String::new(), String::new());
         match argv {
             ["incus", "query", ..] => {
-                let name = self.answers.get(member).unwrap_or(&member);
+                let name = self.redirects.get(member).unwrap_or(&member);
                 stdout =
                     format!(r#"{{"environment":{{"server_name":"{name}","certificate_fingerprint":""}}}}"#);
             }
@@ -80,7 +80,7 @@ impl Members {
             }
             other => panic!("{other:?}"),
         }
-        Ran { code, stdout, stderr }
+        CommandOutput { code, stdout, stderr }
     }
 }
 
@@ -88,16 +88,16 @@ impl Shell for Members {
     fn reaches(&self, _: &str) -> bool {
         true
     }
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<Ran, String>> {
+    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
         let words: Vec<&str> = argv.iter().map(String::as_str).collect();
-        self.ran.lock().unwrap().push(words[..2].join(" "));
-        let ran = self.answer(member, &words);
-        Box::pin(async move { Ok(ran) })
+        self.commands.lock().unwrap().push(words[..2].join(" "));
+        let output = self.answer(member, &words);
+        Box::pin(async move { Ok(output) })
     }
 }
 
 /// Starts a cluster with an instance on node1 and its leftover volume on node2.
-fn torn(driver: &str) -> Fake {
+fn cluster_with_leftover(driver: &str) -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 2).pool_driver(driver).start();
     let new = NewInstance { name: "c0".into(), ..NewInstance::default() };
     fake.put_instance("default", "node1", &new, true, Usage::default());
@@ -112,63 +112,63 @@ fn torn(driver: &str) -> Fake {
 
 async fn repaired(fake: &Fake, members: &Members) -> Result<(), RepairError> {
     let client = fake.client();
-    let found = facts::gather(&client, Asking::QUIETLY).await.unwrap();
-    let left = left_overs(&found, &Past::default(), Dialect::Incus).remove(0);
-    assert_eq!(left.path, PATH);
-    repair(&client, members, &found.fingerprint, &left).await
+    let found = facts::gather(&client, GatherOptions::QUIET).await.unwrap();
+    let leftover = find_leftovers(&found, &JournalState::default(), Dialect::Incus).remove(0);
+    assert_eq!(leftover.path, PATH);
+    repair(&client, members, &found.fingerprint, &leftover).await
 }
 
 #[tokio::test]
-async fn a_left_over_is_removed_from_disk_and_database() {
+async fn leftover_is_removed_from_disk_and_database() {
     for driver in ["btrfs", "dir"] {
-        let there = format!("node2:{PATH}");
-        let files = Members::with(&[&there, &format!("node1:{PATH}")]);
+        let leftover_path = format!("node2:{PATH}");
+        let files = Members::with(&[&leftover_path, &format!("node1:{PATH}")]);
         let members = Members { locked: Mutex::new(2), ..files };
-        repaired(&torn(driver), &members).await.unwrap();
+        repaired(&cluster_with_leftover(driver), &members).await.unwrap();
         assert_eq!(members.files(), [format!("node1:{PATH}")], "{driver}");
-        assert!(members.ran.lock().unwrap().ends_with(&["incus admin"; 3].map(str::to_owned)));
+        assert!(members.commands.lock().unwrap().ends_with(&["incus admin"; 3].map(str::to_owned)));
     }
 }
 
 #[tokio::test]
 async fn the_only_copy_of_a_stopped_instance_is_kept() {
-    let (fake, there) = (torn("btrfs"), format!("node2:{PATH}"));
+    let (fake, leftover_path) = (cluster_with_leftover("btrfs"), format!("node2:{PATH}"));
     fake.set_status("default", "c0", "Stopped");
-    let members = Members::with(&[&there]);
+    let members = Members::with(&[&leftover_path]);
     let error = repaired(&fake, &members).await.unwrap_err();
     assert!(matches!(error, RepairError::OnlyCopy { .. }), "{error}");
-    assert_eq!(members.files(), [there.as_str()]);
-    repaired(&fake, &Members::with(&[&there, &format!("node1:{PATH}")])).await.unwrap();
+    assert_eq!(members.files(), [leftover_path.as_str()]);
+    repaired(&fake, &Members::with(&[&leftover_path, &format!("node1:{PATH}")])).await.unwrap();
 }
 
 #[tokio::test]
 async fn nothing_is_removed_on_the_wrong_machine() {
     let mut members = Members::with(&[&format!("node2:{PATH}")]);
-    members.answers.insert("node2", "node1");
-    let error = repaired(&torn("btrfs"), &members).await.unwrap_err();
-    assert!(matches!(&error, RepairError::Stranger { found, .. } if found == "node1"), "{error}");
-    assert_eq!(*members.ran.lock().unwrap(), ["incus query"]);
+    members.redirects.insert("node2", "node1");
+    let error = repaired(&cluster_with_leftover("btrfs"), &members).await.unwrap_err();
+    assert!(matches!(&error, RepairError::WrongHost { found, .. } if found == "node1"), "{error}");
+    assert_eq!(*members.commands.lock().unwrap(), ["incus query"]);
 }
 
 #[tokio::test]
-async fn a_directory_that_members_share_is_left_alone() {
+async fn shared_directory_is_not_touched() {
     let members = Members { shared: true, ..Members::with(&[PATH]) };
-    let error = repaired(&torn("dir"), &members).await.unwrap_err();
+    let error = repaired(&cluster_with_leftover("dir"), &members).await.unwrap_err();
     assert!(matches!(error, RepairError::Shared { .. }), "{error}");
     assert_eq!(members.files(), [PATH]);
 }
 
 #[tokio::test]
-async fn what_arrives_meanwhile_gets_its_volume_back() {
-    let fake = std::sync::Arc::new(torn("btrfs"));
-    let there = format!("node2:{PATH}");
+async fn volume_is_restored_if_the_instance_arrives_during_repair() {
+    let fake = std::sync::Arc::new(cluster_with_leftover("btrfs"));
+    let leftover_path = format!("node2:{PATH}");
     let arrives = std::sync::Arc::clone(&fake);
     let renamed = Box::new(move || {
         let new = NewInstance { name: "c0".into(), ..NewInstance::default() };
         arrives.put_instance("default", "node2", &new, true, Usage::default());
     });
-    let members = Members { renamed: Some(renamed), ..Members::with(&[&there]) };
+    let members = Members { renamed: Some(renamed), ..Members::with(&[&leftover_path]) };
     let error = repaired(&fake, &members).await.unwrap_err();
     assert!(matches!(error, RepairError::Moving(_)), "{error}");
-    assert_eq!(members.files(), [there]);
+    assert_eq!(members.files(), [leftover_path]);
 }

@@ -12,15 +12,15 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_fleet::{
-    aim::Aim,
-    facts::{self, Asking},
-    journal::{Debt, Entry, Journal},
-    plan::{Sight, of_cluster},
+    aim::Goal,
+    facts::{self, GatherOptions},
+    journal::{PendingRestart, Entry, Journal},
+    plan::{ObserveOptions, for_cluster},
     power::Power,
     rebalance::{
-        Event, Executor, Limits, Opening, Outcome, Outside, RebalanceError, Report, Request, Summary,
+        Event, Executor, Limits, StartWindow, Outcome, OutsideWindow, RebalanceError, Report, Request, Summary,
     },
-    repair::left_overs,
+    repair::find_leftovers,
     shell::NoShell,
 };
 use stead_incus::{
@@ -39,7 +39,7 @@ use stead_testkit::fake::{Fake, Fault, Usage, Volume, VolumeKind};
 use tokio::sync::watch;
 
 /// Starts a three-member cluster with `instances` running instances of 1 GiB on the first member.
-pub fn piled(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake {
+pub fn unbalanced_cluster(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake {
     let fake = Fake::cluster(Dialect::Incus, 3).start();
     for n in 0..instances {
         let mut new = NewInstance {
@@ -53,8 +53,8 @@ pub fn piled(instances: usize, change: impl Fn(usize, &mut NewInstance)) -> Fake
     fake
 }
 
-pub fn at(fake: &Fake, name: &str) -> (String, String) {
-    fake.whereabouts("default", name).expect("the instance must still exist")
+pub fn placement_of(fake: &Fake, name: &str) -> (String, String) {
+    fake.location_and_status("default", name).expect("the instance must still exist")
 }
 
 pub fn drain(member: &str) -> Policy {
@@ -69,55 +69,55 @@ pub async fn rebalance(
     limits: Limits,
 ) -> (Result<Report, RebalanceError>, Vec<Event>) {
     let (_keep, stop) = watch::channel(false);
-    let told = RefCell::new(Vec::new());
+    let events = RefCell::new(Vec::new());
     let request = Request {
         client,
         policy,
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &[],
-        outside: Outside::End,
+        outside_window: OutsideWindow::Exit,
         limits: &limits,
         journals: dir,
         shell: &NoShell,
     };
-    let tell = |event| told.borrow_mut().push(event);
-    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, tell).await;
-    (report, told.into_inner())
+    let emit = |event| events.borrow_mut().push(event);
+    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await;
+    (report, events.into_inner())
 }
 
 pub async fn rebalanced(fake: &Fake, policy: &Policy, dir: &Path) -> (Summary, Vec<Event>) {
-    let (report, told) = rebalance(&fake.client(), policy, dir, Limits::default()).await;
-    (report.unwrap().summary, told)
+    let (report, events) = rebalance(&fake.client(), policy, dir, Limits::default()).await;
+    (report.unwrap().summary, events)
 }
 
 #[tokio::test]
 async fn ephemeral_instances_are_not_destroyed() {
-    let (fake, dir) = (piled(6, |n, new| new.ephemeral = n < 3), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(6, |n, new| new.ephemeral = n < 3), tempfile::tempdir().unwrap());
     for policy in [Policy::default(), drain("node1")] {
         rebalanced(&fake, &policy, dir.path()).await;
         for n in 0..3 {
-            assert_eq!(at(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
+            assert_eq!(placement_of(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
         }
     }
-    assert!((3..6).all(|n| at(&fake, &format!("c{n}")).0 != "node1"));
+    assert!((3..6).all(|n| placement_of(&fake, &format!("c{n}")).0 != "node1"));
 
     // An instance may become ephemeral after the plan was made.
-    let (fake, dir) = (piled(3, |_, _| {}), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(3, |_, _| {}), tempfile::tempdir().unwrap());
     let client = fake.client();
     let plan = planned(&client).await;
     for n in 0..3 {
-        let Some(old) = fake.whereabouts("default", &format!("c{n}")) else { panic!("c{n} is lost") };
+        let Some(old) = fake.location_and_status("default", &format!("c{n}")) else { panic!("c{n} is lost") };
         let new = NewInstance { name: format!("c{n}"), ephemeral: true, ..NewInstance::default() };
         fake.put_instance("default", &old.0, &new, true, Usage::default());
     }
-    let (journal, past) = Journal::open(dir.path(), CLUSTER).unwrap();
+    let (journal, state) = Journal::open(dir.path(), CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
-    let run = Executor::new(&client, journal, &past, Limits::default(), &Zoned::now, stop, |_| {});
-    let summary = run.run(CLUSTER, &plan, Opening::Always).await.unwrap();
-    let refused = |o: &Outcome| matches!(o, Outcome::Failed(why) if why.contains("stopping it for a move would delete it"));
+    let run = Executor::new(&client, journal, &state, Limits::default(), &Zoned::now, stop, |_| {});
+    let summary = run.run(CLUSTER, &plan, StartWindow::Always).await.unwrap();
+    let refused = |o: &Outcome| matches!(o, Outcome::Failed(reason) if reason.contains("stopping it for a move would delete it"));
     assert!(summary.count(refused) > 0, "{summary:?}");
     for n in 0..3 {
-        assert_eq!(at(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
+        assert_eq!(placement_of(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
     }
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
@@ -132,7 +132,7 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     };
     let data = device(&[("type", "disk"), ("path", "/srv"), ("pool", "default"), ("source", "data")]);
     let nic = device(&[("type", "nic"), ("nictype", "macvlan"), ("parent", "br7")]);
-    let fake = piled(2, |n, new| {
+    let fake = unbalanced_cluster(2, |n, new| {
         new.devices.insert("extra".into(), if n == 0 { data.clone() } else { nic.clone() });
     });
     let volume = |member: &str| Volume {
@@ -146,9 +146,9 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     let (report, _) = rebalance(&fake.client(), &drain("node1"), dir.path(), Limits::default()).await;
     let report = report.unwrap();
     assert_eq!(report.plan.moves, []);
-    let said: Vec<String> = report.plan.report.refusals.iter().map(ToString::to_string).collect();
-    assert!(said[0].contains("disk extra is the volume data in the local pool default"), "{said:?}");
-    assert!(said[1].contains("node2, node3: has no interface br7"), "{said:?}");
+    let messages: Vec<String> = report.plan.report.refusals.iter().map(ToString::to_string).collect();
+    assert!(messages[0].contains("disk extra is the volume data in the local pool default"), "{messages:?}");
+    assert!(messages[1].contains("node2, node3: has no interface br7"), "{messages:?}");
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
         "an instance was stopped"
@@ -156,74 +156,74 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     // A volume with the same name holds different data, unless the user declares the device portable.
     fake.put_volume(volume("node3"));
     rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
     let portable = Config::from([("user.stead.portable-devices".into(), "extra".into())]);
     fake.client().patch_instance("default", "c0", &portable, &Default::default()).await.unwrap();
     rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert_eq!(at(&fake, "c0"), ("node3".into(), "Running".into()));
-    assert_eq!(at(&fake, "c1"), ("node1".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node3".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c1"), ("node1".into(), "Running".into()));
 }
 
 #[tokio::test]
-async fn what_does_not_start_at_its_target_is_moved_back_and_started() {
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+async fn instance_that_fails_to_start_is_moved_back() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.inject(Fault::Fail { operation: "Starting".into(), message: "Missing parent".into() }, 1);
-    let (summary, told) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(told.iter().any(|e| matches!(e, Event::MovesBack { why, .. } if why.contains("Missing parent"))));
+    let (summary, events) = rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert!(events.iter().any(|e| matches!(e, Event::MovingBack { reason, .. } if reason.contains("Missing parent"))));
     assert!(
-        matches!(&summary.moves[..], [(_, Outcome::Failed(why))] if why.ends_with("it was moved back to node1")),
+        matches!(&summary.moves[..], [(_, Outcome::Failed(reason))] if reason.ends_with("it was moved back to node1")),
         "{summary:?}"
     );
-    assert!(!summary.is_whole());
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert!(!summary.is_success());
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 }
 
 #[tokio::test]
-async fn what_ran_and_cannot_be_started_is_owed_by_every_later_run() {
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+async fn failed_restart_is_retried_by_every_later_run() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     let broken = || Fault::Fail { operation: "Starting".into(), message: "No such profile".into() };
     fake.inject(broken(), 2);
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert!(
-        matches!(&summary.moves[..], [(_, Outcome::Stranded(why))] if why.contains("moved back to node1; it failed to start")),
+        matches!(&summary.moves[..], [(_, Outcome::Stranded(reason))] if reason.contains("moved back to node1; it failed to start")),
         "{summary:?}"
     );
-    assert_eq!(summary.owed.len(), 1);
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Stopped".into()));
-    assert_eq!(Journal::peek(dir.path(), "").unwrap().owed[0].power, Power::Running);
+    assert_eq!(summary.pending_restarts.len(), 1);
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Stopped".into()));
+    assert_eq!(Journal::peek(dir.path(), "").unwrap().pending_restarts[0].power, Power::Running);
 
     // There is nothing to move, but the restart is still pending.
     fake.inject(broken(), 1);
-    let (summary, told) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.moves.is_empty() && !summary.is_whole(), "{summary:?}");
+    let (summary, events) = rebalanced(&fake, &Policy::default(), dir.path()).await;
+    assert!(summary.moves.is_empty() && !summary.is_success(), "{summary:?}");
     assert!(
-        told.iter()
-            .any(|e| matches!(e, Event::Debt { still: Some(why), .. } if why.contains("No such profile")))
+        events.iter()
+            .any(|e| matches!(e, Event::Restarted { error: Some(reason), .. } if reason.contains("No such profile")))
     );
 
     // The first run that can start the instance resolves the restart.
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
-    assert_eq!(Journal::peek(dir.path(), "").unwrap().owed, []);
+    assert!(summary.is_success(), "{summary:?}");
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(Journal::peek(dir.path(), "").unwrap().pending_restarts, []);
 }
 
 #[tokio::test]
-async fn an_instance_that_is_owed_is_started_by_the_move_that_takes_it_away() {
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+async fn move_resolves_a_pending_restart() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     let broken = || Fault::Fail { operation: "Starting".into(), message: "No such profile".into() };
     fake.inject(broken(), 2);
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     fake.inject(broken(), 1);
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    assert_eq!(at(&fake, "c0").1, "Running");
-    assert_ne!(at(&fake, "c0").0, "node1");
-    assert_eq!(Journal::peek(dir.path(), "").unwrap().owed, []);
+    assert!(summary.is_success(), "{summary:?}");
+    assert_eq!(placement_of(&fake, "c0").1, "Running");
+    assert_ne!(placement_of(&fake, "c0").0, "node1");
+    assert_eq!(Journal::peek(dir.path(), "").unwrap().pending_restarts, []);
 }
 
 #[tokio::test]
-async fn a_member_with_a_left_over_volume_is_gone_round() {
+async fn member_with_a_leftover_volume_is_avoided() {
     let left = |member: &str, kind| Volume {
         project: "default".into(),
         member: member.into(),
@@ -231,51 +231,51 @@ async fn a_member_with_a_left_over_volume_is_gone_round() {
         kind,
     };
     // The leftover has a database record.
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::LeftOver));
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    assert_eq!(at(&fake, "c0"), ("node3".into(), "Running".into()));
-    let found = facts::gather(&fake.client(), Asking::QUIETLY).await.unwrap();
-    let found = left_overs(&found, &Journal::peek(dir.path(), "").unwrap(), Dialect::Incus);
+    assert!(summary.is_success(), "{summary:?}");
+    assert_eq!(placement_of(&fake, "c0"), ("node3".into(), "Running".into()));
+    let found = facts::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
+    let found = find_leftovers(&found, &Journal::peek(dir.path(), "").unwrap(), Dialect::Incus);
     assert_eq!((found.len(), found[0].member.0.as_str(), found[0].recorded), (1, "node2", true));
 
     // The leftover exists only on disk: the first attempt fails, the second uses another member, and the rejection is
     // recorded.
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
-    let first = planned_to(&fake).await;
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let first = planned_target(&fake).await;
     fake.put_volume(left(&first, VolumeKind::Hidden));
-    let (summary, told) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && told.contains(&Event::GoesRound), "{summary:?} {told:?}");
-    let (place, status) = at(&fake, "c0");
+    let (summary, events) = rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert!(summary.is_success() && events.contains(&Event::Replanning), "{summary:?} {events:?}");
+    let (place, status) = placement_of(&fake, "c0");
     assert!(place != first && place != "node1" && status == "Running", "{place} {status}");
-    let past = Journal::peek(dir.path(), "").unwrap();
-    assert_eq!(past.barred[0].member.0, first);
-    let facts = facts::gather(&fake.client(), Asking::QUIETLY).await.unwrap();
-    assert!(!left_overs(&facts, &past, Dialect::Incus)[0].recorded);
+    let state = Journal::peek(dir.path(), "").unwrap();
+    assert_eq!(state.rejections[0].member.0, first);
+    let facts = facts::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
+    assert!(!find_leftovers(&facts, &state, Dialect::Incus)[0].recorded);
 
     // Every target has a leftover: the instance keeps running, and the next run does not stop it again.
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::Hidden));
     fake.put_volume(left("node3", VolumeKind::Hidden));
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert!(summary.moves.is_empty(), "{summary:?}");
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
     let stops = || fake.requests().iter().filter(|r| r.starts_with("PUT") && r.contains("/state")).count();
     let before = stops();
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert_eq!(stops(), before, "the instance was stopped needlessly");
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 }
 
 /// LXD renames an instance during a move, and a failed move can leave it under the temporary name.
 #[tokio::test]
-async fn an_instance_that_a_cut_move_renamed_gets_its_name_back() {
+async fn interrupted_lxd_move_restores_the_instance_name() {
     let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
     let config = Config::from([("volatile.uuid".into(), "5eed".into())]);
     let new = NewInstance { name: "c0".into(), config, ..NewInstance::default() };
     fake.put_instance("default", "node1", &new, true, Usage::default());
-    let first = planned_to(&fake).await;
+    let first = planned_target(&fake).await;
     let left = Volume {
         project: "default".into(),
         member: first.clone(),
@@ -283,22 +283,22 @@ async fn an_instance_that_a_cut_move_renamed_gets_its_name_back() {
         kind: VolumeKind::Hidden,
     };
     fake.put_volume(left);
-    let (summary, told) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && told.contains(&Event::GoesRound), "{summary:?} {told:?}");
-    let (place, status) = at(&fake, "c0");
+    let (summary, events) = rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert!(summary.is_success() && events.contains(&Event::Replanning), "{summary:?} {events:?}");
+    let (place, status) = placement_of(&fake, "c0");
     assert!(place != first && place != "node1" && status == "Running", "{place} {status}");
-    assert_eq!(fake.whereabouts("default", "lxd-move-of-5eed"), None);
+    assert_eq!(fake.location_and_status("default", "lxd-move-of-5eed"), None);
 }
 
 /// Both Stead and the daemon died while the instance had LXD's temporary name.
 #[tokio::test]
-async fn a_killed_move_finds_its_instance_under_the_name_that_lxd_gave_it() {
+async fn resumed_move_finds_the_instance_under_its_temporary_name() {
     let (fake, dir) = (Fake::cluster(Dialect::Lxd, 3).start(), tempfile::tempdir().unwrap());
     let config = Config::from([("volatile.uuid".into(), "5eed".into())]);
     let new =
         |name: &str| NewInstance { name: name.into(), config: config.clone(), ..NewInstance::default() };
     fake.put_instance("default", "node1", &new("c0"), true, Usage::default());
-    let plan = of_cluster(&fake.client(), &drain("node1"), &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
+    let plan = for_cluster(&fake.client(), &drain("node1"), &Goal::Balance, ObserveOptions::API_ONLY).await.unwrap().plan;
     let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
     journal.begin("", &plan, vec![], vec![], 1).unwrap();
     let uuid = Some("5eed".to_owned());
@@ -308,21 +308,21 @@ async fn a_killed_move_finds_its_instance_under_the_name_that_lxd_gave_it() {
     fake.put_instance("default", &plan.moves[0].to.0, &new("lxd-move-of-5eed"), false, Usage::default());
 
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    let (place, status) = at(&fake, "c0");
+    assert!(summary.is_success(), "{summary:?}");
+    let (place, status) = placement_of(&fake, "c0");
     assert!(place != "node1" && status == "Running", "{place} {status}");
-    assert_eq!(fake.whereabouts("default", "lxd-move-of-5eed"), None);
+    assert_eq!(fake.location_and_status("default", "lxd-move-of-5eed"), None);
 }
 
 #[tokio::test]
-async fn a_debt_is_not_forgotten_for_an_error_nor_paid_to_another_instance() {
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
-    let debt = |name: &str, uuid: &str| Debt {
+async fn pending_restart_survives_errors_and_never_starts_another_instance() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let restart = |name: &str, uuid: &str| PendingRestart {
         instance: InstanceId { project: "default".into(), name: name.into() },
         home: MemberName("node1".into()),
         power: Power::Running,
         uuid: Some(uuid.into()),
-        why: "no such profile".into(),
+        reason: "no such profile".into(),
         shutting_down: false,
         at_s: 1,
     };
@@ -330,71 +330,71 @@ async fn a_debt_is_not_forgotten_for_an_error_nor_paid_to_another_instance() {
     let replaced = NewInstance { name: "replaced".into(), config, ..NewInstance::default() };
     fake.put_instance("default", "node1", &replaced, false, Usage::default());
     let (mut journal, _) = Journal::open(dir.path(), "").unwrap();
-    let owed = vec![debt("gone", "5eed"), debt("replaced", "old")];
+    let pending = vec![restart("gone", "5eed"), restart("replaced", "old")];
     let still = Policy { max_moves: Some(0), ..Policy::default() };
-    let plan = of_cluster(&fake.client(), &still, &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
-    journal.begin("", &plan, owed, vec![], 1).unwrap();
+    let plan = for_cluster(&fake.client(), &still, &Goal::Balance, ObserveOptions::API_ONLY).await.unwrap().plan;
+    journal.begin("", &plan, pending, vec![], 1).unwrap();
     drop(journal);
 
     let request = "GET /1.0/instances/lxd-move-of-5eed".to_owned();
     fake.inject(Fault::Refuse { request, code: 500, message: "database is locked".into() }, 1);
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    let names: Vec<&str> = summary.owed.iter().map(|(id, _)| id.name.as_str()).collect();
+    let names: Vec<&str> = summary.pending_restarts.iter().map(|(id, _)| id.name.as_str()).collect();
     assert_eq!(names, ["gone"]);
-    assert_eq!(at(&fake, "replaced").1, "Stopped", "a different instance with the same name was started");
+    assert_eq!(placement_of(&fake, "replaced").1, "Stopped", "a different instance with the same name was started");
     // This time the lookup succeeds and shows that the instance is gone.
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.owed.is_empty(), "{summary:?}");
+    assert!(summary.pending_restarts.is_empty(), "{summary:?}");
 }
 
 /// A guest keeps shutting down after the stop request has timed out.
 #[tokio::test]
-async fn what_shuts_down_too_late_is_started_again() {
+async fn instance_that_stops_late_is_restarted() {
     let slow = || Fault::Fail { operation: "Stopping".into(), message: "context deadline exceeded".into() };
     let limits = Limits { stop_timeout: Duration::from_secs(1), ..Limits::default() };
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.inject(slow(), 1);
     let (_keep, stop) = watch::channel(false);
     let (client, policy) = (fake.client(), drain("node1"));
     let request = Request {
         client: &client,
         policy: &policy,
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &[],
-        outside: Outside::End,
+        outside_window: OutsideWindow::Exit,
         limits: &limits,
         journals: dir.path(),
         shell: &NoShell,
     };
-    let tell = |event: Event| {
-        if matches!(&event, Event::Waits(who) if who.contains("c0 still shuts down")) {
+    let emit = |event: Event| {
+        if matches!(&event, Event::Waiting(message) if message.contains("c0 still shuts down")) {
             fake.set_status("default", "c0", "Stopped");
         }
     };
-    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, tell).await.unwrap();
+    let report = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await.unwrap();
     assert!(
-        matches!(&report.summary.moves[..], [(_, Outcome::Failed(why))] if why.contains("did not stop within 1 s")),
+        matches!(&report.summary.moves[..], [(_, Outcome::Failed(reason))] if reason.contains("did not stop within 1 s")),
         "{report:?}"
     );
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 
     // If the instance stops even later, the next run restarts it.
     fake.inject(slow(), 1);
     rebalance(&client, &policy, dir.path(), limits).await.0.unwrap();
-    let past = Journal::peek(dir.path(), "").unwrap();
-    assert!(past.owed[0].shutting_down, "{past:?}");
-    let (summary, told) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.is_whole() && !told.iter().any(|e| matches!(e, Event::Debt { .. })), "the instance is still running: {told:?}");
+    let state = Journal::peek(dir.path(), "").unwrap();
+    assert!(state.pending_restarts[0].shutting_down, "{state:?}");
+    let (summary, events) = rebalanced(&fake, &Policy::default(), dir.path()).await;
+    assert!(summary.is_success() && !events.iter().any(|e| matches!(e, Event::Restarted { .. })), "the instance is still running: {events:?}");
     fake.set_status("default", "c0", "Stopped");
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    assert!(summary.is_success(), "{summary:?}");
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 }
 
 /// Replanning after a target rejects one instance must not hide the failed move of another.
 #[tokio::test]
-async fn failures_outlive_a_detour() {
-    let (fake, dir) = (piled(2, |_, _| {}), tempfile::tempdir().unwrap());
+async fn failures_survive_replanning() {
+    let (fake, dir) = (unbalanced_cluster(2, |_, _| {}), tempfile::tempdir().unwrap());
     for member in ["node2", "node3"] {
         fake.put_volume(Volume {
             project: "default".into(),
@@ -410,40 +410,40 @@ async fn failures_outlive_a_detour() {
     let request = Request {
         client: &client,
         policy: &policy,
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &[],
-        outside: Outside::End,
+        outside_window: OutsideWindow::Exit,
         limits: &limits,
         journals: dir.path(),
         shell: &NoShell,
     };
-    let tell = |event: Event| {
-        if event == Event::GoesRound {
+    let emit = |event: Event| {
+        if event == Event::Replanning {
             fake.remove_instance("default", "c0");
         }
     };
-    let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, tell).await.unwrap().summary;
+    let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, emit).await.unwrap().summary;
     let failed: Vec<&str> = summary.moves.iter().map(|(m, _)| m.instance.name.as_str()).collect();
     assert_eq!(failed, ["c0"], "{summary:?}");
-    assert!(!summary.is_whole());
+    assert!(!summary.is_success());
 }
 
-async fn planned_to(fake: &Fake) -> String {
-    let plan = of_cluster(&fake.client(), &drain("node1"), &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
+async fn planned_target(fake: &Fake) -> String {
+    let plan = for_cluster(&fake.client(), &drain("node1"), &Goal::Balance, ObserveOptions::API_ONLY).await.unwrap().plan;
     plan.moves[0].to.0.clone()
 }
 
 #[tokio::test]
-async fn what_an_evacuation_stopped_runs_again_elsewhere() {
-    let (fake, dir) = (piled(4, |_, _| {}), tempfile::tempdir().unwrap());
+async fn instance_stopped_by_evacuation_starts_on_its_target() {
+    let (fake, dir) = (unbalanced_cluster(4, |_, _| {}), tempfile::tempdir().unwrap());
     fake.set_status("default", "c3", "Stopped");
     let client = fake.client();
     client.set_member_state("node1", MemberAction::EvacuateAs(Some(EvacuationMode::Stop))).await.unwrap();
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Stopped".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Stopped".into()));
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && summary.moves.len() == 4, "{summary:?}");
+    assert!(summary.is_success() && summary.moves.len() == 4, "{summary:?}");
     for n in 0..4 {
-        let (place, status) = at(&fake, &format!("c{n}"));
+        let (place, status) = placement_of(&fake, &format!("c{n}"));
         assert_ne!(place, "node1");
         assert_eq!(status, if n < 3 { "Running" } else { "Stopped" }, "c{n}");
     }
@@ -451,74 +451,74 @@ async fn what_an_evacuation_stopped_runs_again_elsewhere() {
 
 #[tokio::test]
 async fn frozen_instances_come_back_frozen() {
-    let (fake, dir) = (piled(2, |_, _| {}), tempfile::tempdir().unwrap());
+    let (fake, dir) = (unbalanced_cluster(2, |_, _| {}), tempfile::tempdir().unwrap());
     fake.set_status("default", "c0", "Frozen");
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && summary.moves.len() == 2, "{summary:?}");
-    assert_eq!((at(&fake, "c0").1.as_str(), at(&fake, "c1").1.as_str()), ("Frozen", "Running"));
+    assert!(summary.is_success() && summary.moves.len() == 2, "{summary:?}");
+    assert_eq!((placement_of(&fake, "c0").1.as_str(), placement_of(&fake, "c1").1.as_str()), ("Frozen", "Running"));
     // An instance that fails to start on its target is frozen again on its source.
     fake.inject(Fault::Fail { operation: "Starting".into(), message: "Missing parent".into() }, 1);
-    let before = at(&fake, "c0");
+    let before = placement_of(&fake, "c0");
     rebalanced(&fake, &drain(&before.0), dir.path()).await;
-    assert_eq!(at(&fake, "c0"), before);
+    assert_eq!(placement_of(&fake, "c0"), before);
 }
 
 #[tokio::test]
-async fn what_is_to_stay_when_its_member_is_emptied_stays() {
+async fn drain_respects_cluster_evacuate() {
     let evacuate = ["stop", "stateful-stop", "force-stop", "live-migrate", "migrate", "auto"];
-    let fake = piled(evacuate.len(), |n, new| {
+    let fake = unbalanced_cluster(evacuate.len(), |n, new| {
         new.config.insert("cluster.evacuate".into(), evacuate[n].into());
     });
     let dir = tempfile::tempdir().unwrap();
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     for (n, how) in evacuate.iter().enumerate() {
-        let (place, status) = at(&fake, &format!("c{n}"));
+        let (place, status) = placement_of(&fake, &format!("c{n}"));
         assert_eq!((place == "node1", status.as_str()), (n < 4, "Running"), "{how}");
     }
 }
 
 #[tokio::test]
-async fn a_cluster_group_that_was_deleted_binds_nobody() {
-    let fake = piled(2, |n, new| {
+async fn deleted_cluster_group_is_ignored() {
+    let fake = unbalanced_cluster(2, |n, new| {
         let group = if n == 0 { "deleted" } else { "default" };
         new.config.insert("volatile.cluster.group".into(), group.into());
     });
     let dir = tempfile::tempdir().unwrap();
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && summary.moves.len() == 2, "{summary:?}");
+    assert!(summary.is_success() && summary.moves.len() == 2, "{summary:?}");
 }
 
 #[tokio::test]
-async fn an_offline_member_is_planned_round() {
-    let fake = piled(4, |_, _| {});
+async fn plan_avoids_an_offline_member() {
+    let fake = unbalanced_cluster(4, |_, _| {});
     let new = NewInstance { name: "far".into(), ..NewInstance::default() };
     fake.put_instance("default", "node3", &new, true, Usage::default());
     fake.set_online("node3", false);
     let plan =
-        of_cluster(&fake.client(), &Policy::default(), &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
+        for_cluster(&fake.client(), &Policy::default(), &Goal::Balance, ObserveOptions::API_ONLY).await.unwrap().plan;
     assert!(!plan.moves.is_empty() && plan.moves.iter().all(|m| m.to.0 == "node2"), "{plan:?}");
     assert_eq!(plan.report.violations, []);
-    let said: Vec<String> = plan.report.findings.iter().map(ToString::to_string).collect();
-    assert_eq!(said, ["node3 is offline: its instance stays, and is not counted"]);
+    let messages: Vec<String> = plan.report.findings.iter().map(ToString::to_string).collect();
+    assert_eq!(messages, ["node3 is offline: its instance stays, and is not counted"]);
 }
 
 #[tokio::test]
-async fn a_rate_that_cannot_be_kept_is_refused() {
-    let (fake, dir) = (piled(3, |_, _| {}), tempfile::tempdir().unwrap());
+async fn bandwidth_limit_needs_known_sizes() {
+    let (fake, dir) = (unbalanced_cluster(3, |_, _| {}), tempfile::tempdir().unwrap());
     let client = fake.client();
     let limits = Limits { mib_per_s: NonZeroU64::new(1000), ..Limits::default() };
     let began = Instant::now();
-    let (report, told) = rebalance(&client, &drain("node1"), dir.path(), limits.clone()).await;
-    assert!(report.unwrap().summary.is_whole());
+    let (report, events) = rebalance(&client, &drain("node1"), dir.path(), limits.clone()).await;
+    assert!(report.unwrap().summary.is_success());
     // Each instance has 256 MiB. Even the first move waits until the budget covers its entire copy.
-    assert!(matches!(told.first(), Some(Event::WaitsForRate { .. })), "{told:?}");
-    assert!(began.elapsed() >= Duration::from_millis(3 * 256), "{told:?}");
+    assert!(matches!(events.first(), Some(Event::Throttled { .. })), "{events:?}");
+    assert!(began.elapsed() >= Duration::from_millis(3 * 256), "{events:?}");
 
     // Now the sizes are unknown.
     for n in 0..3 {
         fake.set_usage("default", &format!("c{n}"), Usage { disk_mib: 0, ..Usage::default() });
     }
-    let on: Vec<String> = (0..3).map(|n| at(&fake, &format!("c{n}")).0).collect();
+    let on: Vec<String> = (0..3).map(|n| placement_of(&fake, &format!("c{n}")).0).collect();
     let (report, _) = rebalance(&client, &drain(&on[0]), dir.path(), limits).await;
     let error = report.unwrap_err();
     assert!(
@@ -526,18 +526,18 @@ async fn a_rate_that_cannot_be_kept_is_refused() {
             && error.to_string().contains("c0"),
         "{error}"
     );
-    let plan = of_cluster(&client, &drain(&on[0]), &Aim::Balance, Sight::PLAIN).await.unwrap().plan;
+    let plan = for_cluster(&client, &drain(&on[0]), &Goal::Balance, ObserveOptions::API_ONLY).await.unwrap().plan;
     assert!(plan.moves.iter().all(|m| m.size_mib.is_none()), "an unknown size must not count as 0: {plan:?}");
 }
 
 #[tokio::test]
-async fn a_pool_that_has_filled_up_since_the_plan_stops_nothing() {
-    let (fake, dir) = (piled(1, |_, _| {}), tempfile::tempdir().unwrap());
+async fn nothing_is_stopped_if_the_target_pool_filled_up() {
+    let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.set_usage("default", "c0", Usage { disk_mib: 300, ..Usage::default() });
     let client = fake.client();
     let total_mib = client.storage_space("default", Some("node2")).await.unwrap().space.total >> 20;
     let fills = |event| {
-        if let Event::Begins { planned, .. } = event {
+        if let Event::Started { planned, .. } = event {
             let new = NewInstance { name: "hoard".into(), ..NewInstance::default() };
             let usage = Usage { disk_mib: total_mib - 100, ..Usage::default() };
             fake.put_instance("default", &planned.to.0, &new, true, usage);
@@ -546,40 +546,40 @@ async fn a_pool_that_has_filled_up_since_the_plan_stops_nothing() {
     let request = Request {
         client: &client,
         policy: &drain("node1"),
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &[],
-        outside: Outside::End,
+        outside_window: OutsideWindow::Exit,
         limits: &Limits::default(),
         journals: dir.path(),
         shell: &NoShell,
     };
     let (_keep, stop) = watch::channel(false);
     let summary = stead_fleet::rebalance::rebalance(request, &Zoned::now, stop, fills).await.unwrap().summary;
-    let why = "the target has 100 MiB free in pool default, but the instance needs 300 MiB";
-    assert_eq!(summary.moves[0].1, Outcome::Failed(why.into()));
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Running".into()));
+    let reason = "the target has 100 MiB free in pool default, but the instance needs 300 MiB";
+    assert_eq!(summary.moves[0].1, Outcome::Failed(reason.into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
     assert!(!fake.requests().iter().any(|r| r.starts_with("PUT /1.0/instances/c0/state")), "the instance was stopped needlessly");
 }
 
 #[tokio::test]
-async fn an_instance_of_terraform_is_recognised() {
-    let fake = piled(2, |n, new| {
+async fn terraform_instances_are_recognized() {
+    let fake = unbalanced_cluster(2, |n, new| {
         new.config.extend((n == 1).then(|| ("user.access_interface".into(), "eth0".into())));
     });
     let dir = tempfile::tempdir().unwrap();
-    let asking = Asking { memory: Some(dir.path()), tell: &|_| {} };
-    let sight = Sight { asking, shell: &NoShell, learned: &Default::default() };
-    let planned = of_cluster(&fake.client(), &drain("node1"), &Aim::Balance, sight).await.unwrap();
+    let gather = GatherOptions { cache_dir: Some(dir.path()), on_wait: &|_| {} };
+    let options = ObserveOptions { gather, shell: &NoShell, rejections: &Default::default() };
+    let planned = for_cluster(&fake.client(), &drain("node1"), &Goal::Balance, options).await.unwrap();
     let managed = planned.snapshot.instances.iter().filter(|i| i.terraform);
     assert_eq!(managed.map(|i| i.workload.id.name.as_str()).collect::<Vec<_>>(), ["c1"]);
 }
 
 #[tokio::test]
 async fn a_mistyped_member_is_refused_and_an_absurd_limit_is_not() {
-    let fake = piled(2, |n, new| {
+    let fake = unbalanced_cluster(2, |n, new| {
         new.config.extend((n == 1).then(|| ("limits.memory".into(), "2EiB".into())));
     });
-    let plan = async |member| of_cluster(&fake.client(), &drain(member), &Aim::Balance, Sight::PLAIN).await;
+    let plan = async |member| for_cluster(&fake.client(), &drain(member), &Goal::Balance, ObserveOptions::API_ONLY).await;
     let refused = plan("nod1").await.unwrap_err();
     assert_eq!(refused.to_string(), "the policy drains nod1, which is not a member of the cluster");
     assert_eq!(plan("node1").await.unwrap().plan.moves.len(), 1);

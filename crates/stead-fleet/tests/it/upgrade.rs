@@ -1,6 +1,6 @@
 //! Tests that host upgrades abort at the first failure, preserve the quorum, and resume after an interruption.
 
-use crate::unharmed::{at, piled};
+use crate::unharmed::{placement_of, unbalanced_cluster};
 use futures_util::future::BoxFuture;
 use jiff::Zoned;
 use std::{
@@ -10,13 +10,13 @@ use std::{
     time::Duration,
 };
 use stead_fleet::{
-    aim::Aim,
+    aim::Goal,
     evacuation,
-    health::{Api, Health, Level, MemberHealth, Quorum, Role},
-    rebalance::{Limits, Outside, Request},
-    shell::{NoShell, Ran, Shell},
+    health::{ApiState, Health, Level, MemberHealth, Quorum, Role},
+    rebalance::{Limits, OutsideWindow, Request},
+    shell::{NoShell, CommandOutput, Shell},
     upgrade::{
-        Answer, Event, Report, UpgradeError, Wanted, World, apply::Way, kernel::QUESTION, plan::Step, upgrade,
+        Answer, Event, Report, UpgradeError, UpgradeOptions, World, apply::Context, kernel::QUERY, plan::Step, upgrade,
     },
     window::Window,
 };
@@ -34,7 +34,7 @@ struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    fn of(fake: &'a Fake) -> Self {
+    fn new(fake: &'a Fake) -> Self {
         Self { fake, boots: RefCell::default(), silent: RefCell::default() }
     }
     fn booted(&self) -> Vec<String> {
@@ -53,7 +53,7 @@ impl World for Hosts<'_> {
             let silent = self.silent.borrow();
             let health = |(n, m): (usize, &stead_incus::types::Member)| MemberHealth {
                 name: m.server_name.clone(),
-                api: Some(if silent.contains(m.server_name.as_str()) { Api::Silent } else { Api::Ready }),
+                api: Some(if silent.contains(m.server_name.as_str()) { ApiState::Silent } else { ApiState::Ready }),
                 state: Some(m.status.to_lowercase()),
                 role: Some(if n == 0 { Role::Leader } else { Role::Voter }),
                 heartbeat_age_ms: None,
@@ -63,8 +63,8 @@ impl World for Hosts<'_> {
                 kernel: None,
             };
             Ok(Health {
-                level: Level::Well,
-                quorum: Quorum::of(members.len(), members.len() - silent.len(), Some(silent.len() < 2)),
+                level: Level::Healthy,
+                quorum: Quorum::new(members.len(), members.len() - silent.len(), Some(silent.len() < 2)),
                 leader: members.first().map(|m| m.server_name.clone()),
                 certificate_expires: None,
                 members: members.iter().enumerate().map(health).collect(),
@@ -80,36 +80,36 @@ impl World for Hosts<'_> {
         // The connection drops when the host goes down.
         Box::pin(async { Err("connection closed".to_owned()) })
     }
-    fn renew<'a>(&'a self, _: &'a str, image: &'a str) -> Answer<'a, ()> {
+    fn boot_image<'a>(&'a self, _: &'a str, image: &'a str) -> Answer<'a, ()> {
         Box::pin(async move { Err(format!("there is no image {image}")) })
     }
-    fn renew_together<'a>(&'a self, _: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
-        self.renew("", image)
+    fn boot_image_on_all<'a>(&'a self, _: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
+        self.boot_image("", image)
     }
 }
 
 #[tokio::test]
 async fn killed_at_any_moment_no_host_reboots_twice() {
-    let (fake, dir) = (piled(3, |_, _| {}), tempfile::tempdir().unwrap());
-    let hosts = Hosts::of(&fake);
+    let (fake, dir) = (unbalanced_cluster(3, |_, _| {}), tempfile::tempdir().unwrap());
+    let hosts = Hosts::new(&fake);
     let (client, policy, limits) = (fake.client(), Policy::default(), Limits::default());
     let request = Request {
         client: &client,
         policy: &policy,
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &[],
-        outside: Outside::End,
+        outside_window: OutsideWindow::Exit,
         limits: &limits,
         journals: dir.path(),
         shell: &NoShell,
     };
-    let patience = Duration::from_secs(30);
+    let timeout = Duration::from_secs(30);
     let has_begun = Cell::new(false);
-    let way = Way { world: &hosts, request, patience, clock: &Zoned::now, tell: &|_| has_begun.set(true) };
-    let wanted = Wanted { reboot: true, ..Wanted::default() };
+    let context = Context { world: &hosts, request, timeout, clock: &Zoned::now, emit: &|_| has_begun.set(true) };
+    let options = UpgradeOptions { reboot: true, ..UpgradeOptions::default() };
     let (_keep, stop) = watch::channel(false);
     let (mut kills, mut steps) = (0, 1);
-    while killed_after(steps, Box::pin(upgrade(way, &wanted, false, stop.clone())))
+    while killed_after(steps, Box::pin(upgrade(context, &options, false, stop.clone())))
         .await
         .map(Result::unwrap)
         .is_none()
@@ -122,7 +122,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     let boots: Vec<(String, u32)> = hosts.boots.take().into_iter().collect();
     assert_eq!(boots, ["node1", "node2", "node3"].map(|name| (name.to_owned(), 1)));
     for n in 0..3 {
-        assert_eq!(at(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
+        assert_eq!(placement_of(&fake, &format!("c{n}")), ("node1".into(), "Running".into()));
     }
     for member in client.members().await.unwrap() {
         assert_eq!((member.status.as_str(), member.config.len()), ("Online", 0), "{member:?}");
@@ -130,19 +130,19 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
 }
 
 /// A shell on which every command fails, except that the kernel query reports a newer kernel on node3.
-struct Programs;
+struct FailingShell;
 
-impl Shell for Programs {
+impl Shell for FailingShell {
     fn reaches(&self, _: &str) -> bool {
         true
     }
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<Ran, String>> {
+    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
         let installed = if member == "node3" { 10 } else { 9 };
-        let (code, stdout) = match argv == QUESTION {
+        let (code, stdout) = match argv == QUERY {
             true => (0, format!("6.1.0-9\n/boot/vmlinuz-6.1.0-{installed}\n")),
             false => (100, "no space left\n".to_owned()),
         };
-        Box::pin(async move { Ok(Ran { code, stdout, stderr: String::new() }) })
+        Box::pin(async move { Ok(CommandOutput { code, stdout, stderr: String::new() }) })
     }
 }
 
@@ -158,9 +158,9 @@ struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    fn of(fake: &'a Fake) -> Self {
+    fn new(fake: &'a Fake) -> Self {
         Self {
-            hosts: Hosts::of(fake),
+            hosts: Hosts::new(fake),
             client: fake.client(),
             dir: tempfile::tempdir().unwrap(),
             policy: Policy::default(),
@@ -174,33 +174,33 @@ impl<'a> Operator<'a> {
         Request {
             client: &self.client,
             policy: &self.policy,
-            aim: &Aim::Balance,
+            goal: &Goal::Balance,
             windows: &self.windows,
-            outside: Outside::End,
+            outside_window: OutsideWindow::Exit,
             limits: &self.limits,
             journals: self.dir.path(),
-            shell: &Programs,
+            shell: &FailingShell,
         }
     }
 
     async fn upgrade(
         &self,
-        wanted: &Wanted,
-        anew: bool,
-        tell: impl Fn(Event),
+        options: &UpgradeOptions,
+        restart: bool,
+        emit: impl Fn(Event),
     ) -> Result<Report, UpgradeError> {
         let (world, request) = (&self.hosts, self.request());
-        let way = Way { world, request, patience: Duration::ZERO, clock: &noon, tell: &tell };
-        Box::pin(upgrade(way, wanted, anew, self.stop.subscribe())).await
+        let context = Context { world, request, timeout: Duration::ZERO, clock: &noon, emit: &emit };
+        Box::pin(upgrade(context, options, restart, self.stop.subscribe())).await
     }
 
-    async fn fails(&self, wanted: &Wanted, tell: impl Fn(Event)) -> String {
-        self.upgrade(wanted, false, tell).await.unwrap_err().to_string()
+    async fn fails(&self, options: &UpgradeOptions, emit: impl Fn(Event)) -> String {
+        self.upgrade(options, false, emit).await.unwrap_err().to_string()
     }
 
     /// Runs an upgrade and returns the upgraded and the remaining members.
-    async fn turns(&self, wanted: &Wanted, tell: impl Fn(Event)) -> [String; 2] {
-        let Report { done, left, .. } = self.upgrade(wanted, false, tell).await.unwrap();
+    async fn turns(&self, options: &UpgradeOptions, emit: impl Fn(Event)) -> [String; 2] {
+        let Report { done, remaining: left, .. } = self.upgrade(options, false, emit).await.unwrap();
         [done, left].map(|members| members.into_iter().map(|m| m.0).collect::<Vec<_>>().join(" "))
     }
 }
@@ -209,28 +209,28 @@ fn noon() -> Zoned {
     "2026-12-01T12:00[UTC]".parse().unwrap()
 }
 
-fn reboot() -> Wanted {
-    Wanted { reboot: true, ..Wanted::default() }
+fn reboot() -> UpgradeOptions {
+    UpgradeOptions { reboot: true, ..UpgradeOptions::default() }
 }
 
 #[tokio::test]
-async fn no_member_goes_that_the_majority_needs() {
-    let fake = piled(1, |_, _| {});
-    let ann = Operator::of(&fake);
+async fn member_needed_for_quorum_is_not_taken_down() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
     ann.hosts.silent.borrow_mut().insert("node3");
-    let why = "without node2, only 1 of 3 voters would be available, but the quorum is 2";
-    assert_eq!(ann.fails(&reboot(), drop).await, format!("cannot take node2 out of service: {why}"));
+    let reason = "without node2, only 1 of 3 voters would be available, but the quorum is 2";
+    assert_eq!(ann.fails(&reboot(), drop).await, format!("cannot take node2 out of service: {reason}"));
     assert_eq!(ann.client.member("node2").await.unwrap().value.status, "Online");
 
     // The other member fails after the safety checks, and is still down when the upgrade resumes.
     ann.hosts.silent.take();
     let dies = |event| {
-        if matches!(event, Event::Begins(_, Step::Evacuate)) {
+        if matches!(event, Event::StepStarted(_, Step::Evacuate)) {
             ann.hosts.silent.borrow_mut().insert("node3");
         }
     };
     for _ in 0..2 {
-        assert_eq!(ann.fails(&reboot(), dies).await, format!("node2: cannot reboot: {why}"));
+        assert_eq!(ann.fails(&reboot(), dies).await, format!("node2: cannot reboot: {reason}"));
         assert!(ann.hosts.booted().is_empty());
     }
     ann.hosts.silent.take();
@@ -238,11 +238,11 @@ async fn no_member_goes_that_the_majority_needs() {
 }
 
 #[tokio::test]
-async fn a_member_that_does_not_return_ends_the_upgrade() {
-    let fake = piled(1, |_, _| {});
-    let ann = Operator::of(&fake);
+async fn member_that_does_not_return_aborts_the_upgrade() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
     let stays_away = |event| {
-        if matches!(event, Event::Begins(_, Step::Reboot)) {
+        if matches!(event, Event::StepStarted(_, Step::Reboot)) {
             ann.hosts.silent.borrow_mut().insert("node2");
         }
     };
@@ -254,20 +254,20 @@ async fn a_member_that_does_not_return_ends_the_upgrade() {
 }
 
 #[tokio::test]
-async fn a_step_that_fails_ends_the_upgrade() {
-    let fake = piled(1, |_, _| {});
-    let ann = Operator::of(&fake);
+async fn failed_step_aborts_the_upgrade() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
     let some = |text: &str| Some(text.to_owned());
-    for (wanted, why) in [
-        (Wanted { before: some("exit 3"), ..reboot() }, "run `exit 3` locally: exit status: 3"),
+    for (options, reason) in [
+        (UpgradeOptions { before: some("exit 3"), ..reboot() }, "run `exit 3` locally: exit status: 3"),
         (
-            Wanted { run: some("apt {member}"), ..reboot() },
+            UpgradeOptions { run: some("apt {member}"), ..reboot() },
             "run `apt node2` on the member: exit code 100: no space left",
         ),
-        (Wanted { image: some("next"), ..reboot() }, "boot image next: there is no image next"),
+        (UpgradeOptions { image: some("next"), ..reboot() }, "boot image next: there is no image next"),
     ] {
-        let error = ann.upgrade(&wanted, true, drop).await.unwrap_err();
-        assert_eq!(error.to_string(), format!("node2: cannot {why}"));
+        let error = ann.upgrade(&options, true, drop).await.unwrap_err();
+        assert_eq!(error.to_string(), format!("node2: cannot {reason}"));
         assert!(ann.hosts.booted().is_empty());
         assert_eq!(ann.fails(&reboot(), drop).await, "an unfinished upgrade with different options stopped at node2");
     }
@@ -277,65 +277,65 @@ async fn a_step_that_fails_ends_the_upgrade() {
 
 #[tokio::test]
 async fn a_member_that_was_restored_meanwhile_is_evacuated_again() {
-    let fake = piled(1, |_, _| {});
-    let (ann, node1) = (Operator::of(&fake), MemberName::from("node1"));
-    let wanted = Wanted { members: vec![node1.clone()], ..reboot() };
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let (ann, node1) = (Operator::new(&fake), MemberName::from("node1"));
+    let options = UpgradeOptions { members: vec![node1.clone()], ..reboot() };
     let dies = |event| {
-        if matches!(event, Event::Begins(_, Step::Evacuate)) {
+        if matches!(event, Event::StepStarted(_, Step::Evacuate)) {
             ann.hosts.silent.borrow_mut().insert("node3");
         }
     };
-    assert!(ann.fails(&wanted, dies).await.starts_with("node1: cannot reboot"));
+    assert!(ann.fails(&options, dies).await.starts_with("node1: cannot reboot"));
     ann.hosts.silent.take();
     Box::pin(evacuation::restore(ann.request(), &node1, &noon, ann.stop.subscribe(), &drop)).await.unwrap();
-    assert_eq!(at(&fake, "c0").0, "node1");
+    assert_eq!(placement_of(&fake, "c0").0, "node1");
     let is_empty = |event| {
-        if matches!(event, Event::Begins(_, Step::Reboot)) {
-            assert_ne!(at(&fake, "c0").0, "node1", "the member was rebooted without being evacuated");
+        if matches!(event, Event::StepStarted(_, Step::Reboot)) {
+            assert_ne!(placement_of(&fake, "c0").0, "node1", "the member was rebooted without being evacuated");
         }
     };
-    assert_eq!(ann.turns(&wanted, is_empty).await, ["node1", ""]);
-    assert_eq!((ann.hosts.booted(), at(&fake, "c0").0), (vec!["node1".into()], "node1".into()));
+    assert_eq!(ann.turns(&options, is_empty).await, ["node1", ""]);
+    assert_eq!((ann.hosts.booted(), placement_of(&fake, "c0").0), (vec!["node1".into()], "node1".into()));
 }
 
 #[tokio::test]
 async fn a_cancelled_upgrade_finishes_its_turn_and_skips_its_pause() {
-    let fake = piled(1, |_, _| {});
-    let ann = Operator::of(&fake);
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let ann = Operator::new(&fake);
     let log = ann.dir.path().join("hooks");
     let hook = |when: &str| Some(format!("echo {when} {{member}} >>{}", log.display()));
-    let wanted = Wanted { before: hook("before"), after: hook("after"), pause_s: 3600, ..reboot() };
+    let options = UpgradeOptions { before: hook("before"), after: hook("after"), pause_s: 3600, ..reboot() };
     let during_the_turn = |_| ann.stop.send_modify(|stop| *stop = true);
-    assert_eq!(ann.turns(&wanted, during_the_turn).await, ["node2", "node3 node1"]);
+    assert_eq!(ann.turns(&options, during_the_turn).await, ["node2", "node3 node1"]);
     ann.stop.send_replace(false);
-    let during_the_pause = |event| ann.stop.send_modify(|stop| *stop = event == Event::Pauses(3600));
-    assert_eq!(ann.turns(&wanted, during_the_pause).await, ["node3", "node1"]);
+    let during_the_pause = |event| ann.stop.send_modify(|stop| *stop = event == Event::Pausing(3600));
+    assert_eq!(ann.turns(&options, during_the_pause).await, ["node3", "node1"]);
     ann.stop.send_replace(false);
-    assert_eq!(ann.turns(&wanted, drop).await, ["node1", ""]);
+    assert_eq!(ann.turns(&options, drop).await, ["node1", ""]);
     let hooks = ["node2", "node3", "node1"].map(|member| format!("before {member}\nafter {member}\n"));
     assert_eq!(fs::read_to_string(log).unwrap(), hooks.concat());
 }
 
 #[tokio::test]
-async fn only_needed_members_go_and_only_in_a_window() {
-    let fake = piled(1, |_, _| {});
-    let mut ann = Operator::of(&fake);
-    let wanted = Wanted { only_needed: true, ..reboot() };
+async fn only_needed_and_windows_limit_the_upgrade() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let mut ann = Operator::new(&fake);
+    let options = UpgradeOptions { only_needed: true, ..reboot() };
     ann.windows = vec!["22:00-06:00".parse().unwrap()];
-    assert_eq!(ann.turns(&wanted, drop).await, ["", "node3"]);
+    assert_eq!(ann.turns(&options, drop).await, ["", "node3"]);
     ann.windows.push("11:00-13:00".parse().unwrap());
-    assert_eq!(ann.turns(&wanted, drop).await, ["node3", ""]);
+    assert_eq!(ann.turns(&options, drop).await, ["node3", ""]);
     assert_eq!(ann.hosts.booted(), ["node3"]);
 }
 
 #[tokio::test]
-async fn a_member_that_was_evacuated_before_stays_so() {
-    let fake = piled(1, |_, _| {});
-    let (ann, node1) = (Operator::of(&fake), MemberName::from("node1"));
+async fn previously_evacuated_member_stays_evacuated() {
+    let fake = unbalanced_cluster(1, |_, _| {});
+    let (ann, node1) = (Operator::new(&fake), MemberName::from("node1"));
     let evacuated = evacuation::evacuate(ann.request(), &node1, false, &noon, ann.stop.subscribe(), &drop);
     Box::pin(evacuated).await.unwrap();
-    let wanted = Wanted { members: vec![node1], ..reboot() };
-    assert_eq!(ann.turns(&wanted, drop).await, ["node1", ""]);
+    let options = UpgradeOptions { members: vec![node1], ..reboot() };
+    assert_eq!(ann.turns(&options, drop).await, ["node1", ""]);
     assert_eq!(ann.client.member("node1").await.unwrap().value.status, "Evacuated");
-    assert_ne!(at(&fake, "c0").0, "node1");
+    assert_ne!(placement_of(&fake, "c0").0, "node1");
 }

@@ -1,10 +1,10 @@
 //! Tests of the copy-and-refresh move. After any failure or crash, exactly one instance must exist, running and with
 //! its original settings.
 
-use crate::unharmed::{at, drain, piled, rebalance, rebalanced};
+use crate::unharmed::{placement_of, drain, unbalanced_cluster, rebalance, rebalanced};
 use futures_util::future::join_all;
 use std::{path::Path, time::Duration};
-use stead_fleet::rebalance::{Event, Limits, Outcome, Way, way};
+use stead_fleet::rebalance::{Event, Limits, Outcome, MoveMethod, move_method};
 use stead_incus::{
     requests::instances::{NewInstance, StateAction},
     types::{Config, Instance, Network, Snapshot, StoragePool},
@@ -13,8 +13,8 @@ use stead_placement::Policy;
 use stead_testkit::fake::{Fake, Fault, Usage};
 
 /// Starts a cluster with one running container on node1. Its settings include some that a plain copy would lose.
-fn one() -> Fake {
-    piled(1, |_, new| {
+fn cluster_with_container() -> Fake {
+    unbalanced_cluster(1, |_, new| {
         for (key, value) in [
             ("boot.autostart", "true"),
             ("volatile.uuid", "5eed"),
@@ -33,7 +33,7 @@ async fn c0(fake: &Fake) -> Instance {
 }
 
 /// Returns the instance's settings without those that depend on its member.
-fn own(instance: &Instance) -> Config {
+fn portable_config(instance: &Instance) -> Config {
     let of_member = ["volatile.idmap.base", "volatile.last_state.power"];
     let config = instance.config.clone().into_iter();
     config.filter(|(key, _)| !of_member.contains(&key.as_str())).collect()
@@ -44,7 +44,7 @@ async fn assert_same(fake: &Fake, before: &Instance, when: &str) {
     assert_eq!(fake.names("default"), ["c0"], "{when}");
     let now = c0(fake).await;
     assert_eq!(now.status, "Running", "{when}");
-    assert_eq!(own(&now), own(before), "{when}");
+    assert_eq!(portable_config(&now), portable_config(before), "{when}");
     let rest = |i: &Instance| (i.description.clone(), i.profiles.clone(), i.snapshots.clone());
     assert_eq!(rest(&now), rest(before), "{when}");
     assert_eq!(fake.collisions(), Vec::<String>::new(), "two instances ran with the same address: {when}");
@@ -52,12 +52,12 @@ async fn assert_same(fake: &Fake, before: &Instance, when: &str) {
 
 #[tokio::test]
 async fn a_running_container_is_copied_before_it_is_stopped() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     let before = c0(&fake).await;
-    let (summary, told) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole() && summary.moves.len() == 1, "{summary:?}");
-    assert!(!told.iter().any(|e| matches!(e, Event::CopiesStopped { .. })), "{told:?}");
-    assert_ne!(at(&fake, "c0").0, "node1");
+    let (summary, events) = rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert!(summary.is_success() && summary.moves.len() == 1, "{summary:?}");
+    assert!(!events.iter().any(|e| matches!(e, Event::StopsBeforeCopy { .. })), "{events:?}");
+    assert_ne!(placement_of(&fake, "c0").0, "node1");
     assert_same(&fake, &before, "moved").await;
     let requests = fake.requests();
     let first = |of: &str| requests.iter().position(|r| r.starts_with(of)).expect(of);
@@ -65,7 +65,7 @@ async fn a_running_container_is_copied_before_it_is_stopped() {
 }
 
 #[test]
-fn a_copy_that_would_lose_something_is_not_begun() {
+fn copy_is_used_only_for_covered_instances() {
     let device = |text: &str| -> Config {
         text.split(' ').filter_map(|pair| pair.split_once('=')).map(|(k, v)| (k.into(), v.into())).collect()
     };
@@ -84,11 +84,11 @@ fn a_copy_that_would_lose_something_is_not_begun() {
             ..Instance::default()
         };
         change(&mut i);
-        way(&i, &pools, &networks)
+        move_method(&i, &pools, &networks)
     };
-    assert_eq!(with("fast", |_| {}), Way::Running);
-    assert!(matches!(with("plain", |_| {}), Way::Stopped(why) if why.contains("freeze")));
-    assert_eq!(with("far", |_| {}), Way::Shared);
+    assert_eq!(with("fast", |_| {}), MoveMethod::CopyAndRefresh);
+    assert!(matches!(with("plain", |_| {}), MoveMethod::Stopped(reason) if reason.contains("freeze")));
+    assert_eq!(with("far", |_| {}), MoveMethod::SharedStorage);
     let losing: [fn(&mut Instance); 11] = [
         |i| drop(i.expanded_config.insert("snapshots.schedule".into(), "@hourly".into())),
         |i| drop(i.expanded_config.insert("future.setting".into(), "1".into())),
@@ -107,34 +107,34 @@ fn a_copy_that_would_lose_something_is_not_begun() {
         },
     ];
     for (n, losing) in losing.into_iter().enumerate() {
-        assert!(matches!(with("fast", losing), Way::Stopped(_)), "{n}");
+        assert!(matches!(with("fast", losing), MoveMethod::Stopped(_)), "{n}");
     }
 }
 
 #[tokio::test]
-async fn what_a_copy_would_lose_is_moved_as_a_whole() {
-    let fake = piled(1, |_, new| {
+async fn uncovered_instance_falls_back_to_the_engine_move() {
+    let fake = unbalanced_cluster(1, |_, new| {
         new.config.insert("security.protection.delete".into(), "true".into());
     });
     let dir = tempfile::tempdir().unwrap();
-    let (summary, told) = rebalanced(&fake, &drain("node1"), dir.path()).await;
-    assert!(summary.is_whole(), "{summary:?}");
-    let said = |e: &Event| matches!(e, Event::CopiesStopped { why, .. } if why.contains("protection"));
-    assert!(told.iter().any(said), "{told:?}");
+    let (summary, events) = rebalanced(&fake, &drain("node1"), dir.path()).await;
+    assert!(summary.is_success(), "{summary:?}");
+    let mentions_protection = |e: &Event| matches!(e, Event::StopsBeforeCopy { reason, .. } if reason.contains("protection"));
+    assert!(events.iter().any(mentions_protection), "{events:?}");
 }
 
 #[tokio::test]
-async fn a_failure_at_any_step_leaves_it_running_and_nothing_beside_it() {
+async fn failure_at_any_step_leaves_one_running_instance() {
     let steps = ["Snapshotting", "Creating", "Updating", "Stopping", "Renaming", "Starting", "Deleting"];
     let cases = steps.iter().flat_map(|step| (0..3).map(move |nth| (*step, nth)));
     let failing = |(step, nth): (&'static str, u32)| async move {
-        let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+        let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
         let before = c0(&fake).await;
         fake.inject(Fault::Spare { operation: step.into() }, nth);
         fake.inject(Fault::Fail { operation: step.into(), message: "no space left".into() }, 1);
         let limits = Limits { stop_timeout: Duration::from_secs(1), ..Limits::default() };
-        let (report, told) = rebalance(&fake.client(), &drain("node1"), dir.path(), limits).await;
-        let when = format!("{step} {nth}: {report:?} {told:?}");
+        let (report, events) = rebalance(&fake.client(), &drain("node1"), dir.path(), limits).await;
+        let when = format!("{step} {nth}: {report:?} {events:?}");
         fake.clear_faults();
         rebalanced(&fake, &Policy::default(), dir.path()).await;
         assert_same(&fake, &before, &when).await;
@@ -143,20 +143,20 @@ async fn a_failure_at_any_step_leaves_it_running_and_nothing_beside_it() {
 }
 
 #[tokio::test]
-async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
+async fn kill_at_any_point_leaves_one_running_instance_after_the_next_run() {
     let killed = |moment: usize| async move {
-        let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+        let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
         let before = c0(&fake).await;
         // Slow down operations so that a kill can land in the middle of one.
         fake.inject(Fault::Delay { operation: "instance".into(), by: Duration::from_millis(20) }, 1000);
         let (client, policy) = (fake.client(), drain("node1"));
         let run = rebalance(&client, &policy, dir.path(), Limits::default());
-        let asked = async {
+        let requested = async {
             while fake.requests().len() < 2 * moment {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::select! { _ = run => {}, () = asked => {} }
+        tokio::select! { _ = run => {}, () = requested => {} }
         if moment % 2 == 1 {
             // Restart the daemons too, which autostarts instances.
             fake.halt();
@@ -165,7 +165,7 @@ async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
         let is_halfway = fake.names("default").len() > 1;
         fake.clear_faults();
         rebalanced(&fake, &drain("node1"), dir.path()).await;
-        assert_ne!(at(&fake, "c0").0, "node1");
+        assert_ne!(placement_of(&fake, "c0").0, "node1");
         assert_same(&fake, &before, &format!("killed at {moment}")).await;
         usize::from(is_halfway)
     };
@@ -175,8 +175,8 @@ async fn killed_at_any_moment_it_is_one_running_instance_after_the_next_run() {
 
 /// A copy left by a run whose journal is lost is ignored by the plan and deleted.
 #[tokio::test]
-async fn a_forgotten_copy_is_not_counted_and_removed() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+async fn orphaned_copy_is_ignored_and_removed() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     let before = c0(&fake).await;
     fake.inject(Fault::Fail { operation: "Stopping".into(), message: "it hangs".into() }, 1);
     fake.inject(Fault::Fail { operation: "Deleting instance".into(), message: "it is in use".into() }, 9);
@@ -200,7 +200,7 @@ async fn a_forgotten_copy_is_not_counted_and_removed() {
 /// Earlier releases copied instances in projects with limits, where the engine then refuses to restore the cloud-init ID.
 #[tokio::test]
 async fn an_instance_starts_although_its_project_forbids_restoring_its_identity() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     killed_before(&fake, dir.path(), SECOND_RENAME).await;
     let message =
         r#"Changing "volatile.cloud-init.instance-id" on container "c0" in project "default" is forbidden"#;
@@ -208,7 +208,7 @@ async fn an_instance_starts_although_its_project_forbids_restoring_its_identity(
         Fault::Refuse { request: "PUT /1.0/instances/c0?".into(), code: 500, message: message.into() },
         1,
     );
-    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_whole());
+    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_success());
     let now = c0(&fake).await;
     assert_eq!(
         (fake.names("default").len(), &*now.status, &*now.config["boot.autostart"]),
@@ -225,13 +225,13 @@ const FIRST_RENAME: &str = "POST /1.0/instances/c0?";
 async fn killed_before(fake: &Fake, dir: &Path, request: &str) {
     fake.inject(Fault::Drop { request: request.into(), after_acting: false }, 1000);
     let (client, policy) = (fake.client(), drain("node1"));
-    let asked = async {
+    let requested = async {
         while !fake.requests().iter().any(|line| line.contains(request)) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
-        () = asked => {}
+        () = requested => {}
         _ = Box::pin(rebalance(&client, &policy, dir, Limits::default())) => panic!("{:?}", fake.requests()),
     }
     fake.clear_faults();
@@ -245,58 +245,58 @@ fn create_another_c0(fake: &Fake, running: bool) {
 }
 
 #[tokio::test]
-async fn an_original_outlives_a_stranger_that_takes_its_name() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+async fn original_survives_when_another_instance_takes_its_name() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     let before = c0(&fake).await;
     killed_before(&fake, dir.path(), SECOND_RENAME).await;
     create_another_c0(&fake, true);
     let elsewhere = tempfile::tempdir().unwrap();
     for dir in [&dir, &dir, &elsewhere] {
         let (summary, _) = Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
-        assert!(summary.owed[0].1.contains("it is still named stead-original-of-c0"), "{summary:?}");
+        assert!(summary.pending_restarts[0].1.contains("it is still named stead-original-of-c0"), "{summary:?}");
         assert!(fake.names("default").contains(&"stead-original-of-c0".to_owned()));
     }
     fake.remove_instance("default", "c0");
-    assert!(Box::pin(rebalanced(&fake, &Policy::default(), dir.path())).await.0.is_whole());
+    assert!(Box::pin(rebalanced(&fake, &Policy::default(), dir.path())).await.0.is_success());
     assert_same(&fake, &before, "the other instance was deleted").await;
 }
 
 #[tokio::test]
-async fn another_operator_starts_what_a_killed_move_has_stopped() {
+async fn another_operator_restarts_the_instance_of_a_killed_move() {
     for request in [FIRST_RENAME, SECOND_RENAME] {
-        let (fake, [dir, elsewhere]) = (one(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+        let (fake, [dir, elsewhere]) = (cluster_with_container(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
         let before = c0(&fake).await;
         killed_before(&fake, dir.path(), request).await;
-        assert!(Box::pin(rebalanced(&fake, &Policy::default(), elsewhere.path())).await.0.is_whole());
+        assert!(Box::pin(rebalanced(&fake, &Policy::default(), elsewhere.path())).await.0.is_success());
         assert_same(&fake, &before, request).await;
     }
 }
 
 #[tokio::test]
-async fn a_copy_that_is_started_by_hand_gets_its_identity() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+async fn manually_started_copy_gets_its_identity() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     let (client, before) = (fake.client(), c0(&fake).await);
     killed_before(&fake, dir.path(), SECOND_RENAME).await;
     client.rename_instance("default", "stead-copy-of-c0", "c0").await.unwrap();
     client.set_instance_state("default", "c0", StateAction::Start, Duration::ZERO).await.unwrap();
-    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_whole());
+    assert!(Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await.0.is_success());
     assert_same(&fake, &before, "started by hand").await;
 }
 
 #[tokio::test]
-async fn a_continued_move_goes_by_what_its_instance_is_now() {
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+async fn resumed_move_uses_the_current_state_of_the_instance() {
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     fake.set_status("default", "c0", "Stopped");
     killed_before(&fake, dir.path(), FIRST_RENAME).await;
     fake.set_status("default", "c0", "Running");
     Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
-    let (member, status) = at(&fake, "c0");
+    let (member, status) = placement_of(&fake, "c0");
     assert!(member != "node1" && status == "Running", "{status} on {member}");
 
-    let (fake, dir) = (one(), tempfile::tempdir().unwrap());
+    let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
     killed_before(&fake, dir.path(), FIRST_RENAME).await;
     fake.remove_instance("default", "c0");
     create_another_c0(&fake, false);
     Box::pin(rebalanced(&fake, &drain("node1"), dir.path())).await;
-    assert_eq!(at(&fake, "c0"), ("node1".into(), "Stopped".into()));
+    assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Stopped".into()));
 }

@@ -9,7 +9,7 @@
 use super::{
     KernelParts,
     config::Config,
-    configure::{self, Bench},
+    configure::{self, BuildDir},
     kernel_blobs, modules_layer,
 };
 use crate::{
@@ -45,7 +45,7 @@ const PACKAGE: &str = "linux-source";
 /// Disk space for the source tree (1.7 GB) and one build directory (0.7 GB), in bytes.
 const SPACE_NEEDED: u64 = 3 << 30;
 /// Fixed build metadata, for reproducibility. By default a kernel records the build host, user and time.
-const STAMPS: [(&str, &str); 5] = [
+const REPRODUCIBLE_ENV: [(&str, &str); 5] = [
     ("KBUILD_BUILD_HOST", "stead"),
     ("KBUILD_BUILD_TIMESTAMP", "Wed Jan  1 00:00:00 UTC 2025"),
     ("KBUILD_BUILD_USER", "stead"),
@@ -77,7 +77,7 @@ const MENU_HEADER: (&str, &str) = ("/usr/include/ncurses.h", "libncurses-dev");
 pub struct KernelRequest {
     /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
     /// applied first.
-    pub parts: Vec<String>,
+    pub fragments: Vec<String>,
     /// The directory that fragment paths are relative to.
     pub dir: PathBuf,
     /// The Debian archive that provides the source.
@@ -92,8 +92,8 @@ pub struct KernelRequest {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Job {
     /// The fragment names, for display.
-    pub named: String,
-    pub wanted: Config,
+    pub label: String,
+    pub requested: Config,
     debian: Debian,
     /// Versions of the compiler and the linker.
     toolchain: String,
@@ -114,36 +114,36 @@ struct SourceParts {
 ///
 /// # Errors
 /// Fails if a fragment is missing or invalid, or if it enables `CONFIG_MODULES`.
-pub fn wanted(parts: &[String], dir: &Path) -> Result<Config> {
-    let bad = |part: &str, e: &dyn std::fmt::Display| ImageError::input(part, e.to_string());
-    let mut wanted = Config::parse(MINIMAL).map_err(|e| bad("minimal", &e))?;
-    for part in parts {
-        let more = match part.as_str() {
+pub fn merge_fragments(fragments: &[String], dir: &Path) -> Result<Config> {
+    let bad = |fragment: &str, e: &dyn std::fmt::Display| ImageError::input(fragment, e.to_string());
+    let mut merged = Config::parse(MINIMAL).map_err(|e| bad("minimal", &e))?;
+    for fragment in fragments {
+        let more = match fragment.as_str() {
             "minimal" => continue,
-            "full" => Config::parse(FULL).map_err(|e| bad(part, &e))?,
+            "full" => Config::parse(FULL).map_err(|e| bad(fragment, &e))?,
             path => {
                 let path = dir.join(path);
                 if !path.is_file() {
-                    return Err(ImageError::input(part, "expected \"minimal\", \"full\" or the path of a config fragment"));
+                    return Err(ImageError::input(fragment, "expected \"minimal\", \"full\" or the path of a config fragment"));
                 }
                 let bytes =
-                    stead_files::input::read(&path, super::MAX_FILE_BYTES).map_err(|e| bad(part, &e))?;
-                Config::read(&bytes).map_err(|e| bad(part, &e))?
+                    stead_files::input::read(&path, super::MAX_FILE_BYTES).map_err(|e| bad(fragment, &e))?;
+                Config::read(&bytes).map_err(|e| bad(fragment, &e))?
             }
         };
-        wanted.merge(more);
+        merged.merge(more);
     }
-    if *wanted.get("MODULES") != super::config::Setting::No {
-        let why = "Stead builds kernels without modules; remove this option (options set to m are built in)";
-        return Err(ImageError::input("CONFIG_MODULES", why));
+    if *merged.get("MODULES") != super::config::Setting::No {
+        let reason = "Stead builds kernels without modules; remove this option (options set to m are built in)";
+        return Err(ImageError::input("CONFIG_MODULES", reason));
     }
-    Ok(wanted)
+    Ok(merged)
 }
 
 impl Job {
     /// Reads the fragments and checks that the host has the required tools.
     pub fn observe(request: &KernelRequest) -> Result<Self> {
-        let wanted = wanted(&request.parts, &request.dir)?;
+        let requested = merge_fragments(&request.fragments, &request.dir)?;
         if architecture() != "amd64" {
             return Err(ImageError::input("kernel", "kernel builds are supported only on amd64 hosts, for amd64"));
         }
@@ -152,24 +152,24 @@ impl Job {
             missing.push(Tool { name: HEADER.0, package: HEADER.1 });
         }
         if !missing.is_empty() {
-            return Err(ImageError::ToolsMissing { missing, what: "building a kernel" });
+            return Err(ImageError::ToolsMissing { missing, task: "building a kernel" });
         }
         let version = |tool: Tool| -> Result<String> {
-            let said = tools::output(&tool.program().arg("--version"))?.text();
-            Ok(said.lines().next().unwrap_or_default().to_owned())
+            let output = tools::output(&tool.program().arg("--version"))?.text();
+            Ok(output.lines().next().unwrap_or_default().to_owned())
         };
-        let named = match &request.parts[..] {
+        let label = match &request.fragments[..] {
             [] => "minimal".to_owned(),
             parts => parts.join(", "),
         };
-        let processors = thread::available_parallelism().map_or(1, usize::from);
+        let cpus = thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
-            named,
-            wanted,
+            label,
+            requested,
             debian: Debian { packages: Vec::new(), essential: true, ..request.debian.clone() },
             toolchain: format!("{}\n{}", version(TOOLS[1])?, version(TOOLS[2])?),
             ccache: find("ccache").is_some(),
-            jobs: request.jobs.unwrap_or(processors).max(1),
+            jobs: request.jobs.unwrap_or(cpus).max(1),
         })
     }
 
@@ -187,14 +187,14 @@ impl Job {
 
     fn key_with(&self, source: &str) -> Digest {
         let mut key = Key::new("kernel-build-1");
-        key.text(source).text(&self.wanted.to_string()).text(&self.toolchain);
+        key.text(source).text(&self.requested.to_string()).text(&self.toolchain);
         key.digest()
     }
 
     /// Returns the build steps without running them.
     fn plan(&self, store: &Store, refresh: bool) -> Vec<PlanStep> {
         let source: Option<SourceParts> = store.cached(&self.source_key()).filter(|_| !refresh);
-        let made = store.cached::<KernelParts>(&self.key()).filter(|_| !refresh);
+        let cached_kernel = store.cached::<KernelParts>(&self.key()).filter(|_| !refresh);
         let step = |name: &str, what: String, inputs: Digest, cached: bool, argv: Vec<String>| PlanStep {
             name: name.to_owned(),
             what,
@@ -212,21 +212,21 @@ impl Job {
                     None => format!("download {PACKAGE} from Debian {}", self.debian.suite),
                 },
                 self.source_key(),
-                source.is_some() || made.is_some(),
+                source.is_some() || cached_kernel.is_some(),
                 Vec::new(),
             ),
             step(
                 "configure",
-                format!("set {} options from {} and resolve their dependencies", self.wanted.settings().count(), self.named),
+                format!("set {} options from {} and resolve their dependencies", self.requested.settings().count(), self.label),
                 self.key(),
-                made.is_some(),
+                cached_kernel.is_some(),
                 configure::resolve(work, out).argv(),
             ),
             step(
                 "compile",
                 format!("compile with {} parallel jobs", self.jobs),
                 self.key(),
-                made.is_some(),
+                cached_kernel.is_some(),
                 self.compile(work, out, Path::new("CACHE")).argv(),
             ),
         ]
@@ -241,23 +241,23 @@ impl Job {
             let package = archive.find(PACKAGE, "linux-source-")?;
             steps.note("source", &format!("downloading {} {}", package.name, package.version));
             let deb = archive.download(&package)?;
-            let archive = steps.store.adopt(&open(&deb, &package.name, scratch)?)?;
+            let archive = steps.store.adopt(&extract_source(&deb, &package.name, scratch)?)?;
             Ok(SourceParts { package: package.name, version: package.version, archive })
         })
     }
 
     /// Builds the kernel, or returns it from the cache.
-    pub fn make(&self, steps: &Steps<'_>) -> Result<KernelParts> {
+    pub fn build(&self, steps: &Steps<'_>) -> Result<KernelParts> {
         let source = self.source(steps)?;
         let key = self.key_with(source.archive.digest.as_str());
-        let what = format!("{}, Linux {}", self.named, source.version);
+        let what = format!("{}, Linux {}", self.label, source.version);
         steps.step("compile", &what, &key, false, KernelParts::blobs, |scratch| {
             let tree = unpacked(steps, &source.archive)?;
             // This directory survives an interrupted build, so that make can resume.
             let out = steps.store.kernels()?.join(key.hex());
             fs::create_dir_all(&out).at("create", &out)?;
             steps.note("compile", "configuring");
-            Bench::new(&tree, &out).resolve(&self.wanted)?;
+            BuildDir::new(&tree, &out).resolve(&self.requested)?;
             let compile = self.compile(&tree, &out, &steps.store.kernels()?.join("ccache"));
             let mut done = 0;
             let each = |line: &str| {
@@ -288,8 +288,8 @@ pub(super) fn make(tree: &Path, out: &Path) -> Program {
     let make = Program::new(tools::MAKE.name).package(tools::MAKE.package).arg("--no-print-directory");
     let make = make.arg("-C").arg(tree).arg(format!("O={}", out.display())).arg("ARCH=x86");
     // Allow extra time, because the first run compiles the Kconfig tools and the host may be busy.
-    let make = make.timeout(tools::PATIENCE);
-    STAMPS.into_iter().fold(make, |make, (name, value)| make.env(name, value))
+    let make = make.timeout(tools::TIMEOUT);
+    REPRODUCIBLE_ENV.into_iter().fold(make, |make, (name, value)| make.env(name, value))
 }
 
 /// Runs a long-running command and calls `each` for every line of its stdout.
@@ -298,12 +298,12 @@ fn run(steps: &Steps<'_>, program: &Program, mut each: impl FnMut(&str)) -> Resu
         BufReader::new(stdout).lines().map_while(io::Result::ok).for_each(|line| each(&line));
         Ok(())
     };
-    let (status, said) = steps.stopper.run_until(Signal::TERM, program, read, |_| ())?;
-    tools::check(program, status, &said)
+    let (status, output) = steps.canceller.run_with_death_signal(Signal::TERM, program, read, |_| ())?;
+    tools::check(program, status, &output)
 }
 
 /// Extracts the source tarball from the .deb file.
-fn open(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
+fn extract_source(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
     let unpack = DPKG_DEB.program().arg("--fsys-tarfile").arg(deb);
     let mut child = tools::spawn(&unpack, Stdio::null(), Stdio::piped(), Stdio::null())?;
     let target = scratch.path("source.tar.xz");
@@ -321,7 +321,7 @@ fn open(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> {
     walked.map_err(|source| ImageError::Archive { archive: name.to_owned(), source })?;
     tools::check(&unpack, status, b"")?;
     if !found {
-        return Err(ImageError::Damaged { what: format!("package {name} does not contain a kernel source tarball") });
+        return Err(ImageError::Corrupt { detail: format!("package {name} does not contain a kernel source tarball") });
     }
     Ok(target)
 }
@@ -387,13 +387,13 @@ pub fn build(
     request: &KernelRequest,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<KernelParts> {
-    let _shared = store.share()?;
+    let _shared = store.lock_shared()?;
     let job = Job::observe(request)?;
     steps::run(store, request.refresh, progress, |steps| {
-        let anew = steps.refresh;
-        let what = job.named.clone();
-        steps.step("kernel", &what, &job.key(), anew, KernelParts::blobs, |_| {
-            job.make(&steps.within("kernel"))
+        let refresh = steps.refresh;
+        let what = job.label.clone();
+        steps.step("kernel", &what, &job.key(), refresh, KernelParts::blobs, |_| {
+            job.build(&steps.within("kernel"))
         })
     })
 }
@@ -401,7 +401,7 @@ pub fn build(
 /// A kernel configuration that is being edited.
 #[derive(Debug)]
 pub struct Draft {
-    bench: Bench,
+    build_dir: BuildDir,
     /// The complete `.config`.
     pub config: Config,
     /// The scratch directory and the store lock are held until the draft is dropped.
@@ -411,23 +411,23 @@ pub struct Draft {
 
 /// Resolves the fragments into a complete configuration without compiling the kernel.
 pub fn draft(store: &Store, request: &KernelRequest, progress: &mut dyn FnMut(Progress)) -> Result<Draft> {
-    let shared = store.share()?;
+    let shared = store.lock_shared()?;
     let job = Job::observe(request)?;
     let scratch = store.scratch()?;
-    let (bench, config) = steps::run(store, request.refresh, progress, |steps| {
+    let (build_dir, config) = steps::run(store, request.refresh, progress, |steps| {
         let source = job.source(&steps)?;
-        let bench = Bench::new(&unpacked(&steps, &source.archive)?, scratch.dir());
-        steps.note("configure", &job.named);
-        let config = bench.resolve(&job.wanted)?;
-        Ok::<_, ImageError>((bench, config))
+        let build_dir = BuildDir::new(&unpacked(&steps, &source.archive)?, scratch.dir());
+        steps.note("configure", &job.label);
+        let config = build_dir.resolve(&job.requested)?;
+        Ok::<_, ImageError>((build_dir, config))
     })?;
-    Ok(Draft { bench, config, _scratch: scratch, _shared: shared })
+    Ok(Draft { build_dir, config, _scratch: scratch, _shared: shared })
 }
 
 impl Draft {
     /// Returns the path of the `.config` file to edit.
     pub fn file(&self) -> PathBuf {
-        self.bench.file()
+        self.build_dir.file()
     }
 
     /// Returns the `make menuconfig` command for this draft. Run it on a terminal.
@@ -437,23 +437,23 @@ impl Draft {
     pub fn menu(&self) -> Result<Command> {
         if !Path::new(MENU_HEADER.0).exists() {
             let missing = vec![Tool { name: MENU_HEADER.0, package: MENU_HEADER.1 }];
-            return Err(ImageError::ToolsMissing { missing, what: "menuconfig" });
+            return Err(ImageError::ToolsMissing { missing, task: "menuconfig" });
         }
-        Ok(self.bench.menu().command()?)
+        Ok(self.build_dir.menu().command()?)
     }
 
     /// Reads back the edited file and returns the smallest fragment that reproduces it on top of `minimal`.
     ///
     /// # Errors
     /// Fails if the file is invalid or a changed option cannot be set.
-    pub fn part(&mut self) -> Result<Config> {
+    pub fn fragment(&mut self) -> Result<Config> {
         let path = self.file();
         let text = fs::read(&path).at("read", &path)?;
         let edited =
             Config::read(&text).map_err(|e| ImageError::input("the edited configuration", e.to_string()))?;
-        self.config = self.bench.edited(&self.config, &edited)?;
+        self.config = self.build_dir.edited(&self.config, &edited)?;
         let minimal = Config::parse(MINIMAL).map_err(|e| ImageError::input("minimal", e.to_string()))?;
-        self.bench.smallest(&self.config, &minimal)
+        self.build_dir.minimize(&self.config, &minimal)
     }
 }
 
@@ -463,30 +463,30 @@ mod tests {
     use stead_model::Failure;
 
     #[test]
-    fn later_parts_lie_over_minimal() {
+    fn fragments_override_minimal() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("mine"), "# CONFIG_IPV6 is not set\nCONFIG_NR_CPUS=8\n").unwrap();
         let of = |parts: &[&str]| {
-            wanted(&parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>(), dir.path())
+            merge_fragments(&parts.iter().map(|part| (*part).to_owned()).collect::<Vec<_>>(), dir.path())
         };
         let mine = of(&["full", "mine"]).unwrap();
         let get = |name| mine.get(name).to_string();
         assert_eq!([get("EXT4_FS"), get("BRIDGE"), get("IPV6"), get("NR_CPUS")], ["y", "y", "not set", "8"]);
         assert_eq!(of(&[]).unwrap(), of(&["minimal"]).unwrap());
         fs::write(dir.path().join("modules"), "CONFIG_MODULES=y\n").unwrap();
-        for (part, why) in [("maximal", "expected \"minimal\""), ("modules", "without modules")] {
+        for (part, reason) in [("maximal", "expected \"minimal\""), ("modules", "without modules")] {
             let error = of(&[part]).unwrap_err();
-            assert!(error.is_bad_input() && error.to_string().contains(why), "{error}");
+            assert!(error.is_bad_input() && error.to_string().contains(reason), "{error}");
         }
     }
 
     #[test]
-    fn a_plan_says_what_runs() {
+    fn plan_lists_the_commands() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let job = Job {
-            named: "full".into(),
-            wanted: Config::parse("CONFIG_A=y\n").unwrap(),
+            label: "full".into(),
+            requested: Config::parse("CONFIG_A=y\n").unwrap(),
             debian: Debian::archive("trixie", None).unwrap(),
             toolchain: "gcc 14\nld 2.44".into(),
             ccache: true,
@@ -522,8 +522,8 @@ mod tests {
           bzImage
         ");
         // The job count, ccache and the label do not affect the cache key. Every other input does.
-        assert_eq!(Job { jobs: 8, ccache: false, named: "x".into(), ..job.clone() }.key(), job.key());
+        assert_eq!(Job { jobs: 8, ccache: false, label: "x".into(), ..job.clone() }.key(), job.key());
         assert_ne!(Job { toolchain: "gcc 15".into(), ..job.clone() }.key(), job.key());
-        assert_ne!(Job { wanted: Config::default(), ..job.clone() }.key(), job.key());
+        assert_ne!(Job { requested: Config::default(), ..job.clone() }.key(), job.key());
     }
 }

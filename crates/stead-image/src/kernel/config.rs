@@ -158,20 +158,20 @@ impl Config {
     }
 
     /// Applies all options from `other` and returns those whose value it overrode.
-    pub fn merge(&mut self, other: Self) -> Vec<Overruled> {
-        let mut overruled = Vec::new();
+    pub fn merge(&mut self, other: Self) -> Vec<Override> {
+        let mut overridden = Vec::new();
         for (name, now) in other.0 {
             if let Some(before) = self.0.insert(name.clone(), now.clone()).filter(|before| *before != now) {
-                overruled.push(Overruled { name, before, now });
+                overridden.push(Override { name, before, now });
             }
         }
-        overruled
+        overridden
     }
 }
 
 /// An option whose value was replaced by a later fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Overruled {
+pub struct Override {
     /// The option name, without `CONFIG_`.
     pub name: String,
     pub before: Setting,
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_from_other_systems_mean_the_same() {
+    fn other_encodings_and_line_endings_parse_the_same() {
         let text = "CONFIG_A=y\n# CONFIG_B is not set\nCONFIG_C=m\n";
         let utf16 = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         let [crlf, cr, nbsp] =
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_found_wherever_it_is() {
+    fn reads_text_gzip_and_kernels() {
         let config = Config::parse(TEXT).unwrap();
         assert_eq!(config.get("SQUASHFS"), &Setting::Yes);
         assert_eq!(config.get("VETH"), &Setting::Module);
@@ -276,28 +276,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_setting_is_named_with_its_line() {
-        let why = |text: &str| Config::parse(text).unwrap_err().to_string();
-        assert!(why("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is not a kernel option"));
-        assert!(why("CONFIG_A B=y").starts_with("line 1"));
+    fn invalid_line_is_reported_with_its_number() {
+        let error = |text: &str| Config::parse(text).unwrap_err().to_string();
+        assert!(error("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is not a kernel option"));
+        assert!(error("CONFIG_A B=y").starts_with("line 1"));
         assert!(Config::parse("# CONFIG_A was a comment").unwrap().settings().next().is_none());
     }
 
     #[test]
-    fn parts_are_compared_and_put_together() {
+    fn fragments_are_compared_and_merged() {
         let mut base = Config::parse("CONFIG_A=y\nCONFIG_B=m\n# CONFIG_C is not set\n").unwrap();
         let more = Config::parse("CONFIG_B=y\nCONFIG_C=n\nCONFIG_D=7\n").unwrap();
         let differing: Vec<String> =
             base.differences(&more).iter().map(|(name, a, b)| format!("{name}: {a} -> {b}")).collect();
         assert_eq!(differing, ["A: y -> not set", "B: m -> y", "D: not set -> 7"]);
-        let overruled = base.merge(more);
-        assert_eq!(overruled, [Overruled { name: "B".into(), before: Setting::Module, now: Setting::Yes }]);
+        let overridden = base.merge(more);
+        assert_eq!(overridden, [Override { name: "B".into(), before: Setting::Module, now: Setting::Yes }]);
         assert_eq!(base.to_string(), "CONFIG_A=y\nCONFIG_B=y\n# CONFIG_C is not set\nCONFIG_D=7\n");
     }
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_again(settings in prop::collection::btree_map("[A-Z0-9_]{1,12}", "y|m|n|[0-9]{1,5}|\"[a-z= ]{0,9}\"", 0..20)) {
+        fn round_trips(settings in prop::collection::btree_map("[A-Z0-9_]{1,12}", "y|m|n|[0-9]{1,5}|\"[a-z= ]{0,9}\"", 0..20)) {
             let text: String = settings.iter().map(|(name, value)| format!("CONFIG_{name}={value}\n")).collect();
             let config = Config::parse(&text).unwrap();
             prop_assert_eq!(config.0.len(), settings.len());
@@ -305,6 +305,6 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_answered(bytes in prop::collection::vec(any::<u8>(), 0..200)) { let _ = Config::read(&bytes); }
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) { let _ = Config::read(&bytes); }
     }
 }

@@ -22,18 +22,18 @@ pub struct Options {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 struct Definition {
     /// Whether the user can set the option. Options without a prompt are derived from others.
-    asks: bool,
+    has_prompt: bool,
     /// Whether the option is a member of a `choice` block.
-    of_choice: bool,
+    in_choice: bool,
     /// Expressions that must all be true for the option to be selectable.
-    needs: Vec<String>,
+    depends_on: Vec<String>,
 }
 
 /// An enclosing `if`, `menu` or `choice` block.
 #[derive(Debug, Default)]
 struct Block {
     is_choice: bool,
-    needs: Vec<String>,
+    depends_on: Vec<String>,
 }
 
 impl Options {
@@ -45,13 +45,13 @@ impl Options {
     }
 
     /// Returns whether the user can set the option. A configuration has no effect on options without a prompt.
-    pub fn can_be_chosen(&self, name: &str) -> bool {
-        self.known.get(name).is_some_and(|places| places.iter().any(|place| place.asks))
+    pub fn has_prompt(&self, name: &str) -> bool {
+        self.known.get(name).is_some_and(|definitions| definitions.iter().any(|definition| definition.has_prompt))
     }
 
     /// Returns whether the option is a member of a `choice` block.
-    pub fn is_of_choice(&self, name: &str) -> bool {
-        self.known.get(name).is_some_and(|places| places.iter().any(|place| place.of_choice))
+    pub fn is_in_choice(&self, name: &str) -> bool {
+        self.known.get(name).is_some_and(|definitions| definitions.iter().any(|definition| definition.in_choice))
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
@@ -64,7 +64,7 @@ impl Options {
 
     /// Explains why an option does not have its requested value in the resolved `config`.
     pub fn reason(&self, name: &str, config: &Config) -> String {
-        let Some(places) = self.known.get(name) else { return "this kernel has no such option".into() };
+        let Some(definitions) = self.known.get(name) else { return "this kernel has no such option".into() };
         if *config.get(name) != Setting::No {
             let by = self.selected_by.get(name).into_iter().flatten();
             let by: Vec<&str> = by.map(String::as_str).filter(|by| *config.get(by) != Setting::No).collect();
@@ -74,14 +74,14 @@ impl Options {
             };
         }
         // If the option has several definitions, report the one with the fewest unmet dependencies.
-        let lacking = |place: &Definition| -> Vec<String> {
-            let terms = place.needs.iter().flat_map(|expression| conjuncts(expression));
+        let unmet = |definition: &Definition| -> Vec<String> {
+            let terms = definition.depends_on.iter().flat_map(|expression| conjuncts(expression));
             let mut terms: Vec<String> =
-                terms.filter(|term| !holds(term, config)).map(str::to_owned).collect();
+                terms.filter(|term| !evaluate(term, config)).map(str::to_owned).collect();
             terms.dedup();
             terms
         };
-        match places.iter().filter(|place| place.asks).map(lacking).min_by_key(Vec::len) {
+        match definitions.iter().filter(|definition| definition.has_prompt).map(unmet).min_by_key(Vec::len) {
             Some(terms) if !terms.is_empty() => format!("depends on {}", terms.join(" && ")),
             _ => "excluded by another option of the same choice".into(),
         }
@@ -114,10 +114,10 @@ impl Options {
             match word {
                 "help" | "---help---" => help = Some(None),
                 "config" | "menuconfig" => {
-                    let needs = outer.iter().flat_map(|block| block.needs.clone()).collect();
+                    let needs = outer.iter().flat_map(|block| block.depends_on.clone()).collect();
                     let of_choice = outer.last().is_some_and(|block| block.is_choice);
-                    let place = Definition { asks: false, of_choice, needs };
-                    self.known.entry(rest.into()).or_default().push(place);
+                    let definition = Definition { has_prompt: false, in_choice: of_choice, depends_on: needs };
+                    self.known.entry(rest.into()).or_default().push(definition);
                     option = Some(rest.to_owned());
                 }
                 "source" | "rsource" | "osource" => {
@@ -127,7 +127,7 @@ impl Options {
                 }
                 "if" | "menu" | "choice" => {
                     let needs = if word == "if" { vec![rest.to_owned()] } else { Vec::new() };
-                    outer.push(Block { is_choice: word == "choice", needs });
+                    outer.push(Block { is_choice: word == "choice", depends_on: needs });
                     option = None;
                 }
                 "endif" | "endmenu" | "endchoice" => {
@@ -140,8 +140,8 @@ impl Options {
                 "depends" | "visible" => {
                     let needs = rest.strip_prefix("on").or(rest.strip_prefix("if")).unwrap_or(rest).trim();
                     match &option {
-                        Some(name) => self.last(name, |place| place.needs.push(needs.into())),
-                        None => outer.last_mut().into_iter().for_each(|block| block.needs.push(needs.into())),
+                        Some(name) => self.last(name, |definition| definition.depends_on.push(needs.into())),
+                        None => outer.last_mut().into_iter().for_each(|block| block.depends_on.push(needs.into())),
                     }
                 }
                 "select" => {
@@ -155,9 +155,9 @@ impl Options {
                         .split_once(&rest[..1])
                         .and_then(|(_, rest)| rest.trim().strip_prefix("if "));
                     let name = option.clone().unwrap_or_default();
-                    self.last(&name, |place| {
-                        place.asks = true;
-                        place.needs.extend(condition.map(str::to_owned));
+                    self.last(&name, |definition| {
+                        definition.has_prompt = true;
+                        definition.depends_on.extend(condition.map(str::to_owned));
                     });
                 }
                 _ => {}
@@ -167,8 +167,8 @@ impl Options {
     }
 
     fn last(&mut self, name: &str, change: impl FnOnce(&mut Definition)) {
-        if let Some(place) = self.known.get_mut(name).and_then(|places| places.last_mut()) {
-            change(place);
+        if let Some(definition) = self.known.get_mut(name).and_then(|definitions| definitions.last_mut()) {
+            change(definition);
         }
     }
 }
@@ -204,20 +204,20 @@ fn conjuncts(expression: &str) -> Vec<&str> {
 
 /// Evaluates an expression. Compiler probes count as true, because their results are already reflected in the
 /// configuration.
-fn holds(expression: &str, config: &Config) -> bool {
+fn evaluate(expression: &str, config: &Config) -> bool {
     let either = split(expression, "||");
     if either.len() > 1 {
-        return either.into_iter().any(|part| holds(part, config));
+        return either.into_iter().any(|part| evaluate(part, config));
     }
     let all = split(expression, "&&");
     if all.len() > 1 {
-        return all.into_iter().all(|part| holds(part, config));
+        return all.into_iter().all(|part| evaluate(part, config));
     }
     if let Some(negated) = expression.strip_prefix('!') {
-        return !holds(negated.trim(), config);
+        return !evaluate(negated.trim(), config);
     }
     if let Some(inner) = expression.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')) {
-        return holds(inner, config);
+        return evaluate(inner, config);
     }
     let value = |word: &str| match config.get(word.trim()) {
         Setting::No if !config.mentions(word.trim()) => word.trim().trim_matches('"').to_owned(),
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_names_what_is_missing() {
+    fn reason_names_the_unmet_dependencies() {
         let options = options();
         let reason = |name: &str, config: &str| options.reason(name, &Config::parse(config).unwrap());
         let net = "CONFIG_64BIT=y\nCONFIG_NET=y\n";
@@ -271,26 +271,26 @@ mod tests {
         assert_eq!(reason("OTHER", net), "this kernel has no such option");
         assert_eq!(reason("LIB", "CONFIG_LIB=y\nCONFIG_NFT=y\n"), "selected by NFT");
         assert!(!options.has("FAKE"), "FAKE appears only in help text");
-        assert!(options.can_be_chosen("NFT") && !options.can_be_chosen("LIB"));
+        assert!(options.has_prompt("NFT") && !options.has_prompt("LIB"));
     }
 
     #[test]
-    fn expressions_are_judged() {
+    fn expressions_are_evaluated() {
         let config =
             Config::parse("CONFIG_A=y\nCONFIG_M=m\nCONFIG_S=\"x86\"\n# CONFIG_N is not set\n").unwrap();
         for yes in
             ["A", "A && M", "N || M", "!(N || B)", "M=m", "S = \"x86\"", "N=n", "A!=n", "$(success,true)"]
         {
-            assert!(holds(yes, &config), "{yes}");
+            assert!(evaluate(yes, &config), "{yes}");
         }
         for no in ["N", "A && B", "!A", "M=y", "(A && N) || B"] {
-            assert!(!holds(no, &config), "{no}");
+            assert!(!evaluate(no, &config), "{no}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in "(?s)([a-z\"&|!()=\\\\\n\t ]|config |if |depends on |help\n|select ){0,60}", name in "[a-z]{0,3}") {
+        fn arbitrary_text_does_not_panic(text in "(?s)([a-z\"&|!()=\\\\\n\t ]|config |if |depends on |help\n|select ){0,60}", name in "[a-z]{0,3}") {
             let options = Options::read(&|path| (path == "Kconfig").then(|| text.clone()));
             let _ = options.reason(&name, &Config::default());
         }

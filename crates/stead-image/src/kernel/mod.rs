@@ -51,7 +51,7 @@ pub struct KernelParts {
 
 impl KernelParts {
     /// Returns the kernel artifacts of a built image. Fails if the image has no kernel.
-    pub(crate) fn of_image(image: &Manifest) -> Result<Self> {
+    pub(crate) fn from_manifest(image: &Manifest) -> Result<Self> {
         let none = || ImageError::input("kernel.image", format!("image {} has no kernel", image.name));
         let boot = image.boot.as_ref().ok_or_else(none)?;
         let layer = image.layers.iter().find(|layer| layer.name == Self::LAYER);
@@ -123,7 +123,7 @@ pub(crate) fn from_image(
     from: &Store,
     image: &Manifest,
 ) -> Result<KernelParts> {
-    let parts = KernelParts::of_image(image)?;
+    let parts = KernelParts::from_manifest(image)?;
     for blob in parts.blobs().iter().filter(|blob| !store.blob(blob).exists()) {
         store.copy_in(&from.blob(blob), scratch)?;
     }
@@ -190,15 +190,15 @@ fn kernel_blobs(store: &Store, name: &str, image: &[u8]) -> Result<(Artifact, Op
 }
 
 #[derive(Debug, Default)]
-struct Opened {
+struct PackageContents {
     /// The release and the contents of `/boot/vmlinuz-<release>`.
     image: Option<(String, Vec<u8>)>,
     config: Option<Vec<u8>>,
 }
 
 /// Reads the kernel and its configuration from a package's tar, and extracts the modules into `modules`.
-fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
-    let mut opened = Opened::default();
+fn open_package(reader: impl Read, modules: &Path) -> Result<PackageContents, TarError> {
+    let mut opened = PackageContents::default();
     let mut tree = Tree::default();
     walk(
         reader,
@@ -206,21 +206,21 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<Opened, TarError> {
         |entry, data| {
             tree.add(&entry)?;
             let name = entry.name();
-            let whole = |data: &mut dyn Read| {
+            let read_all = |data: &mut dyn Read| {
                 let mut bytes = Vec::new();
                 data.take(MAX_BOOT_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(TarError::Read)?;
                 if bytes.len() as u64 > MAX_BOOT_FILE_BYTES {
                     return Err(TarError::TooLarge {
-                        what: "bytes in a file under /boot",
+                        unit: "bytes in a file under /boot",
                         limit: MAX_BOOT_FILE_BYTES,
                     });
                 }
                 Ok::<_, TarError>(bytes)
             };
             if let Some(release) = name.strip_prefix("boot/vmlinuz-") {
-                opened.image = Some((release.to_owned(), whole(data)?));
+                opened.image = Some((release.to_owned(), read_all(data)?));
             } else if name.starts_with("boot/config-") {
-                opened.config = Some(whole(data)?);
+                opened.config = Some(read_all(data)?);
             } else if let Some(rest) = name.strip_prefix("usr/").unwrap_or(&name).strip_prefix("lib/modules/")
                 && matches!(entry.kind, Kind::File(_))
             {

@@ -4,7 +4,7 @@
 //! 1.12); the rules that kube-proxy 1.37 writes in each mode; Firecracker's `docs/kernel-policy.md` (1.16).
 
 use super::config::{Config, Setting};
-use Weight::{BuiltIn, Required, Useful};
+use Level::{BuiltIn, Required, Useful};
 use serde::Serialize;
 use std::fmt;
 
@@ -44,7 +44,7 @@ impl Purpose {
     ];
 
     /// Returns the name used on the command line and in JSON.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Node => "node",
             Self::Qemu => "qemu",
@@ -58,7 +58,7 @@ impl Purpose {
         }
     }
 
-    fn needs(self) -> Vec<&'static [Need]> {
+    fn requirements(self) -> Vec<&'static [Requirement]> {
         match self {
             Self::Node => vec![NODE],
             Self::Qemu => vec![GUEST, QEMU],
@@ -74,14 +74,14 @@ impl Purpose {
 
 impl fmt::Display for Purpose {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.word())
+        f.pad(self.as_str())
     }
 }
 
 /// How strongly a purpose depends on an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Weight {
+pub enum Level {
     /// Required, and needed before modules can be loaded.
     BuiltIn,
     /// Required, either built in or as a module.
@@ -92,7 +92,7 @@ pub enum Weight {
 
 /// A level, a list of alternative options, and the reason. Alternatives cover options that were renamed between kernel
 /// versions.
-struct Need(Weight, &'static [&'static str], &'static str);
+struct Requirement(Level, &'static [&'static str], &'static str);
 
 /// The result of checking one requirement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -102,7 +102,7 @@ pub struct Finding {
     pub option: &'static str,
     /// The option's value in the configuration.
     pub found: Setting,
-    pub weight: Weight,
+    pub weight: Level,
     /// The feature that depends on the option.
     pub reason: &'static str,
     /// Whether the value satisfies the requirement.
@@ -111,8 +111,8 @@ pub struct Finding {
 
 /// Checks a configuration against every requirement of the given purposes.
 pub fn check(config: &Config, purposes: &[Purpose]) -> Vec<Finding> {
-    let look = |purpose: Purpose| {
-        purpose.needs().into_iter().flatten().map(move |Need(weight, options, reason)| {
+    let check_purpose = |purpose: Purpose| {
+        purpose.requirements().into_iter().flatten().map(move |Requirement(weight, options, reason)| {
             let best = options.iter().copied().max_by_key(|option| match config.get(option) {
                 Setting::No => 0,
                 Setting::Module => 1,
@@ -129,141 +129,141 @@ pub fn check(config: &Config, purposes: &[Purpose]) -> Vec<Finding> {
             Finding { purpose, option, found, weight: *weight, reason, ok }
         })
     };
-    purposes.iter().copied().flat_map(look).collect()
+    purposes.iter().copied().flat_map(check_purpose).collect()
 }
 
 /// Options for booting `stead-node` and mounting its image.
-const NODE: &[Need] = &[
-    Need(BuiltIn, &["BLK_DEV_INITRD"], "stead-node starts from the initrd"),
-    Need(BuiltIn, &["DEVTMPFS"], "device nodes in /dev"),
-    Need(BuiltIn, &["TMPFS"], "the writable layer of the root filesystem"),
-    Need(BuiltIn, &["UNIX"], "Unix domain sockets"),
-    Need(BuiltIn, &["INET"], "the agent listens on TCP"),
-    Need(Required, &["SQUASHFS"], "image layers"),
-    Need(Required, &["SQUASHFS_ZSTD"], "zstd-compressed image layers"),
-    Need(Required, &["OVERLAY_FS"], "stacking image layers"),
-    Need(Required, &["EXT4_FS"], "data disks"),
-    Need(Useful, &["BTRFS_FS"], "Incus and LXD storage disks"),
-    Need(Useful, &["PACKET"], "the DHCP client"),
-    Need(Useful, &["IPV6"], "IPv6"),
+const NODE: &[Requirement] = &[
+    Requirement(BuiltIn, &["BLK_DEV_INITRD"], "stead-node starts from the initrd"),
+    Requirement(BuiltIn, &["DEVTMPFS"], "device nodes in /dev"),
+    Requirement(BuiltIn, &["TMPFS"], "the writable layer of the root filesystem"),
+    Requirement(BuiltIn, &["UNIX"], "Unix domain sockets"),
+    Requirement(BuiltIn, &["INET"], "the agent listens on TCP"),
+    Requirement(Required, &["SQUASHFS"], "image layers"),
+    Requirement(Required, &["SQUASHFS_ZSTD"], "zstd-compressed image layers"),
+    Requirement(Required, &["OVERLAY_FS"], "stacking image layers"),
+    Requirement(Required, &["EXT4_FS"], "data disks"),
+    Requirement(Useful, &["BTRFS_FS"], "Incus and LXD storage disks"),
+    Requirement(Useful, &["PACKET"], "the DHCP client"),
+    Requirement(Useful, &["IPV6"], "IPv6"),
 ];
 
 /// Options for any virtual machine.
-const GUEST: &[Need] = &[
-    Need(Required, &["VIRTIO_BLK"], "disks"),
-    Need(Required, &["VIRTIO_NET"], "network interfaces"),
-    Need(BuiltIn, &["SERIAL_8250_CONSOLE"], "the serial console"),
-    Need(Useful, &["HW_RANDOM_VIRTIO"], "entropy from the host; without it the first boot may stall"),
-    Need(Useful, &["VIRTIO_BALLOON"], "returning memory to the host"),
+const GUEST: &[Requirement] = &[
+    Requirement(Required, &["VIRTIO_BLK"], "disks"),
+    Requirement(Required, &["VIRTIO_NET"], "network interfaces"),
+    Requirement(BuiltIn, &["SERIAL_8250_CONSOLE"], "the serial console"),
+    Requirement(Useful, &["HW_RANDOM_VIRTIO"], "entropy from the host; without it the first boot may stall"),
+    Requirement(Useful, &["VIRTIO_BALLOON"], "returning memory to the host"),
 ];
 
-const QEMU: &[Need] = &[
-    Need(BuiltIn, &["PVH"], "booting an uncompressed kernel"),
-    Need(Required, &["VIRTIO_PCI"], "virtio PCI devices"),
-    Need(BuiltIn, &["ACPI"], "the power button and power-off"),
-    Need(Useful, &["VIRTIO_MMIO"], "the microvm machine type"),
+const QEMU: &[Requirement] = &[
+    Requirement(BuiltIn, &["PVH"], "booting an uncompressed kernel"),
+    Requirement(Required, &["VIRTIO_PCI"], "virtio PCI devices"),
+    Requirement(BuiltIn, &["ACPI"], "the power button and power-off"),
+    Requirement(Useful, &["VIRTIO_MMIO"], "the microvm machine type"),
 ];
 
-const FIRECRACKER: &[Need] = &[
-    Need(BuiltIn, &["KVM_GUEST"], "the paravirtualized clock"),
-    Need(Required, &["VIRTIO_MMIO"], "all Firecracker devices"),
-    Need(BuiltIn, &["ACPI"], "device discovery in Firecracker 1.8 and later"),
-    Need(BuiltIn, &["PCI"], "required by ACPI"),
-    Need(Required, &["SERIO_I8042"], "clean shutdown through Ctrl-Alt-Del"),
-    Need(Required, &["KEYBOARD_ATKBD"], "clean shutdown through Ctrl-Alt-Del"),
-    Need(Useful, &["VIRTIO_MMIO_CMDLINE_DEVICES"], "device discovery before Firecracker 1.8"),
-    Need(Useful, &["VIRTIO_VSOCKETS"], "vsock between host and guest"),
+const FIRECRACKER: &[Requirement] = &[
+    Requirement(BuiltIn, &["KVM_GUEST"], "the paravirtualized clock"),
+    Requirement(Required, &["VIRTIO_MMIO"], "all Firecracker devices"),
+    Requirement(BuiltIn, &["ACPI"], "device discovery in Firecracker 1.8 and later"),
+    Requirement(BuiltIn, &["PCI"], "required by ACPI"),
+    Requirement(Required, &["SERIO_I8042"], "clean shutdown through Ctrl-Alt-Del"),
+    Requirement(Required, &["KEYBOARD_ATKBD"], "clean shutdown through Ctrl-Alt-Del"),
+    Requirement(Useful, &["VIRTIO_MMIO_CMDLINE_DEVICES"], "device discovery before Firecracker 1.8"),
+    Requirement(Useful, &["VIRTIO_VSOCKETS"], "vsock between host and guest"),
 ];
 
 /// Options for any container runtime.
-const CONTAINERS: &[Need] = &[
-    Need(BuiltIn, &["NAMESPACES"], "containers"),
-    Need(BuiltIn, &["UTS_NS"], "per-container hostnames"),
-    Need(BuiltIn, &["IPC_NS"], "IPC isolation"),
-    Need(BuiltIn, &["PID_NS"], "process isolation"),
-    Need(BuiltIn, &["NET_NS"], "network isolation"),
-    Need(BuiltIn, &["CGROUPS"], "resource limits"),
-    Need(BuiltIn, &["MEMCG"], "memory limits"),
-    Need(BuiltIn, &["CPUSETS"], "CPU pinning"),
-    Need(BuiltIn, &["CGROUP_PIDS"], "process limits"),
-    Need(BuiltIn, &["CGROUP_SCHED"], "CPU shares"),
-    Need(BuiltIn, &["FAIR_GROUP_SCHED"], "CPU shares"),
-    Need(BuiltIn, &["CGROUP_BPF"], "device access control with cgroup v2"),
-    Need(BuiltIn, &["SECCOMP_FILTER"], "system call filtering"),
-    Need(Required, &["VETH"], "container network interfaces"),
-    Need(Required, &["BRIDGE"], "bridged container networks"),
-    Need(Required, &["OVERLAY_FS"], "container root filesystems"),
-    Need(Useful, &["CFS_BANDWIDTH"], "CPU quotas"),
-    Need(Useful, &["CGROUP_HUGETLB"], "huge page limits"),
+const CONTAINERS: &[Requirement] = &[
+    Requirement(BuiltIn, &["NAMESPACES"], "containers"),
+    Requirement(BuiltIn, &["UTS_NS"], "per-container hostnames"),
+    Requirement(BuiltIn, &["IPC_NS"], "IPC isolation"),
+    Requirement(BuiltIn, &["PID_NS"], "process isolation"),
+    Requirement(BuiltIn, &["NET_NS"], "network isolation"),
+    Requirement(BuiltIn, &["CGROUPS"], "resource limits"),
+    Requirement(BuiltIn, &["MEMCG"], "memory limits"),
+    Requirement(BuiltIn, &["CPUSETS"], "CPU pinning"),
+    Requirement(BuiltIn, &["CGROUP_PIDS"], "process limits"),
+    Requirement(BuiltIn, &["CGROUP_SCHED"], "CPU shares"),
+    Requirement(BuiltIn, &["FAIR_GROUP_SCHED"], "CPU shares"),
+    Requirement(BuiltIn, &["CGROUP_BPF"], "device access control with cgroup v2"),
+    Requirement(BuiltIn, &["SECCOMP_FILTER"], "system call filtering"),
+    Requirement(Required, &["VETH"], "container network interfaces"),
+    Requirement(Required, &["BRIDGE"], "bridged container networks"),
+    Requirement(Required, &["OVERLAY_FS"], "container root filesystems"),
+    Requirement(Useful, &["CFS_BANDWIDTH"], "CPU quotas"),
+    Requirement(Useful, &["CGROUP_HUGETLB"], "huge page limits"),
 ];
 
 /// Options for Incus and LXD system containers.
-const INSTANCES: &[Need] = &[
-    Need(BuiltIn, &["USER_NS"], "unprivileged containers"),
-    Need(BuiltIn, &["KEYS"], "keyrings, which systemd creates in every container"),
-    Need(Required, &["NF_TABLES"], "firewall rules of the managed bridge"),
-    Need(Required, &["NFT_MASQ"], "NAT for the managed bridge"),
-    Need(Required, &["FUSE_FS"], "lxcfs, which shows a container its own resource limits"),
-    Need(Useful, &["CHECKPOINT_RESTORE"], "kcmp(2) and stateful snapshots"),
-    Need(Useful, &["SECURITY_APPARMOR"], "AppArmor confinement of containers"),
-    Need(Useful, &["BTRFS_FS"], "btrfs storage pools"),
-    Need(Useful, &["DM_THIN_PROVISIONING"], "LVM thin pools"),
-    Need(Useful, &["MACVLAN"], "macvlan NICs"),
-    Need(Useful, &["VLAN_8021Q"], "VLANs"),
-    Need(Useful, &["KVM_INTEL", "KVM_AMD", "KVM"], "virtual machines"),
-    Need(Useful, &["VHOST_VSOCK"], "the guest agent in virtual machines"),
-    Need(Useful, &["TUN"], "VM networking, and VPNs in containers"),
+const INSTANCES: &[Requirement] = &[
+    Requirement(BuiltIn, &["USER_NS"], "unprivileged containers"),
+    Requirement(BuiltIn, &["KEYS"], "keyrings, which systemd creates in every container"),
+    Requirement(Required, &["NF_TABLES"], "firewall rules of the managed bridge"),
+    Requirement(Required, &["NFT_MASQ"], "NAT for the managed bridge"),
+    Requirement(Required, &["FUSE_FS"], "lxcfs, which shows a container its own resource limits"),
+    Requirement(Useful, &["CHECKPOINT_RESTORE"], "kcmp(2) and stateful snapshots"),
+    Requirement(Useful, &["SECURITY_APPARMOR"], "AppArmor confinement of containers"),
+    Requirement(Useful, &["BTRFS_FS"], "btrfs storage pools"),
+    Requirement(Useful, &["DM_THIN_PROVISIONING"], "LVM thin pools"),
+    Requirement(Useful, &["MACVLAN"], "macvlan NICs"),
+    Requirement(Useful, &["VLAN_8021Q"], "VLANs"),
+    Requirement(Useful, &["KVM_INTEL", "KVM_AMD", "KVM"], "virtual machines"),
+    Requirement(Useful, &["VHOST_VSOCK"], "the guest agent in virtual machines"),
+    Requirement(Useful, &["TUN"], "VM networking, and VPNs in containers"),
 ];
 
-const PODS: &[Need] = &[
-    Need(BuiltIn, &["INET"], "kubeadm preflight check"),
-    Need(BuiltIn, &["PROC_FS"], "kubeadm preflight check"),
-    Need(Required, &["EXT4_FS"], "kubeadm preflight check"),
-    Need(Required, &["NETFILTER_XT_TARGET_REDIRECT", "IP_NF_TARGET_REDIRECT"], "kubeadm preflight check"),
-    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "kubeadm preflight check"),
-    Need(Useful, &["USER_NS"], "pods with `hostUsers: false`"),
-    Need(Useful, &["BRIDGE_NETFILTER"], "Service traffic between pods on the same bridge"),
-    Need(Useful, &["VXLAN"], "most CNI plugins"),
+const PODS: &[Requirement] = &[
+    Requirement(BuiltIn, &["INET"], "kubeadm preflight check"),
+    Requirement(BuiltIn, &["PROC_FS"], "kubeadm preflight check"),
+    Requirement(Required, &["EXT4_FS"], "kubeadm preflight check"),
+    Requirement(Required, &["NETFILTER_XT_TARGET_REDIRECT", "IP_NF_TARGET_REDIRECT"], "kubeadm preflight check"),
+    Requirement(Required, &["NETFILTER_XT_MATCH_COMMENT"], "kubeadm preflight check"),
+    Requirement(Useful, &["USER_NS"], "pods with `hostUsers: false`"),
+    Requirement(Useful, &["BRIDGE_NETFILTER"], "Service traffic between pods on the same bridge"),
+    Requirement(Useful, &["VXLAN"], "most CNI plugins"),
 ];
 
-const NFTABLES: &[Need] = &[
-    Need(Required, &["NF_TABLES"], "nftables rules"),
-    Need(BuiltIn, &["NF_TABLES_IPV4"], "the IPv4 table"),
-    Need(BuiltIn, &["NF_TABLES_IPV6"], "the IPv6 table"),
-    Need(Required, &["NFT_CT"], "connection tracking"),
-    Need(Required, &["NFT_NAT"], "DNAT from Services to pods"),
-    Need(Required, &["NFT_MASQ"], "masquerading"),
-    Need(Required, &["NFT_REJECT"], "rejecting traffic to Services without endpoints"),
-    Need(Required, &["NFT_FIB"], "NodePort Services"),
-    Need(Required, &["NFT_NUMGEN"], "load balancing across endpoints"),
+const NFTABLES: &[Requirement] = &[
+    Requirement(Required, &["NF_TABLES"], "nftables rules"),
+    Requirement(BuiltIn, &["NF_TABLES_IPV4"], "the IPv4 table"),
+    Requirement(BuiltIn, &["NF_TABLES_IPV6"], "the IPv6 table"),
+    Requirement(Required, &["NFT_CT"], "connection tracking"),
+    Requirement(Required, &["NFT_NAT"], "DNAT from Services to pods"),
+    Requirement(Required, &["NFT_MASQ"], "masquerading"),
+    Requirement(Required, &["NFT_REJECT"], "rejecting traffic to Services without endpoints"),
+    Requirement(Required, &["NFT_FIB"], "NodePort Services"),
+    Requirement(Required, &["NFT_NUMGEN"], "load balancing across endpoints"),
 ];
 
-const IPTABLES: &[Need] = &[
-    Need(Required, &["NFT_COMPAT", "IP_NF_IPTABLES", "IP_NF_IPTABLES_LEGACY"], "iptables rules"),
-    Need(Required, &["NF_NAT"], "DNAT from Services to pods"),
-    Need(
+const IPTABLES: &[Requirement] = &[
+    Requirement(Required, &["NFT_COMPAT", "IP_NF_IPTABLES", "IP_NF_IPTABLES_LEGACY"], "iptables rules"),
+    Requirement(Required, &["NF_NAT"], "DNAT from Services to pods"),
+    Requirement(
         Required,
         &["NETFILTER_XT_TARGET_MASQUERADE", "IP_NF_TARGET_MASQUERADE"],
         "masquerading",
     ),
-    Need(Required, &["NETFILTER_XT_MARK"], "marking packets for masquerading"),
-    Need(Required, &["NETFILTER_XT_MATCH_COMMENT"], "Service names in rule comments"),
-    Need(Required, &["NETFILTER_XT_MATCH_ADDRTYPE"], "NodePort Services"),
-    Need(Required, &["NETFILTER_XT_MATCH_CONNTRACK"], "connection tracking"),
-    Need(Required, &["NETFILTER_XT_MATCH_STATISTIC"], "load balancing across endpoints"),
-    Need(Useful, &["NETFILTER_XT_MATCH_RECENT"], "session affinity"),
+    Requirement(Required, &["NETFILTER_XT_MARK"], "marking packets for masquerading"),
+    Requirement(Required, &["NETFILTER_XT_MATCH_COMMENT"], "Service names in rule comments"),
+    Requirement(Required, &["NETFILTER_XT_MATCH_ADDRTYPE"], "NodePort Services"),
+    Requirement(Required, &["NETFILTER_XT_MATCH_CONNTRACK"], "connection tracking"),
+    Requirement(Required, &["NETFILTER_XT_MATCH_STATISTIC"], "load balancing across endpoints"),
+    Requirement(Useful, &["NETFILTER_XT_MATCH_RECENT"], "session affinity"),
 ];
 
-const IPVS: &[Need] = &[
-    Need(Required, &["IP_VS"], "IPVS virtual servers"),
-    Need(Required, &["IP_VS_RR"], "the default scheduler, rr"),
-    Need(Useful, &["IP_VS_WRR"], "the wrr scheduler"),
-    Need(Useful, &["IP_VS_SH"], "the sh scheduler"),
-    Need(Required, &["IP_VS_NFCT"], "connection tracking for IPVS"),
-    Need(Required, &["DUMMY"], "the kube-ipvs0 interface, which holds Service addresses"),
-    Need(Required, &["IP_SET"], "IP sets"),
-    Need(Required, &["IP_SET_HASH_IPPORT"], "IP sets of addresses and ports"),
-    Need(Required, &["NETFILTER_XT_SET"], "matching IP sets in iptables rules"),
+const IPVS: &[Requirement] = &[
+    Requirement(Required, &["IP_VS"], "IPVS virtual servers"),
+    Requirement(Required, &["IP_VS_RR"], "the default scheduler, rr"),
+    Requirement(Useful, &["IP_VS_WRR"], "the wrr scheduler"),
+    Requirement(Useful, &["IP_VS_SH"], "the sh scheduler"),
+    Requirement(Required, &["IP_VS_NFCT"], "connection tracking for IPVS"),
+    Requirement(Required, &["DUMMY"], "the kube-ipvs0 interface, which holds Service addresses"),
+    Requirement(Required, &["IP_SET"], "IP sets"),
+    Requirement(Required, &["IP_SET_HASH_IPPORT"], "IP sets of addresses and ports"),
+    Requirement(Required, &["NETFILTER_XT_SET"], "matching IP sets in iptables rules"),
 ];
 
 #[cfg(test)]
@@ -272,7 +272,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_module_is_enough_unless_it_comes_too_late() {
+    fn module_satisfies_all_but_built_in_requirements() {
         let config = Config::parse("CONFIG_SQUASHFS=m\nCONFIG_DEVTMPFS=m\n").unwrap();
         let found = check(&config, &[Purpose::Node]);
         let ok = |option| found.iter().find(|f| f.option == option).unwrap().ok;
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn any_of_several_names_will_do() {
+    fn any_alternative_satisfies_a_requirement() {
         let kubeadm = |text: &str| {
             let found = check(&Config::parse(text).unwrap(), &[Purpose::Kubernetes]);
             found
@@ -294,10 +294,10 @@ mod tests {
     }
 
     #[test]
-    fn no_purpose_asks_twice() {
+    fn no_purpose_lists_an_option_twice() {
         for purpose in Purpose::ALL {
-            assert_eq!(serde_json::to_value(purpose).unwrap(), purpose.word());
-            let options: Vec<&str> = purpose.needs().into_iter().flatten().map(|need| need.1[0]).collect();
+            assert_eq!(serde_json::to_value(purpose).unwrap(), purpose.as_str());
+            let options: Vec<&str> = purpose.requirements().into_iter().flatten().map(|need| need.1[0]).collect();
             assert_eq!(options.iter().collect::<BTreeSet<_>>().len(), options.len(), "{purpose}");
         }
     }

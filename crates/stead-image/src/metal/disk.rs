@@ -3,7 +3,7 @@
 //!
 //! [`layout`] computes the partitions without side effects, and [`write`] writes them.
 
-use super::{ARGUMENTS, Bare, fat, grub};
+use super::{ARGUMENTS, BootImage, fat, grub};
 use crate::{
     digest::Key,
     error::{ImageError, IoContext, Result},
@@ -19,9 +19,9 @@ use std::{
 };
 use stead_model::{
     Bytes, Digest,
-    metal::{Choice, Part, Slot},
+    metal::{BootChoice, Partition, Slot},
 };
-use stead_os::gpt::{Guid, Partition, SECTOR, Table};
+use stead_os::gpt::{self, Guid, SECTOR, Table};
 
 /// Partition alignment in bytes. It is a multiple of the physical block size of any drive.
 const ALIGNMENT: u64 = 1 << 20;
@@ -31,7 +31,7 @@ const ESP: u64 = 64 << 20;
 /// Size of the partition for the node spec tar. A node spec is at most 4 MiB.
 const SPEC: u64 = 5 << 20;
 /// Lower bound for the default slot size, which leaves space for larger images later.
-const LEAST_SLOT: u64 = 512 << 20;
+const MIN_DEFAULT_SLOT: u64 = 512 << 20;
 
 /// Maximum slot size in bytes. A larger value is almost certainly a unit mistake.
 const MAX_SLOT: u64 = 1 << 41;
@@ -53,13 +53,13 @@ pub struct Options {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Layout {
     pub size: Bytes,
-    pub partitions: Vec<Place>,
+    pub partitions: Vec<Extent>,
 }
 
 /// The position of a partition on the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Place {
-    pub part: Part,
+pub struct Extent {
+    pub part: Partition,
     pub start: Bytes,
     pub size: Bytes,
 }
@@ -69,50 +69,50 @@ pub struct Place {
 /// # Errors
 /// Fails if `slot` is smaller than the image or larger than the limit.
 pub fn layout(image: Bytes, slot: Option<Bytes>) -> Result<Layout> {
-    let slot = slot.map_or_else(|| image.0.saturating_mul(2).max(LEAST_SLOT), |slot| slot.0);
+    let slot = slot.map_or_else(|| image.0.saturating_mul(2).max(MIN_DEFAULT_SLOT), |slot| slot.0);
     if slot < image.0 {
-        let why = format!("{} is too small for the image, which needs {image}", Bytes(slot));
-        return Err(ImageError::input("slot size", why));
+        let reason = format!("{} is too small for the image, which needs {image}", Bytes(slot));
+        return Err(ImageError::input("slot size", reason));
     }
     if slot > MAX_SLOT {
-        let why = format!("{} exceeds the limit of {}", Bytes(slot), Bytes(MAX_SLOT));
-        return Err(ImageError::input("slot size", why));
+        let reason = format!("{} exceeds the limit of {}", Bytes(slot), Bytes(MAX_SLOT));
+        return Err(ImageError::input("slot size", reason));
     }
     let sizes = [
-        (Part::Bios, ALIGNMENT),
-        (Part::Esp, ESP),
-        (Part::State, ALIGNMENT),
-        (Part::Spec, SPEC),
-        (Part::A, slot.next_multiple_of(ALIGNMENT)),
-        (Part::B, slot.next_multiple_of(ALIGNMENT)),
+        (Partition::Bios, ALIGNMENT),
+        (Partition::Esp, ESP),
+        (Partition::State, ALIGNMENT),
+        (Partition::Spec, SPEC),
+        (Partition::A, slot.next_multiple_of(ALIGNMENT)),
+        (Partition::B, slot.next_multiple_of(ALIGNMENT)),
     ];
     // The first MiB is reserved for the partition table.
     let mut start = ALIGNMENT;
     let mut partitions = Vec::with_capacity(sizes.len());
     for (part, size) in sizes {
-        partitions.push(Place { part, start: Bytes(start), size: Bytes(size) });
+        partitions.push(Extent { part, start: Bytes(start), size: Bytes(size) });
         start += size;
     }
     Ok(Layout { size: Bytes(start + ALIGNMENT), partitions })
 }
 
 impl Layout {
-    fn start(&self, part: Part) -> u64 {
-        self.partitions.iter().find(|place| place.part == part).map_or(0, |place| place.start.0)
+    fn start(&self, part: Partition) -> u64 {
+        self.partitions.iter().find(|extent| extent.part == part).map_or(0, |extent| extent.start.0)
     }
 
     fn table(&self, disk: Guid) -> Table {
-        let partition = |place: &Place| Partition {
-            number: place.part.number(),
-            kind: match place.part {
-                Part::Bios => Guid::BIOS_BOOT,
-                Part::Esp => Guid::EFI_SYSTEM,
+        let partition = |extent: &Extent| gpt::Partition {
+            number: extent.part.number(),
+            kind: match extent.part {
+                Partition::Bios => Guid::BIOS_BOOT,
+                Partition::Esp => Guid::EFI_SYSTEM,
                 _ => Guid::LINUX,
             },
-            id: derived(disk, place.part),
-            first: place.start.0 / SECTOR,
-            last: (place.start.0 + place.size.0) / SECTOR - 1,
-            name: place.part.label().to_owned(),
+            id: partition_guid(disk, extent.part),
+            first: extent.start.0 / SECTOR,
+            last: (extent.start.0 + extent.size.0) / SECTOR - 1,
+            name: extent.part.label().to_owned(),
         };
         Table {
             disk,
@@ -123,10 +123,10 @@ impl Layout {
 }
 
 /// Derives a partition's GUID from the disk's GUID.
-fn derived(disk: Guid, part: Part) -> Guid {
+fn partition_guid(disk: Guid, part: Partition) -> Guid {
     let mut key = Key::new("partition");
     key.part(&disk.0).number(u64::from(part.number()));
-    Guid::from_random(key.digest().beginning())
+    Guid::from_random(key.digest().prefix_bytes())
 }
 
 /// A description of the disk image that [`write`] created.
@@ -144,8 +144,8 @@ pub struct Disk {
 ///
 /// # Errors
 /// Fails if `to` exists, a boot loader is not installed, or the image does not fit in a slot.
-pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Result<Disk> {
-    refuse_present(to)?;
+pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> Result<Disk> {
+    ensure_absent(to)?;
     let arguments = format!("{ARGUMENTS} {}", options.arguments);
     grub::check_arguments(&arguments)?;
     let slot = image.slot(store)?;
@@ -155,7 +155,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
         return Err(ImageError::input("node spec", "too large for its partition"));
     }
     let bios = grub::Bios::link(&store.scratch()?)?;
-    let (boot, core) = bios.at(layout.start(Part::Bios) / SECTOR)?;
+    let (boot, core) = bios.install_at(layout.start(Partition::Bios) / SECTOR)?;
     let uefi = grub::for_uefi(options.secure_boot)?;
 
     let mut key = Key::new("disk 1");
@@ -163,7 +163,7 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     uefi.iter().for_each(|(name, program)| {
         key.text(name).part(program);
     });
-    let guid = Guid::from_random(key.digest().beginning());
+    let guid = Guid::from_random(key.digest().prefix_bytes());
     let id = guid.0.iter().fold(String::new(), |mut id, byte| {
         let _ = write!(id, "{byte:02x}");
         id
@@ -173,38 +173,38 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
     let volume = u32::from_le_bytes([a, b, c, d]);
 
     let config = grub::disk_config(&id, &arguments);
-    let config_path = format!("{}/grub.cfg", grub::FOLDER);
+    let config_path = format!("{}/grub.cfg", grub::CONFIG_DIR);
     let mut files: Vec<(&str, &[u8])> = uefi.iter().map(|(name, program)| (*name, &program[..])).collect();
     files.push((&config_path, config.as_bytes()));
-    let form = fat::Form { size: ESP as usize, cluster: 512, label: *b"STEAD-ESP  ", id: volume };
-    let esp = fat::filesystem(form, &files)?;
-    let choice = Choice::settle(Slot::A).to_block();
-    let form = fat::Form {
+    let params = fat::Params { size: ESP as usize, cluster: 512, label: *b"STEAD-ESP  ", id: volume };
+    let esp = fat::filesystem(params, &files)?;
+    let choice = BootChoice::mark_good(Slot::A).to_block();
+    let params = fat::Params {
         size: ALIGNMENT as usize,
-        cluster: Choice::BYTES as u32,
+        cluster: BootChoice::BYTES as u32,
         label: *b"STEAD-STATE",
         id: volume.wrapping_add(1),
     };
-    let state = fat::filesystem(form, &[(Choice::FILE, &choice)])?;
+    let state = fat::filesystem(params, &[(BootChoice::FILE, &choice)])?;
 
     let is_secret = options.spec.is_some();
     new_file(to, is_secret, |file| {
         file.set_len(layout.size.0)?;
-        let (second_at, second) = table.second_copy();
+        let (second_at, second) = table.backup();
         let pieces: [(u64, &[u8]); 8] = [
             (0, &boot),
-            (446, &table.protective()),
-            (SECTOR, &table.first_copy()),
-            (layout.start(Part::Bios), &core),
-            (layout.start(Part::Esp), &esp),
-            (layout.start(Part::State), &state),
-            (layout.start(Part::Spec), spec),
+            (446, &table.protective_mbr()),
+            (SECTOR, &table.primary()),
+            (layout.start(Partition::Bios), &core),
+            (layout.start(Partition::Esp), &esp),
+            (layout.start(Partition::State), &state),
+            (layout.start(Partition::Spec), spec),
             (second_at * SECTOR, &second),
         ];
         for (at, bytes) in pieces {
             write_sparse(file, at, bytes)?;
         }
-        file.seek(SeekFrom::Start(layout.start(Part::A)))?;
+        file.seek(SeekFrom::Start(layout.start(Partition::A)))?;
         io::copy(&mut File::open(store.blob(&slot.digest))?, file).map(drop)
     })?;
     Ok(Disk { image: image.contents.image.clone(), id, layout })
@@ -212,17 +212,17 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
 
 /// Writes `bytes` at offset `at`, skipping all-zero chunks so that the file stays sparse.
 fn write_sparse(file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
-    const PIECE: usize = 64 << 10;
-    for (n, piece) in (0..).zip(bytes.chunks(PIECE)) {
+    const CHUNK: usize = 64 << 10;
+    for (n, piece) in (0..).zip(bytes.chunks(CHUNK)) {
         if piece.iter().any(|byte| *byte != 0) {
-            file.write_all_at(piece, at + n * PIECE as u64)?;
+            file.write_all_at(piece, at + n * CHUNK as u64)?;
         }
     }
     Ok(())
 }
 
 /// Fails if `to` exists, because an existing disk image may contain a node's data.
-pub(super) fn refuse_present(to: &Path) -> Result<()> {
+pub(super) fn ensure_absent(to: &Path) -> Result<()> {
     match fs::symlink_metadata(to) {
         // A mistyped device name would create a regular file in devtmpfs, and the write would appear to succeed.
         Err(_)
@@ -269,7 +269,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_partitions_are_where_the_boot_loader_looks() {
+    fn partitions_are_where_the_boot_loader_expects_them() {
         let layout = layout(Bytes::mib(150), None).unwrap();
         let table = layout.table(Guid::from_random([1; 16]));
         let shown: Vec<String> = table
@@ -286,11 +286,11 @@ mod tests {
         6 stead-b 1196032..=2244607
         ");
         assert_eq!(table.sectors, 2_246_656);
-        assert_eq!(Table::parse(&table.first_copy()), Ok(table));
+        assert_eq!(Table::parse(&table.primary()), Ok(table));
     }
 
     #[test]
-    fn a_slot_has_room_for_its_image() {
+    fn slot_must_fit_the_image() {
         assert!(
             layout(Bytes::mib(200), Some(Bytes::mib(100))).unwrap_err().to_string().contains("too small")
         );
@@ -304,9 +304,9 @@ mod tests {
         let path = dir.path().join("disk.raw");
         new_file(&path, true, |file| file.set_len(10)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(refuse_present(&path).unwrap_err().to_string().contains("refusing to overwrite"));
+        assert!(ensure_absent(&path).unwrap_err().to_string().contains("refusing to overwrite"));
         assert!(
-            refuse_present(Path::new("/dev/no-such-disk")).unwrap_err().to_string().contains("device name")
+            ensure_absent(Path::new("/dev/no-such-disk")).unwrap_err().to_string().contains("device name")
         );
         assert!(new_file(&path, true, |file| file.set_len(20)).is_err());
         assert_eq!(fs::metadata(&path).unwrap().len(), 10);
@@ -315,7 +315,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn partitions_lie_side_by_side(image in 1u64..1 << 40) {
+        fn partitions_are_contiguous_and_aligned(image in 1u64..1 << 40) {
             let layout = layout(Bytes(image), None).unwrap();
             let table = layout.table(Guid::default());
             for pair in table.partitions.windows(2) {

@@ -9,7 +9,7 @@ use std::{
 
 /// Parameters for formatting a FAT filesystem.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Form {
+pub(super) struct Params {
     /// Total size in bytes.
     pub size: usize,
     /// Cluster size in bytes. More than 65,525 clusters give FAT32, which UEFI requires on hard disks.
@@ -21,28 +21,28 @@ pub(super) struct Form {
 }
 
 /// Returns a filesystem image that contains `files`, given as (path, contents).
-pub(super) fn filesystem(form: Form, files: &[(&str, &[u8])]) -> Result<Vec<u8>> {
-    let mut bytes = vec![0; form.size];
-    fill(&mut bytes, form, files).at("create", "a FAT filesystem")?;
+pub(super) fn filesystem(params: Params, files: &[(&str, &[u8])]) -> Result<Vec<u8>> {
+    let mut bytes = vec![0; params.size];
+    fill(&mut bytes, params, files).at("create", "a FAT filesystem")?;
     Ok(bytes)
 }
 
-fn fill(bytes: &mut [u8], form: Form, files: &[(&str, &[u8])]) -> io::Result<()> {
+fn fill(bytes: &mut [u8], params: Params, files: &[(&str, &[u8])]) -> io::Result<()> {
     let mut disk = Cursor::new(bytes);
     let options = FormatVolumeOptions::new()
-        .bytes_per_cluster(form.cluster)
-        .volume_label(form.label)
-        .volume_id(form.id)
+        .bytes_per_cluster(params.cluster)
+        .volume_label(params.label)
+        .volume_id(params.id)
         // Mark even small filesystems as hard disks, not floppies.
         .drive_num(0x80);
     format_volume(&mut disk, options)?;
     // Without the `chrono` feature of fatfs, all timestamps are in 1980.
     let filesystem = FileSystem::new(&mut disk, FsOptions::new())?;
     let root = filesystem.root_dir();
-    let mut folders = BTreeSet::new();
+    let mut dirs = BTreeSet::new();
     for (path, content) in files {
         for (end, _) in path.match_indices('/') {
-            if folders.insert(&path[..end]) {
+            if dirs.insert(&path[..end]) {
                 root.create_dir(&path[..end])?;
             }
         }
@@ -58,16 +58,16 @@ fn fill(bytes: &mut [u8], form: Form, files: &[(&str, &[u8])]) -> io::Result<()>
 mod tests {
     use super::*;
     use std::io::Read;
-    use stead_model::metal::Choice;
+    use stead_model::metal::BootChoice;
 
     #[test]
-    fn files_are_there_and_the_bytes_the_same() {
-        let form = Form { size: 64 << 20, cluster: 512, label: *b"STEAD-ESP  ", id: 7 };
+    fn output_is_readable_and_reproducible() {
+        let params = Params { size: 64 << 20, cluster: 512, label: *b"STEAD-ESP  ", id: 7 };
         let long = vec![7; 100_000];
         let files: [(&str, &[u8]); 2] = [("EFI/BOOT/BOOTX64.EFI", &long), ("EFI/debian/grub.cfg", b"boot\n")];
-        let mut made = filesystem(form, &files).unwrap();
-        assert!(made == filesystem(form, &files).unwrap(), "the filesystem is not reproducible");
-        let mut disk = Cursor::new(&mut made[..]);
+        let mut image = filesystem(params, &files).unwrap();
+        assert!(image == filesystem(params, &files).unwrap(), "the filesystem is not reproducible");
+        let mut disk = Cursor::new(&mut image[..]);
         let read = FileSystem::new(&mut disk, FsOptions::new()).unwrap();
         assert_eq!(read.fat_type(), fatfs::FatType::Fat32);
         let mut text = String::new();
@@ -77,11 +77,11 @@ mod tests {
 
     /// The node edits this file in place without mounting the filesystem.
     #[test]
-    fn a_small_file_is_in_one_piece() {
-        let form = Form { size: 1 << 20, cluster: 1024, label: *b"STEAD-STATE", id: 7 };
-        let block = Choice::settle(stead_model::metal::Slot::A).to_block();
-        let made = filesystem(form, &[(Choice::FILE, &block)]).unwrap();
-        let at = Choice::find(&made).unwrap();
-        assert_eq!(made[at..at + block.len()], block);
+    fn small_file_is_contiguous() {
+        let params = Params { size: 1 << 20, cluster: 1024, label: *b"STEAD-STATE", id: 7 };
+        let block = BootChoice::mark_good(stead_model::metal::Slot::A).to_block();
+        let image = filesystem(params, &[(BootChoice::FILE, &block)]).unwrap();
+        let at = BootChoice::find(&image).unwrap();
+        assert_eq!(image[at..at + block.len()], block);
     }
 }

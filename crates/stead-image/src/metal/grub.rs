@@ -11,16 +11,16 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_model::metal::{Choice, Contents, Part, Slot};
+use stead_model::metal::{BootChoice, ImageContents, Partition, Slot};
 
 const MKIMAGE: Tool = Tool { name: "grub-mkimage", package: "grub-common" };
-const FOR_BIOS: Parts = Parts { folder: "usr/lib/grub/i386-pc", package: "grub-pc-bin" };
+const FOR_BIOS: PackageDir = PackageDir { dir: "usr/lib/grub/i386-pc", package: "grub-pc-bin" };
 /// Debian's monolithic GRUB for UEFI, which includes all modules.
-const FOR_UEFI: Parts = Parts { folder: "usr/lib/grub/x86_64-efi/monolithic", package: "grub-efi-amd64-bin" };
+const FOR_UEFI: PackageDir = PackageDir { dir: "usr/lib/grub/x86_64-efi/monolithic", package: "grub-efi-amd64-bin" };
 /// GRUB for UEFI, signed by Debian.
-const SIGNED: Parts = Parts { folder: "usr/lib/grub/x86_64-efi-signed", package: "grub-efi-amd64-signed" };
+const SIGNED: PackageDir = PackageDir { dir: "usr/lib/grub/x86_64-efi-signed", package: "grub-efi-amd64-signed" };
 /// The Microsoft-signed shim that loads GRUB under Secure Boot.
-const SHIM: Parts = Parts { folder: "usr/lib/shim", package: "shim-signed" };
+const SHIM: PackageDir = PackageDir { dir: "usr/lib/shim", package: "shim-signed" };
 
 /// Modules to link into GRUB for BIOS. The UEFI build already includes them.
 const MODULES: [&str; 21] = [
@@ -48,28 +48,28 @@ const MODULES: [&str; 21] = [
 ];
 
 /// The configuration directory that is compiled into Debian's GRUB for UEFI.
-pub(super) const FOLDER: &str = "EFI/debian";
+pub(super) const CONFIG_DIR: &str = "EFI/debian";
 
 /// Offset in the boot sector of the core image's sector number (`GRUB_BOOT_MACHINE_KERNEL_SECTOR`).
-const NEXT_SECTOR: usize = 0x5c;
+const KERNEL_SECTOR: usize = 0x5c;
 /// Offset in the boot sector of the workaround for BIOSes that pass a wrong drive number
 /// (`GRUB_BOOT_MACHINE_DRIVE_CHECK`).
 const DRIVE_CHECK: usize = 0x66;
 /// Size of the boot code in the MBR. The disk signature and the partition table follow it.
 pub(super) const BOOT_CODE: usize = 0x1b8;
 /// Offset of the blocklist entry in the core image's first sector, which locates the rest of the core image.
-const REST_SECTOR: usize = 512 - 12;
+const BLOCKLIST: usize = 512 - 12;
 
 /// A directory of boot loader files, and the Debian package that installs it.
 #[derive(Debug, Clone, Copy)]
-struct Parts {
-    folder: &'static str,
+struct PackageDir {
+    dir: &'static str,
     package: &'static str,
 }
 
-impl Parts {
+impl PackageDir {
     fn read(self, name: &str) -> Result<Vec<u8>> {
-        let path = self.folder().join(name);
+        let path = self.path().join(name);
         match fs::read(&path) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(ImageError::ToolMissing {
                 tool: path.display().to_string(),
@@ -78,8 +78,8 @@ impl Parts {
             other => other.at("read", path),
         }
     }
-    fn folder(self) -> PathBuf {
-        Path::new("/").join(self.folder)
+    fn path(self) -> PathBuf {
+        Path::new("/").join(self.dir)
     }
 }
 
@@ -95,24 +95,24 @@ pub(super) struct Bios {
 impl Bios {
     /// Builds the core image. It reads its configuration from the EFI system partition of the disk it was loaded from.
     pub(super) fn link(scratch: &Scratch) -> Result<Self> {
-        let prefix = format!("(,gpt{})/{FOLDER}", Part::Esp.number());
+        let prefix = format!("(,gpt{})/{CONFIG_DIR}", Partition::Esp.number());
         let core = mkimage(scratch, "i386-pc", &prefix)?;
         Ok(Self { boot: FOR_BIOS.read("boot.img")?, core })
     }
 
     /// Patches GRUB for a core image that starts at `sector`. Returns the first [`BOOT_CODE`] bytes of the disk, and
     /// the core image.
-    pub(super) fn at(mut self, sector: u64) -> Result<(Vec<u8>, Vec<u8>)> {
+    pub(super) fn install_at(mut self, sector: u64) -> Result<(Vec<u8>, Vec<u8>)> {
         if self.boot.len() != 512 || self.core.len() < 1024 {
-            return Err(ImageError::Damaged {
-                what: "the installed GRUB for BIOS has an unexpected format".to_owned(),
+            return Err(ImageError::Corrupt {
+                detail: "the installed GRUB for BIOS has an unexpected format".to_owned(),
             });
         }
-        self.boot[NEXT_SECTOR..NEXT_SECTOR + 8].copy_from_slice(&sector.to_le_bytes());
+        self.boot[KERNEL_SECTOR..KERNEL_SECTOR + 8].copy_from_slice(&sector.to_le_bytes());
         // Replace the jump with two NOPs to enable the drive check, as grub-bios-setup does for hard disks.
         self.boot[DRIVE_CHECK..DRIVE_CHECK + 2].fill(0x90);
         self.boot.truncate(BOOT_CODE);
-        self.core[REST_SECTOR..REST_SECTOR + 8].copy_from_slice(&(sector + 1).to_le_bytes());
+        self.core[BLOCKLIST..BLOCKLIST + 8].copy_from_slice(&(sector + 1).to_le_bytes());
         self.core.resize(self.core.len().next_multiple_of(512), 0);
         Ok((self.boot, self.core))
     }
@@ -120,19 +120,19 @@ impl Bios {
 
 /// Builds the El Torito image that a BIOS loads from a CD.
 pub(super) fn for_cd(scratch: &Scratch) -> Result<Vec<u8>> {
-    mkimage(scratch, "i386-pc-eltorito", &format!("/{FOLDER}"))
+    mkimage(scratch, "i386-pc-eltorito", &format!("/{CONFIG_DIR}"))
 }
 
 /// Returns the path of the boot sector that lets an ISO image boot from a USB stick.
 pub(super) fn hybrid() -> PathBuf {
-    FOR_BIOS.folder().join("boot_hybrid.img")
+    FOR_BIOS.path().join("boot_hybrid.img")
 }
 
 fn mkimage(scratch: &Scratch, format: &str, prefix: &str) -> Result<Vec<u8>> {
     let out = scratch.path(&format!("{format}.img"));
     // Check that grub-pc-bin is installed.
     FOR_BIOS.read("kernel.img")?;
-    let program = MKIMAGE.program().arg("-d").arg(FOR_BIOS.folder()).args(["-O", format, "-p", prefix, "-o"]);
+    let program = MKIMAGE.program().arg("-d").arg(FOR_BIOS.path()).args(["-O", format, "-p", prefix, "-o"]);
     tools::output(&program.arg(&out).args(MODULES))?;
     fs::read(&out).at("read", out)
 }
@@ -153,8 +153,8 @@ pub(super) fn for_uefi(secure_boot: bool) -> Result<Vec<(&'static str, Vec<u8>)>
 /// Returns the grub.cfg for a disk, which selects the A/B slot to boot. `id` is the disk ID used in
 /// [`stead_model::metal::Carrier::Disk`].
 pub(super) fn disk_config(id: &str, arguments: &str) -> String {
-    let (state, a, b) = (Part::State.number(), Slot::A.part().number(), Slot::B.part().number());
-    let file = Choice::FILE;
+    let (state, a, b) = (Partition::State.number(), Slot::A.partition().number(), Slot::B.partition().number());
+    let file = BootChoice::FILE;
     format!(
         r#"# Made by Stead: which slot boots. docs/metal.md says how.
 regexp --set=1:disk '^([^,]*)' "$root"
@@ -192,7 +192,7 @@ done
 }
 
 /// Returns the grub.cfg for an ISO image.
-pub(super) fn medium_config(arguments: &str) -> String {
+pub(super) fn iso_config(arguments: &str) -> String {
     format!(
         r#"# Made by Stead.
 search --no-floppy --file --set=root /{folder}/{file}
@@ -202,8 +202,8 @@ set carrier=medium
 source "$at/boot.cfg"
 boot
 "#,
-        folder = Contents::FOLDER,
-        file = Contents::FILE
+        folder = ImageContents::DIR,
+        file = ImageContents::FILE
     )
 }
 
@@ -218,24 +218,24 @@ pub(super) fn check_arguments(arguments: &str) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_model::metal::Carrier;
+    use stead_model::metal::ImageLocation;
 
     /// The expected bytes are those that `grub-bios-setup` writes.
     #[test]
-    fn a_bios_finds_the_core_and_its_rest() {
+    fn sector_numbers_are_patched() {
         let bios = Bios { boot: vec![1; 512], core: vec![2; 1300] };
-        let (boot, core) = bios.clone().at(2048).unwrap();
+        let (boot, core) = bios.clone().install_at(2048).unwrap();
         assert_eq!(boot.len(), 440);
         assert_eq!(boot[0x5c..0x64], 2048u64.to_le_bytes());
         assert_eq!(boot[0x65..0x69], [1, 0x90, 0x90, 1]);
         assert_eq!((core.len(), &core[500..508]), (1536, &2049u64.to_le_bytes()[..]));
         // The sector count and load address come from grub-mkimage and must not change.
         assert_eq!((core[499], core[508]), (2, 2));
-        assert!(Bios { boot: Vec::new(), ..bios }.at(1).is_err());
+        assert!(Bios { boot: Vec::new(), ..bios }.install_at(1).is_err());
     }
 
     #[test]
-    fn the_configuration_of_a_disk() {
+    fn disk_config_selects_a_slot() {
         let id = "00112233445566778899aabbccddeeff";
         let text = disk_config(id, "panic=10 console=ttyS0");
         for line in [
@@ -250,12 +250,12 @@ mod tests {
         // The node must be able to parse the argument that GRUB generates.
         let carrier = text.lines().find_map(|l| l.trim().strip_prefix("set carrier=")).unwrap();
         let carrier = carrier.trim_matches('"').replace("$slot", "b");
-        let expected = Carrier::Disk { slot: Slot::B, id: id.into() };
-        assert_eq!(Carrier::of(&format!("stead.image={carrier}")), Some(Ok(expected)));
+        let expected = ImageLocation::Disk { slot: Slot::B, id: id.into() };
+        assert_eq!(ImageLocation::from_cmdline(&format!("stead.image={carrier}")), Some(Ok(expected)));
     }
 
     #[test]
-    fn arguments_are_not_grub_s_own() {
+    fn grub_metacharacters_are_rejected() {
         assert!(check_arguments("console=ttyS1,115200 panic=10 a.b=c:d/e-f_g").is_ok());
         for bad in ["a\nb", "a\"b", "$root", "a;b", "ä"] {
             assert!(check_arguments(bad).is_err(), "{bad}");

@@ -2,8 +2,8 @@
 //! so it has no A/B slots.
 
 use super::{
-    ARGUMENTS, Bare, disk,
-    fat::{self, Form},
+    ARGUMENTS, BootImage, disk,
+    fat::{self, Params},
     grub,
 };
 use crate::{
@@ -18,7 +18,7 @@ use std::{
     io,
     path::{Path, PathBuf},
 };
-use stead_model::metal::Contents;
+use stead_model::metal::ImageContents;
 use stead_os::Program;
 
 const XORRISO: Tool = Tool { name: "xorriso", package: "xorriso" };
@@ -42,36 +42,36 @@ pub struct Options {
 ///
 /// # Errors
 /// Fails if `to` exists or a required tool is not installed.
-pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Result<()> {
-    disk::refuse_present(to)?;
+pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> Result<()> {
+    disk::ensure_absent(to)?;
     let arguments = format!("{ARGUMENTS} {}", options.arguments);
     grub::check_arguments(&arguments)?;
     let scratch = store.scratch()?;
     let mut files: Vec<(String, PathBuf)> = Vec::new();
-    let mut own = |place: String, bytes: &[u8]| -> Result<()> {
+    let mut add = |iso_path: String, bytes: &[u8]| -> Result<()> {
         let path = scratch.path(&format!("file{}", files.len()));
         fs::write(&path, bytes).at("write", &path)?;
-        files.push((place, path));
+        files.push((iso_path, path));
         Ok(())
     };
-    let config = grub::medium_config(&arguments);
-    let config_path = format!("{}/grub.cfg", grub::FOLDER);
+    let config = grub::iso_config(&arguments);
+    let config_path = format!("{}/grub.cfg", grub::CONFIG_DIR);
     let programs = grub::for_uefi(options.secure_boot)?;
     // When booting from a USB stick, GRUB reads its configuration from the EFI filesystem.
     let mut for_uefi: Vec<(&str, &[u8])> = programs.iter().map(|(name, bytes)| (*name, &bytes[..])).collect();
     for_uefi.push((&config_path, config.as_bytes()));
-    let form = Form { size: EFI_BYTES, cluster: 2048, label: *b"STEAD-EFI  ", id: EPOCH as u32 };
-    own("boot/efi.img".to_owned(), &fat::filesystem(form, &for_uefi)?)?;
-    own("boot/bios.img".to_owned(), &grub::for_cd(&scratch)?)?;
-    own(config_path.clone(), config.as_bytes())?;
+    let params = Params { size: EFI_BYTES, cluster: 2048, label: *b"STEAD-EFI  ", id: EPOCH as u32 };
+    add("boot/efi.img".to_owned(), &fat::filesystem(params, &for_uefi)?)?;
+    add("boot/bios.img".to_owned(), &grub::for_cd(&scratch)?)?;
+    add(config_path.clone(), config.as_bytes())?;
     for (name, text) in image.texts() {
-        own(format!("{}/{name}", Contents::FOLDER), text.as_bytes())?;
+        add(format!("{}/{name}", ImageContents::DIR), text.as_bytes())?;
     }
     if let Some(spec) = &options.spec {
-        own(format!("{}/{}", Contents::FOLDER, Contents::SPEC), spec)?;
+        add(format!("{}/{}", ImageContents::DIR, ImageContents::SPEC), spec)?;
     }
     files.extend(
-        image.files.iter().map(|(name, path)| (format!("{}/{name}", Contents::FOLDER), path.clone())),
+        image.files.iter().map(|(name, path)| (format!("{}/{name}", ImageContents::DIR), path.clone())),
     );
     let out = scratch.path("medium.iso");
     tools::output(&program(&files, &out))?;
@@ -80,8 +80,8 @@ pub fn write(store: &Store, image: &Bare, options: &Options, to: &Path) -> Resul
 
 /// Returns the xorriso command, with the options that `grub-mkrescue` uses.
 fn program(files: &[(String, PathBuf)], out: &Path) -> Program {
-    let grafted = files.iter().map(|(place, path)| {
-        let mut graft = OsString::from(format!("/{place}="));
+    let grafted = files.iter().map(|(iso_path, path)| {
+        let mut graft = OsString::from(format!("/{iso_path}="));
         graft.push(path);
         graft
     });
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_where_the_boot_loader_looks() {
+    fn files_are_grafted_at_their_iso_paths() {
         let files =
             [("stead/kernel".to_owned(), "/store/ab".into()), ("boot/bios.img".to_owned(), "/tmp/b".into())];
         let argv = program(&files, Path::new("/tmp/out")).argv();

@@ -28,7 +28,7 @@ use std::{
 use stead_model::{
     Digest, ImageName, Manifest,
     manifest::Artifact,
-    metal::{Contents, check, cmdline},
+    metal::{ImageContents, check, cmdline},
     node::{NodeSpec, VmBoot},
 };
 
@@ -47,40 +47,40 @@ pub const CONSOLES: &str = "console=ttyS0,115200 console=tty0";
 
 /// The files that a bare-metal machine needs to boot an image.
 #[derive(Debug)]
-pub struct Bare {
+pub struct BootImage {
     /// The metadata that is stored with the files.
-    pub contents: Contents,
+    pub contents: ImageContents,
     /// The kernel, the initrd and the layers, as (name, path in the store).
     pub files: Vec<(String, PathBuf)>,
     /// A shared store lock that protects the files from garbage collection.
     _shared: File,
 }
 
-impl Bare {
+impl BootImage {
     /// Loads an image and builds its bare-metal initrd unless that is cached. `overlays` are added on top of the
     /// image's layers.
     ///
     /// # Errors
     /// Fails if the image does not exist or cannot boot on bare metal.
-    pub fn of(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
-        let shared = store.share()?;
+    pub fn load(store: &Store, name: &ImageName, overlays: &[Digest]) -> Result<Self> {
+        let shared = store.lock_shared()?;
         let (image, manifest) = store.manifest(name)?;
-        let unfit = |why: &str| ImageError::input(format!("image {name}"), why);
-        let boot = manifest.boot.as_ref().ok_or_else(|| unfit("not a node image, so it cannot boot"))?;
+        let unbootable = |reason: &str| ImageError::input(format!("image {name}"), reason);
+        let boot = manifest.boot.as_ref().ok_or_else(|| unbootable("not a node image, so it cannot boot"))?;
         let kernel = boot.bzimage.as_ref().ok_or_else(|| {
-            unfit("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
+            unbootable("no kernel that a boot loader can start; add one to the recipe, for example `kernel: {package: \
              linux-image-amd64}`")
         })?;
         if manifest.architecture != ARCHITECTURE {
-            return Err(unfit(&format!(
+            return Err(unbootable(&format!(
                 "built for {}, but boot media are supported only for {ARCHITECTURE}",
                 manifest.architecture
             )));
         }
-        let initrd = initrd_of(store, &manifest)?;
-        let own = manifest.layers.iter().map(|layer| &layer.artifact.digest);
-        let layers: Vec<PathBuf> = own.chain(overlays).map(|digest| store.blob(digest)).collect();
-        let contents = Contents {
+        let initrd = bare_metal_initrd(store, &manifest)?;
+        let image_layers = manifest.layers.iter().map(|layer| &layer.artifact.digest);
+        let layers: Vec<PathBuf> = image_layers.chain(overlays).map(|digest| store.blob(digest)).collect();
+        let contents = ImageContents {
             schema: 1,
             name: name.clone(),
             image,
@@ -96,9 +96,9 @@ impl Bare {
 
     /// Returns the path of the named file. Every name that Stead requests exists, so an error indicates a bug.
     pub fn file(&self, name: &str) -> Result<&Path> {
-        let found = self.files.iter().find(|(own, _)| own == name).map(|(_, path)| path.as_path());
-        found.ok_or_else(|| ImageError::Damaged {
-            what: format!("image {} has no {name}", self.contents.name),
+        let found = self.files.iter().find(|(file_name, _)| file_name == name).map(|(_, path)| path.as_path());
+        found.ok_or_else(|| ImageError::Corrupt {
+            detail: format!("image {} has no {name}", self.contents.name),
         })
     }
 
@@ -110,7 +110,7 @@ impl Bare {
     /// Returns the generated text files that accompany the image in a slot or on an ISO.
     fn texts(&self) -> [(&'static str, String); 2] {
         let contents = serde_json::to_string(&self.contents).expect("plain data");
-        [("boot.cfg", BOOT_SCRIPT.to_owned()), (Contents::FILE, contents + "\n")]
+        [("boot.cfg", BOOT_SCRIPT.to_owned()), (ImageContents::FILE, contents + "\n")]
     }
 
     /// Packs all files into the squashfs that is written to an A/B slot. The result is cached.
@@ -123,11 +123,11 @@ impl Bare {
             key.text(name).text(&path.to_string_lossy());
         }
         let key = key.digest();
-        if let Some(made) = store.cached(&key) {
-            return Ok(made);
+        if let Some(artifact) = store.cached(&key) {
+            return Ok(artifact);
         }
         let scratch = store.scratch()?;
-        let made = squashfs::pack_as(Packing::Plain, store, &scratch, "slot", |sink| {
+        let artifact = squashfs::pack_as(Packing::Uncompressed, store, &scratch, "slot", |sink| {
             let entry = |name: &str, length| Entry {
                 kind: Kind::File(length),
                 ..Entry::directory(name.as_bytes(), 0o444)
@@ -142,34 +142,34 @@ impl Bare {
             }
             Ok(())
         })?;
-        store.remember(&key, vec![made.digest.clone()], &made)?;
-        Ok(made)
+        store.put_cached(&key, vec![artifact.digest.clone()], &artifact)?;
+        Ok(artifact)
     }
 }
 
 /// Returns the image's initrd with an archive of bare-metal storage drivers appended. The kernel unpacks both.
-fn initrd_of(store: &Store, manifest: &Manifest) -> Result<Artifact> {
-    let damaged = |what: &str| ImageError::Damaged { what: format!("image {} has no {what}", manifest.name) };
-    let boot = manifest.boot.as_ref().ok_or_else(|| damaged("initrd"))?;
-    let own = boot.initrd.as_ref().ok_or_else(|| damaged("initrd"))?;
+fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
+    let missing = |what: &str| ImageError::Corrupt { detail: format!("image {} has no {what}", manifest.name) };
+    let boot = manifest.boot.as_ref().ok_or_else(|| missing("initrd"))?;
+    let base = boot.initrd.as_ref().ok_or_else(|| missing("initrd"))?;
     let modules = manifest.layers.iter().find(|layer| layer.name == KernelParts::LAYER);
     let release = boot.kernel_release.as_deref().filter(|release| !release.is_empty());
     // A kernel without modules has its drivers built in.
-    let (Some(modules), Some(release)) = (modules, release) else { return Ok(own.clone()) };
+    let (Some(modules), Some(release)) = (modules, release) else { return Ok(base.clone()) };
     let mut key = Key::new("initrd for bare machines 1");
-    key.text(own.digest.as_str()).text(modules.artifact.digest.as_str()).text(release);
+    key.text(base.digest.as_str()).text(modules.artifact.digest.as_str()).text(release);
     let key = key.digest();
-    if let Some(made) = store.cached(&key) {
-        return Ok(made);
+    if let Some(artifact) = store.cached(&key) {
+        return Ok(artifact);
     }
-    let path = store.blob(&own.digest);
+    let path = store.blob(&base.digest);
     let mut bytes = fs::read(&path).at("read", &path)?;
     bytes.resize(bytes.len().next_multiple_of(4), 0);
     let layer = store.blob(&modules.artifact.digest);
     bytes.extend(initrd::hardware(&store.scratch()?, &layer, release)?);
-    let made = store.put(&bytes)?;
-    store.remember(&key, vec![made.digest.clone()], &made)?;
-    Ok(made)
+    let artifact = store.put(&bytes)?;
+    store.put_cached(&key, vec![artifact.digest.clone()], &artifact)?;
+    Ok(artifact)
 }
 
 /// Size limit for a node spec file.
@@ -193,7 +193,7 @@ pub const CMDLINE_EXTENSION: &str = "cmdline";
 /// empty string if there is no such file.
 pub fn spec_arguments(spec: &Path) -> Result<String> {
     let path = spec.with_extension(CMDLINE_EXTENSION);
-    let invalid = |why: String| ImageError::input(path.display().to_string(), why);
+    let invalid = |reason: String| ImageError::input(path.display().to_string(), reason);
     let mut text = String::new();
     match File::open(&path)
         .and_then(|file| file.take(2 * cmdline::MAX_BYTES as u64).read_to_string(&mut text))
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_spec_is_checked_before_it_is_on_a_disk() {
+    fn spec_is_validated_before_it_is_packed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.json");
         fs::write(&path, r#"{"schema":1,"cluster":"c","nme":"n1"}"#).unwrap();
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_follow_one_another() {
+    fn initrd_parts_can_be_concatenated() {
         let part = initrd_part(vec![("ticket.json".into(), b"{}".to_vec())]);
         assert_eq!(part.len() % 4, 0);
         let archive = Archive::from_bytes(&part).unwrap();

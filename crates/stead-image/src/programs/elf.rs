@@ -2,7 +2,7 @@
 
 /// The format of an executable file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Program {
+pub enum Executable {
     /// A 64-bit little-endian ELF file.
     Elf {
         /// The architecture in Rust's naming, or `None` if Stead does not support it.
@@ -16,7 +16,7 @@ pub enum Program {
     Other,
 }
 
-impl Program {
+impl Executable {
     /// Returns the interpreter that must exist for the file to run.
     pub fn interpreter(&self) -> Option<&str> {
         match self {
@@ -37,17 +37,17 @@ const EM_X86_64: u64 = 62;
 const EM_AARCH64: u64 = 183;
 
 /// Identifies a script or a 64-bit little-endian ELF file.
-pub fn program(bytes: &[u8]) -> Program {
+pub fn identify(bytes: &[u8]) -> Executable {
     if let Some(rest) = bytes.strip_prefix(b"#!") {
         let line = &rest[..rest.len().min(MAX_FIRST_LINE_BYTES)];
         let line = line.split(|b| *b == b'\n').next().unwrap_or_default();
         return match String::from_utf8_lossy(line).split_whitespace().next() {
-            Some(interpreter) if interpreter.starts_with('/') => Program::Script(interpreter.to_owned()),
-            _ => Program::Other,
+            Some(interpreter) if interpreter.starts_with('/') => Executable::Script(interpreter.to_owned()),
+            _ => Executable::Other,
         };
     }
     if !bytes.starts_with(b"\x7fELF\x02\x01") {
-        return Program::Other;
+        return Executable::Other;
     }
     let number = |at: usize, len: usize| {
         let end = at.checked_add(len)?;
@@ -68,7 +68,7 @@ pub fn program(bytes: &[u8]) -> Program {
         let text = text.split(|b| *b == 0).next().unwrap_or_default();
         Some(String::from_utf8_lossy(text).into_owned())
     };
-    Program::Elf { architecture, interpreter: interpreter() }
+    Executable::Elf { architecture, interpreter: interpreter() }
 }
 
 #[cfg(test)]
@@ -77,25 +77,25 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn knows_scripts_static_and_dynamic_programs() {
-        assert_eq!(program(b"#! /bin/sh -e\nx"), Program::Script("/bin/sh".into()));
-        assert_eq!(program(b"#!sh"), Program::Other);
-        assert_eq!(program(b"text"), Program::Other);
+    fn identifies_scripts_and_static_and_dynamic_executables() {
+        assert_eq!(identify(b"#! /bin/sh -e\nx"), Executable::Script("/bin/sh".into()));
+        assert_eq!(identify(b"#!sh"), Executable::Other);
+        assert_eq!(identify(b"text"), Executable::Other);
         // The test binary is statically linked, and the system shell is dynamically linked.
         let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
-        let Program::Elf { architecture, .. } = program(&own) else { panic!("not ELF") };
+        let Executable::Elf { architecture, .. } = identify(&own) else { panic!("not ELF") };
         assert_eq!(architecture, Some(std::env::consts::ARCH));
         let shell = std::fs::read("/bin/sh").unwrap();
-        assert!(program(&shell).interpreter().unwrap().starts_with("/lib"), "{:?}", program(&shell));
+        assert!(identify(&shell).interpreter().unwrap().starts_with("/lib"), "{:?}", identify(&shell));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), elf in any::<bool>()) {
+        fn arbitrary_bytes_do_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), elf in any::<bool>()) {
             if elf {
                 bytes.splice(..0, *b"\x7fELF\x02\x01");
             }
-            let _ = program(&bytes).interpreter();
+            let _ = identify(&bytes).interpreter();
         }
     }
 }

@@ -3,7 +3,7 @@
 use crate::{
     digest::HashWriter,
     error::{ImageError, IoContext, Result},
-    tools::{CURL, Stopper},
+    tools::{CURL, Canceller},
 };
 use std::{
     fs::File,
@@ -50,7 +50,7 @@ pub fn invocation(url: &str) -> Program {
 /// # Errors
 /// Returns [`ImageError::Download`] if curl fails, and [`ImageError::Input`] if the size or digest is wrong.
 pub fn download(
-    stopper: &Stopper,
+    stopper: &Canceller,
     run: &Program,
     url: &str,
     sha256: &Digest,
@@ -78,30 +78,30 @@ pub fn download(
             }
         }
     };
-    let (status, said) = stopper.run(run, read, |_| ())?;
+    let (status, stderr) = stopper.run(run, read, |_| ())?;
     if len > limit {
         return Err(ImageError::input(url, format!("the download exceeds the limit of {} bytes", limit)));
     }
     if !status.success() {
-        return Err(explain(url, status.code(), &String::from_utf8_lossy(&said)));
+        return Err(download_error(url, status.code(), &String::from_utf8_lossy(&stderr)));
     }
     let (_, found, len) = file.finish();
     if found != *sha256 {
-        let why = format!(
+        let reason = format!(
             "checksum mismatch: the download ({len} bytes) has SHA-256 {}, but the recipe specifies {}",
             found.hex(),
             sha256.hex()
         );
-        return Err(ImageError::input(url, why));
+        return Err(ImageError::input(url, reason));
     }
     Ok(())
 }
 
 /// Converts curl's exit code and stderr into an error.
-fn explain(url: &str, code: Option<i32>, said: &str) -> ImageError {
+fn download_error(url: &str, code: Option<i32>, stderr: &str) -> ImageError {
     const HTTP_ERROR: i32 = 22;
     const PROTOCOL: i32 = 1;
-    let line = said.lines().find(|l| l.starts_with("curl: (")).unwrap_or_default();
+    let line = stderr.lines().find(|l| l.starts_with("curl: (")).unwrap_or_default();
     let detail = line.split_once(") ").map_or(line, |(_, words)| words).trim();
     let gone = ["404", "410"].iter().any(|status| detail.ends_with(status));
     let detail = match code {
@@ -119,19 +119,19 @@ mod tests {
     use stead_model::Failure;
 
     #[test]
-    fn nothing_but_https_is_asked_for() {
+    fn only_https_is_allowed() {
         let words = "curl --disable --silent --show-error --fail --globoff --location --max-redirs 5 --proto =https \
             --proto-redir =https --connect-timeout 30 --speed-limit 1024 --speed-time 60 --url https://h/x";
         assert_eq!(invocation("https://h/x").argv().join(" "), words);
     }
 
     #[test]
-    fn failures_are_explained() {
-        let e = explain("https://h/x", Some(22), "curl: (22) The requested URL returned error: 404\n");
+    fn failures_are_classified() {
+        let e = download_error("https://h/x", Some(22), "curl: (22) The requested URL returned error: 404\n");
         assert_eq!(e.to_string(), "cannot download https://h/x: The requested URL returned error: 404");
         assert!(e.is_bad_input());
-        let e = explain("https://h/x", Some(6), "curl: (6) Could not resolve host: h\n");
+        let e = download_error("https://h/x", Some(6), "curl: (6) Could not resolve host: h\n");
         assert!(!e.is_bad_input() && e.to_string().ends_with("Could not resolve host: h"), "{e}");
-        assert!(!explain("u", Some(22), "curl: (22) The requested URL returned error: 503").is_bad_input());
+        assert!(!download_error("u", Some(22), "curl: (22) The requested URL returned error: 503").is_bad_input());
     }
 }

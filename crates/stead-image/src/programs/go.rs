@@ -15,7 +15,7 @@ use crate::{
     },
     source,
     tarball::Kind,
-    tools::{self, GO, Stopper},
+    tools::{self, GO, Canceller},
 };
 use serde::Deserialize;
 use std::{
@@ -31,11 +31,11 @@ use stead_model::{
 };
 use stead_os::{
     Program,
-    command::{find, find_own},
+    command::{find, find_preferring_user_path},
 };
 
 /// Variables taken from the user's `go env`. They control module sources and caches and do not affect the output.
-const OF_THE_USER: [&str; 11] = [
+const USER_VARIABLES: [&str; 11] = [
     "GOAUTH",
     "GOCACHE",
     "GOCACHEPROG",
@@ -50,7 +50,7 @@ const OF_THE_USER: [&str; 11] = [
 ];
 
 /// Returns the fixed values of the variables that affect the output.
-fn of_the_build() -> [(&'static str, &'static str); 12] {
+fn build_variables() -> [(&'static str, &'static str); 12] {
     [
         ("CGO_ENABLED", "0"),
         ("GO111MODULE", "on"),
@@ -90,14 +90,14 @@ impl Go {
     /// Finds Go and reads its version and the user's configuration.
     pub fn observe() -> Result<Self> {
         let missing = || ImageError::ToolMissing { tool: GO.name.to_owned(), package: GO.package.to_owned() };
-        let path = find_own(GO.name).or_else(|| find(UPSTREAM)).ok_or_else(missing)?;
-        let ask = tools::surroundings(Program::new(&path)).args(["env", "-json"]);
-        let ask = ask.args(OF_THE_USER).arg("GOVERSION").env("GOTOOLCHAIN", "local");
-        let json = tools::output(&ask)?.stdout;
+        let path = find_preferring_user_path(GO.name).or_else(|| find(UPSTREAM)).ok_or_else(missing)?;
+        let command = tools::with_build_environment(Program::new(&path)).args(["env", "-json"]);
+        let command = command.args(USER_VARIABLES).arg("GOVERSION").env("GOTOOLCHAIN", "local");
+        let json = tools::output(&command)?.stdout;
         let mut values: BTreeMap<String, String> = serde_json::from_slice(&json)
-            .map_err(|e| ask.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
+            .map_err(|e| command.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
         let version = values.remove("GOVERSION").unwrap_or_default();
-        let environment = OF_THE_USER
+        let environment = USER_VARIABLES
             .iter()
             .filter_map(|name| Some((*name, values.remove(*name).filter(|v| !v.is_empty())?.into())))
             .collect();
@@ -120,11 +120,11 @@ impl Go {
     }
 
     fn invocation<'a>(&self, cwd: &Path, args: impl IntoIterator<Item = &'a str>) -> Program {
-        let mut run = tools::surroundings(Program::new(&self.path)).args(args).directory(cwd);
+        let mut run = tools::with_build_environment(Program::new(&self.path)).args(args).directory(cwd);
         for (name, value) in &self.environment {
             run = run.env(name, value);
         }
-        for (name, value) in of_the_build() {
+        for (name, value) in build_variables() {
             run = run.env(name, value);
         }
         run.env("GODEBUG", "")
@@ -154,13 +154,13 @@ impl Module {
         let go = Go::observe()?;
         let mut key = Key::new(BUILD);
         key.text(&go.version);
-        for (name, value) in of_the_build() {
+        for (name, value) in build_variables() {
             key.text(name).text(value);
         }
         let (dir, module) = match &source.dir {
             Some(dir) => {
                 let dir = base_dir.join(dir);
-                let module = own_module(&dir)?;
+                let module = local_module(&dir)?;
                 go.check(module.go.as_ref(), &dir.join("go.mod").display().to_string())?;
                 key.text("dir").text(inputs.tree(&dir, false)?.as_str());
                 (Some(dir), module)
@@ -182,7 +182,7 @@ impl Module {
         source.packages.iter().for_each(|pick| {
             key.text(&pick.path);
         });
-        let modules = if dir.is_some() { module.parts() } else { module.require };
+        let modules = if dir.is_some() { module.direct_dependencies() } else { module.require };
         Ok(Self { go, source: source.clone(), dir, ldflags, modules, inputs: key.digest() })
     }
 
@@ -209,7 +209,7 @@ impl Module {
     /// Builds each package into `scratch` and returns the paths of the executables, in order.
     pub fn build(
         &self,
-        stopper: &Stopper,
+        stopper: &Canceller,
         scratch: &Path,
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<Vec<PathBuf>> {
@@ -247,7 +247,7 @@ impl Module {
 
     fn run(
         &self,
-        stopper: &Stopper,
+        stopper: &Canceller,
         run: &Program,
         package: &str,
         dir: &Path,
@@ -257,21 +257,21 @@ impl Module {
         let read = |mut stdout: std::process::ChildStdout| {
             stdout.read_to_end(&mut printed).map(drop).at("read the output of", GO.name)
         };
-        let (status, said) = stopper.run(run, read, each)?;
+        let (status, output) = stopper.run(run, read, each)?;
         if status.success() {
             return Ok(printed);
         }
         // `go mod download -json` and `go mod verify` report errors on standard output.
-        let said = [String::from_utf8_lossy(&said), String::from_utf8_lossy(&printed)].concat();
-        let of = self
+        let output = [String::from_utf8_lossy(&output), String::from_utf8_lossy(&printed)].concat();
+        let module = self
             .dir
             .as_ref()
             .map_or_else(|| self.source.module.clone().unwrap_or_default(), |_| dir.display().to_string());
-        Err(explain(&self.go, &of, package, &status.to_string(), &said))
+        Err(classify_error(&self.go, &module, package, &status.to_string(), &output))
     }
 
     /// Downloads a published module into Go's module cache and returns its directory.
-    fn fetch(&self, stopper: &Stopper, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
+    fn fetch(&self, stopper: &Canceller, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
         let (path, version) = published(&self.source);
         let named = format!("{path}@{version}");
         note(&format!("downloading {named}"));
@@ -279,14 +279,14 @@ impl Module {
         let json = self.run(stopper, &run, path, scratch, |_| ())?;
         let found: Downloaded = serde_json::from_slice(&json)
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
-        let wanted = self.source.sum.as_deref().unwrap_or_default();
-        if found.sum != wanted {
-            let why = format!("checksum mismatch: {named} has sum {}, but the recipe specifies {wanted}", found.sum);
-            return Err(ImageError::input("programs: go.sum", why));
+        let expected = self.source.sum.as_deref().unwrap_or_default();
+        if found.sum != expected {
+            let reason = format!("checksum mismatch: {named} has sum {}, but the recipe specifies {expected}", found.sum);
+            return Err(ImageError::input("programs: go.sum", reason));
         }
         let module = read_gomod(&found.dir)?;
         self.go.check(module.go.as_ref(), &named)?;
-        check_folders(&module, &found.dir)?;
+        check_replacements(&module, &found.dir)?;
         Ok(found.dir)
     }
 }
@@ -313,22 +313,22 @@ fn missing_sum(path: &str, version: &str) -> String {
 }
 
 /// Reads and validates a local module.
-fn own_module(dir: &Path) -> Result<GoMod> {
+fn local_module(dir: &Path) -> Result<GoMod> {
     let shown = dir.display().to_string();
     if !dir.is_dir() {
         return Err(ImageError::input(shown, "not a directory; \"go.dir\" must be a directory with go.mod and go.sum"));
     }
     let module = read_gomod(dir)?;
     if !module.require.is_empty() && !dir.join("go.sum").is_file() {
-        let why =
+        let reason =
             "go.sum is missing, so the dependencies are not pinned; run `go mod tidy` and review the result";
-        return Err(ImageError::input(shown, why));
+        return Err(ImageError::input(shown, reason));
     }
-    check_folders(&module, dir)?;
+    check_replacements(&module, dir)?;
     source::walk_dir(dir, false, &mut |entry, _| match entry.kind {
         Kind::Symlink(_) => {
-            let why = "symlinks are not allowed in a Go module, because changes to their targets would not be detected";
-            Err(ImageError::input(dir.join(entry.name()).display().to_string(), why))
+            let reason = "symlinks are not allowed in a Go module, because changes to their targets would not be detected";
+            Err(ImageError::input(dir.join(entry.name()).display().to_string(), reason))
         }
         _ => Ok(()),
     })?;
@@ -355,13 +355,13 @@ fn read_gomod(dir: &Path) -> Result<GoMod> {
 }
 
 /// Rejects `replace` directives that point outside the module's directory, because the cache key would not cover them.
-fn check_folders(module: &GoMod, dir: &Path) -> Result<()> {
-    for (replaced, folder) in module.folders() {
-        let inside = !folder.starts_with('/') && folder.split('/').all(|p| p != "..");
+fn check_replacements(module: &GoMod, dir: &Path) -> Result<()> {
+    for (replaced, dir_path) in module.local_replacements() {
+        let inside = !dir_path.starts_with('/') && dir_path.split('/').all(|p| p != "..");
         if !inside {
-            let why =
-                format!("{replaced} is replaced by {folder}, which is outside the module's directory and has no checksum");
-            return Err(ImageError::input(dir.join("go.mod").display().to_string(), why));
+            let reason =
+                format!("{replaced} is replaced by {dir_path}, which is outside the module's directory and has no checksum");
+            return Err(ImageError::input(dir.join("go.mod").display().to_string(), reason));
         }
     }
     Ok(())
@@ -375,8 +375,8 @@ fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
         let value = match value {
             Variable::Text(text) => text.clone(),
             Variable::VersionOf(of) => module.version_of(of).ok_or_else(|| {
-                let why = format!("{name}: go.mod does not specify a version of {}", of.version_of);
-                ImageError::input("programs: go.variables", why)
+                let reason = format!("{name}: go.mod does not specify a version of {}", of.version_of);
+                ImageError::input("programs: go.variables", reason)
             })?,
         };
         flags.push_str(&format!(" -X {name}={value}"));
@@ -386,10 +386,10 @@ fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
 
 /// Checks that the build produced a static executable.
 fn check_program(package: &str, path: &Path) -> Result<()> {
-    let refuse = |why: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: why.to_owned() });
-    match elf::program(&fs::read(path).at("read", path)?) {
-        elf::Program::Elf { interpreter: None, .. } => Ok(()),
-        elf::Program::Elf { interpreter: Some(i), .. } => {
+    let refuse = |reason: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: reason.to_owned() });
+    match elf::identify(&fs::read(path).at("read", path)?) {
+        elf::Executable::Elf { interpreter: None, .. } => Ok(()),
+        elf::Executable::Elf { interpreter: Some(i), .. } => {
             refuse(&format!("the executable is not static: it requires {i}"))
         }
         _ => refuse("not a main package"),
@@ -402,16 +402,16 @@ fn is_package(line: &str) -> bool {
 }
 
 /// Converts the output of a failed Go command into a specific error.
-fn explain(go: &Go, module: &str, package: &str, status: &str, said: &str) -> ImageError {
+fn classify_error(go: &Go, module: &str, package: &str, status: &str, output: &str) -> ImageError {
     // Unescape the output of `-json` commands.
-    let said = said.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\"");
-    let mut lines: Vec<&str> = said
+    let output = output.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\"");
+    let mut lines: Vec<&str> = output
         .lines()
         .map(str::trim_end)
         .filter(|l| !is_package(l) && !l.starts_with("go: downloading ") && !l.is_empty())
         .collect();
     let find = |words: &[&str]| lines.iter().find(|l| words.iter().any(|w| l.contains(w))).map(|l| l.trim());
-    let input = |why: String| ImageError::input(module, why);
+    let input = |reason: String| ImageError::input(module, reason);
     if let Some(line) = find(&["requires go >= "])
         && let Some((by, needed)) = line.split_once(" requires go >= ")
     {

@@ -37,17 +37,17 @@ pub fn parse(text: &str) -> GoMod {
         match (block, &words[..]) {
             (_, []) => {}
             (Some(_), [")"]) => block = None,
-            (None, [verb, "("]) => block = Some(verb),
-            (None, [verb, rest @ ..]) => out.line(verb, rest, indirect),
-            (Some(verb), rest) => out.line(verb, rest, indirect),
+            (None, [directive, "("]) => block = Some(directive),
+            (None, [directive, rest @ ..]) => out.line(directive, rest, indirect),
+            (Some(directive), rest) => out.line(directive, rest, indirect),
         }
     }
     out
 }
 
 impl GoMod {
-    fn line(&mut self, verb: &str, words: &[&str], indirect: bool) {
-        match (verb, words) {
+    fn line(&mut self, directive: &str, words: &[&str], indirect: bool) {
+        match (directive, words) {
             ("module", [path]) => self.module = (*path).to_owned(),
             ("go", [version]) => self.go = version.parse().ok(),
             ("require", [path, version]) => {
@@ -81,7 +81,7 @@ impl GoMod {
     }
 
     /// Returns the direct dependencies and the modules that provide tools, with their versions.
-    pub fn parts(&self) -> BTreeMap<String, String> {
+    pub fn direct_dependencies(&self) -> BTreeMap<String, String> {
         let tool = |module: &str| {
             self.tools
                 .iter()
@@ -96,7 +96,7 @@ impl GoMod {
     }
 
     /// Returns the `replace` directives that point to local directories, as (module, directory).
-    pub fn folders(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub fn local_replacements(&self) -> impl Iterator<Item = (&str, &str)> {
         self.replace.iter().filter(|(_, (_, version))| version.is_none()).map(|(m, (p, _))| (&m[..], &p[..]))
     }
 }
@@ -132,9 +132,9 @@ mod tests {
         assert_eq!(of("k8s.io/api", None).as_deref(), Some("v0.37.2"));
         assert_eq!(of("k8s.io/api", Some(VersionPart::Major)).as_deref(), Some("0"));
         assert_eq!((of("a.b/c", None), of("no.such", None)), (None, None));
-        assert_eq!(m.folders().collect::<Vec<_>>(), [("a.b/c", "../c")]);
+        assert_eq!(m.local_replacements().collect::<Vec<_>>(), [("a.b/c", "../c")]);
         let parts =
-            |text: &str| parse(text).parts().into_iter().map(|(m, v)| format!("{m} {v}")).collect::<Vec<_>>();
+            |text: &str| parse(text).direct_dependencies().into_iter().map(|(m, v)| format!("{m} {v}")).collect::<Vec<_>>();
         assert_eq!(parts(TEXT), ["k8s.io/kubernetes v1.37.2"]);
         assert_eq!(
             parts(&TEXT.replace("x/y", "k8s.io/api/cmd/x")),

@@ -17,7 +17,7 @@ use crate::{
     merge::Source,
     store::{Scratch, Store},
     tarball::{self, Entry, Kind, TarError, TarPolicy},
-    tools::{self, Stopper, UNSQUASHFS},
+    tools::{self, Canceller, UNSQUASHFS},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -68,18 +68,18 @@ pub(crate) struct Observed {
     /// Name of the step in the build plan.
     pub step: String,
     /// A human-readable description of the step.
-    pub what: String,
+    pub description: String,
     /// The command that the step runs, or empty if it runs none.
     pub argv: Vec<String>,
     /// The cache key.
     pub inputs: Digest,
     /// The Go modules that go into the programs, with their versions.
     pub modules: BTreeMap<String, String>,
-    way: Way,
+    origin: Origin,
 }
 
 #[derive(Debug, Clone)]
-enum Way {
+enum Origin {
     Go(Box<go::Module>),
     Download { url: String, run: Box<stead_os::Program>, sha256: Digest, members: Vec<String> },
     Files(Vec<PathBuf>),
@@ -98,11 +98,11 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
         let what = format!("build {} from Go module {from}", plural(source.packages.len(), "program"));
         return Ok(Observed {
             step,
-            what,
+            description: what,
             argv: module.argv(),
             inputs: module.inputs.clone(),
             modules: module.modules.clone(),
-            way: Way::Go(Box::new(module)),
+            origin: Origin::Go(Box::new(module)),
         });
     }
     let members: Vec<String> =
@@ -121,11 +121,11 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
         let what = format!("download {url}");
         let run = fetch::invocation(url);
         let argv = run.argv();
-        let way = Way::Download { url: url.clone(), run: Box::new(run), sha256, members };
-        return Ok(Observed { step, what, argv, inputs: key.digest(), modules: BTreeMap::new(), way });
+        let origin = Origin::Download { url: url.clone(), run: Box::new(run), sha256, members };
+        return Ok(Observed { step, description: what, argv, inputs: key.digest(), modules: BTreeMap::new(), origin });
     }
     let path = base_dir.join(programs.path.as_deref().unwrap_or_default());
-    let files = files_of(&path, &members)?;
+    let files = list_files(&path, &members)?;
     key.text("files");
     for file in &files {
         key.text(&name_of(file)).text(inputs.file(file)?.as_str());
@@ -133,45 +133,45 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
     let what = format!("copy {} from {}", plural(files.len(), "program"), path.display());
     Ok(Observed {
         step,
-        what,
+        description: what,
         argv: Vec::new(),
         inputs: key.digest(),
         modules: BTreeMap::new(),
-        way: Way::Files(files),
+        origin: Origin::Files(files),
     })
 }
 
 impl Observed {
     /// Builds, downloads or copies the programs into the store, and checks that they are for this architecture.
-    pub fn make(
+    pub fn build(
         &self,
         store: &Store,
         scratch: &Scratch,
-        stopper: &Stopper,
+        stopper: &Canceller,
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<ProgramParts> {
-        let files = match &self.way {
-            Way::Go(module) => module.build(stopper, scratch.dir(), note)?,
-            Way::Files(files) => files.clone(),
-            Way::Download { url, run, sha256, members } => {
+        let files = match &self.origin {
+            Origin::Go(module) => module.build(stopper, scratch.dir(), note)?,
+            Origin::Files(files) => files.clone(),
+            Origin::Download { url, run, sha256, members } => {
                 let to = scratch.path("download");
                 fetch::download(stopper, run, url, sha256, fetch::MAX_BYTES, &to, |text| note(text))?;
                 if members.is_empty() { vec![to] } else { unpack(&to, url, members, scratch)? }
             }
         };
-        let names: Vec<String> = match &self.way {
-            Way::Files(files) => files.iter().map(|f| name_of(f)).collect(),
+        let names: Vec<String> = match &self.origin {
+            Origin::Files(files) => files.iter().map(|f| name_of(f)).collect(),
             // The recipe provides the names.
             _ => vec![String::new(); files.len()],
         };
-        let shown = |file: &Path| match &self.way {
-            Way::Files(_) => file.display().to_string(),
-            Way::Download { url, .. } => url.clone(),
-            Way::Go(_) => self.step.clone(),
+        let shown = |file: &Path| match &self.origin {
+            Origin::Files(_) => file.display().to_string(),
+            Origin::Download { url, .. } => url.clone(),
+            Origin::Go(_) => self.step.clone(),
         };
         let mut programs = Vec::new();
         for (file, name) in files.iter().zip(names) {
-            let interpreter = looked_at(file, &shown(file))?;
+            let interpreter = check_executable(file, &shown(file))?;
             let artifact = store.copy_in(file, scratch)?;
             programs.push(Program { name, artifact, interpreter });
         }
@@ -180,21 +180,21 @@ impl Observed {
 }
 
 /// Checks that a file is an executable for this architecture, and returns its interpreter.
-fn looked_at(file: &Path, shown: &str) -> Result<Option<String>> {
+fn check_executable(file: &Path, shown: &str) -> Result<Option<String>> {
     let size = fs::metadata(file).at("stat", file)?.len();
     if size > MAX_PROGRAM_BYTES {
         return Err(ImageError::input(shown, format!("the file exceeds the limit of {MAX_PROGRAM_BYTES} bytes")));
     }
-    let program = elf::program(&fs::read(file).at("read", file)?);
-    let ours = std::env::consts::ARCH;
+    let program = elf::identify(&fs::read(file).at("read", file)?);
+    let host = std::env::consts::ARCH;
     match &program {
-        elf::Program::Other => Err(ImageError::input(
+        elf::Executable::Other => Err(ImageError::input(
             shown,
             "not a 64-bit ELF executable or a script with a #! line",
         )),
-        elf::Program::Elf { architecture, .. } if *architecture != Some(ours) => {
-            let theirs = architecture.unwrap_or("another architecture");
-            Err(ImageError::input(shown, format!("built for {theirs}, but the image is for {ours}")))
+        elf::Executable::Elf { architecture, .. } if *architecture != Some(host) => {
+            let found = architecture.unwrap_or("another architecture");
+            Err(ImageError::input(shown, format!("built for {found}, but the image is for {host}")))
         }
         _ => Ok(program.interpreter().map(str::to_owned)),
     }
@@ -202,7 +202,7 @@ fn looked_at(file: &Path, shown: &str) -> Result<Option<String>> {
 
 /// Returns the programs at `path`: the file itself, the listed members of a directory, or all its executables in name
 /// order.
-fn files_of(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
+fn list_files(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     let shown = path.display().to_string();
     let meta = match fs::metadata(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -230,8 +230,8 @@ fn files_of(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     if members.is_empty() {
         for entry in fs::read_dir(path).at("list", path)? {
             let file = entry.at("list", path)?.path();
-            let runs = |m: fs::Metadata| m.is_file() && m.permissions().mode() & 0o111 != 0;
-            if fs::metadata(&file).is_ok_and(runs) {
+            let is_executable = |m: fs::Metadata| m.is_file() && m.permissions().mode() & 0o111 != 0;
+            if fs::metadata(&file).is_ok_and(is_executable) {
                 files.push(file);
             }
         }
@@ -292,8 +292,8 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
 pub(crate) fn tree_key(all: &[Programs], observed: &[Observed]) -> Digest {
     let mut key = Key::new("programs-1");
     for (programs, observed) in all.iter().zip(observed) {
-        key.text(observed.inputs.as_str()).text(programs.folder());
-        for placed in programs.placed() {
+        key.text(observed.inputs.as_str()).text(programs.install_dir());
+        for placed in programs.program_names() {
             key.text(placed.name).number(placed.links.len() as u64);
             placed.links.iter().for_each(|link| {
                 key.text(link);
@@ -310,10 +310,10 @@ pub(crate) fn layout<'a>(
 ) -> Vec<(String, &'a Program, Vec<String>)> {
     let mut out = Vec::new();
     for (programs, parts) in all.iter().zip(parts) {
-        let placed = programs.placed();
+        let placed = programs.program_names();
         for (n, program) in parts.programs.iter().enumerate() {
             let (name, links) = placed.get(n).map_or((&program.name[..], &[][..]), |p| (p.name, p.links));
-            let at = |name: &str| image_path(programs.folder(), name);
+            let at = |name: &str| image_path(programs.install_dir(), name);
             out.push((at(name), program, links.iter().map(|l| at(l)).collect()));
         }
     }
@@ -445,12 +445,12 @@ mod tests {
         let get = |path: &str, sha256: &str, keys: &str, trusted: Option<&Path>| {
             let yaml = format!("{{url: \"{}{path}\", sha256: {sha256}{keys}}}", server.address);
             let mut observed = observe(&source(&yaml), dir.path(), &mut Inputs::open(&store, "t")).unwrap();
-            let Way::Download { run, .. } = &mut observed.way else { panic!("{observed:?}") };
+            let Origin::Download { run, .. } = &mut observed.origin else { panic!("{observed:?}") };
             **run = (**run).clone().env("no_proxy", "*");
             if let Some(trusted) = trusted {
                 **run = (**run).clone().env("CURL_CA_BUNDLE", trusted);
             }
-            observed.make(&store, &store.scratch().unwrap(), &Stopper::default(), &|_| ())
+            observed.build(&store, &store.scratch().unwrap(), &Canceller::default(), &|_| ())
         };
         let (of_script, of_tar) = (digest::of_bytes(script.as_bytes()), digest::of_bytes(&tar));
         for path in ["/tool", "/moved"] {
@@ -505,7 +505,7 @@ mod tests {
         let url = format!("{}/endless", server.address);
         let run = fetch::invocation(&url).env("CURL_CA_BUNDLE", trusted).env("no_proxy", "*");
         let e = fetch::download(
-            &Stopper::default(),
+            &Canceller::default(),
             &run,
             &url,
             &of_script,

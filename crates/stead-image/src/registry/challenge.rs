@@ -19,7 +19,7 @@ impl Challenge {
     pub(super) fn parse(header: &str) -> Option<Self> {
         let mut rest = header;
         loop {
-            let (scheme, parameters, after) = one(rest)?;
+            let (scheme, parameters, after) = next_challenge(rest)?;
             let value = |name: &str| {
                 let found = parameters.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
                 found.map(|(_, value)| value.clone())
@@ -38,7 +38,7 @@ impl Challenge {
 type Parameters = Vec<(String, String)>;
 
 /// Parses one challenge into its scheme, its parameters and the remaining text.
-fn one(text: &str) -> Option<(&str, Parameters, &str)> {
+fn next_challenge(text: &str) -> Option<(&str, Parameters, &str)> {
     let text = text.trim_start_matches([' ', ',']);
     let end = text.find([' ', ',']).unwrap_or(text.len());
     let (scheme, mut rest) = text.split_at(end);
@@ -67,12 +67,12 @@ fn one(text: &str) -> Option<(&str, Parameters, &str)> {
 /// Unescapes a quoted string up to its closing quote. Also returns the remaining text.
 fn unquoted(text: &str) -> Option<(String, &str)> {
     let mut value = String::new();
-    let mut letters = text.char_indices();
-    while let Some((at, letter)) = letters.next() {
-        match letter {
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        match c {
             '"' => return Some((value, &text[at + 1..])),
-            '\\' => value.push(letters.next()?.1),
-            _ => value.push(letter),
+            '\\' => value.push(chars.next()?.1),
+            _ => value.push(c),
         }
     }
     None
@@ -84,7 +84,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn the_first_known_way_is_taken() {
+    fn first_supported_scheme_is_used() {
         let bearer = |realm: &str, service: Option<&str>| {
             Some(Challenge::Bearer { realm: realm.into(), service: service.map(str::to_owned) })
         };
@@ -107,7 +107,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_header_ends(header in r#"[a-zB =,"\\]{0,40}"#) {
+        fn parsing_always_terminates(header in r#"[a-zB =,"\\]{0,40}"#) {
             let _ = Challenge::parse(&header);
         }
     }

@@ -19,7 +19,7 @@ use stead_os::{CommandError, Program};
 /// Size limit for an auth file.
 const MAX_BYTES: u64 = 4 << 20;
 /// This is long because a helper may prompt the user to unlock a keyring.
-const HELPER_PATIENCE: Duration = Duration::from_secs(120);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Docker Hub's name in image references. Auth files and helpers use the other names below.
 const DOCKER: &str = "docker.io";
 const DOCKER_SERVER: &str = "https://index.docker.io/v1/";
@@ -69,16 +69,16 @@ impl fmt::Debug for Entry {
 
 /// The result of looking up a repository in an auth file.
 #[derive(Debug, PartialEq, Eq)]
-enum Found {
-    Here(Credentials),
+enum Lookup {
+    Inline(Credentials),
     /// The credentials must be requested from `docker-credential-NAME`.
     Helper(String),
-    Nothing,
+    Missing,
 }
 
 impl Config {
     /// Returns the most specific entry for a repository (`registry/path`).
-    fn look_up(&self, repository: &str) -> Result<Found, &'static str> {
+    fn lookup(&self, repository: &str) -> Result<Lookup, &'static str> {
         let host = repository.split('/').next().unwrap_or_default();
         let mut names: Vec<&str> = Vec::new();
         let mut rest = Some(repository);
@@ -89,28 +89,28 @@ impl Config {
         if host == DOCKER {
             names.extend(DOCKER_ALIASES);
         }
-        let helper = self.helpers.iter().flatten().find(|(server, _)| names.contains(&bare(server)));
+        let helper = self.helpers.iter().flatten().find(|(server, _)| names.contains(&normalize_key(server)));
         if let Some((_, helper)) = helper {
-            return Ok(Found::Helper(helper.clone()));
+            return Ok(Lookup::Helper(helper.clone()));
         }
         for name in names {
             // With `credsStore`, Docker writes empty entries. Skip them.
-            let entries = self.auths.iter().flatten().filter(|(server, _)| bare(server) == name);
+            let entries = self.auths.iter().flatten().filter(|(server, _)| normalize_key(server) == name);
             for (_, entry) in entries {
                 if !entry.identity_token.is_empty() {
-                    return Ok(Found::Here(Credentials::Refresh(entry.identity_token.clone())));
+                    return Ok(Lookup::Inline(Credentials::Refresh(entry.identity_token.clone())));
                 }
                 if !entry.auth.is_empty() {
-                    return Ok(Found::Here(password(&entry.auth).ok_or("the \"auth\" field is malformed")?));
+                    return Ok(Lookup::Inline(password(&entry.auth).ok_or("the \"auth\" field is malformed")?));
                 }
             }
         }
-        Ok(self.store.clone().filter(|store| !store.is_empty()).map_or(Found::Nothing, Found::Helper))
+        Ok(self.store.clone().filter(|store| !store.is_empty()).map_or(Lookup::Missing, Lookup::Helper))
     }
 }
 
 /// Strips the scheme and API path from an auth file key, so that it can be compared with an image reference.
-fn bare(server: &str) -> &str {
+fn normalize_key(server: &str) -> &str {
     let server = server.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
     server.strip_suffix("/v1").or(server.strip_suffix("/v2")).unwrap_or(server)
 }
@@ -127,10 +127,10 @@ fn password(auth: &str) -> Option<Credentials> {
 pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credentials>, RegistryError> {
     for path in files {
         let Some(config) = read(path).map_err(|source| unusable(path, source))? else { continue };
-        let found = match config.look_up(repository).map_err(|why| unusable(path, why))? {
-            Found::Here(credentials) => Some(credentials),
-            Found::Helper(name) => ask(&name, repository)?,
-            Found::Nothing => None,
+        let found = match config.lookup(repository).map_err(|reason| unusable(path, reason))? {
+            Lookup::Inline(credentials) => Some(credentials),
+            Lookup::Helper(name) => run_helper(&name, repository)?,
+            Lookup::Missing => None,
         };
         if found.is_some() {
             return Ok(found);
@@ -158,13 +158,13 @@ fn read(path: &Path) -> io::Result<Option<Config>> {
 /// The output of a credential helper.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Told {
+struct HelperOutput {
     username: String,
     secret: String,
 }
 
 /// Runs `docker-credential-NAME get`, passing the registry name on stdin.
-fn ask(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryError> {
+fn run_helper(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryError> {
     let registry = repository.split('/').next().unwrap_or_default();
     let server = if registry == DOCKER { DOCKER_SERVER } else { registry };
     let program = Program::new(format!("docker-credential-{name}"));
@@ -178,18 +178,18 @@ fn ask(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryErro
     // The name fits in the pipe buffer, so this write does not block.
     to.write_all(server.as_bytes()).map_err(not_started)?;
     drop(to);
-    let run = program.clone().arg("get").inherit_env().timeout(HELPER_PATIENCE);
+    let run = program.clone().arg("get").inherit_env().timeout(HELPER_TIMEOUT);
     let output = match run.run_with(|command| {
         command.stdin(input);
     }) {
         // The helper protocol defines this message.
-        Err(CommandError::Failed { said, .. }) if said.contains("credentials not found") => return Ok(None),
+        Err(CommandError::Failed { output: said, .. }) if said.contains("credentials not found") => return Ok(None),
         other => other.map_err(failed)?,
     };
-    let told: Told = serde_json::from_slice(&output.stdout).map_err(|e| not_started(e.into()))?;
-    Ok(Some(match told.username.as_str() {
-        "<token>" => Credentials::Refresh(told.secret),
-        _ => Credentials::Password { user: told.username, password: told.secret },
+    let reply: HelperOutput = serde_json::from_slice(&output.stdout).map_err(|e| not_started(e.into()))?;
+    Ok(Some(match reply.username.as_str() {
+        "<token>" => Credentials::Refresh(reply.secret),
+        _ => Credentials::Password { user: reply.username, password: reply.secret },
     }))
 }
 
@@ -197,12 +197,12 @@ fn ask(name: &str, repository: &str) -> Result<Option<Credentials>, RegistryErro
 mod tests {
     use super::*;
 
-    fn user(name: &str) -> Found {
-        Found::Here(Credentials::Password { user: name.into(), password: "p:w".into() })
+    fn user(name: &str) -> Lookup {
+        Lookup::Inline(Credentials::Password { user: name.into(), password: "p:w".into() })
     }
 
     #[test]
-    fn the_most_exact_entry_counts() {
+    fn most_specific_entry_wins() {
         let auth = |name: &str| STANDARD.encode(format!("{name}:p:w"));
         let config: Config = serde_json::from_value(serde_json::json!({
             "auths": {
@@ -218,18 +218,18 @@ mod tests {
             "credsStore": "secretservice",
         }))
         .unwrap();
-        let of = |repository: &str| config.look_up(repository).unwrap();
+        let of = |repository: &str| config.lookup(repository).unwrap();
         assert_eq!(of("reg.example/app"), user("all"));
         assert_eq!(of("reg.example/team/app"), user("team"));
         assert_eq!(of("reg.example/teams/app"), user("all"));
         assert_eq!(of("docker.io/library/nginx"), user("hub"));
         assert_eq!(of("old.example:5000/a"), user("old"));
-        assert_eq!(of("azure.example/a"), Found::Here(Credentials::Refresh("t".into())));
-        assert_eq!(of("ecr.example/a"), Found::Helper("ecr-login".into()));
-        assert_eq!(of("kept.example/a"), Found::Helper("secretservice".into()));
-        assert!(config.look_up("bad.example/a").is_err());
+        assert_eq!(of("azure.example/a"), Lookup::Inline(Credentials::Refresh("t".into())));
+        assert_eq!(of("ecr.example/a"), Lookup::Helper("ecr-login".into()));
+        assert_eq!(of("kept.example/a"), Lookup::Helper("secretservice".into()));
+        assert!(config.lookup("bad.example/a").is_err());
         let empty: Config = serde_json::from_str(r#"{"auths":null}"#).unwrap();
-        assert_eq!(empty.look_up("reg.example/app"), Ok(Found::Nothing));
+        assert_eq!(empty.lookup("reg.example/app"), Ok(Lookup::Missing));
         assert!(!format!("{config:?}").contains(&auth("Debug output leaks a secret")), "secrets are not shown");
     }
 }

@@ -20,7 +20,7 @@ pub enum RegistryError {
     },
     /// The server replied in plain HTTP, and `--plain-http` was not given.
     #[error("{server} does not use TLS")]
-    Plain {
+    NotTls {
         server: String,
     },
     /// The certificate is not trusted, or the handshake failed for another reason.
@@ -32,36 +32,36 @@ pub enum RegistryError {
     },
     /// The connection closed before the response was complete.
     #[error("lost the connection to {server}")]
-    Cut {
+    ConnectionLost {
         server: String,
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
     /// The server neither read request data nor responded.
     #[error("timed out: {server} made no progress for {seconds} s")]
-    Silent {
+    TimedOut {
         server: String,
         seconds: u64,
     },
     /// The registry returned an error status.
-    #[error("{registry} rejected {what}: {why}")]
-    Refused {
+    #[error("{registry} rejected {request}: {reason}")]
+    Rejected {
         registry: String,
         /// What was rejected, such as "a blob".
-        what: &'static str,
+        request: &'static str,
         status: u16,
         /// The registry's error message.
-        why: String,
+        reason: String,
     },
     #[error("{registry} requires authentication, but no credentials were found")]
     NoCredentials {
         registry: String,
     },
     /// A URL or response is invalid under the distribution specification.
-    #[error("{registry}: {what}")]
-    Answer {
+    #[error("{registry}: {detail}")]
+    Protocol {
         registry: String,
-        what: String,
+        detail: String,
     },
     /// A certificate, auth or blob file cannot be read or parsed.
     #[error("cannot use {path}")]
@@ -80,10 +80,10 @@ pub enum RegistryError {
 
 impl RegistryError {
     /// Returns whether retrying the request may succeed.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Connect { .. } | Self::Cut { .. } | Self::Silent { .. } => true,
-            Self::Refused { status, .. } => matches!(status, 408 | 429 | 500 | 502..=504),
+            Self::Connect { .. } | Self::ConnectionLost { .. } | Self::TimedOut { .. } => true,
+            Self::Rejected { status, .. } => matches!(status, 408 | 429 | 500 | 502..=504),
             _ => false,
         }
     }
@@ -100,12 +100,12 @@ impl Failure for RegistryError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Image(source) => source.hint(),
-            Self::Plain { .. } => Some("pass `--plain-http` to push without encryption; credentials are then sent in clear text too".to_owned()),
+            Self::NotTls { .. } => Some("pass `--plain-http` to push without encryption; credentials are then sent in clear text too".to_owned()),
             Self::Tls { .. } => Some("if the registry uses a private CA, pass its certificate with `--ca FILE`".to_owned()),
             Self::NoCredentials { registry } => {
                 Some(format!("log in with `skopeo login {registry}` or `docker login {registry}`"))
             }
-            Self::Refused { status: 401 | 403, registry, .. } => {
+            Self::Rejected { status: 401 | 403, registry, .. } => {
                 Some(format!("run `skopeo login {registry}` with an account that has push access to the repository"))
             }
             _ => None,

@@ -42,17 +42,17 @@ const SYSTEM_CERTIFICATES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 /// Timeout for connecting, including the TLS handshake.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request with a body may make no progress. Some registries move a large layer to storage before they
 /// respond.
-const PATIENCE: Duration = Duration::from_secs(120);
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a request without a body.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size limit for a certificate file. Distribution bundles are about 250 KiB.
 const MAX_PEM_BYTES: u64 = 4 << 20;
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 /// Size limit for a response body, which is a token or a list of errors.
-const MAX_ANSWER_BYTES: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
 type Body = UnsyncBoxBody<Bytes, io::Error>;
 
@@ -66,7 +66,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub fn of(address: &Uri) -> Option<Self> {
+    pub fn from_uri(address: &Uri) -> Option<Self> {
         let is_tls = match address.scheme_str()? {
             "https" => true,
             "http" => false,
@@ -95,7 +95,7 @@ impl std::fmt::Display for Server {
 /// A request body.
 #[derive(Clone)]
 pub(super) enum Payload<'a> {
-    Nothing,
+    Empty,
     /// The contents and their media type.
     Bytes(&'a [u8], &'a str),
     /// A blob streamed from a file. The callback receives the number of bytes read so far.
@@ -104,13 +104,13 @@ pub(super) enum Payload<'a> {
 
 /// A response with its body fully read.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct Response {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
+impl Response {
     pub fn header(&self, name: header::HeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
@@ -126,13 +126,13 @@ pub(super) struct Client {
 
 impl Client {
     /// Creates a client that trusts the system CAs and the certificates in the given PEM files.
-    pub fn new(more: &[PathBuf]) -> Result<Self, RegistryError> {
+    pub fn new(ca_files: &[PathBuf]) -> Result<Self, RegistryError> {
         let mut roots = RootCertStore::empty();
         if let Some(path) = SYSTEM_CERTIFICATES.map(Path::new).into_iter().find(|path| path.exists()) {
             // Skip legacy certificates in the system bundle that rustls cannot parse.
             roots.add_parsable_certificates(certificates(path)?);
         }
-        for path in more {
+        for path in ca_files {
             let found = certificates(path)?;
             if found.is_empty() {
                 return Err(unusable(path, "the file contains no PEM certificate"));
@@ -157,11 +157,11 @@ impl Client {
     }
 
     async fn connection(&self, server: &Server) -> Result<SendRequest<Body>, RegistryError> {
-        let opened = timeout(CONNECT_PATIENCE, self.open(server)).await;
-        let late =
+        let opened = timeout(CONNECT_TIMEOUT, self.open(server)).await;
+        let timed_out =
             |_| RegistryError::Connect { server: server.to_string(), source: io::ErrorKind::TimedOut.into() };
-        let stream = opened.map_err(late)??;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|e| cut(server, e))?;
+        let stream = opened.map_err(timed_out)??;
+        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|e| connection_lost(server, e))?;
         // The task exits when the sender is dropped. Its errors surface in the affected request.
         tokio::spawn(connection);
         Ok(sender)
@@ -178,7 +178,7 @@ impl Client {
         let stream = self.tls.connect(name, tcp).await.map_err(|source| {
             let server = server.to_string();
             match source.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
-                Some(rustls::Error::InvalidMessage(_)) => RegistryError::Plain { server },
+                Some(rustls::Error::InvalidMessage(_)) => RegistryError::NotTls { server },
                 Some(_) => RegistryError::Tls { server, source },
                 None => RegistryError::Connect { server, source },
             }
@@ -193,12 +193,12 @@ impl Client {
         to: &Uri,
         payload: Payload<'_>,
         authorization: Option<&HeaderValue>,
-    ) -> Result<Answer, RegistryError> {
+    ) -> Result<Response, RegistryError> {
         // Leave the path out of errors, because it may contain a secret.
         let registry = to.host().unwrap_or_default();
-        let bad = |what: &str| RegistryError::Answer { registry: registry.to_owned(), what: what.to_owned() };
-        let server = Server::of(to).ok_or_else(|| bad("not an HTTP or HTTPS URL"))?;
-        let moved = Arc::new(AtomicU64::new(0));
+        let bad = |what: &str| RegistryError::Protocol { registry: registry.to_owned(), detail: what.to_owned() };
+        let server = Server::from_uri(to).ok_or_else(|| bad("not an HTTP or HTTPS URL"))?;
+        let progress = Arc::new(AtomicU64::new(0));
         let path = to.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::builder().method(method).uri(path);
         request = request.header(header::HOST, to.authority().map_or("", |host| host.as_str()));
@@ -206,36 +206,36 @@ impl Client {
         if let Some(value) = authorization {
             request = request.header(header::AUTHORIZATION, value);
         }
-        let patience = if matches!(payload, Payload::Nothing) { ANSWER_PATIENCE } else { PATIENCE };
+        let idle_timeout = if matches!(payload, Payload::Empty) { RESPONSE_TIMEOUT } else { UPLOAD_TIMEOUT };
         let request = match payload {
-            Payload::Nothing => request.header(header::CONTENT_LENGTH, 0).body(full(&[])),
+            Payload::Empty => request.header(header::CONTENT_LENGTH, 0).body(full(&[])),
             Payload::Bytes(bytes, kind) => request.header(header::CONTENT_TYPE, kind).body(full(bytes)),
             Payload::Blob(blob, report) => request
                 .header(header::CONTENT_TYPE, "application/octet-stream")
                 .header(header::CONTENT_LENGTH, blob.size)
-                .body(file(blob, Arc::clone(&moved), report).await?),
+                .body(file(blob, Arc::clone(&progress), report).await?),
         };
         let request = request.map_err(|_| bad("invalid request URL"))?;
         let mut sender = match self.idle.take() {
             Some((to, sender)) if to == server && !sender.is_closed() => sender,
             _ => self.connection(&server).await?,
         };
-        let answer = watched(&server, &moved, patience, async {
+        let response = with_idle_timeout(&server, &progress, idle_timeout, async {
             sender.ready().await?;
             sender.send_request(request).await
         });
-        let (parts, body) = answer.await?.map_err(|e| cut(&server, e))?.into_parts();
-        let whole =
-            watched(&server, &moved, patience, Limited::new(body, MAX_ANSWER_BYTES).collect()).await?;
+        let (parts, body) = response.await?.map_err(|e| connection_lost(&server, e))?.into_parts();
+        let collected =
+            with_idle_timeout(&server, &progress, idle_timeout, Limited::new(body, MAX_RESPONSE_BYTES).collect()).await?;
         let body =
-            whole.map_err(|source| RegistryError::Cut { server: server.to_string(), source })?.to_bytes();
+            collected.map_err(|source| RegistryError::ConnectionLost { server: server.to_string(), source })?.to_bytes();
         self.idle = Some((server, sender));
-        Ok(Answer { status: parts.status, headers: parts.headers, body })
+        Ok(Response { status: parts.status, headers: parts.headers, body })
     }
 }
 
-fn cut(server: &Server, source: hyper::Error) -> RegistryError {
-    RegistryError::Cut { server: server.to_string(), source: source.into() }
+fn connection_lost(server: &Server, source: hyper::Error) -> RegistryError {
+    RegistryError::ConnectionLost { server: server.to_string(), source: source.into() }
 }
 
 fn unusable(path: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RegistryError {
@@ -251,21 +251,21 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryErr
 }
 
 /// Runs `work`, and fails if the `progress` counter does not change for `idle_timeout`.
-async fn watched<T>(
+async fn with_idle_timeout<T>(
     server: &Server,
-    moved: &AtomicU64,
-    patience: Duration,
+    progress: &AtomicU64,
+    idle_timeout: Duration,
     work: impl Future<Output = T>,
 ) -> Result<T, RegistryError> {
     let mut work = std::pin::pin!(work);
     loop {
-        let before = moved.load(Ordering::Relaxed);
-        match timeout(patience, &mut work).await {
+        let before = progress.load(Ordering::Relaxed);
+        match timeout(idle_timeout, &mut work).await {
             Ok(done) => return Ok(done),
-            Err(_) if moved.load(Ordering::Relaxed) != before => {}
+            Err(_) if progress.load(Ordering::Relaxed) != before => {}
             Err(_) => {
-                let (server, seconds) = (server.to_string(), patience.as_secs());
-                return Err(RegistryError::Silent { server, seconds });
+                let (server, seconds) = (server.to_string(), idle_timeout.as_secs());
+                return Err(RegistryError::TimedOut { server, seconds });
             }
         }
     }
@@ -278,20 +278,20 @@ fn full(bytes: &[u8]) -> Body {
 /// Returns a body that streams a blob from its file.
 async fn file(
     blob: &Blob,
-    moved: Arc<AtomicU64>,
+    progress: Arc<AtomicU64>,
     report: Arc<dyn Fn(u64) + Send + Sync>,
 ) -> Result<Body, RegistryError> {
     let unreadable = |source: io::Error| unusable(&blob.path, source);
     let mut file = File::open(&blob.path).await.map_err(unreadable)?;
     file.seek(SeekFrom::Start(blob.offset)).await.map_err(unreadable)?;
-    let pieces = stream::try_unfold(file.take(blob.size), move |mut file| {
-        let (moved, report) = (Arc::clone(&moved), Arc::clone(&report));
+    let chunks = stream::try_unfold(file.take(blob.size), move |mut file| {
+        let (progress, report) = (Arc::clone(&progress), Arc::clone(&report));
         async move {
-            let mut piece = BytesMut::with_capacity(PIECE_BYTES);
-            let length = file.read_buf(&mut piece).await? as u64;
-            report(moved.fetch_add(length, Ordering::Relaxed) + length);
-            Ok((length > 0).then(|| (Frame::data(piece.freeze()), file)))
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            let length = file.read_buf(&mut chunk).await? as u64;
+            report(progress.fetch_add(length, Ordering::Relaxed) + length);
+            Ok((length > 0).then(|| (Frame::data(chunk.freeze()), file)))
         }
     });
-    Ok(StreamBody::new(pieces).boxed_unsync())
+    Ok(StreamBody::new(chunks).boxed_unsync())
 }

@@ -14,9 +14,9 @@ pub use error::RegistryError;
 use self::{
     challenge::Challenge,
     credentials::Credentials,
-    http::{Answer, Client, Payload, Server},
+    http::{Response, Client, Payload, Server},
 };
-use crate::oci::{Blob, Packed};
+use crate::oci::{Blob, RawImage};
 use ::http::{HeaderValue, Method, StatusCode, Uri, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use stead_model::Digest;
 
 /// Delays between retries, in seconds. Together they cover a registry restart.
-const PAUSES_S: [u64; 5] = [0, 1, 2, 4, 8];
+const RETRY_DELAYS_S: [u64; 5] = [0, 1, 2, 4, 8];
 /// Maximum length of a registry's error message, in characters.
 const SHOWN_CHARS: usize = 500;
 
@@ -45,9 +45,9 @@ pub struct Access {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// The number of bytes that have been uploaded or skipped so far.
-    At(u64),
+    Progress(u64),
     /// A request failed with this error and will be retried.
-    Again(String),
+    Retrying(String),
 }
 
 /// The result of a push.
@@ -66,7 +66,7 @@ pub struct Pushed {
 
 /// Pushes an image to `repository` under `tag`, retrying transient failures.
 pub async fn push(
-    image: &Packed,
+    image: &RawImage,
     repository: &str,
     tag: &str,
     access: &Access,
@@ -75,13 +75,13 @@ pub async fn push(
     let mut registry = Registry::open(repository, access, report).await?;
     let (mut sent_bytes, mut kept_bytes) = (0, 0);
     for blob in &image.blobs {
-        match registry.patiently(async |registry| registry.blob(blob, sent_bytes + kept_bytes).await).await? {
+        match registry.with_retries(async |registry| registry.push_blob(blob, sent_bytes + kept_bytes).await).await? {
             true => sent_bytes += blob.size,
             false => kept_bytes += blob.size,
         }
-        (registry.report)(Event::At(sent_bytes + kept_bytes));
+        (registry.report)(Event::Progress(sent_bytes + kept_bytes));
     }
-    registry.patiently(async |registry| registry.manifest(image, tag).await).await?;
+    registry.with_retries(async |registry| registry.push_manifest(image, tag).await).await?;
     let (repository, tag, digest) = (repository.to_owned(), tag.to_owned(), image.digest.clone());
     Ok(Pushed { repository, tag, digest, sent_bytes, kept_bytes })
 }
@@ -111,14 +111,14 @@ impl<'a> Registry<'a> {
         let mut client = Client::new(&access.certificates)?;
         let at = |scheme: &str| {
             let base = format!("{scheme}://{host}/v2/{path}");
-            let server = base.parse().ok().and_then(|base| Server::of(&base));
+            let server = base.parse().ok().and_then(|base| Server::from_uri(&base));
             let invalid =
-                || RegistryError::Answer { registry: host.to_owned(), what: "invalid registry address".to_owned() };
+                || RegistryError::Protocol { registry: host.to_owned(), detail: "invalid registry address".to_owned() };
             Ok::<_, RegistryError>((server.ok_or_else(invalid)?, base))
         };
         let (mut server, mut base) = at(if access.plain_http { "http" } else { "https" })?;
         match client.connect(&server).await {
-            Err(RegistryError::Plain { .. }) if server.is_local() => {
+            Err(RegistryError::NotTls { .. }) if server.is_local() => {
                 (server, base) = at("http")?;
                 client.connect(&server).await?;
             }
@@ -133,10 +133,10 @@ impl<'a> Registry<'a> {
     }
 
     /// Runs `work`, retrying it after transient errors.
-    async fn patiently<T>(&mut self, mut work: impl AsyncFnMut(&mut Self) -> Result<T>) -> Result<T> {
-        for pause in PAUSES_S {
+    async fn with_retries<T>(&mut self, mut work: impl AsyncFnMut(&mut Self) -> Result<T>) -> Result<T> {
+        for pause in RETRY_DELAYS_S {
             match work(self).await {
-                Err(e) if e.is_passing() => (self.report)(Event::Again(stead_os::chain(&e))),
+                Err(e) if e.is_transient() => (self.report)(Event::Retrying(stead_os::chain(&e))),
                 done => return done,
             }
             tokio::time::sleep(Duration::from_secs(pause)).await;
@@ -146,56 +146,56 @@ impl<'a> Registry<'a> {
 
     /// Uploads a blob unless the registry has it, and returns whether it was uploaded. `before` is the progress in
     /// bytes before this blob.
-    async fn blob(&mut self, blob: &Blob, before: u64) -> Result<bool> {
-        let address = self.address(&format!("/blobs/{}", blob.digest))?;
+    async fn push_blob(&mut self, blob: &Blob, before: u64) -> Result<bool> {
+        let url = self.url(&format!("/blobs/{}", blob.digest))?;
         // A redirect to blob storage also means that the blob exists. A HEAD response has no error body, so let the
         // next request report any rejection.
-        let there = self.ask(&Method::HEAD, &address, Payload::Nothing).await?.status;
-        if there.is_success() || there.is_redirection() {
+        let status = self.request(&Method::HEAD, &url, Payload::Empty).await?.status;
+        if status.is_success() || status.is_redirection() {
             return Ok(false);
         }
-        let begin = self.address("/blobs/uploads/")?;
-        let answer = self.ask(&Method::POST, &begin, Payload::Nothing).await?;
-        self.accepted(&answer, "an upload")?;
-        let place = answer.header(header::LOCATION).and_then(|place| upload(&begin, place, &blob.digest));
-        let place = place.ok_or_else(|| self.answered("the upload location is missing or unusable"))?;
+        let begin = self.url("/blobs/uploads/")?;
+        let response = self.request(&Method::POST, &begin, Payload::Empty).await?;
+        self.check_status(&response, "an upload")?;
+        let location = response.header(header::LOCATION).and_then(|location| upload_url(&begin, location, &blob.digest));
+        let location = location.ok_or_else(|| self.protocol_error("the upload location is missing or unusable"))?;
         let report = Arc::clone(&self.report);
-        let payload = Payload::Blob(blob, Arc::new(move |sent| report(Event::At(before + sent))));
-        let answer = self.ask(&Method::PUT, &place, payload).await?;
-        self.accepted(&answer, "a blob")?;
+        let payload = Payload::Blob(blob, Arc::new(move |sent| report(Event::Progress(before + sent))));
+        let response = self.request(&Method::PUT, &location, payload).await?;
+        self.check_status(&response, "a blob")?;
         Ok(true)
     }
 
     /// Uploads the manifest, which completes the push.
-    async fn manifest(&mut self, image: &Packed, tag: &str) -> Result<()> {
-        let address = self.address(&format!("/manifests/{tag}"))?;
+    async fn push_manifest(&mut self, image: &RawImage, tag: &str) -> Result<()> {
+        let url = self.url(&format!("/manifests/{tag}"))?;
         let payload = Payload::Bytes(&image.manifest, &image.media_type);
-        let answer = self.ask(&Method::PUT, &address, payload).await?;
-        self.accepted(&answer, "the image manifest")
+        let response = self.request(&Method::PUT, &url, payload).await?;
+        self.check_status(&response, "the image manifest")
     }
 
-    fn address(&self, path: &str) -> Result<Uri> {
-        format!("{}{path}", self.base).parse().map_err(|_| self.answered("invalid repository name or tag"))
+    fn url(&self, path: &str) -> Result<Uri> {
+        format!("{}{path}", self.base).parse().map_err(|_| self.protocol_error("invalid repository name or tag"))
     }
 
-    fn answered(&self, what: &str) -> RegistryError {
-        RegistryError::Answer { registry: self.name(), what: what.to_owned() }
+    fn protocol_error(&self, what: &str) -> RegistryError {
+        RegistryError::Protocol { registry: self.name(), detail: what.to_owned() }
     }
 
     /// Sends a request. If the registry responds with 401, authenticates and sends it again.
-    async fn ask(&mut self, method: &Method, to: &Uri, payload: Payload<'_>) -> Result<Answer> {
+    async fn request(&mut self, method: &Method, to: &Uri, payload: Payload<'_>) -> Result<Response> {
         // Never send registry credentials to another server. External storage URLs carry their own signature.
-        let is_own = Server::of(to).as_ref() == Some(&self.server);
-        let authorization = self.authorization.as_ref().filter(|_| is_own);
-        let answer = self.client.send(method, to, payload.clone(), authorization).await?;
-        if answer.status != StatusCode::UNAUTHORIZED || !is_own || !self.authorize(&answer).await? {
-            return Ok(answer);
+        let is_registry = Server::from_uri(to).as_ref() == Some(&self.server);
+        let authorization = self.authorization.as_ref().filter(|_| is_registry);
+        let response = self.client.send(method, to, payload.clone(), authorization).await?;
+        if response.status != StatusCode::UNAUTHORIZED || !is_registry || !self.authorize(&response).await? {
+            return Ok(response);
         }
         self.client.send(method, to, payload, self.authorization.as_ref()).await
     }
 
     /// Handles an authentication challenge. Returns whether there are new credentials to retry with.
-    async fn authorize(&mut self, refusal: &Answer) -> Result<bool> {
+    async fn authorize(&mut self, refusal: &Response) -> Result<bool> {
         let challenges = refusal.headers.get_all(header::WWW_AUTHENTICATE).iter();
         let mut known = challenges.filter_map(|value| Challenge::parse(value.to_str().ok()?));
         let Some(challenge) = known.next() else { return Ok(false) };
@@ -210,7 +210,7 @@ impl<'a> Registry<'a> {
             (Challenge::Basic, _) => return Err(RegistryError::NoCredentials { registry: self.name() }),
         };
         self.authorization =
-            Some(secret(&value).ok_or_else(|| self.answered("the token is not a valid header value"))?);
+            Some(secret(&value).ok_or_else(|| self.protocol_error("the token is not a valid header value"))?);
         Ok(true)
     }
 
@@ -226,21 +226,21 @@ impl<'a> Registry<'a> {
         if let Some(service) = service {
             query.push_str(&format!("&service={}", encoded(service)));
         }
-        let server = realm.parse().ok().and_then(|realm| Server::of(&realm));
+        let server = realm.parse().ok().and_then(|realm| Server::from_uri(&realm));
         if !server.is_some_and(|server| server.is_tls || !self.server.is_tls) {
-            return Err(self.answered("the token server does not use TLS"));
+            return Err(self.protocol_error("the token server does not use TLS"));
         }
         let joint = if realm.contains('?') { '&' } else { '?' };
-        let address =
-            |text: String| text.parse().map_err(|_| self.answered("invalid token server URL"));
-        let answer = match credentials {
+        let url =
+            |text: String| text.parse().map_err(|_| self.protocol_error("invalid token server URL"));
+        let response = match credentials {
             Some(Credentials::Refresh(token)) => {
                 let form = format!(
                     "grant_type=refresh_token&client_id=stead&{query}&refresh_token={}",
                     encoded(token)
                 );
                 let payload = Payload::Bytes(form.as_bytes(), "application/x-www-form-urlencoded");
-                let to = address(realm.to_owned())?;
+                let to = url(realm.to_owned())?;
                 self.client.send(&Method::POST, &to, payload, None).await?
             }
             other => {
@@ -248,21 +248,21 @@ impl<'a> Registry<'a> {
                     Some(Credentials::Password { user, password }) => secret(&basic(user, password)),
                     _ => None,
                 };
-                let to = address(format!("{realm}{joint}{query}"))?;
-                self.client.send(&Method::GET, &to, Payload::Nothing, authorization.as_ref()).await?
+                let to = url(format!("{realm}{joint}{query}"))?;
+                self.client.send(&Method::GET, &to, Payload::Empty, authorization.as_ref()).await?
             }
         };
-        self.accepted(&answer, "the token request")?;
-        let given: Token = serde_json::from_slice(&answer.body).unwrap_or_default();
-        given.token.or(given.access_token).ok_or_else(|| self.answered("the token response contains no token"))
+        self.check_status(&response, "the token request")?;
+        let given: Token = serde_json::from_slice(&response.body).unwrap_or_default();
+        given.token.or(given.access_token).ok_or_else(|| self.protocol_error("the token response contains no token"))
     }
 
-    fn accepted(&self, answer: &Answer, what: &'static str) -> Result<()> {
-        if answer.status.is_success() {
+    fn check_status(&self, response: &Response, what: &'static str) -> Result<()> {
+        if response.status.is_success() {
             return Ok(());
         }
-        let (registry, status) = (self.name(), answer.status.as_u16());
-        Err(RegistryError::Refused { registry, what, status, why: reason(answer) })
+        let (registry, status) = (self.name(), response.status.as_u16());
+        Err(RegistryError::Rejected { registry, request: what, status, reason: reason(response) })
     }
 }
 
@@ -270,11 +270,11 @@ impl<'a> Registry<'a> {
 ///
 /// A registry behind a proxy may report its internal scheme and port, so only the path is used if the host is the same.
 /// Returns `None` for a downgrade from HTTPS to HTTP on another host.
-fn upload(own: &Uri, location: &str, digest: &Digest) -> Option<Uri> {
+fn upload_url(own: &Uri, location: &str, digest: &Digest) -> Option<Uri> {
     let given: Uri = location.parse().ok()?;
     let path = given.path_and_query()?.as_str();
-    let server = Server::of(own)?;
-    let (scheme, authority) = match Server::of(&given).filter(|other| other.host != server.host) {
+    let server = Server::from_uri(own)?;
+    let (scheme, authority) = match Server::from_uri(&given).filter(|other| other.host != server.host) {
         None => (own.scheme_str()?, own.authority()?),
         Some(other) if other.is_tls || !server.is_tls => (given.scheme_str()?, given.authority()?),
         Some(_) => return None,
@@ -292,13 +292,13 @@ struct Token {
 
 /// A registry's error response.
 #[derive(Default, Deserialize)]
-struct Refusal {
+struct ErrorResponse {
     #[serde(default)]
-    errors: Vec<Reason>,
+    errors: Vec<ErrorInfo>,
 }
 
 #[derive(Deserialize)]
-struct Reason {
+struct ErrorInfo {
     #[serde(default)]
     code: String,
     #[serde(default)]
@@ -306,15 +306,15 @@ struct Reason {
 }
 
 /// Extracts the registry's error message, truncated and without control characters.
-fn reason(answer: &Answer) -> String {
-    let refusal: Refusal = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let one = |reason: &Reason| match (reason.message.as_str(), reason.code.as_str()) {
+fn reason(response: &Response) -> String {
+    let refusal: ErrorResponse = serde_json::from_slice(&response.body).unwrap_or_default();
+    let one = |reason: &ErrorInfo| match (reason.message.as_str(), reason.code.as_str()) {
         ("", code) => code.to_owned(),
         (message, "") => message.to_owned(),
         (message, code) => format!("{message} ({code})"),
     };
     let all: Vec<String> = refusal.errors.iter().map(one).filter(|text| !text.is_empty()).collect();
-    let text = if all.is_empty() { format!("HTTP {}", answer.status) } else { all.join("; ") };
+    let text = if all.is_empty() { format!("HTTP {}", response.status) } else { all.join("; ") };
     text.chars().filter(|letter| !letter.is_control()).take(SHOWN_CHARS).collect()
 }
 
@@ -357,9 +357,9 @@ mod tests {
         answer: impl Fn(usize, &str) -> (u16, &'static str, &'static str) + Send + Sync + 'static,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        let asked = Arc::new(Mutex::new(Vec::<String>::new()));
-        let (log, here) = (Arc::clone(&asked), address.clone());
+        let url = listener.local_addr().unwrap().to_string();
+        let requests = Arc::new(Mutex::new(Vec::<String>::new()));
+        let (log, here) = (Arc::clone(&requests), url.clone());
         let service = move |request: &Request<Incoming>| {
             let shown = request.headers().get("authorization").map_or("", |value| value.to_str().unwrap());
             let line = format!("{} {} {shown}", request.method(), request.uri());
@@ -382,30 +382,30 @@ mod tests {
                 let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
             }
         });
-        (address, asked)
+        (url, requests)
     }
 
     /// Returns an image with one blob.
-    fn image(dir: &std::path::Path) -> Packed {
+    fn image(dir: &std::path::Path) -> RawImage {
         let path = dir.join("blob");
         std::fs::write(&path, b"xxabc").unwrap();
         let digest = crate::digest::of_bytes(b"abc");
         let blobs = vec![Blob { digest: digest.clone(), size: 3, path, offset: 2 }];
-        Packed { manifest: b"{}".to_vec(), media_type: "a/b".into(), digest, blobs }
+        RawImage { manifest: b"{}".to_vec(), media_type: "a/b".into(), digest, blobs }
     }
 
-    async fn pushed(address: &str, dir: &std::path::Path) -> Result<Pushed> {
+    async fn pushed(url: &str, dir: &std::path::Path) -> Result<Pushed> {
         let file = dir.join("auth.json");
         let auth = STANDARD.encode("robot:secret");
-        std::fs::write(&file, format!(r#"{{"auths":{{"{address}":{{"auth":"{auth}"}}}}}}"#)).unwrap();
+        std::fs::write(&file, format!(r#"{{"auths":{{"{url}":{{"auth":"{auth}"}}}}}}"#)).unwrap();
         let access = Access { plain_http: true, credentials: vec![file], ..Access::default() };
-        push(&image(dir), &format!("{address}/team/app"), "1", &access, Arc::new(|_| {})).await
+        push(&image(dir), &format!("{url}/team/app"), "1", &access, Arc::new(|_| {})).await
     }
 
     #[tokio::test]
-    async fn tokens_are_bought_with_the_password_and_renewed() {
+    async fn tokens_are_fetched_with_the_password_and_renewed() {
         let dir = tempfile::tempdir().unwrap();
-        let (address, asked) = registry(|before, line| {
+        let (url, requests) = registry(|before, line| {
             match (line.split_once(' ').unwrap().0, line.ends_with("Bearer good")) {
                 ("GET", _) => (200, "x-token", r#"{"token":"good"}"#),
                 ("HEAD", true) => (200, "x-there", "yes"),
@@ -415,7 +415,7 @@ mod tests {
             }
         })
         .await;
-        let pushed = pushed(&address, dir.path()).await.unwrap();
+        let pushed = pushed(&url, dir.path()).await.unwrap();
         assert_eq!((pushed.sent_bytes, pushed.kept_bytes), (0, 3));
         let blob = format!("HEAD /v2/team/app/blobs/{}", pushed.digest);
         let token = format!(
@@ -425,13 +425,13 @@ mod tests {
         let manifest = "PUT /v2/team/app/manifests/1 Bearer good";
         let expected =
             [&format!("{blob} "), &token, &format!("{blob} Bearer good"), manifest, &token, manifest];
-        assert_eq!(*asked.lock().unwrap(), expected);
+        assert_eq!(*requests.lock().unwrap(), expected);
     }
 
     #[tokio::test]
-    async fn what_may_pass_is_tried_again_and_refusals_keep_their_words() {
+    async fn transient_errors_are_retried_and_rejections_keep_their_message() {
         let dir = tempfile::tempdir().unwrap();
-        let (address, asked) =
+        let (url, requests) =
             registry(|before, line| match line.split([' ', '?']).collect::<Vec<_>>()[..] {
                 ["HEAD", ..] => (404, "x-there", "no"),
                 ["POST", ..] => (202, "location", "/up/1?state=x"),
@@ -442,18 +442,18 @@ mod tests {
                 }
             })
             .await;
-        let error = pushed(&address, dir.path()).await.unwrap_err();
-        let expected = format!("{address} rejected the image manifest: only [1mpigs (DENIED)");
+        let error = pushed(&url, dir.path()).await.unwrap_err();
+        let expected = format!("{url} rejected the image manifest: only [1mpigs (DENIED)");
         assert_eq!(error.to_string(), expected);
-        assert_eq!(asked.lock().unwrap().len(), 7);
+        assert_eq!(requests.lock().unwrap().len(), 7);
     }
 
     #[test]
-    fn blobs_go_where_the_registry_says() {
+    fn upload_url_follows_the_location_header() {
         let digest = crate::digest::of_bytes(b"abc");
         let own: Uri = "https://reg.example:5000/v2/a/blobs/uploads/".parse().unwrap();
         let to = |location: &str| {
-            let uri = upload(&own, location, &digest)?.to_string();
+            let uri = upload_url(&own, location, &digest)?.to_string();
             Some(uri.replace(digest.as_str(), "D"))
         };
         for (location, expected) in [

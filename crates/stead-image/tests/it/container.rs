@@ -9,16 +9,16 @@ pub const RECIPE: &str = "name: pause\nkind: container\nbase: scratch\nprograms:
     container:\n  names: [\"registry.test/k8s/pause:3.10\", \"registry.test/pause:v1\"]\n  entrypoint: [/usr/local/bin/pause]\n  \
     command: [--quietly]\n  user: \"65535:65535\"\n  environment: {A: b}\n";
 
-pub struct Bench {
+pub struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new() -> Self {
-        let bench = Self { dir: tempfile::tempdir().unwrap() };
-        fs::write(bench.path("pause"), "#!/bin/sh\n").unwrap();
-        fs::set_permissions(bench.path("pause"), fs::Permissions::from_mode(0o755)).unwrap();
-        bench
+        let fixture = Self { dir: tempfile::tempdir().unwrap() };
+        fs::write(fixture.path("pause"), "#!/bin/sh\n").unwrap();
+        fs::set_permissions(fixture.path("pause"), fs::Permissions::from_mode(0o755)).unwrap();
+        fixture
     }
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -38,30 +38,30 @@ pub fn archive(store: &Store, outcome: &BuildOutcome) -> PathBuf {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_container_image_is_the_same_twice_and_a_base_for_others() {
-    let bench = Bench::new();
-    let (one, two) = (Store::open(&bench.path("one")).unwrap(), Store::open(&bench.path("two")).unwrap());
+    let fixture = Fixture::new();
+    let (one, two) = (Store::open(&fixture.path("one")).unwrap(), Store::open(&fixture.path("two")).unwrap());
     let steps: Vec<String> =
-        plan(&one, &bench.request(RECIPE)).unwrap().steps.into_iter().map(|s| s.name).collect();
+        plan(&one, &fixture.request(RECIPE)).unwrap().steps.into_iter().map(|s| s.name).collect();
     assert_eq!(steps, ["base", "programs:pause", "rootfs"]);
-    let first = bench.build(&one, RECIPE);
-    assert_eq!(first.digest, bench.build(&two, RECIPE).digest);
+    let first = fixture.build(&one, RECIPE);
+    assert_eq!(first.digest, fixture.build(&two, RECIPE).digest);
     assert_eq!(
         first.warnings,
         ["/usr/local/bin/pause will not run: it requires /bin/sh, which is not in the image"]
     );
-    assert!(plan(&one, &bench.request(RECIPE)).unwrap().is_done());
-    let again = bench.build(&one, RECIPE);
+    assert!(plan(&one, &fixture.request(RECIPE)).unwrap().is_done());
+    let again = fixture.build(&one, RECIPE);
     assert!(again.reused && again.steps.iter().all(|s| s.cached), "{:?}", again.steps);
     // Changing only the configuration changes the image digest.
-    let other = bench.build(&two, &RECIPE.replace("--quietly", "--loudly"));
+    let other = fixture.build(&two, &RECIPE.replace("--quietly", "--loudly"));
     assert_ne!(other.digest, first.digest);
     two.gc(&Default::default()).unwrap();
     assert!(two.verify(&"pause".parse().unwrap()).unwrap().bad.is_empty());
 
-    fs::copy(archive(&one, &first), bench.path("layout.tar")).unwrap();
+    fs::copy(archive(&one, &first), fixture.path("layout.tar")).unwrap();
     let over =
-        bench.build(&one, "name: over\nkind: instance\nbase: {oci: {path: layout.tar, ref: \"3.10\"}}\n");
-    let root = bench.path("root");
+        fixture.build(&one, "name: over\nkind: instance\nbase: {oci: {path: layout.tar, ref: \"3.10\"}}\n");
+    let root = fixture.path("root");
     let rootfs = one.blob(&over.manifest.instance.as_ref().unwrap().rootfs.digest);
     let out =
         Command::new("unsquashfs").args(["-no-progress", "-d"]).arg(&root).arg(rootfs).output().unwrap();
@@ -73,9 +73,9 @@ fn a_container_image_is_the_same_twice_and_a_base_for_others() {
 
 #[stead_test(files, programs("skopeo"))]
 fn skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes() {
-    let bench = Bench::new();
-    let store = Store::open(&bench.path("s")).unwrap();
-    let outcome = bench.build(&store, RECIPE);
+    let fixture = Fixture::new();
+    let store = Store::open(&fixture.path("s")).unwrap();
+    let outcome = fixture.build(&store, RECIPE);
     let archive = archive(&store, &outcome);
     let inspect = |transport: &str, suffix: &str, arguments: &[&str]| -> serde_json::Value {
         let image = format!("{transport}:{}{suffix}", archive.display());
@@ -94,7 +94,7 @@ fn skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes() {
     let manifest = inspect("oci-archive", ":v1", &["--format", "{{json .}}"]);
     assert_eq!(manifest["Digest"], container.manifest.as_str());
     // skopeo verifies both the compressed and the uncompressed layer digests when it copies.
-    let to = format!("oci:{}:x", bench.path("copy").display());
+    let to = format!("oci:{}:x", fixture.path("copy").display());
     let from = format!("docker-archive:{}:registry.test/k8s/pause:3.10", archive.display());
     let out = Command::new("skopeo").args(["copy", "--insecure-policy", &from, &to]).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));

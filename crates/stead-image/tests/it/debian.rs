@@ -38,7 +38,7 @@ fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     assert_eq!(one.verify(&first.name).unwrap().bad, Vec::<String>::new());
     assert_eq!(first.warnings, Vec::<String>::new());
     let layer = |n: usize| one.blob(&first.manifest.layers[n].artifact.digest);
-    nothing_of_the_build_host(&layer(0), &layer(2), dir.path());
+    assert_no_build_host_traces(&layer(0), &layer(2), dir.path());
 
     let boot = first.manifest.boot.unwrap();
     let vmlinux = fs::read(one.blob(&boot.vmlinux.unwrap().digest)).unwrap();
@@ -85,7 +85,7 @@ fn on_build_host<T: Send>(f: impl FnOnce() -> T + Send) -> T {
 }
 
 /// Checks that the base contains neither keys nor the build host's name, and that the boot steps generate the keys.
-fn nothing_of_the_build_host(base: &Path, files: &Path, dir: &Path) {
+fn assert_no_build_host_traces(base: &Path, files: &Path, dir: &Path) {
     let unpack = |layer: &Path, to: &Path| {
         let status =
             Command::new("unsquashfs").args(["-quiet", "-no-progress", "-d"]).arg(to).arg(layer).status();
@@ -128,13 +128,13 @@ fn nothing_of_the_build_host(base: &Path, files: &Path, dir: &Path) {
             let out = Command::new("chroot").arg(&root).args(&step.command).output().unwrap();
             assert!(out.status.success(), "{}: {}", step.name, String::from_utf8_lossy(&out.stderr));
         }
-        let made = keys();
+        let generated = keys();
         for key in
             ["ssh_host_ed25519_key", "ssh_host_rsa_key", "ssl-cert-snakeoil.key", "ssl-cert-snakeoil.pem"]
         {
-            assert!(made.iter().any(|m| m == key), "{key} is not in {made:?}");
+            assert!(generated.iter().any(|m| m == key), "{key} is not in {generated:?}");
         }
-        let now = contents(&made);
+        let now = contents(&generated);
         assert!(before.is_empty() || before == now, "existing keys were regenerated");
         before = now;
     }

@@ -186,10 +186,10 @@ fn tree(dir: &Path) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() {
+fn merged_hard_links_match_gnu_tar() {
     let mut runner =
         TestRunner::new(ProptestConfig { cases: 60, failure_persistence: None, ..Default::default() });
-    let (taken, linked) = (Cell::new(0), Cell::new(0));
+    let (accepted, linked) = (Cell::new(0), Cell::new(0));
     // Start with files that later layers can link to, replace and remove.
     let base = [Op::File(0), Op::File(1), Op::Link(2, 0), Op::File(3), Op::Link(4, 3), Op::Link(5, 0)];
     let result = runner.run(&vec(vec(op(), 1..6), 1..4), |mut layers| {
@@ -201,10 +201,10 @@ fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() 
             .map(|(number, ops)| {
                 let path = dir.path().join(format!("{number}.tar"));
                 fs::write(&path, layer(number, ops.iter().enumerate())).unwrap();
-                Source::Tar { path, part: None, name: format!("layer {number}"), policy: TarPolicy::OCI }
+                Source::Tar { path, range: None, name: format!("layer {number}"), policy: TarPolicy::OCI }
             })
             .collect();
-        let merged = match Merged::of(&sources) {
+        let merged = match Merged::new(&sources) {
             Ok(merged) => merged,
             // Skip invalid cases, such as a link to a missing file.
             Err(e @ ImageError::Archive { .. }) if e.is_bad_input() => return Ok(()),
@@ -216,21 +216,21 @@ fn hard_links_of_merged_layers_are_those_of_layers_unpacked_one_after_another() 
             writer.put(entry, data)
         };
         merged.write(&sources, &mut put).unwrap();
-        let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
-        fs::create_dir(&ours).unwrap();
-        fs::create_dir(&theirs).unwrap();
-        unpack(&writer.finish().unwrap(), &ours);
+        let (actual, expected) = (dir.path().join("ours"), dir.path().join("theirs"));
+        fs::create_dir(&actual).unwrap();
+        fs::create_dir(&expected).unwrap();
+        unpack(&writer.finish().unwrap(), &actual);
         for (number, ops) in layers.iter().enumerate() {
-            apply(number, ops, &theirs);
+            apply(number, ops, &expected);
         }
-        taken.set(taken.get() + 1);
-        prop_assert_eq!(tree(&ours), tree(&theirs));
+        accepted.set(accepted.get() + 1);
+        prop_assert_eq!(tree(&actual), tree(&expected));
         Ok(())
     });
     result.unwrap();
-    let (taken, linked) = (taken.get(), linked.get());
+    let (accepted, linked) = (accepted.get(), linked.get());
     assert!(
-        taken > 20 && linked > 20,
-        "too little coverage: only {taken} cases with {linked} links were valid"
+        accepted > 20 && linked > 20,
+        "too little coverage: only {accepted} cases with {linked} links were valid"
     );
 }

@@ -1,6 +1,6 @@
 //! Tests the layer of container images that nodes import at boot.
 
-use crate::container::{Bench, RECIPE, archive};
+use crate::container::{Fixture, RECIPE, archive};
 use serde_json::Value;
 use std::{
     fs,
@@ -12,14 +12,14 @@ use stead_model::{images::ImageSource, manifest::Layer};
 use stead_testkit::stead_test;
 
 /// Unpacks the layer and returns its archives, sorted by name.
-fn archives(bench: &Bench, store: &Store, layer: &Layer) -> Vec<PathBuf> {
-    let root = bench.path(&format!("root-{}", layer.artifact.digest.short()));
+fn archives(fixture: &Fixture, store: &Store, layer: &Layer) -> Vec<PathBuf> {
+    let root = fixture.path(&format!("root-{}", layer.artifact.digest.short()));
     let packed = store.blob(&layer.artifact.digest);
     let out =
         Command::new("unsquashfs").args(["-no-progress", "-d"]).arg(&root).arg(packed).output().unwrap();
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let folder = root.join("usr/lib/stead/containers");
-    let mut files: Vec<PathBuf> = fs::read_dir(folder).unwrap().map(|e| e.unwrap().path()).collect();
+    let dir = root.join("usr/lib/stead/containers");
+    let mut files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|e| e.unwrap().path()).collect();
     files.sort();
     files
 }
@@ -44,13 +44,13 @@ fn contents(archive: &Path) -> (Vec<String>, String) {
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn images_of_a_cluster_become_one_layer() {
     const PLAIN: &str = "application/vnd.oci.image.layer.v1.tar";
-    let bench = Bench::new();
-    let store = Store::open(&bench.path("store")).unwrap();
-    let image = bench.build(&store, RECIPE);
-    fs::copy(archive(&store, &image), bench.path("layout.tar")).unwrap();
+    let fixture = Fixture::new();
+    let store = Store::open(&fixture.path("store")).unwrap();
+    let image = fixture.build(&store, RECIPE);
+    fs::copy(archive(&store, &image), fixture.path("layout.tar")).unwrap();
     let layer = |sources: Value| {
         let sources: Vec<ImageSource> = serde_json::from_value(sources).unwrap();
-        build_layer(&store, &sources, &bench.path(""), &|_| ())
+        build_layer(&store, &sources, &fixture.path(""), &|_| ())
     };
     let sources = serde_json::json!([
         { "recipe": "r.yaml" },
@@ -59,7 +59,7 @@ fn images_of_a_cluster_become_one_layer() {
     ]);
     let (first, warnings) = layer(sources.clone()).unwrap();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    let files = archives(&bench, &store, &first);
+    let files = archives(&fixture, &store, &first);
     let names: Vec<_> = files.iter().map(|f| f.file_name().unwrap().to_str().unwrap()).collect();
     assert_eq!(names, ["cluster-00-pause.tar", "cluster-01-app.tar", "cluster-02-pause.tar"]);
     let own = ["registry.test/k8s/pause:3.10", "registry.test/pause:v1"].map(str::to_owned).to_vec();
@@ -68,14 +68,14 @@ fn images_of_a_cluster_become_one_layer() {
     assert_eq!(layer(sources.clone()).unwrap().0, first);
 
     // The layer is the same in another store, and changes with the recipe.
-    let other = Store::open(&bench.path("other")).unwrap();
+    let other = Store::open(&fixture.path("other")).unwrap();
     let parsed: Vec<ImageSource> = serde_json::from_value(sources.clone()).unwrap();
-    assert_eq!(build_layer(&other, &parsed, &bench.path(""), &|_| ()).unwrap().0, first);
-    fs::write(bench.path("r.yaml"), RECIPE.replace("--quietly", "--loudly")).unwrap();
+    assert_eq!(build_layer(&other, &parsed, &fixture.path(""), &|_| ()).unwrap().0, first);
+    fs::write(fixture.path("r.yaml"), RECIPE.replace("--quietly", "--loudly")).unwrap();
     assert_ne!(layer(sources).unwrap().0, first);
 
-    fs::write(bench.path("node.yaml"), "name: n\nbase: {tar: x}\n").unwrap();
-    fs::write(bench.path("x"), "").unwrap();
+    fs::write(fixture.path("node.yaml"), "name: n\nbase: {tar: x}\n").unwrap();
+    fs::write(fixture.path("x"), "").unwrap();
     for (source, expected) in [
         (serde_json::json!([{ "recipe": "none.yaml" }]), "none.yaml does not exist"),
         (serde_json::json!([{ "oci": "r.yaml" }]), "r.yaml"),
@@ -89,20 +89,20 @@ fn images_of_a_cluster_become_one_layer() {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_node_image_has_its_images_in_a_layer() {
-    let bench = Bench::new();
-    let store = Store::open(&bench.path("store")).unwrap();
-    fs::write(bench.path("pause.yaml"), RECIPE).unwrap();
-    crate::store::write_stead_node(&bench.path("stead-node"), "v1");
-    fs::write(bench.path("base.tar"), tar::Builder::new(Vec::new()).into_inner().unwrap()).unwrap();
+    let fixture = Fixture::new();
+    let store = Store::open(&fixture.path("store")).unwrap();
+    fs::write(fixture.path("pause.yaml"), RECIPE).unwrap();
+    crate::store::write_stead_node(&fixture.path("stead-node"), "v1");
+    fs::write(fixture.path("base.tar"), tar::Builder::new(Vec::new()).into_inner().unwrap()).unwrap();
     let recipe = "name: n\nbase: {tar: base.tar}\nimages: [{recipe: pause.yaml}]\n";
-    let mut request = bench.request(recipe);
-    request.stead_node = bench.path("stead-node");
+    let mut request = fixture.request(recipe);
+    request.stead_node = fixture.path("stead-node");
     let steps = |request| plan(&store, request).unwrap().steps;
     assert!(steps(&request).iter().any(|s| s.name == "image:pause" && !s.cached));
     let built = stead_image::build(&store, &request, &mut |_| ()).unwrap();
     let names: Vec<&str> = built.manifest.layers.iter().map(|l| l.name.as_str()).collect();
     assert_eq!(names, ["base", "images", "files"]);
-    let files = archives(&bench, &store, &built.manifest.layers[1]);
+    let files = archives(&fixture, &store, &built.manifest.layers[1]);
     assert!(files.len() == 1 && files[0].ends_with("00-pause.tar"), "{files:?}");
     assert!(steps(&request).iter().all(|s| s.cached));
     // Garbage collection keeps the cached steps.

@@ -24,13 +24,13 @@ const MAIN: &str = "package main\n\nimport (\n\t\"os\"\n\t\"path/filepath\"\n\n\
     var version = \"none\"\n\nfunc main() { print(words.Join(filepath.Base(os.Args[0]), version)) }\n";
 const WORDS: &str = "package words\n\nfunc Join(a, b string) string { return a + \" \" + b + \"\\n\" }\n";
 
-struct Bench {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let bench = Self { dir: tempfile::tempdir().unwrap() };
+        let fixture = Self { dir: tempfile::tempdir().unwrap() };
         let mut builder = tar::Builder::new(Vec::new());
         for path in ["etc/os-release", "usr/bin/sh"] {
             let mut header = tar::Header::new_gnu();
@@ -40,14 +40,14 @@ impl Bench {
             header.set_size(2);
             builder.append_data(&mut header, path, &b"#!"[..]).unwrap();
         }
-        bench.write("base.tar", builder.into_inner().unwrap());
+        fixture.write("base.tar", builder.into_inner().unwrap());
         let mut elf = vec![0; 64];
         elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
-        bench.write("stead-node", elf);
-        bench.write("multi/go.mod", "module example.com/multi\n\ngo 1.21\n");
-        bench.write("multi/main.go", MAIN);
-        bench.write("multi/internal/words/words.go", WORDS);
-        bench
+        fixture.write("stead-node", elf);
+        fixture.write("multi/go.mod", "module example.com/multi\n\ngo 1.21\n");
+        fixture.write("multi/main.go", MAIN);
+        fixture.write("multi/internal/words/words.go", WORDS);
+        fixture
     }
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -79,7 +79,7 @@ impl Bench {
     }
 }
 
-fn made(outcome: &BuildOutcome) -> Vec<&str> {
+fn rebuilt_steps(outcome: &BuildOutcome) -> Vec<&str> {
     outcome.steps.iter().filter(|s| !s.cached).map(|s| s.step.as_str()).collect()
 }
 
@@ -96,12 +96,12 @@ fn unpacked(squashfs: &Path, to: &Path) {
 #[stead_test(files)]
 fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     require_programs(&WITH_GO);
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let recipe = "- go:\n    dir: multi\n    packages: [{path: ., name: control, links: [api, etcd]}]\n    \
         variables: {main.version: v1.2.3}\n  to: /opt/bin\n";
-    bench.recipe(recipe);
-    let (one, two) = (bench.store("one"), bench.store("two"));
-    let steps: Vec<(String, bool)> = plan(&one, &bench.request())
+    fixture.recipe(recipe);
+    let (one, two) = (fixture.store("one"), fixture.store("two"));
+    let steps: Vec<(String, bool)> = plan(&one, &fixture.request())
         .unwrap()
         .steps
         .into_iter()
@@ -112,11 +112,11 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     let first = (format!("programs:multi: build 1 program from Go module multi {argv}"), false);
     assert_eq!(steps, [first, ("programs: pack the programs ".into(), false)]);
 
-    let first = bench.build(&one).unwrap();
+    let first = fixture.build(&one).unwrap();
     let names: Vec<&str> = first.manifest.layers.iter().map(|l| l.name.as_str()).collect();
     assert_eq!(names, ["base", "programs", "files"]);
     assert_eq!(first.warnings, Vec::<String>::new());
-    let root = bench.path("root");
+    let root = fixture.path("root");
     unpacked(&layer(&one, &first), &root);
     for name in ["control", "api", "etcd"] {
         let out = Command::new(root.join("opt/bin").join(name)).output().unwrap();
@@ -127,60 +127,60 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
     assert_eq!(fs::read_link(root.join("opt/bin/api")).unwrap(), Path::new("control"));
 
     // Building the module from another directory gives the same layer.
-    fs::rename(bench.path("multi"), bench.path("moved")).unwrap();
-    bench.recipe(&recipe.replace("dir: multi", "dir: moved"));
-    let second = bench.build(&two).unwrap();
+    fs::rename(fixture.path("multi"), fixture.path("moved")).unwrap();
+    fixture.recipe(&recipe.replace("dir: multi", "dir: moved"));
+    let second = fixture.build(&two).unwrap();
     assert_eq!(layer(&two, &second).file_name(), layer(&one, &first).file_name());
 
     // A second build is fully cached. Renaming a link only repacks the layer, but changing the source recompiles.
-    assert_eq!(made(&bench.build(&two).unwrap()), Vec::<&str>::new());
-    assert!(plan(&two, &bench.request()).unwrap().is_done());
-    bench.recipe(&recipe.replace("dir: multi", "dir: moved").replace("etcd", "scheduler"));
-    assert_eq!(made(&bench.build(&two).unwrap()), ["programs"]);
-    bench.write("moved/internal/words/words.go", WORDS.replace("\" \"", "\"-\""));
-    assert_eq!(made(&bench.build(&two).unwrap()), ["programs:moved", "programs"]);
+    assert_eq!(rebuilt_steps(&fixture.build(&two).unwrap()), Vec::<&str>::new());
+    assert!(plan(&two, &fixture.request()).unwrap().is_done());
+    fixture.recipe(&recipe.replace("dir: multi", "dir: moved").replace("etcd", "scheduler"));
+    assert_eq!(rebuilt_steps(&fixture.build(&two).unwrap()), ["programs"]);
+    fixture.write("moved/internal/words/words.go", WORDS.replace("\" \"", "\"-\""));
+    assert_eq!(rebuilt_steps(&fixture.build(&two).unwrap()), ["programs:moved", "programs"]);
     // Garbage collection keeps the cached steps.
     two.gc(&Default::default()).unwrap();
-    assert_eq!(made(&bench.build(&two).unwrap()), Vec::<&str>::new());
+    assert_eq!(rebuilt_steps(&fixture.build(&two).unwrap()), Vec::<&str>::new());
 }
 
 #[stead_test(files)]
 fn what_is_wrong_with_a_go_module_is_said() {
     require_programs(&WITH_GO);
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let go = |keys: &str| format!("- go: {{dir: multi, {keys}}}\n");
-    let says = |programs: &str, expected: &str| {
-        let e = bench.error(programs);
+    let fails_with = |programs: &str, expected: &str| {
+        let e = fixture.error(programs);
         let chain = stead_os::chain(&e).to_string();
         assert!(e.is_bad_input() && chain.contains(expected), "{programs}: {chain}");
     };
-    bench.write("multi/cmd/broken/main.go", "package main\n\nfunc main() { x := 1 }\n");
-    says(
+    fixture.write("multi/cmd/broken/main.go", "package main\n\nfunc main() { x := 1 }\n");
+    fails_with(
         &go("packages: [./cmd/broken]"),
         "cannot build Go package example.com/multi/cmd/broken: cmd/broken/main.go:3:15: declared and not used: x",
     );
-    says(&go("packages: [./cmd/none]"), "cannot build Go package ./cmd/none: ");
-    says(&go("packages: [./internal/words]"), "not a main package");
-    says(&go("packages: [.], variables: {main.v: {version_of: a.b/c}}"), "go.mod does not specify a version of a.b/c");
-    says("- go: {dir: nowhere, packages: [.]}\n", "not a directory");
-    says("- go: {module: a.b/c, version: v1.0.0, packages: [.]}\n", "go mod download -json a.b/c@v1.0.0");
+    fails_with(&go("packages: [./cmd/none]"), "cannot build Go package ./cmd/none: ");
+    fails_with(&go("packages: [./internal/words]"), "not a main package");
+    fails_with(&go("packages: [.], variables: {main.v: {version_of: a.b/c}}"), "go.mod does not specify a version of a.b/c");
+    fails_with("- go: {dir: nowhere, packages: [.]}\n", "not a directory");
+    fails_with("- go: {module: a.b/c, version: v1.0.0, packages: [.]}\n", "go mod download -json a.b/c@v1.0.0");
 
-    bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\nrequire a.b/c v1.0.0\n");
-    says(&go("packages: [.]"), "go.sum is missing");
-    bench.write("multi/go.sum", "");
-    bench.write("multi/cmd/needs/main.go", "package main\n\nimport _ \"a.b/c\"\n\nfunc main() {}\n");
-    says(&go("packages: [./cmd/needs]"), "go mod tidy");
-    bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\nreplace a.b/c => ../c\n");
-    says(&go("packages: [.]"), "a.b/c is replaced by ../c, which is outside the module's directory");
-    bench.write("multi/go.mod", "module example.com/multi\ngo 1.21\n");
-    std::os::unix::fs::symlink("/etc/hostname", bench.path("multi/l")).unwrap();
-    says(&go("packages: [.]"), "symlinks are not allowed");
-    fs::remove_file(bench.path("multi/l")).unwrap();
+    fixture.write("multi/go.mod", "module example.com/multi\ngo 1.21\nrequire a.b/c v1.0.0\n");
+    fails_with(&go("packages: [.]"), "go.sum is missing");
+    fixture.write("multi/go.sum", "");
+    fixture.write("multi/cmd/needs/main.go", "package main\n\nimport _ \"a.b/c\"\n\nfunc main() {}\n");
+    fails_with(&go("packages: [./cmd/needs]"), "go mod tidy");
+    fixture.write("multi/go.mod", "module example.com/multi\ngo 1.21\nreplace a.b/c => ../c\n");
+    fails_with(&go("packages: [.]"), "a.b/c is replaced by ../c, which is outside the module's directory");
+    fixture.write("multi/go.mod", "module example.com/multi\ngo 1.21\n");
+    std::os::unix::fs::symlink("/etc/hostname", fixture.path("multi/l")).unwrap();
+    fails_with(&go("packages: [.]"), "symlinks are not allowed");
+    fs::remove_file(fixture.path("multi/l")).unwrap();
 
     // An outdated Go is a host problem, not bad input. Planning already detects it.
-    bench.write("multi/go.mod", "module example.com/multi\ngo 1.999\n");
-    bench.recipe(&go("packages: [.]"));
-    let e = plan(&bench.store("s"), &bench.request()).unwrap_err();
+    fixture.write("multi/go.mod", "module example.com/multi\ngo 1.999\n");
+    fixture.recipe(&go("packages: [.]"));
+    let e = plan(&fixture.store("s"), &fixture.request()).unwrap_err();
     assert!(
         matches!(&e, ImageError::ToolTooOld { needed, .. } if needed == "1.999") && !e.is_bad_input(),
         "{e}"
@@ -191,19 +191,19 @@ fn what_is_wrong_with_a_go_module_is_said() {
 #[stead_test(files)]
 fn a_base_that_fails_ends_the_go_build() {
     require_programs(&WITH_GO);
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     // Compiling this many functions takes a while, whereas the base fails immediately.
     let many: String =
         (0..200_000).map(|n| format!("func F{n}(x int) int {{ return x*{n} + F0(x) }}\n")).collect();
-    bench.write("multi/big/big.go", format!("package big\n\n{many}"));
-    bench.write(
+    fixture.write("multi/big/big.go", format!("package big\n\n{many}"));
+    fixture.write(
         "multi/main.go",
         "package main\n\nimport \"example.com/multi/big\"\n\nfunc main() { println(big.F1(1)) }\n",
     );
-    bench.write("base.tar", "no tar");
-    bench.recipe("- go: {dir: multi, packages: [.]}\n");
+    fixture.write("base.tar", "no tar");
+    fixture.recipe("- go: {dir: multi, packages: [.]}\n");
     let (mut started, mut done) = (false, false);
-    let result = build(&bench.store("s"), &bench.request(), &mut |p| match p {
+    let result = build(&fixture.store("s"), &fixture.request(), &mut |p| match p {
         Progress::Started { step, .. } => started |= step == "programs:multi",
         Progress::Done(report) => done |= report.step == "programs:multi",
         _ => {}
@@ -216,18 +216,18 @@ fn a_base_that_fails_ends_the_go_build() {
 #[stead_test(files)]
 fn programs_of_a_path_are_checked() {
     require_programs(&SQUASHFS);
-    let bench = Bench::new();
-    bench.program("bin/script", "#!/bin/sh\n");
-    bench.program("bin/python", "#!/usr/bin/python9 -u\n");
-    bench.write("bin/README", "not a program\n");
-    bench.recipe("- {path: bin}\n- {path: bin, members: [script], to: /opt/x}\n- {path: bin/script, name: other, links: [o]}\n");
-    let store = bench.store("s");
-    let outcome = bench.build(&store).unwrap();
+    let fixture = Fixture::new();
+    fixture.program("bin/script", "#!/bin/sh\n");
+    fixture.program("bin/python", "#!/usr/bin/python9 -u\n");
+    fixture.write("bin/README", "not a program\n");
+    fixture.recipe("- {path: bin}\n- {path: bin, members: [script], to: /opt/x}\n- {path: bin/script, name: other, links: [o]}\n");
+    let store = fixture.store("s");
+    let outcome = fixture.build(&store).unwrap();
     assert_eq!(
         outcome.warnings,
         ["/usr/local/bin/python will not run: it requires /usr/bin/python9, which is not in the image"]
     );
-    let root = bench.path("root");
+    let root = fixture.path("root");
     unpacked(&layer(&store, &outcome), &root);
     let names = |dir: &str| {
         let mut names: Vec<String> = fs::read_dir(root.join(dir))
@@ -239,44 +239,44 @@ fn programs_of_a_path_are_checked() {
     };
     assert_eq!(names("usr/local/bin"), ["o", "other", "python", "script"]);
     assert_eq!(names("opt/x"), ["script"]);
-    let again = bench.build(&store).unwrap();
-    assert_eq!((made(&again), again.warnings.len()), (Vec::new(), 1), "a cached build must repeat the warning");
+    let again = fixture.build(&store).unwrap();
+    assert_eq!((rebuilt_steps(&again), again.warnings.len()), (Vec::new(), 1), "a cached build must repeat the warning");
 
-    let says = |programs: &str, expected: &str| {
-        let e = bench.error(programs);
+    let fails_with = |programs: &str, expected: &str| {
+        let e = fixture.error(programs);
         assert!(e.is_bad_input() && e.to_string().contains(expected), "{programs}: {e}");
     };
-    says("- {path: nowhere}\n", "does not exist");
-    says("- {path: bin, members: [none]}\n", "listed in \"members\" but is not a regular file");
-    says("- {path: bin/README}\n", "not a 64-bit ELF executable or a script");
-    says("- {path: bin}\n- {path: bin/script, name: python}\n", "more than one program is installed as /usr/local/bin/python");
+    fails_with("- {path: nowhere}\n", "does not exist");
+    fails_with("- {path: bin, members: [none]}\n", "listed in \"members\" but is not a regular file");
+    fails_with("- {path: bin/README}\n", "not a 64-bit ELF executable or a script");
+    fails_with("- {path: bin}\n- {path: bin/script, name: python}\n", "more than one program is installed as /usr/local/bin/python");
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
     elf[0x12] = 243;
-    bench.program("riscv/x", &elf);
-    says("- {path: riscv}\n", "built for another architecture");
-    fs::create_dir(bench.path("empty")).unwrap();
-    says("- {path: empty}\n", "contains no executable files");
+    fixture.program("riscv/x", &elf);
+    fails_with("- {path: riscv}\n", "built for another architecture");
+    fs::create_dir(fixture.path("empty")).unwrap();
+    fails_with("- {path: empty}\n", "contains no executable files");
 }
 
 #[stead_test(files)]
 fn an_instance_has_its_programs_in_its_root() {
     require_programs(&SQUASHFS);
-    let bench = Bench::new();
-    bench.program("bin/tool", "#!/bin/sh\n");
-    bench.program("bin/snake", "#!/usr/bin/python9\n");
-    bench.recipe("- {path: bin}\n");
-    let text = fs::read_to_string(bench.path("t.yaml")).unwrap();
-    bench.write("t.yaml", text.replace("name: t\n", "name: t\nkind: instance\n"));
-    let store = bench.store("s");
-    let outcome = bench.build(&store).unwrap();
-    let root = bench.path("root");
+    let fixture = Fixture::new();
+    fixture.program("bin/tool", "#!/bin/sh\n");
+    fixture.program("bin/snake", "#!/usr/bin/python9\n");
+    fixture.recipe("- {path: bin}\n");
+    let text = fs::read_to_string(fixture.path("t.yaml")).unwrap();
+    fixture.write("t.yaml", text.replace("name: t\n", "name: t\nkind: instance\n"));
+    let store = fixture.store("s");
+    let outcome = fixture.build(&store).unwrap();
+    let root = fixture.path("root");
     unpacked(&store.blob(&outcome.manifest.instance.as_ref().unwrap().rootfs.digest), &root);
     assert_eq!(fs::read_to_string(root.join("usr/local/bin/tool")).unwrap(), "#!/bin/sh\n");
     // This base has no /bin symlink, so the shell exists only in /usr/bin.
     assert_eq!(outcome.warnings.len(), 2, "{:?}", outcome.warnings);
-    fs::write(bench.path("bin/tool"), "#!/usr/bin/sh\n").unwrap();
-    let outcome = bench.build(&store).unwrap();
+    fs::write(fixture.path("bin/tool"), "#!/usr/bin/sh\n").unwrap();
+    let outcome = fixture.build(&store).unwrap();
     assert_eq!(outcome.warnings.len(), 1, "{:?}", outcome.warnings);
 }
 
@@ -287,7 +287,7 @@ fn shipped_recipes_agree_with_their_modules() {
     let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../images");
     let text = fs::read_to_string(images.join("kubernetes/go.mod")).unwrap();
     let module = stead_image::programs::gomod::parse(&text);
-    let needed: GoVersion = stead_model::go::SHIPPED_RECIPES_NEED.parse().unwrap();
+    let needed: GoVersion = stead_model::go::MIN_FOR_BUILT_IN_RECIPES.parse().unwrap();
     for name in ["containerd", "kubernetes", "pause", "toolbox"] {
         let text = fs::read_to_string(images.join(name).join("go.mod")).unwrap();
         assert!(stead_image::programs::gomod::parse(&text).go.unwrap() <= needed, "{name}");
@@ -300,12 +300,12 @@ fn shipped_recipes_agree_with_their_modules() {
         assert!(part == by && of.as_ref() == Some(&expected), "{part} => {by} {of:?} does not match Kubernetes {version}");
     }
     require_programs(&["go"]);
-    let bench = Bench::new();
-    let pause = BuildRequest::new(images.join("pause.yaml"), bench.path("stead-node"));
-    let container = build(&bench.store("s"), &pause, &mut |_| ()).unwrap().manifest.container.unwrap();
+    let fixture = Fixture::new();
+    let pause = BuildRequest::new(images.join("pause.yaml"), fixture.path("stead-node"));
+    let container = build(&fixture.store("s"), &pause, &mut |_| ()).unwrap().manifest.container.unwrap();
     assert_eq!(container.names, ["localhost/pause:1"]);
-    let request = BuildRequest::new(images.join("kubernetes-node.yaml"), bench.path("stead-node"));
-    match plan(&bench.store("s"), &request) {
+    let request = BuildRequest::new(images.join("kubernetes-node.yaml"), fixture.path("stead-node"));
+    match plan(&fixture.store("s"), &request) {
         Err(ImageError::ToolTooOld { found, .. }) => skip(Skip::Other(format!("Go {found} is too old"))),
         planned => {
             let steps = planned.unwrap().steps;
@@ -320,17 +320,17 @@ fn shipped_recipes_agree_with_their_modules() {
 fn a_published_module_is_built_as_it_was_pinned() {
     require_programs(&WITH_GO);
     const MODULE: &str = "rsc.io/quote";
-    let asked = Command::new("go")
+    let download = Command::new("go")
         .args(["mod", "download", "-json", "rsc.io/quote@v1.5.2"])
         .current_dir("/")
         .output()
         .unwrap();
-    if !asked.status.success() {
+    if !download.status.success() {
         skip(Skip::Unreachable("the Go module proxy".into()));
     }
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     // rsc.io/quote has no usable main package, so build a local module that depends on it.
-    bench.write("dep/go.mod", "module example.com/dep\n\ngo 1.21\n\nrequire rsc.io/quote v1.5.2\n\nrequire (\n\t\
+    fixture.write("dep/go.mod", "module example.com/dep\n\ngo 1.21\n\nrequire rsc.io/quote v1.5.2\n\nrequire (\n\t\
         golang.org/x/text v0.0.0-20170915032832-14c0d48ead0c // indirect\n\trsc.io/sampler v1.3.0 // indirect\n)\n");
     let sums = "golang.org/x/text v0.0.0-20170915032832-14c0d48ead0c h1:qgOY6WgZOaTkIIMiVjBQcw93ERBE4m30iBm00nkL0i8=\n\
         golang.org/x/text v0.0.0-20170915032832-14c0d48ead0c/go.mod h1:NqM8EUOU14njkJ3fqMW+pc6Ldnwhi/IjpwHt7yyuwOQ=\n\
@@ -338,47 +338,47 @@ fn a_published_module_is_built_as_it_was_pinned() {
         rsc.io/quote v1.5.2/go.mod h1:LzX7hefJvL54yjefDEDHNONDjII0t9xZLPXsUe+TKr0=\n\
         rsc.io/sampler v1.3.0 h1:7uVkIFmeBqHfdjD+gZwtXXI+RODJ2Wc4O7MPEh/QiW4=\n\
         rsc.io/sampler v1.3.0/go.mod h1:T1hPZKmBbMNahiBKFy5HrXp6adAjACjK9JXDnKaTXpA=\n";
-    bench.write("dep/go.sum", sums);
-    bench.write(
+    fixture.write("dep/go.sum", sums);
+    fixture.write(
         "dep/main.go",
         "package main\n\nimport \"rsc.io/quote\"\n\nvar of string\n\nfunc main() { print(of, quote.Go()) }\n",
     );
-    bench.recipe("- go: {dir: dep, packages: [.], variables: {main.of: {version_of: rsc.io/quote}}}\n");
-    let store = bench.store("one");
-    let first = bench.build(&store).unwrap();
-    let root = bench.path("root");
+    fixture.recipe("- go: {dir: dep, packages: [.], variables: {main.of: {version_of: rsc.io/quote}}}\n");
+    let store = fixture.store("one");
+    let first = fixture.build(&store).unwrap();
+    let root = fixture.path("root");
     unpacked(&layer(&store, &first), &root);
-    let said = Command::new(root.join("usr/local/bin/dep")).output().unwrap().stderr;
+    let stderr = Command::new(root.join("usr/local/bin/dep")).output().unwrap().stderr;
     assert!(
-        String::from_utf8_lossy(&said).starts_with("v1.5.2Don't communicate"),
+        String::from_utf8_lossy(&stderr).starts_with("v1.5.2Don't communicate"),
         "{}",
-        String::from_utf8_lossy(&said)
+        String::from_utf8_lossy(&stderr)
     );
-    let two = bench.store("two");
-    assert_eq!(layer(&two, &bench.build(&two).unwrap()).file_name(), layer(&store, &first).file_name());
+    let two = fixture.store("two");
+    assert_eq!(layer(&two, &fixture.build(&two).unwrap()).file_name(), layer(&store, &first).file_name());
 
-    bench.write("dep/go.sum", sums.replace("h1:w5fcysjrx7", "h1:x5fcysjrx7"));
-    let e = bench.build(&store).unwrap_err();
+    fixture.write("dep/go.sum", sums.replace("h1:w5fcysjrx7", "h1:x5fcysjrx7"));
+    let e = fixture.build(&store).unwrap_err();
     assert!(e.is_bad_input() && e.to_string().contains("does not match go.sum"), "{e}");
     let other = format!(
         "- go: {{module: {MODULE}, version: v1.5.2, sum: \"h1:{}=\", packages: [.]}}\n",
         "A".repeat(43)
     );
-    let e = bench.error(&other);
+    let e = fixture.error(&other);
     assert!(e.is_bad_input() && e.to_string().contains("has sum h1:w5fcysjrx7yqtD/"), "{e}");
 }
 
 #[stead_test(files)]
 fn progress_is_reported_while_go_compiles() {
     require_programs(&WITH_GO);
-    let bench = Bench::new();
-    bench.recipe("- go: {dir: multi, packages: [.]}\n");
+    let fixture = Fixture::new();
+    fixture.recipe("- go: {dir: multi, packages: [.]}\n");
     // Add a unique constant, so that Go's build cache cannot have the package.
     let nonce = format!("{:?}", std::time::SystemTime::now());
-    bench.write("multi/internal/words/words.go", format!("{WORDS}\nconst Nonce = {nonce:?}\n"));
+    fixture.write("multi/internal/words/words.go", format!("{WORDS}\nconst Nonce = {nonce:?}\n"));
     let mut notes = Vec::new();
-    let store = bench.store("s");
-    build(&store, &bench.request(), &mut |p| {
+    let store = fixture.store("s");
+    build(&store, &fixture.request(), &mut |p| {
         if let Progress::Note { step, text } = p {
             notes.push(format!("{step}: {text}"));
         }

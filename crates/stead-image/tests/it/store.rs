@@ -64,22 +64,22 @@ fn cat(squashfs: &Path, path: &str) -> String {
 }
 
 /// A temporary directory with a recipe that builds offline.
-struct Bench {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let bench = Self { dir: tempfile::tempdir().unwrap() };
-        fs::write(bench.path("base.tar"), tar_of(&[("etc/os-release", "ID=test\n"), ("usr/bin/sh", "#!")]))
+        let fixture = Self { dir: tempfile::tempdir().unwrap() };
+        fs::write(fixture.path("base.tar"), tar_of(&[("etc/os-release", "ID=test\n"), ("usr/bin/sh", "#!")]))
             .unwrap();
-        fs::create_dir_all(bench.path("ovl/one/etc")).unwrap();
-        fs::write(bench.path("ovl/one/etc/motd"), "hello\n").unwrap();
-        fs::create_dir_all(bench.path("ovl/two/srv")).unwrap();
-        fs::write(bench.path("ovl/two/srv/x"), "two\n").unwrap();
-        write_stead_node(&bench.path("stead-node"), "v1");
-        bench.recipe("name: t\nbase: {tar: base.tar}\noverlays: [ovl/one, ovl/two]\nfiles:\n- {path: /etc/f, contents: f}\n");
-        bench
+        fs::create_dir_all(fixture.path("ovl/one/etc")).unwrap();
+        fs::write(fixture.path("ovl/one/etc/motd"), "hello\n").unwrap();
+        fs::create_dir_all(fixture.path("ovl/two/srv")).unwrap();
+        fs::write(fixture.path("ovl/two/srv/x"), "two\n").unwrap();
+        write_stead_node(&fixture.path("stead-node"), "v1");
+        fixture.recipe("name: t\nbase: {tar: base.tar}\noverlays: [ovl/one, ovl/two]\nfiles:\n- {path: /etc/f, contents: f}\n");
+        fixture
     }
     fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -98,7 +98,7 @@ impl Bench {
     }
 }
 
-fn made(outcome: &BuildOutcome) -> Vec<&str> {
+fn rebuilt_steps(outcome: &BuildOutcome) -> Vec<&str> {
     outcome.steps.iter().filter(|s| !s.cached).map(|s| s.step.as_str()).collect()
 }
 fn name(s: &str) -> ImageName {
@@ -107,33 +107,33 @@ fn name(s: &str) -> ImageName {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn two_builds_are_bit_identical_and_the_second_in_a_store_does_nothing() {
-    let bench = Bench::new();
-    let (one, two) = (bench.store("one"), bench.store("two"));
-    let first = bench.build(&one);
+    let fixture = Fixture::new();
+    let (one, two) = (fixture.store("one"), fixture.store("two"));
+    let first = fixture.build(&one);
     assert!(!first.reused);
-    assert_eq!(bench.build(&two).digest, first.digest);
+    assert_eq!(fixture.build(&two).digest, first.digest);
     let files = |s: &Store| -> BTreeSet<String> {
         let dir = s.dir().join("blobs/sha256");
         fs::read_dir(dir).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect()
     };
     assert_eq!(files(&one), files(&two));
 
-    let planned = plan(&one, &bench.request()).unwrap();
+    let planned = plan(&one, &fixture.request()).unwrap();
     assert!(planned.is_done(), "{planned:?}");
-    let again = bench.build(&one);
-    assert!(again.reused && made(&again).is_empty(), "{:?}", again.steps);
+    let again = fixture.build(&one);
+    assert!(again.reused && rebuilt_steps(&again).is_empty(), "{:?}", again.steps);
     assert_eq!(again.digest, first.digest);
     assert_eq!(one.verify(&name("t")).unwrap().bad, Vec::<String>::new());
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn one_changed_overlay_makes_only_its_own_layer() {
-    let bench = Bench::new();
-    let store = bench.store("s");
-    let before = bench.build(&store);
-    fs::write(bench.path("ovl/two/srv/x"), "TWO\n").unwrap();
-    let after = bench.build(&store);
-    assert_eq!(made(&after), ["overlay:two"]);
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
+    let before = fixture.build(&store);
+    fs::write(fixture.path("ovl/two/srv/x"), "TWO\n").unwrap();
+    let after = fixture.build(&store);
+    assert_eq!(rebuilt_steps(&after), ["overlay:two"]);
     let changed: Vec<&str> = before
         .manifest
         .layers
@@ -144,15 +144,15 @@ fn one_changed_overlay_makes_only_its_own_layer() {
         .collect();
     assert_eq!(changed, ["overlay:two"]);
 
-    write_stead_node(&bench.path("stead-node"), "v2");
-    assert_eq!(made(&bench.build(&store)), ["stead-node"]);
+    write_stead_node(&fixture.path("stead-node"), "v2");
+    assert_eq!(rebuilt_steps(&fixture.build(&store)), ["stead-node"]);
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn layers_hold_what_the_recipe_says() {
-    let bench = Bench::new();
-    let store = bench.store("s");
-    let manifest = bench.build(&store).manifest;
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
+    let manifest = fixture.build(&store).manifest;
     let names: Vec<&str> = manifest.layers.iter().map(|l| l.name.as_str()).collect();
     assert_eq!(names, ["base", "files", "overlay:one", "overlay:two"]);
     let blob = |i: usize| store.blob(&manifest.layers[i].artifact.digest);
@@ -165,22 +165,22 @@ fn layers_hold_what_the_recipe_says() {
     assert_eq!((boot.kernel_release, boot.vmlinux, boot.initrd), (None, None, None));
     assert_eq!(
         fs::read(store.blob(&boot.stead_node.digest)).unwrap(),
-        fs::read(bench.path("stead-node")).unwrap()
+        fs::read(fixture.path("stead-node")).unwrap()
     );
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn overlay_directories_fit_a_merged_usr_base() {
-    let bench = Bench::new();
-    let dir = bench.path("o");
+    let fixture = Fixture::new();
+    let dir = fixture.path("o");
     fs::create_dir_all(dir.join("bin")).unwrap();
     fs::create_dir_all(dir.join("usr/bin")).unwrap();
     fs::write(dir.join("bin/tool"), "1").unwrap();
     fs::set_permissions(dir.join("bin/tool"), fs::Permissions::from_mode(0o755)).unwrap();
     fs::write(dir.join("usr/bin/other"), "2").unwrap();
     symlink("tool", dir.join("bin/alias")).unwrap();
-    let store = bench.store("s");
-    let (layer, _) = overlay::build_layer(&store, &options("o"), bench.dir.path()).unwrap();
+    let store = fixture.store("s");
+    let (layer, _) = overlay::build_layer(&store, &options("o"), fixture.dir.path()).unwrap();
     let found = listing(&store.blob(&layer.artifact.digest));
     assert_eq!(
         found,
@@ -198,11 +198,11 @@ fn overlay_directories_fit_a_merged_usr_base() {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn scripts_see_what_they_declare_and_are_cached_by_it() {
-    let bench = Bench::new();
-    let dir = bench.path("ovl/script");
+    let fixture = Fixture::new();
+    let dir = fixture.path("ovl/script");
     fs::create_dir_all(dir.join("default/etc")).unwrap();
     fs::write(dir.join("default/etc/motd"), "from the script\n").unwrap();
-    fs::write(bench.path("outside"), "1\n").unwrap();
+    fs::write(fixture.path("outside"), "1\n").unwrap();
     let script = "#!/bin/sh\nset -e\ntest \"$1\" = -\nt=$(mktemp -d)\ncp -R default/* $t\n\
         env | grep -v ^_= | grep -v ^PWD= | grep -v ^HOME= | grep -v ^OLDPWD | grep -v ^SHLVL | sort > $t/env\n\
         cat ../../outside > $t/outside\necho run >> ../../runs\ncd $t\ntar c *\nrm -r $t\n";
@@ -211,9 +211,9 @@ fn scripts_see_what_they_declare_and_are_cached_by_it() {
     let mut options = options("ovl/script");
     options.environment.insert("SETUP".into(), "ipv6".into());
     options.inputs.push("outside".into());
-    let store = bench.store("s");
-    let make = |o: &OverlayOptions| overlay::build_layer(&store, o, bench.dir.path()).unwrap().0;
-    let runs = || fs::read_to_string(bench.path("runs")).unwrap().lines().count();
+    let store = fixture.store("s");
+    let make = |o: &OverlayOptions| overlay::build_layer(&store, o, fixture.dir.path()).unwrap().0;
+    let runs = || fs::read_to_string(fixture.path("runs")).unwrap().lines().count();
 
     let layer = make(&options);
     let blob = store.blob(&layer.artifact.digest);
@@ -223,23 +223,23 @@ fn scripts_see_what_they_declare_and_are_cached_by_it() {
         "LANG=C\nPATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\nSETUP=ipv6\n"
     );
     assert_eq!((make(&options), runs()), (layer.clone(), 1));
-    fs::write(bench.path("outside"), "2\n").unwrap();
+    fs::write(fixture.path("outside"), "2\n").unwrap();
     assert_ne!(make(&options).artifact, layer.artifact);
     options.environment.insert("SETUP".into(), "other".into());
     make(&options);
     assert_eq!(runs(), 3);
 
     fs::write(dir.join("tar"), "#!/bin/sh\necho no such thing as a goose >&2\nexit 7\n").unwrap();
-    let e = overlay::build_layer(&store, &options, bench.dir.path()).unwrap_err();
+    let e = overlay::build_layer(&store, &options, fixture.dir.path()).unwrap_err();
     assert!(e.to_string().contains("no such thing as a goose") && e.to_string().contains('7'), "{e}");
 }
 
 /// Follows xcluster's documented conventions: the script uses another overlay and programs from the host.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_ovl_finds_others_and_what_it_reads_counts() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let ovl = |name: &str, script: &str| {
-        let dir = bench.path(&format!("ovl/{name}"));
+        let dir = fixture.path(&format!("ovl/{name}"));
         fs::create_dir_all(dir.join("default/etc")).unwrap();
         fs::write(dir.join("default/etc").join(name), "1\n").unwrap();
         let head = "#!/bin/sh\ndir=$(dirname $0); dir=$(readlink -f $dir)\ntmp=/tmp/$USER/xcluster_$$\nmkdir -p $tmp\n\
@@ -255,9 +255,9 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
         "cp -R $($XCLUSTER ovld other)/default/* $tmp\n$XCLUSTER install_prog --dest=$tmp cat no-such-program\n\
          eval $($XCLUSTER env)\ntest -d $XCLUSTER_WORKSPACE || exit 1\n",
     );
-    let store = bench.store("s");
+    let store = fixture.store("s");
     let options = OverlayOptions { search: vec!["ovl".into()], ..options("ovl/mine") };
-    let make = || overlay::build_layer(&store, &options, bench.dir.path()).unwrap().0;
+    let make = || overlay::build_layer(&store, &options, fixture.dir.path()).unwrap().0;
     let layer = make();
     let files = listing(&store.blob(&layer.artifact.digest)).join("\n");
     assert!(["etc/mine", "etc/other", "bin/cat"].iter().all(|file| files.contains(file)), "{files}");
@@ -275,11 +275,11 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     let with = |programs: &str| {
         let programs = serde_json::from_str(programs).unwrap();
         let options = OverlayOptions { path: "ovl/served".into(), programs, ..options.clone() };
-        overlay::build_layer(&store, &options, bench.dir.path()).map(|made| made.0).map_err(|e| e.to_string())
+        overlay::build_layer(&store, &options, fixture.dir.path()).map(|made| made.0).map_err(|e| e.to_string())
     };
     let missing = with("[]").unwrap_err();
     assert!(missing.contains("Not executable [one]") && missing.contains("`programs`"), "{missing}");
-    fs::write(bench.path("tool"), "#!/bin/sh\n").unwrap();
+    fs::write(fixture.path("tool"), "#!/bin/sh\n").unwrap();
     assert!(
         with(r#"[{"path": "tool", "to": "/opt"}]"#).unwrap_err().contains("programs[0].to: must name an archive")
     );
@@ -291,16 +291,16 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
         ["/too", "bin/one", "/two", "v1/three", "/four"].iter().all(|file| files.contains(file)),
         "{files}"
     );
-    fs::write(bench.path("tool"), "#!/bin/sh\ntrue\n").unwrap();
+    fs::write(fixture.path("tool"), "#!/bin/sh\ntrue\n").unwrap();
     assert_ne!(with(given).unwrap().artifact, layer.artifact, "changing a program must rebuild the layer");
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_empty_overlay_is_an_empty_layer() {
-    let bench = Bench::new();
-    fs::create_dir(bench.path("empty")).unwrap();
-    let store = bench.store("s");
-    let (layer, _) = overlay::build_layer(&store, &options("empty"), bench.dir.path()).unwrap();
+    let fixture = Fixture::new();
+    fs::create_dir(fixture.path("empty")).unwrap();
+    let store = fixture.store("s");
+    let (layer, _) = overlay::build_layer(&store, &options("empty"), fixture.dir.path()).unwrap();
     assert_eq!(listing(&store.blob(&layer.artifact.digest)), ["/ drwxr-xr-x 0/0"]);
 }
 
@@ -314,14 +314,14 @@ fn a_killed_build_leaves_a_whole_store() {
         build(&Store::open(&store).unwrap(), &request, &mut |_| ()).unwrap();
         return;
     }
-    let bench = Bench::new();
-    let expected = bench.build(&bench.store("reference")).digest;
+    let fixture = Fixture::new();
+    let expected = fixture.build(&fixture.store("reference")).digest;
     // Without a delay the child runs to its end, which proves that it builds at all.
     for delay_ms in [Some(0), Some(5), Some(20), Some(40), Some(80), Some(160), None] {
         let name = format!("child-{}", delay_ms.unwrap_or(u64::MAX));
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", std::thread::current().name().unwrap(), "--include-ignored"])
-            .env("STEAD_TEST_CHILD_STORE", bench.dir.path().join(&name))
+            .env("STEAD_TEST_CHILD_STORE", fixture.dir.path().join(&name))
             .stdout(std::process::Stdio::null())
             .spawn()
             .unwrap();
@@ -330,22 +330,22 @@ fn a_killed_build_leaves_a_whole_store() {
             child.kill().unwrap();
         }
         child.wait().unwrap();
-        let store = bench.store(&name);
+        let store = fixture.store(&name);
         assert!(delay_ms.is_some() || store.manifest(&"t".parse().unwrap()).is_ok());
         if let Ok((digest, _)) = store.manifest(&"t".parse().unwrap()) {
             assert_eq!(digest, expected);
         }
-        assert_eq!(bench.build(&store).digest, expected);
+        assert_eq!(fixture.build(&store).digest, expected);
         assert_eq!(store.verify(&"t".parse().unwrap()).unwrap().bad, Vec::<String>::new());
         // A partly written temporary file may remain for an hour, but scratch directories must be removed.
-        let left = fs::read_dir(bench.store(&name).dir().join("tmp")).unwrap();
+        let left = fs::read_dir(fixture.store(&name).dir().join("tmp")).unwrap();
         assert_eq!(left.filter(|e| e.as_ref().unwrap().path().is_dir()).count(), 0);
     }
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn hostile_overlays_leave_nothing_in_the_store() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let mut header = tar::Header::new_gnu();
     header.set_size(1);
     header.set_mode(0o644);
@@ -358,31 +358,31 @@ fn hostile_overlays_leave_nothing_in_the_store() {
     tar.extend_from_slice(header.as_bytes());
     tar.extend_from_slice(&[b'x'; 512]);
     tar.extend_from_slice(&[0; 1024]);
-    fs::write(bench.path("bad.tar"), tar).unwrap();
-    let store = bench.store("s");
-    let e = overlay::build_layer(&store, &options("bad.tar"), bench.dir.path()).unwrap_err();
+    fs::write(fixture.path("bad.tar"), tar).unwrap();
+    let store = fixture.store("s");
+    let e = overlay::build_layer(&store, &options("bad.tar"), fixture.dir.path()).unwrap_err();
     assert!(e.is_bad_input(), "{e}");
     assert!(std::error::Error::source(&e).unwrap().to_string().contains("\"../escape\""));
     for sub in ["blobs/sha256", "cache", "tmp"] {
         assert_eq!(fs::read_dir(store.dir().join(sub)).unwrap().count(), 0, "{sub} is not empty");
     }
-    assert!(!bench.path("escape").exists());
+    assert!(!fixture.path("escape").exists());
 
-    fs::create_dir(bench.path("pipes")).unwrap();
-    rustix::fs::mknodat(rustix::fs::CWD, bench.path("pipes/p"), rustix::fs::FileType::Fifo, 0o644.into(), 0)
+    fs::create_dir(fixture.path("pipes")).unwrap();
+    rustix::fs::mknodat(rustix::fs::CWD, fixture.path("pipes/p"), rustix::fs::FileType::Fifo, 0o644.into(), 0)
         .unwrap();
-    let e = overlay::build_layer(&store, &options("pipes"), bench.dir.path()).unwrap_err();
+    let e = overlay::build_layer(&store, &options("pipes"), fixture.dir.path()).unwrap_err();
     assert!(e.is_bad_input() && e.to_string().contains("pipes/p"), "{e}");
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let text: String = (0..2000u32).map(|n| format!("{}\n", n.wrapping_mul(2_654_435_761))).collect();
     let plain = tar_of(&[("etc/a", &text), ("etc/b", "last\n")]);
-    fs::write(bench.path("o.tar"), &plain).unwrap();
+    fs::write(fixture.path("o.tar"), &plain).unwrap();
     for (program, suffix) in [("gzip", "gz"), ("xz", "xz"), ("zstd", "zst")] {
-        let out = Command::new(program).args(["-c", "-q"]).arg(bench.path("o.tar")).output();
+        let out = Command::new(program).args(["-c", "-q"]).arg(fixture.path("o.tar")).output();
         let Ok(out) = out else {
             skip(Skip::MissingProgram(program.into()));
         };
@@ -399,49 +399,49 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
             ("corrupt", at(good.len() / 2)),
             ("corrupt", [&good[..], b"something else"].concat()),
         ];
-        let store = bench.store(suffix);
+        let store = fixture.store(suffix);
         for (number, (expected, bytes)) in cases.into_iter().enumerate() {
-            fs::write(bench.path(&name), bytes).unwrap();
-            let e = overlay::build_layer(&store, &options(&name), bench.dir.path()).unwrap_err();
+            fs::write(fixture.path(&name), bytes).unwrap();
+            let e = overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap_err();
             let shown = chain(&e);
             assert!(
                 e.is_bad_input() && shown.contains(&name) && shown.contains(program),
                 "{number}: {shown}"
             );
             assert!(shown.contains(expected), "{number}: {shown}");
-            bench.recipe(&format!("name: t\nbase: {{tar: {name}}}\n"));
-            let e = build(&store, &bench.request(), &mut |_| ()).unwrap_err();
+            fixture.recipe(&format!("name: t\nbase: {{tar: {name}}}\n"));
+            let e = build(&store, &fixture.request(), &mut |_| ()).unwrap_err();
             assert!(e.is_bad_input() && chain(&e).contains(expected), "{}", chain(&e));
         }
         // Corrupt the checksum, which follows the tar's end marker.
-        fs::write(bench.path(&name), at(good.len() - 6)).unwrap();
-        assert!(overlay::build_layer(&store, &options(&name), bench.dir.path()).unwrap_err().is_bad_input());
+        fs::write(fixture.path(&name), at(good.len() - 6)).unwrap();
+        assert!(overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap_err().is_bad_input());
         assert!(store.list().unwrap().is_empty());
-        fs::write(bench.path(&name), &good).unwrap();
-        overlay::build_layer(&store, &options(&name), bench.dir.path()).unwrap();
+        fs::write(fixture.path(&name), &good).unwrap();
+        overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap();
     }
-    let store = bench.store("plain");
+    let store = fixture.store("plain");
     for (bytes, expected) in [
         (&plain[..plain.len() - 1024], "the archive has no end marker and is truncated after entry \"etc/b\""),
         (&[][..], "the archive is empty"),
         (b"BZh91AY&SY", "unsupported compression bzip2; only gzip, xz and zstd are supported"),
     ] {
-        fs::write(bench.path("o.tar"), bytes).unwrap();
-        let e = overlay::build_layer(&store, &options("o.tar"), bench.dir.path()).unwrap_err();
+        fs::write(fixture.path("o.tar"), bytes).unwrap();
+        let e = overlay::build_layer(&store, &options("o.tar"), fixture.dir.path()).unwrap_err();
         assert!(e.is_bad_input() && chain(&e).contains(expected), "{}", chain(&e));
     }
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn sparse_files_of_overlays_keep_their_names_and_sizes() {
-    let bench = Bench::new();
-    let dir = bench.path("tree");
+    let fixture = Fixture::new();
+    let dir = fixture.path("tree");
     fs::create_dir(&dir).unwrap();
     let disk = fs::File::create(dir.join("disk.img")).unwrap();
     disk.set_len(5_000_001).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&disk, b"in the middle", 2_500_000).unwrap();
     for format in ["gnu", "pax"] {
-        let tar = bench.path(&format!("{format}.tar"));
+        let tar = fixture.path(&format!("{format}.tar"));
         let status = Command::new("tar")
             .args(["--sparse", &format!("--format={format}"), "-cf"])
             .arg(&tar)
@@ -449,9 +449,9 @@ fn sparse_files_of_overlays_keep_their_names_and_sizes() {
             .status()
             .unwrap();
         assert!(status.success() && fs::metadata(&tar).unwrap().len() < 100_000);
-        let store = bench.store(format);
+        let store = fixture.store(format);
         let (layer, _) =
-            overlay::build_layer(&store, &options(&format!("{format}.tar")), bench.dir.path()).unwrap();
+            overlay::build_layer(&store, &options(&format!("{format}.tar")), fixture.dir.path()).unwrap();
         let blob = store.blob(&layer.artifact.digest);
         let text = cat(&blob, "disk.img");
         assert_eq!((text.len(), &text[2_500_000..2_500_013]), (5_000_001, "in the middle"), "{format}");
@@ -460,8 +460,8 @@ fn sparse_files_of_overlays_keep_their_names_and_sizes() {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
-    let bench = Bench::new();
-    let dir = bench.path("root");
+    let fixture = Fixture::new();
+    let dir = fixture.path("root");
     fs::create_dir_all(dir.join("usr/bin")).unwrap();
     let path = |name: &str| dir.join("usr/bin").join(name);
     fs::write(path("perl"), "perl\n").unwrap();
@@ -470,14 +470,14 @@ fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
     symlink("perl", path("link")).unwrap();
     fs::hard_link(path("link"), path("link2")).unwrap();
     let out =
-        Command::new("tar").arg("-cf").arg(bench.path("base.tar")).arg("-C").arg(&dir).arg("usr").status();
+        Command::new("tar").arg("-cf").arg(fixture.path("base.tar")).arg("-C").arg(&dir).arg("usr").status();
     assert!(out.unwrap().success());
-    bench.recipe(
+    fixture.recipe(
         "name: i\nkind: instance\nbase: {tar: base.tar}\nfiles: [{path: /usr/bin/perl, contents: \"new\\n\"}]\n",
     );
-    let store = bench.store("s");
-    let image = bench.build(&store).manifest.instance.unwrap();
-    let out = bench.path("out");
+    let store = fixture.store("s");
+    let image = fixture.build(&store).manifest.instance.unwrap();
+    let out = fixture.path("out");
     let status = Command::new("unsquashfs")
         .args(["-quiet", "-no-progress", "-d"])
         .arg(&out)
@@ -503,52 +503,52 @@ fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
 /// Warnings cover every layer and are repeated for a fully cached build.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn private_keys_and_shut_directories_are_warned_of() {
-    let bench = Bench::new();
+    let fixture = Fixture::new();
     let line = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj";
     let key = format!("-----BEGIN OPENSSH PRIVATE KEY-----\n{line}\n-----END OPENSSH PRIVATE KEY-----\n");
-    fs::write(bench.path("base.tar"), tar_of(&[("etc/os-release", "ID=x\n"), ("root/.ssh/id", &key)]))
+    fs::write(fixture.path("base.tar"), tar_of(&[("etc/os-release", "ID=x\n"), ("root/.ssh/id", &key)]))
         .unwrap();
-    fs::write(bench.path("ovl/one/etc/tls.key"), &key).unwrap();
-    fs::set_permissions(bench.path("ovl/one/etc"), fs::Permissions::from_mode(0o700)).unwrap();
-    fs::write(bench.path("host_key"), &key).unwrap();
-    let says =
+    fs::write(fixture.path("ovl/one/etc/tls.key"), &key).unwrap();
+    fs::set_permissions(fixture.path("ovl/one/etc"), fs::Permissions::from_mode(0o700)).unwrap();
+    fs::write(fixture.path("host_key"), &key).unwrap();
+    let warning =
         |path: &str| format!("{path} contains a private key (OpenSSH), which anyone with the image can read");
-    let shut = format!(
+    let restricted = format!(
         "{} restricts the mode of /etc from 0755 to 0700, which affects every user of the image",
-        fs::canonicalize(bench.path("ovl/one")).unwrap().display()
+        fs::canonicalize(fixture.path("ovl/one")).unwrap().display()
     );
-    let expected = [says("/etc/app.key"), shut, says("/etc/tls.key"), says("/root/.ssh/id")];
-    let (mut sorted, store) = (expected.to_vec(), bench.store("s"));
+    let expected = [warning("/etc/app.key"), restricted, warning("/etc/tls.key"), warning("/root/.ssh/id")];
+    let (mut sorted, store) = (expected.to_vec(), fixture.store("s"));
     sorted.sort();
     for kind in ["node", "instance"] {
-        bench.recipe(&format!(
+        fixture.recipe(&format!(
             "name: t\nkind: {kind}\nbase: {{tar: base.tar}}\noverlays: [ovl/one]\n\
             files: [{{path: /etc/app.key, source: host_key}}]\n"
         ));
         for _ in 0..2 {
-            let mut told = Vec::new();
-            let outcome = build(&store, &bench.request(), &mut |event| {
+            let mut emitted = Vec::new();
+            let outcome = build(&store, &fixture.request(), &mut |event| {
                 if let Progress::Warning { text } = event {
-                    told.push(text);
+                    emitted.push(text);
                 }
             })
             .unwrap();
-            told.sort();
+            emitted.sort();
             assert_eq!(outcome.warnings, sorted, "{kind}");
-            assert_eq!(told, sorted, "{kind}");
+            assert_eq!(emitted, sorted, "{kind}");
         }
     }
-    let (_, warnings) = overlay::build_layer(&store, &options("ovl/one"), bench.dir.path()).unwrap();
+    let (_, warnings) = overlay::build_layer(&store, &options("ovl/one"), fixture.dir.path()).unwrap();
     assert_eq!(warnings, expected[1..3]);
 }
 
 #[test]
 fn bad_input_is_distinguished_from_failure() {
-    let bench = Bench::new();
-    let store = bench.store("s");
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
     let fails = |yaml: &str| {
-        bench.recipe(yaml);
-        let e = build(&store, &bench.request(), &mut |_| ()).unwrap_err();
+        fixture.recipe(yaml);
+        let e = build(&store, &fixture.request(), &mut |_| ()).unwrap_err();
         assert!(e.is_bad_input(), "{e}");
         format!("{e}: {}", std::error::Error::source(&e).map_or(String::new(), |s| s.to_string()))
     };
@@ -562,7 +562,7 @@ fn bad_input_is_distinguished_from_failure() {
         fails("name: t\nbase: {tar: base.tar}\noverlays: [{path: ovl/one, environment: {A: b}}]\n")
             .contains("require an executable")
     );
-    fs::write(bench.path("stead-node"), "#!/bin/sh\n").unwrap();
+    fs::write(fixture.path("stead-node"), "#!/bin/sh\n").unwrap();
     assert!(fails("name: t\nbase: {tar: base.tar}\n").contains("not a statically linked executable"));
     let e = store.manifest(&name("nobody")).unwrap_err();
     assert_eq!(e.to_string(), "image \"nobody\" not found");
@@ -571,11 +571,11 @@ fn bad_input_is_distinguished_from_failure() {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn collection_keeps_what_is_used() {
-    let bench = Bench::new();
-    let store = bench.store("s");
-    let first = bench.build(&store);
-    fs::write(bench.path("ovl/two/srv/x"), "TWO\n").unwrap();
-    let second = bench.build(&store);
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
+    let first = fixture.build(&store);
+    fs::write(fixture.path("ovl/two/srv/x"), "TWO\n").unwrap();
+    let second = fixture.build(&store);
     let old = |m: &stead_model::Manifest| m.layers[3].artifact.digest.clone();
 
     // Simulate a cluster that still uses the first build.
@@ -585,21 +585,21 @@ fn collection_keeps_what_is_used() {
     let report = store.gc(&BTreeSet::new()).unwrap();
     assert_eq!(report.blobs, 2, "expected the old manifest and the old layer to be removed: {report:?}");
     assert!(!store.blob(&old(&first.manifest)).exists() && store.blob(&old(&second.manifest)).exists());
-    assert!(made(&bench.build(&store)).is_empty(), "garbage collection must not cause a rebuild");
+    assert!(rebuilt_steps(&fixture.build(&store)).is_empty(), "garbage collection must not cause a rebuild");
 
     store.remove(&name("t")).unwrap();
     assert!(matches!(store.remove(&name("t")), Err(ImageError::NoImage { .. })));
     store.gc(&BTreeSet::new()).unwrap();
     assert_eq!(fs::read_dir(store.dir().join("blobs/sha256")).unwrap().count(), 0);
     // The image can be rebuilt from an empty store.
-    assert_eq!(bench.build(&store).digest, second.digest);
+    assert_eq!(fixture.build(&store).digest, second.digest);
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn damage_is_found() {
-    let bench = Bench::new();
-    let store = bench.store("s");
-    let manifest = bench.build(&store).manifest;
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
+    let manifest = fixture.build(&store).manifest;
     let path = store.blob(&manifest.layers[0].artifact.digest);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     let mut bytes = fs::read(&path).unwrap();
@@ -613,26 +613,26 @@ fn damage_is_found() {
 
 #[test]
 fn dead_builds_are_swept_and_running_ones_kept() {
-    let bench = Bench::new();
-    let store = bench.store("s");
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
     let dead = store.dir().join("tmp/wdead");
     fs::create_dir_all(dead.join("a/b")).unwrap();
     let alive = store.dir().join("tmp/walive");
     fs::create_dir(&alive).unwrap();
     let held = fs::File::open(&alive).unwrap();
     rustix::fs::flock(&held, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    bench.store("s");
+    fixture.store("s");
     assert!(!dead.exists() && alive.exists());
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn the_same_overlay_made_by_many_at_once_is_made_once() {
-    let bench = Bench::new();
-    let store = bench.store("s");
+fn concurrent_builds_of_an_overlay_agree() {
+    let fixture = Fixture::new();
+    let store = fixture.store("s");
     let layers: Vec<_> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8)
             .map(|_| {
-                scope.spawn(|| overlay::build_layer(&store, &options("ovl/one"), bench.dir.path()).unwrap())
+                scope.spawn(|| overlay::build_layer(&store, &options("ovl/one"), fixture.dir.path()).unwrap())
             })
             .collect();
         threads.into_iter().map(|t| t.join().unwrap()).collect()
@@ -691,17 +691,17 @@ fn architectures() -> (&'static str, &'static str) {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
-    let bench = Bench::new();
-    let layout = OciLayout::new(bench.path("oci"));
+    let fixture = Fixture::new();
+    let layout = OciLayout::new(fixture.path("oci"));
     let lower = gzip(&tar_of(&[("etc/a", "1"), ("etc/b", "2"), ("opt/x/y", "3"), ("opt/z", "4")]));
     let middle = tar_of(&[("etc/.wh.a", ""), ("etc/b", "two"), ("opt/.wh..wh..opq", ""), ("opt/new", "5")]);
     let upper = zstd::encode_all(&tar_of(&[("etc/c", "six")])[..], 1).unwrap();
-    let ours = layout.image(architectures().0, &[("+gzip", lower.clone()), ("", middle), ("+zstd", upper)]);
+    let native = layout.image(architectures().0, &[("+gzip", lower.clone()), ("", middle), ("+zstd", upper)]);
     let other = layout.image(architectures().1, &[("", tar_of(&[("other", "")]))]);
-    layout.index(&[other, ours]);
-    bench.recipe("name: t\nbase: {oci: oci}\n");
-    let store = bench.store("s");
-    let base = store.blob(&bench.build(&store).manifest.layers[0].artifact.digest);
+    layout.index(&[other, native]);
+    fixture.recipe("name: t\nbase: {oci: oci}\n");
+    let store = fixture.store("s");
+    let base = store.blob(&fixture.build(&store).manifest.layers[0].artifact.digest);
     let paths: Vec<String> = listing(&base).iter().map(|l| l.split(' ').next().unwrap().to_owned()).collect();
     assert_eq!(paths, ["/", "/etc", "/etc/b", "/etc/c", "/opt", "/opt/new"]);
     assert_eq!((cat(&base, "etc/b"), cat(&base, "etc/c")), ("two".into(), "six".into()));
@@ -709,40 +709,40 @@ fn oci_layouts_are_bases_with_whiteouts_and_checked_digests() {
     // The same layout as a tar archive gives the same base.
     let tar = Command::new("tar")
         .arg("-cf")
-        .arg(bench.path("oci.tar"))
+        .arg(fixture.path("oci.tar"))
         .arg("-C")
-        .arg(bench.path("oci"))
+        .arg(fixture.path("oci"))
         .arg(".")
         .status();
     assert!(tar.unwrap().success());
-    bench.recipe("name: t\nbase: {oci: oci.tar}\n");
-    let packed = store.blob(&bench.build(&store).manifest.layers[0].artifact.digest);
+    fixture.recipe("name: t\nbase: {oci: oci.tar}\n");
+    let packed = store.blob(&fixture.build(&store).manifest.layers[0].artifact.digest);
     assert_eq!(packed, base);
 
-    bench.recipe("name: t\nbase: {oci: oci}\n");
+    fixture.recipe("name: t\nbase: {oci: oci}\n");
     let victim = layout.blob(&layout.put("", &lower));
     let mut bytes = fs::read(&victim).unwrap();
     bytes[60] ^= 1;
     fs::write(&victim, bytes).unwrap();
-    let fresh = bench.store("fresh");
-    let e = build(&fresh, &bench.request(), &mut |_| ()).unwrap_err();
+    let fresh = fixture.store("fresh");
+    let e = build(&fresh, &fixture.request(), &mut |_| ()).unwrap_err();
     assert!(e.is_bad_input() && e.to_string().contains("is corrupt"), "{e}");
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn an_oci_layout_of_several_images_needs_a_reference() {
-    let bench = Bench::new();
-    let layout = OciLayout::new(bench.path("oci"));
+    let fixture = Fixture::new();
+    let layout = OciLayout::new(fixture.path("oci"));
     let image = |text: &str| {
         let mut descriptor = layout.image(architectures().0, &[("", tar_of(&[("which", text)]))]);
         descriptor["annotations"] = serde_json::json!({ "org.opencontainers.image.ref.name": text });
         descriptor
     };
     layout.index(&[image("v1"), image("v2")]);
-    let store = bench.store("s");
+    let store = fixture.store("s");
     let with = |base: &str| {
-        bench.recipe(&format!("name: t\nbase: {{oci: {base}}}\n"));
-        build(&store, &bench.request(), &mut |_| ())
+        fixture.recipe(&format!("name: t\nbase: {{oci: {base}}}\n"));
+        build(&store, &fixture.request(), &mut |_| ())
     };
     let e = with("oci").unwrap_err();
     let shown = e.to_string();
@@ -763,8 +763,8 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
 /// kaniko writes absolute names and hard link targets, and real images contain symlinks that point above the root.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
-    let bench = Bench::new();
-    let layout = OciLayout::new(bench.path("oci"));
+    let fixture = Fixture::new();
+    let layout = OciLayout::new(fixture.path("oci"));
     let entry = |name: &str, kind: tar::EntryType, link: &str, data: &[u8]| {
         let mut h = tar::Header::new_gnu();
         h.set_mode(0o644);
@@ -791,22 +791,22 @@ fn absolute_names_and_targets_of_oci_layers_mean_the_root() {
     ]
     .concat();
     layout.index(&[layout.image(architectures().0, &[("", lower), ("", upper)])]);
-    bench.recipe("name: t\nbase: {oci: oci}\n");
-    let store = bench.store("s");
-    let base = store.blob(&bench.build(&store).manifest.layers[0].artifact.digest);
+    fixture.recipe("name: t\nbase: {oci: oci}\n");
+    let store = fixture.store("s");
+    let base = store.blob(&fixture.build(&store).manifest.layers[0].artifact.digest);
     let paths: Vec<String> = listing(&base).iter().map(|l| l.split(' ').next().unwrap().to_owned()).collect();
     assert_eq!(paths, ["/", "/etc", "/etc/c", "/usr", "/usr/bin", "/usr/bin/b"]);
     assert_eq!(cat(&base, "usr/bin/b"), "a");
     // Absolute names are still rejected in an overlay.
-    fs::write(bench.path("o.tar"), [entry("/x", T::Regular, "", b"1"), vec![0; 1024]].concat()).unwrap();
-    let e = overlay::build_layer(&store, &options("o.tar"), bench.dir.path()).unwrap_err();
+    fs::write(fixture.path("o.tar"), [entry("/x", T::Regular, "", b"1"), vec![0; 1024]].concat()).unwrap();
+    let e = overlay::build_layer(&store, &options("o.tar"), fixture.dir.path()).unwrap_err();
     assert!(e.is_bad_input() && chain(&e).contains("\"/x\" is an absolute path"), "{e}");
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn docker_archives_are_bases() {
-    let bench = Bench::new();
-    let dir = bench.path("saved");
+    let fixture = Fixture::new();
+    let dir = fixture.path("saved");
     fs::create_dir_all(dir.join("one")).unwrap();
     fs::create_dir_all(dir.join("two")).unwrap();
     let (lower, upper) = (tar_of(&[("a", "1"), ("b", "2")]), tar_of(&[(".wh.a", ""), ("c", "3")]));
@@ -821,13 +821,13 @@ fn docker_archives_are_bases() {
     let manifest = serde_json::json!([{ "Config": "config.json", "RepoTags": ["a/b:1"],
         "Layers": ["one/layer.tar", "two/layer.tar"] }]);
     fs::write(dir.join("manifest.json"), manifest.to_string()).unwrap();
-    let store = bench.store("s");
+    let store = fixture.store("s");
     let with = |base: &str| {
         let tar =
-            Command::new("tar").arg("-cf").arg(bench.path("saved.tar")).arg("-C").arg(&dir).arg(".").status();
+            Command::new("tar").arg("-cf").arg(fixture.path("saved.tar")).arg("-C").arg(&dir).arg(".").status();
         assert!(tar.unwrap().success());
-        bench.recipe(&format!("name: t\nbase: {{oci: {base}}}\n"));
-        build(&store, &bench.request(), &mut |_| ())
+        fixture.recipe(&format!("name: t\nbase: {{oci: {base}}}\n"));
+        build(&store, &fixture.request(), &mut |_| ())
     };
     let archive = with("saved.tar").unwrap().manifest.layers[0].artifact.digest.clone();
     let base = store.blob(&archive);
@@ -841,10 +841,10 @@ fn docker_archives_are_bases() {
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn instances_get_one_root_and_metadata() {
-    let bench = Bench::new();
-    bench.recipe("name: i\nkind: instance\nbase: {tar: base.tar}\noverlays: [ovl/one]\nfiles:\n- {path: /etc/os-release, contents: \"ID=new\\n\"}\n");
-    let (one, two) = (bench.store("one"), bench.store("two"));
-    let mut request = bench.request();
+    let fixture = Fixture::new();
+    fixture.recipe("name: i\nkind: instance\nbase: {tar: base.tar}\noverlays: [ovl/one]\nfiles:\n- {path: /etc/os-release, contents: \"ID=new\\n\"}\n");
+    let (one, two) = (fixture.store("one"), fixture.store("two"));
+    let mut request = fixture.request();
     request.unified = true;
     let outcome = build(&one, &request, &mut |_| ()).unwrap();
     assert_eq!(build(&two, &request, &mut |_| ()).unwrap().digest, outcome.digest);
@@ -866,5 +866,5 @@ fn instances_get_one_root_and_metadata() {
         assert!(unified.contains(&expected.to_owned()), "{expected} is not in {unified:?}");
     }
     let again = build(&one, &request, &mut |_| ()).unwrap();
-    assert!(again.reused && made(&again).is_empty());
+    assert!(again.reused && rebuilt_steps(&again).is_empty());
 }

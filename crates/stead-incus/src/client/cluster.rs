@@ -1,6 +1,6 @@
 //! Client methods for clusters, members, groups, tokens and trusted certificates.
 
-use super::{Client, OPERATION_TIMEOUT, TRANSFER_TIMEOUT, shape};
+use super::{Client, OPERATION_TIMEOUT, TRANSFER_TIMEOUT, decode};
 use crate::{
     ETag, Error, Request, Tagged,
     requests::{self, cluster::Join, cluster::MemberAction},
@@ -12,7 +12,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Maximum number of attempts to update a member that is being modified concurrently.
-const CHANGE_TRIES: u32 = 10;
+const MAX_UPDATE_ATTEMPTS: u32 = 10;
 
 impl Client {
     /// Returns whether the server is clustered, and which settings a joining member must provide.
@@ -25,9 +25,9 @@ impl Client {
     }
     /// Returns the age of each member's last heartbeat, in milliseconds. Works only over the Unix socket.
     pub async fn heartbeat_ages(&self) -> Result<BTreeMap<String, u64>, Error> {
-        let answer: Value =
+        let response: Value =
             self.fetch(&requests::server::sql("global", requests::server::HEARTBEATS)).await?;
-        let rows = answer.pointer("/Results/0/rows").and_then(|rows| rows.as_array()).into_iter().flatten();
+        let rows = response.pointer("/Results/0/rows").and_then(|rows| rows.as_array()).into_iter().flatten();
         Ok(rows.filter_map(|r| Some((r.get(0)?.as_str()?.to_owned(), r.get(1)?.as_u64()?))).collect())
     }
     /// Returns a cluster member and its ETag.
@@ -59,7 +59,7 @@ impl Client {
                 return Ok(());
             }
             match self.update_member(name, &new, etag).await {
-                Err(Error::Changed { .. }) if tries < CHANGE_TRIES => tries += 1,
+                Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 done => return done,
             }
         }
@@ -122,7 +122,7 @@ impl Client {
     pub async fn add_own_certificate(&self, name: &str, token: &str) -> Result<(), Error> {
         self.send(&requests::certificates::add_own(name, token)).await?;
         // The cached server information may be the reduced version that untrusted clients receive.
-        self.forget_server_info().await;
+        self.invalidate_server_info().await;
         Ok(())
     }
     /// Adds a DER client certificate to the trust store under `name`, unless it is already trusted.
@@ -163,5 +163,5 @@ fn token_from<T>(
     metadata: &Value,
     make: impl FnOnce(TokenMetadata) -> T,
 ) -> Result<T, Error> {
-    shape(request, metadata.clone()).map(make)
+    decode(request, metadata.clone()).map(make)
 }

@@ -1,6 +1,6 @@
 //! Client methods for files inside instances and for instance logs.
 
-use super::{Client, contents, open, shape};
+use super::{Client, into_metadata, parse_envelope, decode};
 use crate::{
     Error,
     dialect::Header,
@@ -48,15 +48,15 @@ impl Client {
         limit_bytes: u64,
     ) -> Result<FileStat, Error> {
         let request = files::get(project, instance, path).at_most(limit_bytes);
-        let answer = self.raw(&request).await?;
-        let header = |h: Header| answer.header(self.dialect().header(h)).unwrap_or_default();
+        let response = self.raw(&request).await?;
+        let header = |h: Header| response.header(self.dialect().header(h)).unwrap_or_default();
         let kind = match header(Header::Kind) {
             "directory" => {
-                let names = contents(open(&request, &answer)?);
-                FileKind::Directory(shape::<Option<Vec<String>>>(&request, names)?.unwrap_or_default())
+                let names = into_metadata(parse_envelope(&request, &response)?);
+                FileKind::Directory(decode::<Option<Vec<String>>>(&request, names)?.unwrap_or_default())
             }
-            "symlink" => FileKind::Symlink(String::from_utf8_lossy(&answer.body).into_owned()),
-            _ => FileKind::File(answer.body.clone()),
+            "symlink" => FileKind::Symlink(String::from_utf8_lossy(&response.body).into_owned()),
+            _ => FileKind::File(response.body.clone()),
         };
         Ok(FileStat {
             uid: header(Header::Uid).parse().unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! Client methods for images and image aliases.
 
-use super::{Client, shape};
+use super::{Client, decode};
 use crate::{
     Error, Scope, Tagged,
     requests::images::{self, ImageServer},
@@ -21,7 +21,7 @@ pub struct OnServer<'a> {
 }
 
 #[derive(Deserialize)]
-struct Made {
+struct CreatedImage {
     fingerprint: String,
 }
 
@@ -57,7 +57,7 @@ impl Client {
             Some(rootfs) => images::upload_split(self.dialect(), project, file, rootfs, &none),
             None => images::upload_unified(self.dialect(), project, file, &none),
         };
-        self.made(&request).await
+        self.create_image(&request).await
     }
     /// Publishes a stopped instance or a snapshot (`name/snapshot`) as an image, and returns the fingerprint.
     pub async fn publish_image(
@@ -67,7 +67,7 @@ impl Client {
         properties: &Config,
         aliases: &[&str],
     ) -> Result<String, Error> {
-        self.made(&images::publish(project, instance, properties, aliases)).await
+        self.create_image(&images::publish(project, instance, properties, aliases)).await
     }
     /// Makes this server pull an image from another server, and gives it the aliases in `names`. Both servers must run
     /// the same engine, and this server must be able to reach the source.
@@ -90,11 +90,11 @@ impl Client {
         for address in &environment.addresses {
             // Each secret can be used only once, so request one per address.
             let share = images::share(from.project, fingerprint);
-            let (sharing, operation) = from.client.begin_operation(&share).await?;
+            let (sharing, operation) = from.client.start_operation(&share).await?;
             let server = ImageServer {
                 url: format!("https://{address}"),
                 certificate: environment.certificate.clone(),
-                secret: Some(shape::<Shared>(&share, operation.metadata)?.secret),
+                secret: Some(decode::<Shared>(&share, operation.metadata)?.secret),
                 project: from.project.to_owned(),
             };
             let fetch = images::fetch(from.client.dialect(), project, &server, fingerprint, names);
@@ -110,7 +110,7 @@ impl Client {
                 }
             }
         }
-        Err(first.unwrap_or_else(|| super::silent(from.client)))
+        Err(first.unwrap_or_else(|| super::not_listening(from.client)))
     }
     /// Copies an image between two servers that cannot reach each other, using a temporary file in `dir` on this host.
     ///
@@ -121,17 +121,17 @@ impl Client {
         project: &str,
         from: OnServer<'_>,
         fingerprint: &str,
-        folder: &Path,
+        dir: &Path,
     ) -> Result<(), Error> {
-        let file = folder.join(format!("{fingerprint}.image"));
+        let file = dir.join(format!("{fingerprint}.image"));
         let request = images::export(from.project, fingerprint).at_most(u64::MAX);
-        let answer = from.client.transport().download(&request, &file).await?;
-        let relayed = match answer.status.is_success() {
-            false => Err(super::refused(&request, &answer)),
+        let response = from.client.transport().download(&request, &file).await?;
+        let relayed = match response.status.is_success() {
+            false => Err(super::response_error(&request, &response)),
             true => {
-                let content_type = answer.header(http::header::CONTENT_TYPE);
+                let content_type = response.header(http::header::CONTENT_TYPE);
                 let content_type = content_type.unwrap_or("application/octet-stream");
-                self.made(&images::upload_again(project, &file, content_type)).await.map(drop)
+                self.create_image(&images::upload_again(project, &file, content_type)).await.map(drop)
             }
         };
         let _ = tokio::fs::remove_file(&file).await;
@@ -145,7 +145,7 @@ impl Client {
         alias: &str,
         kind: InstanceKind,
     ) -> Result<String, Error> {
-        self.made(&images::fetch_public(project, server, alias, kind)).await
+        self.create_image(&images::fetch_public(project, server, alias, kind)).await
     }
     /// Disables auto-update for an image, so that a newer version cannot replace it and take over its aliases.
     pub async fn pin_image(&self, project: &str, fingerprint: &str) -> Result<(), Error> {
@@ -160,9 +160,9 @@ impl Client {
     /// parts.
     pub async fn export_image(&self, project: &str, fingerprint: &str, to: &Path) -> Result<(), Error> {
         let request = images::export(project, fingerprint).at_most(u64::MAX);
-        self.check(&request).await?;
-        let answer = self.transport().download(&request, to).await?;
-        if answer.status.is_success() { Ok(()) } else { Err(super::refused(&request, &answer)) }
+        self.check_features(&request).await?;
+        let response = self.transport().download(&request, to).await?;
+        if response.status.is_success() { Ok(()) } else { Err(super::response_error(&request, &response)) }
     }
     /// Updates an image from its source. Returns whether a newer version was available.
     pub async fn refresh_image(&self, project: &str, fingerprint: &str) -> Result<bool, Error> {
@@ -197,10 +197,10 @@ impl Client {
         }
     }
 
-    async fn made(&self, request: &crate::Request) -> Result<String, Error> {
+    async fn create_image(&self, request: &crate::Request) -> Result<String, Error> {
         let done: Option<OperationStatus> = self.run(request, request.timeout()).await?;
         let metadata = done.map(|d| d.metadata).unwrap_or_default();
-        Ok(shape::<Made>(request, metadata)?.fingerprint)
+        Ok(decode::<CreatedImage>(request, metadata)?.fingerprint)
     }
 }
 
@@ -211,11 +211,11 @@ pub async fn fingerprint(files: impl Iterator<Item = &Path>) -> Result<String, E
     for path in files {
         let failed = |source| Error::File { path: path.display().to_string(), source };
         let mut file = tokio::fs::File::open(path).await.map_err(failed)?;
-        let mut piece = vec![0; 1 << 20];
+        let mut chunk = vec![0; 1 << 20];
         loop {
-            match file.read(&mut piece).await.map_err(failed)? {
+            match file.read(&mut chunk).await.map_err(failed)? {
                 0 => break,
-                n => digest.update(&piece[..n]),
+                n => digest.update(&chunk[..n]),
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::{
 use std::time::Duration;
 
 /// Maximum number of attempts to update an instance. Concurrent modifications are rare, so five is enough.
-const CHANGE_TRIES: u32 = 5;
+const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
 /// The outcome of a request to move an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Client {
                 return Ok(());
             }
             match self.update_instance(project, name, &new, etag).await {
-                Err(Error::Changed { .. }) if tries < CHANGE_TRIES => tries += 1,
+                Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 done => return done,
             }
         }
@@ -111,7 +111,7 @@ impl Client {
             let Tagged { value, etag } = self.instance(project, name).await?;
             let patch = instances::patch(project, name, &value.description, config, devices, Some(etag));
             match self.run(&patch, OPERATION_TIMEOUT).await {
-                Err(Error::Changed { .. }) if tries < CHANGE_TRIES => tries += 1,
+                Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 done => return done.map(drop),
             }
         }
@@ -124,8 +124,8 @@ impl Client {
         action: StateAction,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let patience = OPERATION_TIMEOUT.max(timeout + Duration::from_secs(30));
-        self.run(&instances::set_state(project, name, action, timeout), patience).await.map(drop)
+        let operation_timeout = OPERATION_TIMEOUT.max(timeout + Duration::from_secs(30));
+        self.run(&instances::set_state(project, name, action, timeout), operation_timeout).await.map(drop)
     }
     /// Starts an instance. Pass [`Instance::stateful`] to resume from its saved state, as the engines' own clients do.
     pub async fn start_instance(&self, project: &str, name: &str, stateful: bool) -> Result<(), Error> {
@@ -151,10 +151,10 @@ impl Client {
     /// Moves an instance. If it is already on the target member, returns without requesting a move, because old servers
     /// crash on that request and newer ones reject it.
     pub async fn move_instance(&self, project: &str, name: &str, to: &Move) -> Result<Moved, Error> {
-        let elsewhere =
+        let member_only =
             Move { target: to.target.clone(), live: to.live, refresh: to.refresh, ..Move::default() };
         if let Some(target) = &to.target
-            && *to == elsewhere
+            && *to == member_only
             && self.instance(project, name).await?.value.location == *target
         {
             return Ok(Moved::AlreadyThere);

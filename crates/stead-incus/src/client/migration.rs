@@ -14,13 +14,13 @@ use futures_util::{SinkExt, StreamExt};
 use std::collections::BTreeMap;
 
 /// Volatile keys that a copy must keep: the base image, and the ID map of the instance's files.
-const KEPT: &[&str] = &["volatile.base_image", "volatile.last_state.idmap"];
+const PRESERVED_VOLATILE_KEYS: &[&str] = &["volatile.base_image", "volatile.last_state.idmap"];
 
 impl NewInstance {
     /// Describes a new instance with the same configuration, devices and profiles as `instance`, for a copy on another
     /// server.
     pub fn like(instance: &Instance) -> Self {
-        let own = |key: &str| !key.starts_with("volatile.") || KEPT.contains(&key);
+        let own = |key: &str| !key.starts_with("volatile.") || PRESERVED_VOLATILE_KEYS.contains(&key);
         Self {
             name: instance.name.clone(),
             kind: match instance.kind.as_str() {
@@ -68,10 +68,10 @@ impl Client {
         match mode {
             Mode::Pull => {
                 let send = migration::send(from.project, instance, options, None);
-                let (sending, status) = from.client.begin_operation(&send).await?;
+                let (sending, status) = from.client.start_operation(&send).await?;
                 let mut first = None;
                 for peer in peers(from.client, &sending, &status).await? {
-                    let receiving = match self.begin_operation(&receive(Some(&peer))).await {
+                    let receiving = match self.start_operation(&receive(Some(&peer))).await {
                         Ok((operation, _)) => operation,
                         Err(e) => {
                             let _ = from.client.cancel(&sending).await;
@@ -89,15 +89,15 @@ impl Client {
                     }
                 }
                 let _ = from.client.cancel(&sending).await;
-                Err(first.unwrap_or_else(|| super::silent(from.client)))
+                Err(first.unwrap_or_else(|| super::not_listening(from.client)))
             }
             Mode::Push => {
-                let (receiving, status) = self.begin_operation(&receive(None)).await?;
+                let (receiving, status) = self.start_operation(&receive(None)).await?;
                 let mut first = None;
                 for peer in peers(self, &receiving, &status).await? {
                     let send = migration::send(from.project, instance, options, Some(&peer));
                     // In push mode, the source reports an unreachable address immediately.
-                    match from.client.begin_operation(&send).await {
+                    match from.client.start_operation(&send).await {
                         Ok((sending, _)) => {
                             let (sent, received) = tokio::join!(
                                 from.client.wait(&sending, TRANSFER_TIMEOUT),
@@ -115,12 +115,12 @@ impl Client {
                     }
                 }
                 let _ = self.cancel(&receiving).await;
-                Err(first.unwrap_or_else(|| super::silent(self)))
+                Err(first.unwrap_or_else(|| super::not_listening(self)))
             }
             Mode::Relay => {
                 let send = migration::send(from.project, instance, options, None);
-                let (sending, sender) = from.client.begin_operation(&send).await?;
-                let (receiving, receiver) = match self.begin_operation(&receive(None)).await {
+                let (sending, sender) = from.client.start_operation(&send).await?;
+                let (receiving, receiver) = match self.start_operation(&receive(None)).await {
                     Ok(begun) => begun,
                     Err(e) => {
                         let _ = from.client.cancel(&sending).await;
@@ -159,21 +159,21 @@ impl Client {
         sending: &Operation,
         sender: &OperationStatus,
     ) -> Result<(), Error> {
-        let (ours, theirs) = (receiver.secrets(), sender.secrets());
+        let (target_secret, source_secret) = (receiver.secrets(), sender.secrets());
         let mut pairs = Vec::new();
         // Connect the control socket first, because the server starts the transfer when it is connected.
         let names =
-            std::iter::once("control").chain(ours.keys().map(String::as_str).filter(|n| *n != "control"));
+            std::iter::once("control").chain(target_secret.keys().map(String::as_str).filter(|n| *n != "control"));
         for name in names {
-            let (Some(ours), Some(theirs)) = (ours.get(name), theirs.get(name)) else {
+            let (Some(target_secret), Some(source_secret)) = (target_secret.get(name), source_secret.get(name)) else {
                 return Err(Error::Refused {
                     subject: receiving.request.clone(),
                     why: "expects a migration stream that the source server does not provide",
                 });
             };
-            let source = from.operation_websocket(sending, theirs).await?;
-            let target = self.operation_websocket(receiving, ours).await?;
-            pairs.push(carry(source, target));
+            let source = from.operation_websocket(sending, source_secret).await?;
+            let target = self.operation_websocket(receiving, target_secret).await?;
+            pairs.push(forward(source, target));
         }
         futures_util::future::join_all(pairs).await;
         Ok(())
@@ -181,7 +181,7 @@ impl Client {
 }
 
 /// Forwards messages in both directions until one side closes, then closes the other side.
-async fn carry(source: WebSocket, target: WebSocket) {
+async fn forward(source: WebSocket, target: WebSocket) {
     let (mut to_source, mut from_source) = source.split();
     let (mut to_target, mut from_target) = target.split();
     let there = async {
@@ -231,11 +231,11 @@ mod tests {
     fn server(
         directory: &Path,
         name: &str,
-        answer: fn(&str) -> String,
+        respond: fn(&str) -> String,
     ) -> (PathBuf, Arc<Mutex<Vec<String>>>) {
         let (path, lines) = (directory.join(name), Arc::new(Mutex::new(Vec::new())));
         let listener = tokio::net::UnixListener::bind(&path).unwrap();
-        let noted = Arc::clone(&lines);
+        let recorded = Arc::clone(&lines);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut stream = BufReader::new(stream);
@@ -255,21 +255,21 @@ mod tests {
                 let Some(line) = head.first().map(|l| l.trim_end_matches(" HTTP/1.1").to_owned()) else {
                     continue;
                 };
-                let body = answer(&line);
-                noted.lock().unwrap().push(line);
+                let body = respond(&line);
+                recorded.lock().unwrap().push(line);
                 let status = if body.contains("\"error\"") { "400 Bad Request" } else { "200 OK" };
-                let whole = format!(
+                let response = format!(
                     "HTTP/1.1 {status}\r\nETag: x\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
                     body.len()
                 );
-                stream.write_all(whole.as_bytes()).await.unwrap();
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
         });
         (path, lines)
     }
 
     /// Starts every requested operation, but rejects all WebSocket connections.
-    fn deaf(line: &str) -> String {
+    fn reject_websockets(line: &str) -> String {
         let sync = |metadata: &str| format!(r#"{{"type":"sync","metadata":{metadata}}}"#);
         match line {
             "GET /1.0" => sync(
@@ -286,10 +286,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_relay_that_fails_cancels_both_operations() {
+    async fn failed_relay_cancels_both_operations() {
         let dir = tempfile::tempdir().unwrap();
-        let (source, of_source) = server(dir.path(), "source", deaf);
-        let (target, of_target) = server(dir.path(), "target", deaf);
+        let (source, of_source) = server(dir.path(), "source", reject_websockets);
+        let (target, of_target) = server(dir.path(), "target", reject_websockets);
         let client = |path: PathBuf| Client::new(Dialect::Incus, Endpoint::Unix(path)).unwrap();
         let (source, target) = (client(source), client(target));
         let new = NewInstance { name: "c2".into(), ..NewInstance::default() };

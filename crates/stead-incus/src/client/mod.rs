@@ -62,8 +62,8 @@ impl Client {
     }
     /// Connects to a server and detects whether it runs Incus or LXD.
     pub async fn discover(endpoint: Endpoint) -> Result<Self, Error> {
-        let asking = Self::new(Dialect::Incus, endpoint.clone())?;
-        let server = asking.server_info().await?;
+        let client = Self::new(Dialect::Incus, endpoint.clone())?;
+        let server = client.server_info().await?;
         let dialect = match server.environment.server.as_str() {
             "lxd" => Dialect::Lxd,
             "incus" => Dialect::Incus,
@@ -71,7 +71,7 @@ impl Client {
             _ if server.has("dev_incus_events") => Dialect::Incus,
             _ => Dialect::Lxd,
         };
-        if dialect == Dialect::Incus { Ok(asking) } else { Self::new(dialect, endpoint) }
+        if dialect == Dialect::Incus { Ok(client) } else { Self::new(dialect, endpoint) }
     }
     /// Returns the engine that this client talks to.
     pub fn dialect(&self) -> Dialect {
@@ -93,13 +93,13 @@ impl Client {
     /// - [`Error::Changed`] if the object no longer matches the request's ETag.
     /// - [`Error::Api`] if the server rejects the request for another reason.
     pub async fn send(&self, request: &Request) -> Result<(Envelope, Option<ETag>), Error> {
-        self.check(request).await?;
-        let answer = self.inner.transport.send(request).await?;
-        let etag = answer.header(http::header::ETAG).map(ETag::new);
-        Ok((open(request, &answer)?, etag))
+        self.check_features(request).await?;
+        let response = self.inner.transport.send(request).await?;
+        let etag = response.header(http::header::ETAG).map(ETag::new);
+        Ok((parse_envelope(request, &response)?, etag))
     }
     /// Fails if the server does not support a feature that the request requires.
-    pub(crate) async fn check(&self, request: &Request) -> Result<(), Error> {
+    pub(crate) async fn check_features(&self, request: &Request) -> Result<(), Error> {
         for feature in request.needed() {
             self.require(*feature).await?;
         }
@@ -113,14 +113,14 @@ impl Client {
     pub async fn fetch_tagged<T: DeserializeOwned>(&self, request: &Request) -> Result<Tagged<T>, Error> {
         let (envelope, etag) = self.send(request).await?;
         let etag = etag.ok_or_else(|| Error::NoETag { request: request.to_string() })?;
-        Ok(Tagged { value: shape(request, contents(envelope))?, etag })
+        Ok(Tagged { value: decode(request, into_metadata(envelope))?, etag })
     }
     /// Sends a request and returns the response as `T`.
     ///
     /// # Errors
     /// Returns [`Error::Shape`] if the response is not a `T`.
     pub async fn fetch<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
-        shape(request, contents(self.send(request).await?.0))
+        decode(request, into_metadata(self.send(request).await?.0))
     }
     /// Sends a request and returns the response as a list. `null`, which Go writes for an empty list, is accepted.
     pub async fn list<T: DeserializeOwned>(&self, request: &Request) -> Result<Vec<T>, Error> {
@@ -136,7 +136,7 @@ impl Client {
         })
     }
     /// Sends a request that must start a background operation. Returns the operation and its initial state.
-    pub(crate) async fn begin_operation(
+    pub(crate) async fn start_operation(
         &self,
         request: &Request,
     ) -> Result<(Operation, OperationStatus), Error> {
@@ -147,7 +147,7 @@ impl Client {
                 return Err(Error::Envelope { request: request.to_string(), source });
             }
         };
-        let status = shape(request, metadata.clone())?;
+        let status = decode(request, metadata.clone())?;
         Ok((Operation { request: request.to_string(), path: operation, begun: metadata }, status))
     }
     /// Sends a request, and waits for the background operation if the server starts one.
@@ -160,32 +160,32 @@ impl Client {
 
     /// Sends a request whose response is not a JSON envelope, and returns the raw response.
     pub(crate) async fn raw(&self, request: &Request) -> Result<Answer, Error> {
-        self.check(request).await?;
-        let answer = self.inner.transport.send(request).await?;
-        if answer.status.is_success() { Ok(answer) } else { Err(refused(request, &answer)) }
+        self.check_features(request).await?;
+        let response = self.inner.transport.send(request).await?;
+        if response.status.is_success() { Ok(response) } else { Err(response_error(request, &response)) }
     }
 
     /// Returns the server's version, extensions and environment. The result is cached until a connection is lost, which
     /// may mean that the server was upgraded.
     pub async fn server_info(&self) -> Result<Arc<Server>, Error> {
         let losses = self.inner.transport.losses();
-        let mut kept = self.inner.server.lock().await;
-        if let Some((then, server)) = &*kept
-            && *then == losses
+        let mut cached = self.inner.server.lock().await;
+        if let Some((cached_losses, server)) = &*cached
+            && *cached_losses == losses
         {
             return Ok(Arc::clone(server));
         }
         let server = Arc::new(self.fetch_unchecked(&requests::server::get()).await?);
-        *kept = Some((self.inner.transport.losses(), Arc::clone(&server)));
+        *cached = Some((self.inner.transport.losses(), Arc::clone(&server)));
         Ok(server)
     }
-    pub(crate) async fn forget_server_info(&self) {
+    pub(crate) async fn invalidate_server_info(&self) {
         *self.inner.server.lock().await = None;
     }
     /// Like [`Self::fetch`], but skips the feature check, which itself needs to fetch the server's extensions.
     async fn fetch_unchecked<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
-        let answer = self.inner.transport.send(request).await?;
-        shape(request, contents(open(request, &answer)?))
+        let response = self.inner.transport.send(request).await?;
+        decode(request, into_metadata(parse_envelope(request, &response)?))
     }
     /// Returns whether the server supports `feature`.
     pub async fn has(&self, feature: Feature) -> Result<bool, Error> {
@@ -212,35 +212,35 @@ impl Client {
 }
 
 /// Returns the error for a server that has no network address.
-fn silent(client: &Client) -> Error {
+fn not_listening(client: &Client) -> Error {
     Error::Refused { subject: client.endpoint().to_string(), why: "does not listen on the network" }
 }
 
-fn contents(envelope: Envelope) -> Value {
+fn into_metadata(envelope: Envelope) -> Value {
     match envelope {
         Envelope::Sync(metadata) | Envelope::Async { metadata, .. } => metadata,
         Envelope::Error { .. } => Value::Null,
     }
 }
 
-fn open(request: &Request, answer: &Answer) -> Result<Envelope, Error> {
-    match envelope::parse(&answer.body) {
-        Ok(Envelope::Error { .. }) => Err(refused(request, answer)),
+fn parse_envelope(request: &Request, response: &Answer) -> Result<Envelope, Error> {
+    match envelope::parse(&response.body) {
+        Ok(Envelope::Error { .. }) => Err(response_error(request, response)),
         Ok(envelope) => Ok(envelope),
-        Err(source) if answer.status.is_success() => {
+        Err(source) if response.status.is_success() => {
             Err(Error::Envelope { request: request.to_string(), source })
         }
-        Err(_) => Err(refused(request, answer)),
+        Err(_) => Err(response_error(request, response)),
     }
 }
 
 /// Converts an unsuccessful response into an error.
-pub(crate) fn refused(request: &Request, answer: &Answer) -> Error {
-    let (code, message) = match envelope::parse(&answer.body) {
+pub(crate) fn response_error(request: &Request, response: &Answer) -> Error {
+    let (code, message) = match envelope::parse(&response.body) {
         Ok(Envelope::Error { code, message }) if code != 0 => (code, message),
-        Ok(Envelope::Error { message, .. }) => (answer.status.as_u16(), message),
+        Ok(Envelope::Error { message, .. }) => (response.status.as_u16(), message),
         _ => {
-            (answer.status.as_u16(), answer.status.canonical_reason().unwrap_or("no reason given").to_owned())
+            (response.status.as_u16(), response.status.canonical_reason().unwrap_or("no reason given").to_owned())
         }
     };
     match code {
@@ -249,7 +249,7 @@ pub(crate) fn refused(request: &Request, answer: &Answer) -> Error {
     }
 }
 
-pub(crate) fn shape<T: DeserializeOwned>(request: &Request, value: Value) -> Result<T, Error> {
+pub(crate) fn decode<T: DeserializeOwned>(request: &Request, value: Value) -> Result<T, Error> {
     serde_json::from_value(value).map_err(|source| Error::Shape { request: request.to_string(), source })
 }
 
@@ -261,23 +261,23 @@ mod tests {
     #[test]
     fn null_is_an_empty_list() {
         let r = Request::get("/1.0/storage-pools");
-        assert_eq!(shape::<Option<Vec<StoragePool>>>(&r, Value::Null).unwrap(), None);
+        assert_eq!(decode::<Option<Vec<StoragePool>>>(&r, Value::Null).unwrap(), None);
         let pool = serde_json::json!([{ "name": "p", "driver": "dir", "config": null, "used_by": null }]);
-        assert_eq!(shape::<Vec<StoragePool>>(&r, pool).unwrap()[0].used_by, Vec::<String>::new());
+        assert_eq!(decode::<Vec<StoragePool>>(&r, pool).unwrap()[0].used_by, Vec::<String>::new());
     }
 
     #[test]
-    fn a_failed_precondition_is_told_apart() {
-        let answer = |code: u16| Answer {
+    fn failed_precondition_has_its_own_error() {
+        let response = |code: u16| Answer {
             status: http::StatusCode::from_u16(code).unwrap(),
             headers: http::HeaderMap::new(),
             body: format!(r#"{{"type":"error","error":"E","error_code":{code}}}"#).into(),
         };
         let r = Request::get("/1.0/x");
-        assert!(matches!(refused(&r, &answer(412)), Error::Changed { .. }));
-        assert!(refused(&r, &answer(404)).is_not_found());
+        assert!(matches!(response_error(&r, &response(412)), Error::Changed { .. }));
+        assert!(response_error(&r, &response(404)).is_not_found());
         // A proxy or a panicking server responds without an envelope.
-        let bare = Answer { body: "<html>".into(), ..answer(502) };
-        assert_eq!(refused(&r, &bare).to_string(), "GET /1.0/x failed (502): Bad Gateway");
+        let bare = Answer { body: "<html>".into(), ..response(502) };
+        assert_eq!(response_error(&r, &bare).to_string(), "GET /1.0/x failed (502): Bad Gateway");
     }
 }

@@ -1,6 +1,6 @@
 //! Waits for background operations on the server, even across lost connections.
 
-use super::{Client, refused, shape};
+use super::{Client, response_error, decode};
 use crate::{
     Error, Request, Scope,
     envelope::{self, Envelope},
@@ -13,9 +13,9 @@ use tokio::time::Instant;
 
 /// Maximum duration of a single wait request. A dead peer, such as a member that lost power, is detected within this
 /// time.
-const SLICE: Duration = Duration::from_secs(20);
+const MAX_WAIT_PER_REQUEST: Duration = Duration::from_secs(20);
 /// Delay before retrying an unreachable server, which may be starting.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 
 /// A handle to a background operation on the server.
 #[derive(Clone, PartialEq)]
@@ -39,11 +39,11 @@ impl fmt::Debug for Operation {
 }
 
 /// The result of polling an operation once.
-enum Look {
-    At(Box<OperationStatus>),
+enum PollResult {
+    Status(Box<OperationStatus>),
     /// The server has no record of the operation.
-    Gone,
-    Silence,
+    NotFound,
+    Unreachable,
 }
 
 impl Operation {
@@ -77,7 +77,7 @@ impl Client {
     ///   because they would suggest that the operation never started.
     /// - [`Error::OutcomeUnknown`] if the server has no record of it. Inspect the affected object to find the outcome.
     pub async fn wait(&self, operation: &Operation, timeout: Duration) -> Result<OperationStatus, Error> {
-        self.watch(operation, timeout, SLICE, |_| ()).await
+        self.watch(operation, timeout, MAX_WAIT_PER_REQUEST, |_| ()).await
     }
 
     /// Like [`Self::wait`], but also calls `report` with the operation's state, at least once per `every`.
@@ -92,8 +92,8 @@ impl Client {
         let mut interrupted = false;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.look(operation, every.min(SLICE).min(left)).await? {
-                Look::At(status) => match status.outcome() {
+            match self.poll_operation(operation, every.min(MAX_WAIT_PER_REQUEST).min(left)).await? {
+                PollResult::Status(status) => match status.outcome() {
                     Outcome::Success => return Ok(*status),
                     Outcome::Failure | Outcome::Cancelled => {
                         return Err(Error::Operation {
@@ -104,16 +104,16 @@ impl Client {
                     }
                     Outcome::Running => report(&status),
                 },
-                Look::Gone => {
+                PollResult::NotFound => {
                     return Err(Error::OutcomeUnknown {
                         request: operation.request.clone(),
                         operation: operation.path.clone(),
                         interrupted,
                     });
                 }
-                Look::Silence => {
+                PollResult::Unreachable => {
                     interrupted = true;
-                    tokio::time::sleep(RECONNECT_PAUSE).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             }
             if Instant::now() >= deadline {
@@ -126,31 +126,31 @@ impl Client {
     ///
     /// LXD and newer Incus versions respond with the operation's state. Incus 6.0.0 to 6.0.5 respond with status 200
     /// and either the operation's error or a timeout error, so the state is then fetched separately.
-    async fn look(&self, operation: &Operation, slice: Duration) -> Result<Look, Error> {
+    async fn poll_operation(&self, operation: &Operation, slice: Duration) -> Result<PollResult, Error> {
         let wait = operations::wait(&operation.path, slice);
-        let answer = match self.transport().send(&wait).await {
-            Ok(answer) => answer,
-            Err(e) if e.is_silence() => return Ok(Look::Silence),
+        let response = match self.transport().send(&wait).await {
+            Ok(response) => response,
+            Err(e) if e.is_silence() => return Ok(PollResult::Unreachable),
             Err(e) => return Err(e),
         };
-        let ended_with = match (answer.status.as_u16(), envelope::parse(&answer.body)) {
-            (200, Ok(Envelope::Sync(status))) => return Ok(Look::At(Box::new(shape(&wait, status)?))),
+        let ended_with = match (response.status.as_u16(), envelope::parse(&response.body)) {
+            (200, Ok(Envelope::Sync(status))) => return Ok(PollResult::Status(Box::new(decode(&wait, status)?))),
             (200, Ok(Envelope::Error { message, .. })) => message,
             // The response is truncated, because the server went away during the wait.
-            (200, Err(_)) => return Ok(Look::Silence),
-            (404, _) => return Ok(Look::Gone),
+            (200, Err(_)) => return Ok(PollResult::Unreachable),
+            (404, _) => return Ok(PollResult::NotFound),
             // The server is starting or stopping, or cannot reach the member the operation runs on.
-            (500..=599, _) => return Ok(Look::Silence),
-            _ => return Err(refused(&wait, &answer)),
+            (500..=599, _) => return Ok(PollResult::Unreachable),
+            _ => return Err(response_error(&wait, &response)),
         };
         let get = operations::get(&operation.path);
         match self.fetch::<OperationStatus>(&get).await {
-            Ok(status) => Ok(Look::At(Box::new(status))),
+            Ok(status) => Ok(PollResult::Status(Box::new(status))),
             // The operation expired between the two requests, so use the error from the first response.
             Err(e) if e.is_not_found() => {
                 Err(Error::Operation { request: operation.request.clone(), code: 400, message: ended_with })
             }
-            Err(e) if e.is_silence() => Ok(Look::Silence),
+            Err(e) if e.is_silence() => Ok(PollResult::Unreachable),
             Err(e) => Err(e),
         }
     }
@@ -168,22 +168,22 @@ impl Client {
     pub(crate) async fn websocket(
         &self,
         request: &Request,
-        shown: &str,
+        label: &str,
     ) -> Result<crate::transport::WebSocket, Error> {
-        self.check(request).await?;
+        self.check_features(request).await?;
         match self.transport().websocket(request).await {
             Ok(Ok(socket)) => Ok(socket),
-            Ok(Err(answer)) => Err(match refused(request, &answer) {
+            Ok(Err(response)) => Err(match response_error(request, &response) {
                 Error::Api { code, message, .. } => {
-                    Error::Api { request: format!("WebSocket for {shown}"), code, message }
+                    Error::Api { request: format!("WebSocket for {label}"), code, message }
                 }
                 other => other,
             }),
             Err(Error::WebSocket { source, .. }) => {
-                Err(Error::WebSocket { request: format!("WebSocket for {shown}"), source })
+                Err(Error::WebSocket { request: format!("WebSocket for {label}"), source })
             }
             Err(Error::Timeout { after, .. }) => {
-                Err(Error::Timeout { request: format!("WebSocket for {shown}"), after })
+                Err(Error::Timeout { request: format!("WebSocket for {label}"), after })
             }
             Err(e) => Err(e),
         }

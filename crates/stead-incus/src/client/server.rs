@@ -1,6 +1,6 @@
 //! Client methods for server configuration, projects, profiles, networks and warnings.
 
-use super::{Client, OPERATION_TIMEOUT, contents, open, shape};
+use super::{Client, OPERATION_TIMEOUT, into_metadata, parse_envelope, decode};
 use crate::{
     ETag, Error, Scope, Tagged,
     metrics::{self, Sample},
@@ -14,12 +14,12 @@ use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 
 /// Maximum number of attempts to update a configuration that is being modified concurrently.
-const CHANGE_TRIES: u32 = 10;
+const MAX_UPDATE_ATTEMPTS: u32 = 10;
 /// Timeout for propagating a change to all members. The server itself waits forever for a member that hangs.
-const TOLD: Duration = Duration::from_secs(30);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to retry a configuration change that fails because a member is starting.
-const STARTING: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(500);
+const MEMBER_START_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A server's response to `GET /1.0`, with timestamps for measuring clock skew.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,17 +45,17 @@ impl Client {
     /// Fetches the server information and current time of this server or of a cluster member.
     pub async fn greet(&self, member: Option<&str>) -> Result<Greeting, Error> {
         let request = member.map_or_else(requests::server::get, requests::server::get_of);
-        let answer = self.transport().send(&request).await?;
+        let response = self.transport().send(&request).await?;
         let answered_at = SystemTime::now();
-        let date = answer.header(http::header::DATE).map(str::to_owned);
-        Ok(Greeting { server: shape(&request, contents(open(&request, &answer)?))?, date, answered_at })
+        let date = response.header(http::header::DATE).map(str::to_owned);
+        Ok(Greeting { server: decode(&request, into_metadata(parse_envelope(&request, &response)?))?, date, answered_at })
     }
     /// Updates the given server configuration keys.
     ///
     /// # Errors
     /// Returns [`Error::Changed`] if any key was modified after `etag` was read with [`Self::server`].
     pub async fn patch_config_if(&self, config: &Config, etag: ETag) -> Result<(), Error> {
-        let patch = requests::server::patch_config_if(config, etag).within(TOLD);
+        let patch = requests::server::patch_config_if(config, etag).within(PROPAGATION_TIMEOUT);
         self.run(&patch, OPERATION_TIMEOUT).await.map(drop)
     }
     /// Updates the server configuration with the keys that `changed` returns, or does nothing if it returns `None`.
@@ -66,16 +66,16 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Changed`] if every attempt conflicts.
     pub async fn change_config(&self, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut tries = 1;
         loop {
             let Tagged { value, etag } = self.server().await?;
             let Some(config) = changed(&value.config) else { return Ok(()) };
-            let config = self.with_the_rest(value.config, config);
+            let config = self.with_existing_keys(value.config, config);
             match self.patch_config_if(&config, etag).await {
-                Err(Error::Changed { .. }) if tries < CHANGE_TRIES => tries += 1,
+                Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 // The change may have been applied despite the error, so read the configuration again.
-                Err(Error::Api { code: 503, .. }) if began.elapsed() < STARTING => sleep(PAUSE).await,
+                Err(Error::Api { code: 503, .. }) if started.elapsed() < MEMBER_START_TIMEOUT => sleep(RETRY_DELAY).await,
                 done => return done,
             }
         }
@@ -84,7 +84,7 @@ impl Client {
     ///
     /// Incus 6.0 rolls back a failed PATCH with a PUT of only the patched keys (cmd/incusd/api_1.0.go, doApi10Update).
     /// That deletes all other keys except `user.*`, including the member's own addresses.
-    fn with_the_rest(&self, mut now: Config, change: Config) -> Config {
+    fn with_existing_keys(&self, mut now: Config, change: Config) -> Config {
         // LXD returns `true` instead of the value of a secret.
         let may_be_secret = |value: &str| self.dialect() == crate::Dialect::Lxd && value == "true";
         now.retain(|key, value| !key.starts_with("user.") && !may_be_secret(value));
@@ -101,8 +101,8 @@ impl Client {
     /// Returns [`Error::Metrics`] if the response is not in the OpenMetrics format.
     pub async fn metrics(&self, project: Option<&str>, member: Option<&str>) -> Result<Vec<Sample>, Error> {
         let request = requests::server::metrics(project, member);
-        let answer = self.raw(&request).await?;
-        metrics::parse(&answer.body).map_err(|source| Error::Metrics { request: request.to_string(), source })
+        let response = self.raw(&request).await?;
+        metrics::parse(&response.body).map_err(|source| Error::Metrics { request: request.to_string(), source })
     }
 
     /// Lists all projects.

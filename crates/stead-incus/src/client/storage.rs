@@ -1,6 +1,6 @@
 //! Client methods for storage pools and volumes.
 
-use super::{Client, contents, shape};
+use super::{Client, into_metadata, decode};
 use crate::{
     ETag, Error, Feature, Scope, Tagged,
     requests::{server, storage},
@@ -50,7 +50,7 @@ impl Client {
     pub async fn storage_pool(&self, name: &str) -> Result<(StoragePool, Option<ETag>), Error> {
         let request = storage::pool(name);
         let (envelope, etag) = self.send(&request).await?;
-        Ok((shape(&request, contents(envelope))?, etag))
+        Ok((decode(&request, into_metadata(envelope))?, etag))
     }
     /// Returns a pool's disk usage on `target`, or on the member that receives the request.
     pub async fn storage_space(&self, name: &str, target: Option<&str>) -> Result<StorageSpace, Error> {

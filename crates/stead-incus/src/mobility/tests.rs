@@ -96,7 +96,7 @@ fn only_the_listed_devices_are_portable() {
 
 #[test]
 fn unknown_values_backups_and_protection_prevent_a_move() {
-    for (settings, is_tied) in [
+    for (settings, is_blocked) in [
         ("cluster.evacuate=refresh-migrate", false),
         ("cluster.evacuate=future", true),
         ("migration.stateful=YES", false),
@@ -106,7 +106,7 @@ fn unknown_values_backups_and_protection_prevent_a_move() {
         ("security.protection.delete=true", false),
         ("placement.group=web", true),
     ] {
-        assert_eq!(rules().tie(&instance(ROOT, settings)).is_some(), is_tied, "{settings}");
+        assert_eq!(rules().tie(&instance(ROOT, settings)).is_some(), is_blocked, "{settings}");
     }
     assert!(!rules().engine_leaves(&instance("type=proxy", "cluster.evacuate=future")));
     let backups = Some(vec![Backup { name: "nightly".into() }]);

@@ -38,20 +38,20 @@ pub fn delete(fingerprint: &str) -> Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         assert_eq!(
-            shown(&trust_token("me")),
+            format_request(&trust_token("me")),
             r#"POST /1.0/certificates {"name":"me","type":"client","token":true}"#
         );
         assert_eq!(
-            shown(&add("me", b"der")),
+            format_request(&add("me", b"der")),
             r#"POST /1.0/certificates {"name":"me","type":"client","certificate":"ZGVy"}"#
         );
         assert_eq!(
-            shown(&add_own("me", "T")),
+            format_request(&add_own("me", "T")),
             r#"POST /1.0/certificates {"name":"me","type":"client","trust_token":"T","password":"T"}"#
         );
     }

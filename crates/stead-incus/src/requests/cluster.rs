@@ -174,37 +174,37 @@ fn group_path(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
-        assert_eq!(shown(&bootstrap("node1")), r#"PUT /1.0/cluster {"server_name":"node1","enabled":true}"#);
+        assert_eq!(format_request(&bootstrap("node1")), r#"PUT /1.0/cluster {"server_name":"node1","enabled":true}"#);
         assert_eq!(
-            shown(&set_certificate("C", "K")),
+            format_request(&set_certificate("C", "K")),
             r#"PUT /1.0/cluster/certificate {"cluster_certificate":"C","cluster_certificate_key":"K"}"#
         );
-        assert_eq!(shown(&join_token("node2")), r#"POST /1.0/cluster/members {"server_name":"node2"}"#);
+        assert_eq!(format_request(&join_token("node2")), r#"POST /1.0/cluster/members {"server_name":"node2"}"#);
         assert_eq!(
-            shown(&set_member_state("node2", MemberAction::Evacuate)),
+            format_request(&set_member_state("node2", MemberAction::Evacuate)),
             r#"POST /1.0/cluster/members/node2/state {"action":"evacuate","mode":"migrate"}"#
         );
         let r = set_member_state("node2", MemberAction::EvacuateAs(Some(EvacuationMode::LiveMigrate)));
         assert_eq!(
-            shown(&r),
+            format_request(&r),
             r#"POST /1.0/cluster/members/node2/state {"action":"evacuate","mode":"live-migrate"}"#
         );
         assert_eq!(r.needed(), [Feature::EvacuationMode, Feature::EvacuationLive]);
         let group = ClusterGroupPut { members: vec!["node1".into()], ..ClusterGroupPut::default() };
         assert_eq!(
-            shown(&create_group("ssd", &group)),
+            format_request(&create_group("ssd", &group)),
             r#"POST /1.0/cluster/groups {"description":"","members":["node1"],"name":"ssd"}"#
         );
-        assert_eq!(shown(&remove_member("node2", true)), "DELETE /1.0/cluster/members/node2?force=1");
-        assert_eq!(shown(&remove_member("a/b", false)), "DELETE /1.0/cluster/members/a%2Fb");
+        assert_eq!(format_request(&remove_member("node2", true)), "DELETE /1.0/cluster/members/node2?force=1");
+        assert_eq!(format_request(&remove_member("a/b", false)), "DELETE /1.0/cluster/members/a%2Fb");
     }
 
     #[test]
-    fn the_token_goes_where_the_dialect_wants_it() {
+    fn join_token_field_depends_on_the_dialect() {
         let key = MemberConfigKey {
             entity: "storage-pool".into(),
             name: "default".into(),
@@ -220,9 +220,9 @@ mod tests {
             member_config: std::slice::from_ref(&key),
         };
         assert_eq!(
-            shown(&join(Dialect::Incus, &j)),
+            format_request(&join(Dialect::Incus, &j)),
             r#"PUT /1.0/cluster {"server_name":"node2","enabled":true,"member_config":[{"entity":"storage-pool","name":"default","key":"source","value":"/dev/vdb"}],"cluster_address":"10.0.0.1:8443","cluster_certificate":"PEM","server_address":"10.0.0.2:8443","cluster_token":"TOKEN"}"#
         );
-        assert!(shown(&join(Dialect::Lxd, &j)).ends_with(r#""cluster_password":"TOKEN"}"#));
+        assert!(format_request(&join(Dialect::Lxd, &j)).ends_with(r#""cluster_password":"TOKEN"}"#));
     }
 }

@@ -45,20 +45,20 @@ pub fn begin(project: &str, name: &str, command: &Command) -> Request {
             "cwd": command.directory.as_deref().unwrap_or_default(),
         }),
     );
-    let as_somebody = command.user != 0 || command.group != 0 || command.directory.is_some();
-    request.query("project", project).needs_if(as_somebody, Feature::ExecUser)
+    let needs_exec_user = command.user != 0 || command.group != 0 || command.directory.is_some();
+    request.query("project", project).needs_if(needs_exec_user, Feature::ExecUser)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         let c = Command { terminal: Some((80, 25)), ..Command::new(["ls", "-l"]) };
         assert_eq!(
-            shown(&begin("default", "c1", &c)),
+            format_request(&begin("default", "c1", &c)),
             r#"POST /1.0/instances/c1/exec?project=default {"command":["ls","-l"],"wait-for-websocket":true,"interactive":true,"environment":{},"width":80,"height":25,"user":0,"group":0,"cwd":""}"#
         );
         assert_eq!(

@@ -78,12 +78,12 @@ fn file(request: Request, project: &str, path: &str) -> Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         assert_eq!(
-            shown(&get("default", "c1", "/etc/os release")),
+            format_request(&get("default", "c1", "/etc/os release")),
             "GET /1.0/instances/c1/files?path=%2Fetc%2Fos%20release&project=default"
         );
         let attributes = Attributes { uid: Some(33), gid: None, mode: Some(0o640) };

@@ -13,7 +13,7 @@ use std::path::Path;
 /// Lists images. `filter` uses the server's filter syntax, such as `properties.os eq Debian`.
 pub fn list(scope: Scope<'_>, filter: Option<&str>) -> Request {
     scope
-        .of(Request::get("/1.0/images?recursion=1"), Feature::ImagesAllProjects)
+        .apply(Request::get("/1.0/images?recursion=1"), Feature::ImagesAllProjects)
         .query_if("filter", filter)
         .needs_if(filter.is_some(), Feature::Filter)
 }
@@ -198,7 +198,7 @@ fn alias_path(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
@@ -206,18 +206,18 @@ mod tests {
         let (meta, root) = (Path::new("/a/meta.tar"), Path::new("/a/root.squashfs"));
         let split = upload_split(Dialect::Lxd, "default", meta, root, &properties);
         assert_eq!(split.headers(), [("X-LXD-properties", "os=A%20%26%20B".to_owned())]);
-        assert_eq!(shown(&split), "POST /1.0/images?project=default (bytes)");
+        assert_eq!(format_request(&split), "POST /1.0/images?project=default (bytes)");
         let Body::Multipart(parts) = split.body() else { panic!("expected a multipart body") };
         assert_eq!(
             parts.iter().map(|p| (p.name, p.file_name.as_str())).collect::<Vec<_>>(),
             [("metadata", "meta.tar"), ("rootfs", "root.squashfs")]
         );
         assert_eq!(
-            shown(&create_alias("default", "debian/12", "f00")),
+            format_request(&create_alias("default", "debian/12", "f00")),
             r#"POST /1.0/images/aliases?project=default {"name":"debian/12","target":"f00","description":""}"#
         );
         assert_eq!(
-            shown(&alias("default", "debian/12")),
+            format_request(&alias("default", "debian/12")),
             "GET /1.0/images/aliases/debian%2F12?project=default"
         );
     }

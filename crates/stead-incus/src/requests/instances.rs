@@ -32,7 +32,7 @@ pub fn list(scope: Scope<'_>, detail: Detail, filter: Option<&str>) -> Request {
         Detail::State => "2",
     };
     scope
-        .of(Request::get("/1.0/instances").query("recursion", recursion), Feature::InstancesAllProjects)
+        .apply(Request::get("/1.0/instances").query("recursion", recursion), Feature::InstancesAllProjects)
         .query_if("filter", filter)
         .needs_if(filter.is_some(), Feature::Filter)
 }
@@ -386,20 +386,20 @@ fn snapshot_path(name: &str, snapshot: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
-    fn lists() {
-        assert_eq!(shown(&list_all()), "GET /1.0/instances?recursion=2&all-projects=true");
+    fn list_requests() {
+        assert_eq!(format_request(&list_all()), "GET /1.0/instances?recursion=2&all-projects=true");
         let r = list(Scope::Project("p"), Detail::Settings, Some("status eq Running"));
-        assert_eq!(shown(&r), "GET /1.0/instances?recursion=1&project=p&filter=status%20eq%20Running");
+        assert_eq!(format_request(&r), "GET /1.0/instances?recursion=1&project=p&filter=status%20eq%20Running");
         assert_eq!(r.needed(), [Feature::Filter]);
     }
 
     #[test]
-    fn making() {
+    fn create_requests() {
         assert_eq!(
-            shown(&create("default", Some("node2"), &NewInstance::of_image("c1", "debian"))),
+            format_request(&create("default", Some("node2"), &NewInstance::of_image("c1", "debian"))),
             r#"POST /1.0/instances?project=default&target=node2 {"name":"c1","type":"container","source":{"type":"image","alias":"debian"},"config":{},"devices":{},"profiles":["default"]}"#
         );
         let copy = NewInstance {
@@ -416,24 +416,24 @@ mod tests {
         };
         let r = create("default", None, &copy);
         assert_eq!(
-            shown(&r),
+            format_request(&r),
             r#"POST /1.0/instances?project=default {"name":"c2","type":"container","source":{"type":"copy","source":"c1/before","instance_only":false,"refresh":true,"allow_inconsistent":false,"project":"p"},"config":{},"devices":{},"profiles":["default"],"start":true}"#
         );
         assert_eq!(r.needed(), [Feature::CreateStart, Feature::ProjectCopy, Feature::RefreshCopy]);
     }
 
     #[test]
-    fn state() {
+    fn state_requests() {
         assert_eq!(
-            shown(&set_state("default", "c1", StateAction::Kill, Duration::from_secs(30))),
+            format_request(&set_state("default", "c1", StateAction::Kill, Duration::from_secs(30))),
             r#"PUT /1.0/instances/c1/state?project=default {"action":"stop","force":true,"timeout":30}"#
         );
     }
 
     #[test]
-    fn moves() {
+    fn move_requests() {
         assert_eq!(
-            shown(&relocate("default", "c1", &Move::to("node2"))),
+            format_request(&relocate("default", "c1", &Move::to("node2"))),
             r#"POST /1.0/instances/c1?project=default&target=node2 {"live":false,"migration":true,"name":"c1"}"#
         );
         let r = relocate(
@@ -442,17 +442,17 @@ mod tests {
             &Move { refresh: true, pool: Some("fast".into()), ..Move::to("node2") },
         );
         assert_eq!(
-            shown(&r),
+            format_request(&r),
             r#"POST /1.0/instances/c1?project=default&target=node2 {"pool":"fast","live":false,"refresh":true,"migration":true,"name":"c1"}"#
         );
         assert_eq!(r.needed(), [Feature::PoolMove, Feature::RefreshMigration]);
     }
 
     #[test]
-    fn a_snapshot_is_restored_with_an_etag() {
+    fn snapshot_restore_sends_an_etag() {
         let r = restore_snapshot("default", "c1", "before", false, ETag::new("e"));
         assert_eq!(
-            shown(&r),
+            format_request(&r),
             r#"PUT /1.0/instances/c1?project=default {"restore":"before","stateful":false}"#
         );
         assert_eq!(r.etag().unwrap().as_str(), "e");

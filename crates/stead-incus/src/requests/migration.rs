@@ -114,7 +114,7 @@ pub fn receive(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     fn peer() -> Peer {
         Peer {
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn pull() {
         assert_eq!(
-            shown(&send("default", "c1", CopyOptions::default(), None)),
+            format_request(&send("default", "c1", CopyOptions::default(), None)),
             r#"POST /1.0/instances/c1?project=default {"name":"c1","migration":true,"live":false,"instance_only":false,"allow_inconsistent":false}"#
         );
         let r = receive(
@@ -140,7 +140,7 @@ mod tests {
             Some(&peer()),
         );
         assert_eq!(
-            shown(&r),
+            format_request(&r),
             r#"POST /1.0/instances?project=p {"name":"c2","type":"container","source":{"type":"migration","mode":"pull","live":false,"instance_only":false,"refresh":true,"allow_inconsistent":false,"base-image":"f00","operation":"https://10.0.0.1:8443/1.0/operations/u","certificate":"PEM","secrets":{"control":"s"}},"config":{},"devices":{},"profiles":["default"],"architecture":"x86_64"}"#
         );
         assert_eq!(r.needed(), [Feature::RefreshCopy]);
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn push_names_the_target() {
         let r = send("default", "c1", CopyOptions::default(), Some(&peer()));
-        assert!(shown(&r).contains(r#""target":{"operation":"https://10.0.0.1:8443/1.0/operations/u""#));
+        assert!(format_request(&r).contains(r#""target":{"operation":"https://10.0.0.1:8443/1.0/operations/u""#));
         assert_eq!(r.needed(), [Feature::PushTarget]);
     }
 }

@@ -28,7 +28,7 @@ pub enum Scope<'a> {
 }
 
 impl Scope<'_> {
-    fn of(self, request: Request, all: Feature) -> Request {
+    fn apply(self, request: Request, all: Feature) -> Request {
         match self {
             Self::Project(project) => request.query("project", project),
             Self::AllProjects => request.query("all-projects", "true").needs(all),
@@ -38,7 +38,7 @@ impl Scope<'_> {
 
 /// Formats a request on one line, for assertions.
 #[cfg(test)]
-pub(crate) fn shown(r: &Request) -> String {
+pub(crate) fn format_request(r: &Request) -> String {
     match r.body() {
         crate::Body::Json(v) => format!("{r} {v}"),
         crate::Body::None => r.to_string(),

@@ -10,7 +10,7 @@ use serde_json::json;
 
 /// Lists networks.
 pub fn list(scope: Scope<'_>) -> Request {
-    scope.of(Request::get("/1.0/networks?recursion=1"), Feature::NetworksAllProjects)
+    scope.apply(Request::get("/1.0/networks?recursion=1"), Feature::NetworksAllProjects)
 }
 /// Gets a network.
 pub fn get(project: &str, name: &str) -> Request {
@@ -55,14 +55,14 @@ fn path(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         assert_eq!(
-            shown(&create("default", "lan", "bridge", &Config::new(), "")),
+            format_request(&create("default", "lan", "bridge", &Config::new(), "")),
             r#"POST /1.0/networks?project=default {"name":"lan","type":"bridge","config":{},"description":""}"#
         );
-        assert_eq!(shown(&get("p", "lan")), "GET /1.0/networks/lan?project=p");
+        assert_eq!(format_request(&get("p", "lan")), "GET /1.0/networks/lan?project=p");
     }
 }

@@ -34,7 +34,7 @@ pub fn delete(project: &str, name: &str) -> Request {
 }
 /// Lists profiles.
 pub fn list(scope: Scope<'_>) -> Request {
-    scope.of(Request::get("/1.0/profiles?recursion=1"), Feature::ProfilesAllProjects)
+    scope.apply(Request::get("/1.0/profiles?recursion=1"), Feature::ProfilesAllProjects)
 }
 /// Updates only the given configuration keys and devices of a profile.
 pub fn patch(project: &str, name: &str, config: &Config, devices: &Devices) -> Request {
@@ -48,13 +48,13 @@ fn path(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         let devices = Devices::from([("root".into(), Config::from([("type".into(), "disk".into())]))]);
         assert_eq!(
-            shown(&update(
+            format_request(&update(
                 "default",
                 "default",
                 &ProfilePut { devices, description: "d".into(), ..ProfilePut::default() },

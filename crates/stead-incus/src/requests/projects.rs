@@ -43,12 +43,12 @@ fn path(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         assert_eq!(
-            shown(&create("p", &Config::new(), "")),
+            format_request(&create("p", &Config::new(), "")),
             r#"POST /1.0/projects {"name":"p","config":{},"description":""}"#
         );
     }

@@ -5,11 +5,11 @@ use serde_json::json;
 use std::time::Duration;
 
 /// Timeout for requests that the server can handle without the cluster database.
-const WITHOUT_DATABASE: Duration = Duration::from_secs(30);
+const LOCAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Gets the server's configuration, version and extensions.
 pub fn get() -> Request {
-    Request::get("/1.0").within(WITHOUT_DATABASE)
+    Request::get("/1.0").within(LOCAL_REQUEST_TIMEOUT)
 }
 /// Gets the configuration, version and extensions of a cluster member.
 pub fn get_of(member: &str) -> Request {
@@ -59,18 +59,18 @@ pub fn sql(database: &str, query: &str) -> Request {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         let c = Config::from([("core.https_address".into(), "10.0.0.1:8443".into())]);
         assert_eq!(
-            shown(&patch_config(&c)),
+            format_request(&patch_config(&c)),
             r#"PATCH /1.0 {"config":{"core.https_address":"10.0.0.1:8443"}}"#
         );
         let put = put_config(&c, ETag::new("e"));
         assert_eq!((put.method().as_str(), put.etag().map(ETag::as_str)), ("PUT", Some("e")));
         assert_eq!(patch_config_if(&c, ETag::new("e")).etag().map(ETag::as_str), Some("e"));
-        assert_eq!(shown(&resources(Some("node2"))), "GET /1.0/resources?target=node2");
+        assert_eq!(format_request(&resources(Some("node2"))), "GET /1.0/resources?target=node2");
     }
 }

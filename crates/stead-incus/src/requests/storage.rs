@@ -47,7 +47,7 @@ pub fn patch_pool(name: &str, config: &Config) -> Request {
 /// Lists a pool's volumes of all types on all members.
 pub fn volumes(pool: &str, scope: Scope<'_>) -> Request {
     let list = Request::get(format!("{}/volumes?recursion=1", path(pool)));
-    scope.of(list, Feature::VolumesAllProjects)
+    scope.apply(list, Feature::VolumesAllProjects)
 }
 /// Gets a volume. `kind` is the volume type, such as `custom` or `container`. For local storage, `target` must name the
 /// member that has the volume.
@@ -106,26 +106,26 @@ fn volume_path(pool: &str, kind: &str, name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::requests::shown;
+    use crate::requests::format_request;
 
     #[test]
     fn requests() {
         let c = Config::from([("source".into(), "/dev/vdb".into())]);
         assert_eq!(
-            shown(&create_pool("default", "btrfs", &c, "")),
+            format_request(&create_pool("default", "btrfs", &c, "")),
             r#"POST /1.0/storage-pools {"name":"default","driver":"btrfs","config":{"source":"/dev/vdb"},"description":""}"#
         );
-        assert_eq!(shown(&delete_pool("default")), "DELETE /1.0/storage-pools/default");
+        assert_eq!(format_request(&delete_pool("default")), "DELETE /1.0/storage-pools/default");
         assert_eq!(
-            shown(&pool_space("default", Some("node2"))),
+            format_request(&pool_space("default", Some("node2"))),
             "GET /1.0/storage-pools/default/resources?target=node2"
         );
         assert_eq!(
-            shown(&volumes("default", Scope::Project("p"))),
+            format_request(&volumes("default", Scope::Project("p"))),
             "GET /1.0/storage-pools/default/volumes?recursion=1&project=p"
         );
         assert_eq!(
-            shown(&delete_volume("default", "p", "custom", "data", Some("node2"))),
+            format_request(&delete_volume("default", "p", "custom", "data", Some("node2"))),
             "DELETE /1.0/storage-pools/default/volumes/custom/data?project=p&target=node2"
         );
     }

@@ -7,13 +7,13 @@ use stead_model::instance::{EVACUATE, Evacuation, PIN, is_true, protects};
 impl Instance {
     /// Returns the instance's evacuation policy, from `cluster.evacuate`.
     pub fn evacuation(&self) -> Evacuation {
-        Evacuation::of(self.setting(EVACUATE))
+        Evacuation::parse_or_stay(self.setting(EVACUATE))
     }
 
     /// Returns whether any of the instance's devices depends on its host. [`MoveRules::tie`] also checks volumes,
     /// networks and backups.
     pub fn is_tied(&self) -> bool {
-        MoveRules::default().device_ties(self).any(|tie| !matches!(tie, Tie::LocalVolume { .. }))
+        MoveRules::default().device_blockers(self).any(|tie| !matches!(tie, Tie::LocalVolume { .. }))
     }
 
     /// Returns the storage pool of the root disk.
@@ -33,14 +33,14 @@ impl Instance {
 
     /// Returns the reason why the instance cannot be moved to any member, if there is one. `running` is whether it has
     /// processes.
-    pub fn unmovable(&self, runs: bool) -> Option<&'static str> {
-        let stopped_for_it = runs && !self.moves_live();
+    pub fn unmovable(&self, running: bool) -> Option<&'static str> {
+        let needs_stop = running && !self.moves_live();
         match self.evacuation() {
-            _ if self.ephemeral && stopped_for_it => {
+            _ if self.ephemeral && needs_stop => {
                 Some("it is ephemeral, so stopping it for a move would delete it")
             }
             Evacuation::Stop => Some("its cluster.evacuate setting keeps it on its member"),
-            Evacuation::LiveOnly if stopped_for_it => {
+            Evacuation::LiveOnly if needs_stop => {
                 Some("its cluster.evacuate setting requires live migration, which the server cannot perform")
             }
             _ if self.is_tied() => Some("one of its devices depends on its member"),

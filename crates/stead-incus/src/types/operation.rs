@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_read_from_texts() {
+    fn parses_progress() {
         let o = operation(json!({
             "create_image_from_container_pack_progress": "Image pack: 45% (1.00MB/s)",
             "progress": { "stage": "create_image_from_container_pack", "percent": "45", "speed": "1000000" },
@@ -167,14 +167,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_begun_is_no_work() {
+    fn pending_operation_is_not_in_progress() {
         let made = OperationStatus { status_code: PENDING, ..operation(Value::Null) };
         assert!(made.outcome() == Outcome::Running && !made.is_at_work());
         assert!(operation(Value::Null).is_at_work());
     }
 
     #[test]
-    fn secrets_of_both_kinds() {
+    fn reads_exec_and_migration_secrets() {
         let exec = operation(json!({ "fds": { "0": "a", "control": "b" }, "command": ["x"] }));
         assert_eq!(
             exec.secrets(),

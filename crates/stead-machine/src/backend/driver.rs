@@ -6,7 +6,7 @@ use crate::{
     host::{HostFacts, Probed, Tool},
     links::LinkKind,
     spec::Accelerator,
-    vm::{CPUS, Drive, MEMORY, Nic, Vm},
+    vm::{DEFAULT_CPUS, Drive, DEFAULT_MEMORY, Nic, Vm},
 };
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
@@ -22,22 +22,22 @@ pub struct Profile {
     /// Default memory size; `None` means no limit.
     pub memory: Option<Bytes>,
     /// Startup timeouts for nodes that run without emulation.
-    pub patience: Patience,
+    pub timeouts: StartupTimeouts,
 }
 
 impl Profile {
     /// The defaults for VM backends. The timeouts include the kernel's boot, which takes seconds with KVM and longer on
     /// a loaded host.
     pub(crate) const VM: Self = Self {
-        cpus: Some(CPUS),
-        memory: Some(MEMORY),
-        patience: Patience { agent: Duration::from_secs(30), running: Duration::from_secs(420) },
+        cpus: Some(DEFAULT_CPUS),
+        memory: Some(DEFAULT_MEMORY),
+        timeouts: StartupTimeouts { agent: Duration::from_secs(30), running: Duration::from_secs(420) },
     };
 }
 
 /// Startup timeouts for a node, measured from the start of its machine. They allow for a heavily overloaded host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Patience {
+pub struct StartupTimeouts {
     /// Time allowed for the agent to respond.
     pub agent: Duration,
     /// Time allowed for the services and the engine to start.
@@ -46,7 +46,7 @@ pub struct Patience {
 
 /// The commands and API requests that would launch a standalone machine, as shown by a dry run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Script {
+pub struct LaunchPlan {
     /// The commands in execution order, with the file descriptor numbers they would receive.
     pub commands: Vec<Vec<String>>,
     /// The API requests sent to the last command's process, in order.
@@ -76,7 +76,7 @@ impl Stored for Traffic {
 
 /// The devices of a running machine whose limits have changed, identified by their index in the spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Changed {
+pub struct ChangedDevices {
     /// Indexes of changed drives. The backend also rereads their sizes.
     pub drives: Vec<usize>,
     /// Indexes of changed NICs.
@@ -94,7 +94,7 @@ pub enum Device {
 
 /// How much of a cluster is being permanently deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
+pub enum DiscardScope {
     /// Some of the cluster's machines.
     Machines,
     /// The entire cluster.
@@ -102,30 +102,30 @@ pub enum Extent {
 }
 
 /// A callback that records additional state while a machine is paused for a snapshot.
-pub type Note<'a> = &'a dyn Fn() -> io::Result<()>;
+pub type OnPaused<'a> = &'a dyn Fn() -> io::Result<()>;
 
 /// Optional operations on a running machine.
-pub(crate) trait Live: Sync {
+pub(crate) trait LiveControl: Sync {
     /// Returns the machine's I/O counters, or `None` if the VMM does not respond.
     fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>>;
     /// Applies the limits in `vm` to the changed devices.
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a Changed) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Pauses the machine and writes a snapshot, from which the next boot resumes. The caller must then stop the VMM.
     ///
     /// `on_paused` runs after the machine has paused and before the snapshot becomes visible to a later boot.
-    fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Returns whether the next boot will resume from a snapshot.
     fn is_suspended(&self, dir: &Path) -> bool;
     /// Returns the names of the snapshot files, relative to the machine's directory.
     fn suspended_files(&self) -> &'static [&'static str];
     /// Returns the hotplug interface, if the backend supports hotplug.
-    fn plugs(&self) -> Option<&dyn Plugs> {
+    fn hotplug(&self) -> Option<&dyn Hotplug> {
         None
     }
 }
 
 /// Device hotplug and screenshots for a running machine.
-pub(crate) trait Plugs: Sync {
+pub(crate) trait Hotplug: Sync {
     /// Returns a free slot for one more device.
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError>;
     /// Hotplugs a device into its assigned slot.
@@ -150,7 +150,7 @@ pub(crate) trait Driver: Sync {
     }
     /// Describes each requirement of the backend that this host does not meet. An empty list means the backend is
     /// usable.
-    fn obstacles(&self, host: &HostFacts) -> Vec<String>;
+    fn unmet_requirements(&self, host: &HostFacts) -> Vec<String>;
     /// Returns the accelerator that guests would use on this host, or `None` if they share the host's kernel.
     fn accelerator(&self, host: &HostFacts) -> Option<Accelerator>;
     /// Returns whether `--backend auto` may select this backend.
@@ -158,7 +158,7 @@ pub(crate) trait Driver: Sync {
         true
     }
     /// Returns whether machines can have a management NIC ([`crate::vm::Link::Management`]).
-    fn has_way_in(&self) -> bool {
+    fn has_management_nic(&self) -> bool {
         false
     }
     /// Returns whether machines can be restored from a boot snapshot (template).
@@ -172,24 +172,24 @@ pub(crate) trait Driver: Sync {
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError>;
     /// Records the backend's defaults in a standalone machine's spec, so that they stay fixed when the machine is
     /// edited or Stead is upgraded. Has no side effects.
-    fn complete(&self, _: &mut Vm) {}
+    fn pin_defaults(&self, _: &mut Vm) {}
     /// Removes host resources that a standalone machine may have left outside its directory. Idempotent.
-    fn cleanup_alone(&self, _: &Vm) -> Result<(), TeardownError> {
+    fn cleanup_standalone(&self, _: &Vm) -> Result<(), TeardownError> {
         Ok(())
     }
     /// Creates the resources that persist across a standalone machine's reboots.
     ///
     /// `console` is a socket to attach to the serial console. Without it, console output goes to a log, as it does for
     /// cluster nodes.
-    fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError>;
+    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError>;
     /// Returns the commands and requests that would launch the machine, without running them.
-    fn script(&self, vm: &Vm) -> Result<Script, MachineError>;
+    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError>;
     /// Returns the operations available on a running machine, or `None` if the backend can only stop it.
-    fn live(&self) -> Option<&dyn Live> {
+    fn live(&self) -> Option<&dyn LiveControl> {
         None
     }
     /// Returns the files in a machine's directory that can be deleted after it stops.
-    fn litter(&self) -> &'static [&'static str] {
+    fn runtime_files(&self) -> &'static [&'static str] {
         &[]
     }
     /// Removes host resources that a cluster's machines may have left behind when their supervisors were killed.
@@ -197,11 +197,11 @@ pub(crate) trait Driver: Sync {
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError>;
     /// Returns whether [`Driver::cleanup`] also stops a machine's remaining processes, which makes it safe to kill the
     /// supervisor.
-    fn cleanup_ends(&self) -> bool;
+    fn cleanup_stops_guest(&self) -> bool;
 
     /// Deletes the data that machines keep outside their directories. Called after [`Driver::cleanup`], just before the
     /// directories are deleted. Idempotent.
-    fn discard(&self, _: &[&MachineSpec], _: Extent) -> Result<(), TeardownError> {
+    fn discard(&self, _: &[&MachineSpec], _: DiscardScope) -> Result<(), TeardownError> {
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ mod incus;
 mod namespace;
 mod qemu;
 
-pub use driver::{Changed, Device, Extent, Note, Patience, Profile, Script, Traffic};
+pub use driver::{ChangedDevices, Device, DiscardScope, OnPaused, StartupTimeouts, Profile, LaunchPlan, Traffic};
 pub use incus::RemoteMachineError;
 
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     vm::{Vm, VmSpec},
 };
 pub(crate) use driver::Prepared;
-use driver::{Driver, Live, Plugs};
+use driver::{Driver, LiveControl, Hotplug};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -56,7 +56,7 @@ table! {
 
 /// Startup timeouts for emulated nodes on any backend. On two cores, the agent took 18 s to respond and the engine 40
 /// s.
-const EMULATED: Patience = Patience { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
+const EMULATED: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
 
 /// Collects the host facts that determine which backends work. `state_dir` is the directory that holds machine state.
 pub fn observe(state_dir: &Path) -> HostFacts {
@@ -74,12 +74,12 @@ pub fn profile(backend: Backend) -> Profile {
 }
 
 /// Describes each requirement of a backend that this host does not meet. An empty list means the backend is usable.
-pub fn obstacles(backend: Backend, host: &HostFacts) -> Vec<String> {
-    driver(backend).obstacles(host)
+pub fn unmet_requirements(backend: Backend, host: &HostFacts) -> Vec<String> {
+    driver(backend).unmet_requirements(host)
 }
 
 /// Returns whether a backend is relevant on this host: `auto` may select it, or its program is installed.
-pub(crate) fn concerns(backend: Backend, host: &HostFacts) -> bool {
+pub(crate) fn is_relevant(backend: Backend, host: &HostFacts) -> bool {
     driver(backend).is_automatic() || tools(backend).iter().any(|tool| host.has(tool.name))
 }
 
@@ -90,16 +90,16 @@ pub fn accelerator(backend: Backend, host: &HostFacts) -> Option<Accelerator> {
 
 /// Returns whether a backend can publish host ports regardless of a machine's other NICs
 /// ([`crate::vm::Link::Management`]).
-pub fn has_way_in(backend: Backend) -> bool {
-    driver(backend).has_way_in()
+pub fn has_management_nic(backend: Backend) -> bool {
+    driver(backend).has_management_nic()
 }
 
 /// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting and defaults to no.
 ///
 /// # Errors
 /// Fails if a fork is requested and the backend does not support it.
-pub fn forks(backend: Backend, wish: Option<bool>) -> Result<bool, String> {
-    match wish {
+pub fn forks(backend: Backend, requested: Option<bool>) -> Result<bool, String> {
+    match requested {
         Some(true) if !driver(backend).has_templates() => {
             let can = ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string);
             Err(format!(
@@ -107,7 +107,7 @@ pub fn forks(backend: Backend, wish: Option<bool>) -> Result<bool, String> {
                 can.collect::<Vec<_>>().join(", ")
             ))
         }
-        wish => Ok(wish.unwrap_or(false)),
+        requested => Ok(requested.unwrap_or(false)),
     }
 }
 
@@ -121,11 +121,11 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
     };
     for entry in fs::read_dir(templates).into_iter().flatten().flatten() {
         let path = entry.path();
-        let is_being_made = lock.is_none() && path.extension().is_some_and(|extension| extension == "new");
-        if path.is_dir() && !is_being_made {
+        let in_progress = lock.is_none() && path.extension().is_some_and(|extension| extension == "new");
+        if path.is_dir() && !in_progress {
             let files = fs::read_dir(&path).at("read", &path)?.flatten();
             freed +=
-                files.filter_map(|file| file.metadata().ok()).map(|about| about.blocks() * 512).sum::<u64>();
+                files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum::<u64>();
             fs::remove_dir_all(&path).at("remove", &path)?;
         }
     }
@@ -133,16 +133,16 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
 }
 
 /// Records a backend's defaults, such as device slots, in a standalone machine's spec. Has no side effects.
-pub fn complete(backend: Backend, vm: &mut Vm) {
-    driver(backend).complete(vm);
+pub fn pin_defaults(backend: Backend, vm: &mut Vm) {
+    driver(backend).pin_defaults(vm);
 }
 
 /// Returns the commands and requests that would launch a standalone machine.
 ///
 /// # Errors
 /// Fails if the backend cannot run this machine.
-pub fn script(backend: Backend, vm: &Vm) -> Result<Script, MachineError> {
-    driver(backend).script(vm)
+pub fn launch_plan(backend: Backend, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+    driver(backend).launch_plan(vm)
 }
 
 /// Returns a machine's I/O counters since boot, or `None` if the backend does not track them.
@@ -154,7 +154,7 @@ pub async fn traffic(spec: &VmSpec) -> Option<Traffic> {
 ///
 /// # Errors
 /// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error.
-pub async fn adjust(spec: &VmSpec, changed: &Changed) -> Result<(), MachineError> {
+pub async fn adjust(spec: &VmSpec, changed: &ChangedDevices) -> Result<(), MachineError> {
     live(spec.backend, "change a running machine")?.adjust(&spec.vm, changed).await
 }
 
@@ -165,8 +165,8 @@ pub async fn adjust(spec: &VmSpec, changed: &Changed) -> Result<(), MachineError
 ///
 /// # Errors
 /// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error. The machine keeps running.
-pub async fn suspend(spec: &VmSpec, note: Note<'_>) -> Result<(), MachineError> {
-    live(spec.backend, "suspend a machine")?.suspend(&spec.vm, note).await
+pub async fn suspend(spec: &VmSpec, on_paused: OnPaused<'_>) -> Result<(), MachineError> {
+    live(spec.backend, "suspend a machine")?.suspend(&spec.vm, on_paused).await
 }
 
 /// Returns a free slot for hotplugging a device.
@@ -174,27 +174,27 @@ pub async fn suspend(spec: &VmSpec, note: Note<'_>) -> Result<(), MachineError> 
 /// # Errors
 /// Fails if the backend does not support hotplug or all slots are in use.
 pub fn free_slot(spec: &VmSpec) -> Result<u8, MachineError> {
-    plugs(spec.backend)?.free_slot(&spec.vm)
+    hotplug(spec.backend)?.free_slot(&spec.vm)
 }
 
 /// Hotplugs a device into the slot that [`free_slot`] returned.
 pub async fn attach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
-    plugs(spec.backend)?.attach(&spec.vm, device).await
+    hotplug(spec.backend)?.attach(&spec.vm, device).await
 }
 
 /// Hot-unplugs a device after the guest has released it.
 pub async fn detach(spec: &VmSpec, device: &Device) -> Result<(), MachineError> {
-    plugs(spec.backend)?.detach(&spec.vm, device).await
+    hotplug(spec.backend)?.detach(&spec.vm, device).await
 }
 
 /// Saves a PNG screenshot of a machine's display to `file`.
 pub async fn screenshot(spec: &VmSpec, file: &Path) -> Result<(), MachineError> {
-    plugs(spec.backend)?.screenshot(&spec.vm, file).await
+    hotplug(spec.backend)?.screenshot(&spec.vm, file).await
 }
 
-fn plugs(backend: Backend) -> Result<&'static dyn Plugs, MachineError> {
-    let plugs = driver(backend).live().and_then(Live::plugs);
-    plugs.ok_or(MachineError::Unable { backend, what: "change the devices of a running machine" })
+fn hotplug(backend: Backend) -> Result<&'static dyn Hotplug, MachineError> {
+    let hotplug = driver(backend).live().and_then(LiveControl::hotplug);
+    hotplug.ok_or(MachineError::Unsupported { backend, operation: "change the devices of a running machine" })
 }
 
 /// Returns whether the machine's next start will resume from a snapshot.
@@ -204,18 +204,18 @@ pub fn is_suspended(spec: &VmSpec) -> bool {
 
 /// Returns the names of a backend's snapshot files, relative to the machine's directory.
 pub(crate) fn suspended_files(backend: Backend) -> &'static [&'static str] {
-    driver(backend).live().map_or(&[], Live::suspended_files)
+    driver(backend).live().map_or(&[], LiveControl::suspended_files)
 }
 
-fn live(backend: Backend, what: &'static str) -> Result<&'static dyn Live, MachineError> {
-    driver(backend).live().ok_or(MachineError::Unable { backend, what })
+fn live(backend: Backend, what: &'static str) -> Result<&'static dyn LiveControl, MachineError> {
+    driver(backend).live().ok_or(MachineError::Unsupported { backend, operation: what })
 }
 
 /// Returns the startup timeouts for a node on the given backend and accelerator.
-pub fn patience(backend: Backend, accelerator: Option<Accelerator>) -> Patience {
+pub fn startup_timeouts(backend: Backend, accelerator: Option<Accelerator>) -> StartupTimeouts {
     // Specs written by the first release do not record an accelerator, so assume that the machine may be emulated.
     let is_unknown = backend == Backend::Qemu && accelerator.is_none();
-    if is_unknown || accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).patience }
+    if is_unknown || accelerator == Some(Accelerator::Tcg) { EMULATED } else { profile(backend).timeouts }
 }
 
 /// Returns the host programs that a backend runs.
@@ -229,7 +229,7 @@ pub fn tools(backend: Backend) -> &'static [Tool] {
 /// recreated.
 pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
     let Some(first) = machines.first() else { return Ok(Vec::new()) };
-    let there: BTreeSet<String> = match netns::open(&first.netns) {
+    let existing: BTreeSet<String> = match netns::open(&first.netns) {
         Ok(ns) => {
             let list = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
             list.into_iter().map(|(name, ..)| name).collect()
@@ -240,7 +240,7 @@ pub fn linked(machines: &[&MachineSpec]) -> io::Result<Vec<bool>> {
     };
     let is_linked = |machine: &&MachineSpec| {
         let kind = driver(machine.backend).link_kind();
-        (0..machine.nics.len()).all(|i| there.contains(&link_name(kind, &machine.name, i)))
+        (0..machine.nics.len()).all(|i| existing.contains(&link_name(kind, &machine.name, i)))
     };
     Ok(machines.iter().map(is_linked).collect())
 }
@@ -255,7 +255,7 @@ pub fn device(machine: &MachineSpec, nic: usize) -> String {
 pub struct Choice {
     pub backend: Backend,
     /// A human-readable explanation.
-    pub why: String,
+    pub reason: String,
 }
 
 /// Selects a backend for `auto`. Has no side effects.
@@ -269,7 +269,7 @@ pub fn choose(host: &HostFacts) -> Choice {
         None => 1,
         Some(Accelerator::Tcg) => 2,
     });
-    let works = |b: &Backend| obstacles(*b, host).is_empty();
+    let works = |b: &Backend| unmet_requirements(*b, host).is_empty();
     let at = backends.iter().position(works).unwrap_or(backends.len() - 1);
     let backend = backends[at];
     let mut why = match (host.kvm_works(), &host.cpu_virtualisation) {
@@ -279,15 +279,15 @@ pub fn choose(host: &HostFacts) -> Choice {
         (false, Some(_)) => "cannot open /dev/kvm".to_owned(),
         (false, None) => "KVM is unavailable (the CPU supports neither vmx nor svm)".to_owned(),
     };
-    for passed_over in &backends[..at] {
-        why.push_str(&format!("; {passed_over} does not work: {}", obstacles(*passed_over, host).join(", ")));
+    for skipped in &backends[..at] {
+        why.push_str(&format!("; {skipped} does not work: {}", unmet_requirements(*skipped, host).join(", ")));
     }
     match accelerator(backend, host) {
         Some(Accelerator::Kvm) => {}
         None => why.push_str(&format!("; {backend} machines run on this host's kernel")),
         Some(Accelerator::Tcg) => why.push_str(&format!("; {backend} will use emulation, which is slow")),
     }
-    Choice { backend, why }
+    Choice { backend, reason: why }
 }
 
 #[cfg(test)]
@@ -298,7 +298,7 @@ pub(crate) mod tests {
     use stead_model::Bytes;
 
     /// Returns the facts of a host that meets every requirement.
-    pub(crate) fn well() -> HostFacts {
+    pub(crate) fn healthy_host() -> HostFacts {
         HostFacts {
             ipv6: true,
             root: true,
@@ -308,13 +308,13 @@ pub(crate) mod tests {
                 .flat_map(|b| tools(*b))
                 .map(|p| (p.name.to_owned(), Some(PathBuf::from("/usr/bin").join(p.name))))
                 .collect(),
-            go: Some(format!("go{}", stead_model::go::SHIPPED_RECIPES_NEED)),
+            go: Some(format!("go{}", stead_model::go::MIN_FOR_BUILT_IN_RECIPES)),
             probed: BTreeMap::new(),
             cpu_virtualisation: Some("vmx".into()),
-            kvm: Device::Opens,
-            kvm_lacks: Vec::new(),
-            tun: Device::Opens,
-            loop_control: Device::Opens,
+            kvm: Device::Accessible,
+            missing_kvm_capabilities: Vec::new(),
+            tun: Device::Accessible,
+            loop_control: Device::Accessible,
             namespaces: NAMESPACES.iter().map(|n| (*n).to_owned()).collect(),
             filesystems: ["squashfs", "overlay", "ext4", "btrfs"].iter().map(|n| (*n).to_owned()).collect(),
             cgroups: CgroupFacts {
@@ -333,52 +333,52 @@ pub(crate) mod tests {
 
     #[test]
     fn kvm_then_namespaces_then_emulation() {
-        assert_eq!(choose(&well()).backend, Backend::Qemu);
+        assert_eq!(choose(&healthy_host()).backend, Backend::Qemu);
         // KVM is never used without CPU support, even if the device opens.
-        let no_flags = HostFacts { cpu_virtualisation: None, ..well() };
+        let no_flags = HostFacts { cpu_virtualisation: None, ..healthy_host() };
         let choice = choose(&no_flags);
         assert_eq!(choice.backend, Backend::Namespace);
-        assert!(choice.why.contains("neither vmx nor svm"), "{}", choice.why);
-        let no_device = HostFacts { kvm: Device::Missing, ..well() };
+        assert!(choice.reason.contains("neither vmx nor svm"), "{}", choice.reason);
+        let no_device = HostFacts { kvm: Device::Missing, ..healthy_host() };
         assert_eq!(choose(&no_device).backend, Backend::Namespace);
-        let mut no_qemu = well();
+        let mut no_qemu = healthy_host();
         no_qemu.tools.insert("qemu-system-x86_64".into(), None);
         let choice = choose(&no_qemu);
         assert_eq!(choice.backend, Backend::Namespace);
-        assert!(choice.why.contains("qemu does not work: qemu-system-x86_64"), "{}", choice.why);
-        let no_taps = HostFacts { tun: Device::Missing, ..well() };
+        assert!(choice.reason.contains("qemu does not work: qemu-system-x86_64"), "{}", choice.reason);
+        let no_taps = HostFacts { tun: Device::Missing, ..healthy_host() };
         assert_eq!(choose(&no_taps).backend, Backend::Namespace);
         let user = HostFacts { root: false, ..no_flags };
         let choice = choose(&user);
         assert_eq!(choice.backend, Backend::Qemu);
-        assert!(choice.why.contains("not running as root") && choice.why.contains("slow"), "{}", choice.why);
+        assert!(choice.reason.contains("not running as root") && choice.reason.contains("slow"), "{}", choice.reason);
     }
 
     #[test]
-    fn what_kvm_lacks_is_an_obstacle_to_firecracker() {
-        let nested = HostFacts { kvm_lacks: vec!["KVM_CAP_XCRS"], ..well() };
-        assert_eq!(obstacles(Backend::Firecracker, &nested), ["this host's KVM lacks KVM_CAP_XCRS"]);
+    fn firecracker_needs_all_kvm_capabilities() {
+        let nested = HostFacts { missing_kvm_capabilities: vec!["KVM_CAP_XCRS"], ..healthy_host() };
+        assert_eq!(unmet_requirements(Backend::Firecracker, &nested), ["this host's KVM lacks KVM_CAP_XCRS"]);
         assert_eq!(choose(&nested).backend, Backend::Qemu);
     }
 
     #[test]
-    fn only_what_is_emulated_is_slow() {
+    fn only_emulation_gets_the_long_timeouts() {
         for backend in ALL {
-            let ours = profile(*backend).patience;
+            let ours = profile(*backend).timeouts;
             assert!(ours.agent < ours.running && ours.running < EMULATED.running);
-            assert_eq!(patience(*backend, Some(Accelerator::Kvm)), ours);
+            assert_eq!(startup_timeouts(*backend, Some(Accelerator::Kvm)), ours);
             // QEMU without a recorded accelerator may be emulating.
-            assert_eq!(patience(*backend, None), if *backend == Backend::Qemu { EMULATED } else { ours });
-            assert_eq!(patience(*backend, Some(Accelerator::Tcg)), EMULATED);
+            assert_eq!(startup_timeouts(*backend, None), if *backend == Backend::Qemu { EMULATED } else { ours });
+            assert_eq!(startup_timeouts(*backend, Some(Accelerator::Tcg)), EMULATED);
         }
     }
 
     #[test]
-    fn a_backend_with_a_kernel_of_its_own_says_what_runs_it() {
-        for host in [well(), HostFacts::default()] {
+    fn only_vm_backends_have_an_accelerator() {
+        for host in [healthy_host(), HostFacts::default()] {
             for backend in ALL {
                 assert_eq!(backend.has_kernel(), accelerator(*backend, &host).is_some());
-                assert_eq!(obstacles(*backend, &host).is_empty(), host == well(), "{backend}");
+                assert_eq!(unmet_requirements(*backend, &host).is_empty(), host == healthy_host(), "{backend}");
             }
         }
     }

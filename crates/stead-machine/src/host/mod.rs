@@ -33,7 +33,7 @@ pub struct HostFacts {
     /// The state of `/dev/kvm`.
     pub kvm: Device,
     /// The KVM capabilities that Firecracker requires but this host lacks.
-    pub kvm_lacks: Vec<&'static str>,
+    #[serde(rename = "kvm_lacks")] pub missing_kvm_capabilities: Vec<&'static str>,
     /// The state of `/dev/net/tun`.
     pub tun: Device,
     /// The state of `/dev/loop-control`.
@@ -66,7 +66,7 @@ pub struct Probed {
     /// The program's version, such as `7.2.19`.
     pub version: String,
     /// A message for each feature that machines need but the program lacks.
-    pub lacks: Vec<String>,
+    #[serde(rename = "lacks")] pub problems: Vec<String>,
 }
 
 /// Whether a device node can be used.
@@ -77,8 +77,8 @@ pub enum Device {
     #[default]
     Missing,
     /// The node exists but cannot be opened.
-    Refused,
-    Opens,
+    #[serde(rename = "refused")] Inaccessible,
+    #[serde(rename = "opens")] Accessible,
 }
 
 /// The cgroup versions and controllers available on a host.
@@ -102,7 +102,7 @@ pub struct Tool {
 
 impl Tool {
     /// Returns advice on how to install the program.
-    pub(crate) fn source(&self) -> String {
+    pub(crate) fn install_hint(&self) -> String {
         match self.package {
             Some(package) => format!("it is provided by the package {package}"),
             None => "it has no Debian package, so download an upstream release and add it to PATH".to_owned(),
@@ -135,7 +135,7 @@ impl HostFacts {
     /// Returns whether KVM can run guests. Opening `/dev/kvm` is not enough: on some hosts it opens, but the CPU lacks
     /// virtualisation and guests never run.
     pub fn kvm_works(&self) -> bool {
-        self.kvm == Device::Opens && self.cpu_virtualisation.is_some()
+        self.kvm == Device::Accessible && self.cpu_virtualisation.is_some()
     }
     /// Returns whether a program was searched for and found.
     pub fn has(&self, tool: &str) -> bool {

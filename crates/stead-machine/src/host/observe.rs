@@ -19,7 +19,7 @@ use stead_os::{
 };
 
 /// Go normally responds in milliseconds. If it hangs, it is treated as not installed.
-const GO_PATIENCE: Duration = Duration::from_secs(20);
+const GO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Collects host facts and searches for `programs`. Free space is measured at `state_dir`, or at its nearest existing
 /// parent.
@@ -41,7 +41,7 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
         probed: BTreeMap::new(),
         cpu_virtualisation: virtualisation(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default()),
         kvm: device("/dev/kvm"),
-        kvm_lacks: kvm_lacks(),
+        missing_kvm_capabilities: missing_kvm_capabilities(),
         tun: device("/dev/net/tun"),
         loop_control: device("/dev/loop-control"),
         namespaces: names("/proc/self/ns"),
@@ -62,24 +62,24 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
 
 fn device(path: &str) -> Device {
     match File::options().read(true).write(true).open(path) {
-        Ok(_) => Device::Opens,
+        Ok(_) => Device::Accessible,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Device::Missing,
-        Err(_) => Device::Refused,
+        Err(_) => Device::Inaccessible,
     }
 }
 
-fn kvm_lacks() -> Vec<&'static str> {
+fn missing_kvm_capabilities() -> Vec<&'static str> {
     let Ok(kvm) = File::open("/dev/kvm") else { return Vec::new() };
-    let lacks = |number| sys::kvm_capability(&kvm, number).is_ok_and(|answer| answer == 0);
-    KVM_CAPABILITIES.iter().filter(|(_, number)| lacks(*number)).map(|(name, _)| *name).collect()
+    let is_missing = |number| sys::kvm_capability(&kvm, number).is_ok_and(|answer| answer == 0);
+    KVM_CAPABILITIES.iter().filter(|(_, number)| is_missing(*number)).map(|(name, _)| *name).collect()
 }
 
 /// Returns the installed Go version. This takes longer than collecting all the other facts.
 pub(crate) fn go_version() -> Option<String> {
     // The official Go distribution installs to /usr/local/go, which is often not in PATH.
     let path = command::find("go").or_else(|| command::find("/usr/local/go/bin/go"))?;
-    let ask = Program::new(path).args(["env", "GOVERSION"]).inherit_env().env("GOTOOLCHAIN", "local");
-    let answer = ask.timeout(GO_PATIENCE).run().ok()?;
+    let query = Program::new(path).args(["env", "GOVERSION"]).inherit_env().env("GOTOOLCHAIN", "local");
+    let answer = query.timeout(GO_TIMEOUT).run().ok()?;
     Some(answer.text().trim().to_owned()).filter(|v| !v.is_empty())
 }
 
@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_the_kernels_texts() {
+    fn parses_proc_and_subuid_files() {
         assert_eq!(virtualisation("processor: 0\nflags\t\t: fpu svm x\n").as_deref(), Some("svm"));
         assert_eq!(virtualisation("flags\t\t: fpu svm_lock\n"), None);
         assert_eq!(mem("MemTotal:       2048 kB\nMemFree: 1 kB\n", "MemTotal"), Bytes::mib(2));
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_look_at_this_host_finds_something() {
+    fn observe_finds_basic_facts() {
         let facts = observe(Path::new("/var/lib/none"), ["sh", "no-such-program"]);
         assert!(facts.has("sh") && !facts.has("no-such-program"));
         assert!(!facts.kernel.is_empty() && facts.memory.0 > 0 && facts.namespaces.contains("net"));

@@ -8,26 +8,26 @@ use std::fs;
 
 /// The measured inotify instances of a Debian 12 container: five for systemd and one each for udevd, resolved, logind
 /// and dbus.
-const INOTIFY_EACH: u64 = 9;
+const INOTIFY_PER_CONTAINER: u64 = 9;
 /// The measured number of keys in a Debian 12 container.
-const KEYS_EACH: u64 = 16;
+const KEYS_PER_CONTAINER: u64 = 16;
 /// The first user ID above the host's own users.
-const SUBORDINATE: u64 = 65_536;
+const FIRST_SUBORDINATE_UID: u64 = 65_536;
 
 /// Returns how many more system containers can start on this kernel, whether on the host or inside namespace machines.
 pub fn containers() -> u64 {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let limit = |path| read(path).trim().parse().unwrap_or(u64::MAX);
-    room(
+    capacity(
         (limit("/proc/sys/fs/inotify/max_user_instances"), inotify_instances()),
         (limit("/proc/sys/kernel/keys/maxkeys"), keys(&read("/proc/key-users"))),
     )
 }
 
 /// Computes the remaining capacity from the (limit, used) pair of each resource.
-fn room(inotify: (u64, u64), keys: (u64, u64)) -> u64 {
+fn capacity(inotify: (u64, u64), keys: (u64, u64)) -> u64 {
     let fit = |(limit, used): (u64, u64), each| limit.saturating_sub(used) / each;
-    fit(inotify, INOTIFY_EACH).min(fit(keys, KEYS_EACH))
+    fit(inotify, INOTIFY_PER_CONTAINER).min(fit(keys, KEYS_PER_CONTAINER))
 }
 
 /// Counts the inotify instances of all visible processes. The kernel does not report a total.
@@ -47,7 +47,7 @@ fn keys(key_users: &str) -> u64 {
     let counted = |line: &str| {
         let (user, rest) = line.split_once(':')?;
         let (counted, _) = rest.split_whitespace().nth(2)?.split_once('/')?;
-        counted.parse().ok().filter(|_| user.trim().parse::<u64>().is_ok_and(|user| user >= SUBORDINATE))
+        counted.parse().ok().filter(|_| user.trim().parse::<u64>().is_ok_and(|user| user >= FIRST_SUBORDINATE_UID))
     };
     key_users.lines().filter_map(counted).max().unwrap_or(0)
 }
@@ -57,11 +57,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_leaves_less_room() {
-        assert_eq!(room((128, 0), (200, 0)), 12);
-        assert_eq!(room((128, 50), (200, 0)), 8);
-        assert_eq!(room((8192, 70), (200, 190)), 0);
-        assert_eq!(room((128, 130), (2000, 0)), 0);
+    fn usage_reduces_capacity() {
+        assert_eq!(capacity((128, 0), (200, 0)), 12);
+        assert_eq!(capacity((128, 50), (200, 0)), 8);
+        assert_eq!(capacity((8192, 70), (200, 190)), 0);
+        assert_eq!(capacity((128, 130), (2000, 0)), 0);
     }
 
     #[test]

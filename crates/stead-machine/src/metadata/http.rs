@@ -10,9 +10,9 @@ use std::{
 
 pub(super) const PORT: u16 = 80;
 /// The maximum token lifetime in seconds (six hours).
-const LONGEST: u64 = 21_600;
+const MAX_TOKEN_TTL: u64 = 21_600;
 /// The maximum number of valid tokens. The oldest is evicted first.
-const TOKENS: usize = 64;
+const MAX_TOKENS: usize = 64;
 /// The accepted header names for a token's lifetime and for the token itself.
 const TTL: [&str; 2] = ["x-metadata-token-ttl-seconds", "x-aws-ec2-metadata-token-ttl-seconds"];
 const TOKEN: [&str; 2] = ["x-metadata-token", "x-aws-ec2-metadata-token"];
@@ -32,14 +32,14 @@ pub struct Service {
     tokens: Vec<(String, Instant)>,
 }
 
-struct Answer {
+struct Response {
     status: &'static str,
     headers: String,
     body: String,
 }
 
-fn say(status: &'static str, body: impl Into<String>) -> Answer {
-    Answer { status, headers: "Content-Type: text/plain\r\n".to_owned(), body: body.into() }
+fn text_response(status: &'static str, body: impl Into<String>) -> Response {
+    Response { status, headers: "Content-Type: text/plain\r\n".to_owned(), body: body.into() }
 }
 
 impl Service {
@@ -50,22 +50,22 @@ impl Service {
 
     /// Returns the response to a request, or `None` if the request is incomplete and shorter than `max_bytes`. Close
     /// the connection after sending the response.
-    pub fn answer(&mut self, request: &[u8], longest: usize) -> Option<Vec<u8>> {
+    pub fn handle(&mut self, request: &[u8], max_bytes: usize) -> Option<Vec<u8>> {
         let mut headers = [httparse::EMPTY_HEADER; 64];
         let mut parsed = httparse::Request::new(&mut headers);
         let answer = match parsed.parse(request) {
             Ok(httparse::Status::Complete(_)) => self.respond(&parsed, Instant::now()),
-            Ok(httparse::Status::Partial) if request.len() < longest => return None,
-            _ => say("400 Bad Request", "Malformed request."),
+            Ok(httparse::Status::Partial) if request.len() < max_bytes => return None,
+            _ => text_response("400 Bad Request", "Malformed request."),
         };
-        let Answer { status, headers, body } = answer;
+        let Response { status, headers, body } = answer;
         let length = body.len();
         let head =
             format!("HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n");
         Some((head + &body).into_bytes())
     }
 
-    fn respond(&mut self, request: &httparse::Request<'_, '_>, now: Instant) -> Answer {
+    fn respond(&mut self, request: &httparse::Request<'_, '_>, now: Instant) -> Response {
         let header = |names: [&str; 2]| {
             let mut headers = request.headers.iter();
             let found =
@@ -74,80 +74,80 @@ impl Service {
         };
         // Reject proxied requests, which could come from server-side request forgery.
         if header(["x-forwarded-for"; 2]).is_some() {
-            return say("403 Forbidden", "Proxied requests are not allowed.");
+            return text_response("403 Forbidden", "Proxied requests are not allowed.");
         }
         let path = request.path.unwrap_or("/").split('?').next().unwrap_or("/");
         match request.method {
             Some("PUT") if path.trim_end_matches('/') == "/latest/api/token" => self.token(header(TTL), now),
             Some("GET") => {
                 let Some(token) = header(TOKEN) else {
-                    return say(
+                    return text_response(
                         "401 Unauthorized",
                         "No MMDS token provided. Use `X-metadata-token` header to specify the session token.",
                     );
                 };
                 if !self.tokens.iter().any(|(known, until)| known == token && now < *until) {
-                    return say("401 Unauthorized", "MMDS token not valid.");
+                    return text_response("401 Unauthorized", "MMDS token not valid.");
                 }
                 let accept = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("accept"));
                 let is_json = accept.is_some_and(|accept| accept.value.starts_with(b"application/json"));
                 self.find(path, is_json)
             }
-            Some("PUT") => say("404 Not Found", format!("Resource not found: {path}.")),
-            _ => Answer {
+            Some("PUT") => text_response("404 Not Found", format!("Resource not found: {path}.")),
+            _ => Response {
                 headers: "Allow: GET, PUT\r\nContent-Type: text/plain\r\n".to_owned(),
-                ..say("405 Method Not Allowed", "Not allowed HTTP method.")
+                ..text_response("405 Method Not Allowed", "Not allowed HTTP method.")
             },
         }
     }
 
-    fn token(&mut self, life: Option<&str>, now: Instant) -> Answer {
+    fn token(&mut self, ttl: Option<&str>, now: Instant) -> Response {
         let Some(seconds) =
-            life.and_then(|life| life.parse().ok()).filter(|life| (1..=LONGEST).contains(life))
+            ttl.and_then(|ttl| ttl.parse().ok()).filter(|ttl| (1..=MAX_TOKEN_TTL).contains(ttl))
         else {
             let why = format!(
-                "Token time to live value not found or invalid. Use `X-metadata-token-ttl-seconds` header, from 1 to {LONGEST}."
+                "Token time to live value not found or invalid. Use `X-metadata-token-ttl-seconds` header, from 1 to {MAX_TOKEN_TTL}."
             );
-            return say("400 Bad Request", why);
+            return text_response("400 Bad Request", why);
         };
         let token = (0..4).fold(String::new(), |mut text, _| {
             let _ = write!(text, "{:016x}", random());
             text
         });
         self.tokens.retain(|(_, until)| now < *until);
-        if self.tokens.len() == TOKENS {
+        if self.tokens.len() == MAX_TOKENS {
             self.tokens.remove(0);
         }
         self.tokens.push((token.clone(), now + Duration::from_secs(seconds)));
-        let mut answer = say("200 OK", token);
+        let mut answer = text_response("200 OK", token);
         for name in ["X-metadata-token-ttl-seconds", "X-aws-ec2-metadata-token-ttl-seconds"] {
             let _ = write!(answer.headers, "{name}: {seconds}\r\n");
         }
         answer
     }
 
-    fn find(&self, path: &str, is_json: bool) -> Answer {
+    fn find(&self, path: &str, is_json: bool) -> Response {
         let mut parts = path.split('/').filter(|part| !part.is_empty());
         let found = parts.try_fold(&self.data, |value, part| match value {
             Value::Object(map) => map.get(part),
             Value::Array(list) => list.get(part.parse::<usize>().ok()?),
             _ => None,
         });
-        let Some(found) = found else { return say("404 Not Found", format!("Resource not found: {path}.")) };
+        let Some(found) = found else { return text_response("404 Not Found", format!("Resource not found: {path}.")) };
         match found {
-            _ if is_json => Answer {
+            _ if is_json => Response {
                 headers: "Content-Type: application/json\r\n".to_owned(),
-                ..say("200 OK", found.to_string())
+                ..text_response("200 OK", found.to_string())
             },
-            Value::String(text) => say("200 OK", text.as_str()),
-            Value::Object(map) => say("200 OK", listed(map)),
-            _ => say("501 Not Implemented", "Cannot retrieve value. The value has an unsupported type."),
+            Value::String(text) => text_response("200 OK", text.as_str()),
+            Value::Object(map) => text_response("200 OK", list_keys(map)),
+            _ => text_response("501 Not Implemented", "Cannot retrieve value. The value has an unsupported type."),
         }
     }
 }
 
 /// Lists an object's keys, one per line. Keys of nested objects end with a slash.
-fn listed(map: &Map<String, Value>) -> String {
+fn list_keys(map: &Map<String, Value>) -> String {
     let key = |(key, value): (&String, &Value)| format!("{key}{}", if value.is_object() { "/" } else { "" });
     map.iter().map(key).collect::<Vec<_>>().join("\n")
 }
@@ -157,36 +157,36 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn ask(service: &mut Service, request: &str) -> (String, String) {
-        let text = String::from_utf8(service.answer(request.as_bytes(), 8192).unwrap()).unwrap();
+    fn send(service: &mut Service, request: &str) -> (String, String) {
+        let text = String::from_utf8(service.handle(request.as_bytes(), 8192).unwrap()).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         assert!(head.contains(&format!("Content-Length: {}\r\n", body.len())), "{head}");
         (head.lines().next().unwrap().to_owned(), body.to_owned())
     }
 
     #[test]
-    fn whoever_has_a_token_is_answered() {
+    fn requests_need_a_valid_token() {
         let mut service = Service::new(
             json!({"latest": {"meta-data": {"ami-id": "x", "list": [1, "two"]}, "user-data": "#!"}}),
         );
-        assert_eq!(service.answer(b"GET / HTTP/1.1\r\n", 8192), None);
-        assert!(ask(&mut service, "GET / HTTP/1.1\r\n\r\n").0.contains("401"));
-        assert!(ask(&mut service, "PUT /latest/api/token HTTP/1.1\r\n\r\n").0.contains("400"));
+        assert_eq!(service.handle(b"GET / HTTP/1.1\r\n", 8192), None);
+        assert!(send(&mut service, "GET / HTTP/1.1\r\n\r\n").0.contains("401"));
+        assert!(send(&mut service, "PUT /latest/api/token HTTP/1.1\r\n\r\n").0.contains("400"));
         assert!(
-            ask(
+            send(
                 &mut service,
                 "PUT /latest/api/token HTTP/1.1\r\nX-metadata-token-ttl-seconds: 21601\r\n\r\n"
             )
             .0
             .contains("400")
         );
-        let (head, token) = ask(
+        let (head, token) = send(
             &mut service,
             "PUT /latest/api/token HTTP/1.1\r\nX-aws-ec2-metadata-token-ttl-seconds: 60\r\n\r\n",
         );
         assert!(head.contains("200") && token.len() == 64);
         let mut get = |path: &str, more: &str| {
-            ask(&mut service, &format!("GET {path} HTTP/1.1\r\nx-metadata-token: {token}\r\n{more}\r\n"))
+            send(&mut service, &format!("GET {path} HTTP/1.1\r\nx-metadata-token: {token}\r\n{more}\r\n"))
         };
         assert_eq!(get("/latest", "").1, "meta-data/\nuser-data");
         assert_eq!(get("/latest/user-data/", "").1, "#!");
@@ -195,8 +195,8 @@ mod tests {
         assert_eq!(get("/latest/meta-data/list", "Accept: application/json\r\n").1, "[1,\"two\"]");
         assert!(get("/none", "").0.contains("404"));
         let by_proxy = "PUT /latest/api/token HTTP/1.1\r\nX-metadata-token-ttl-seconds: 60\r\nX-Forwarded-For: 10.0.0.1\r\n\r\n";
-        assert!(ask(&mut service, by_proxy).0.contains("403"));
-        assert!(ask(&mut service, "POST / HTTP/1.1\r\n\r\n").0.contains("405"));
-        assert!(ask(&mut service, "\0\0\r\n\r\n").0.contains("400"));
+        assert!(send(&mut service, by_proxy).0.contains("403"));
+        assert!(send(&mut service, "POST / HTTP/1.1\r\n\r\n").0.contains("405"));
+        assert!(send(&mut service, "\0\0\r\n\r\n").0.contains("400"));
     }
 }

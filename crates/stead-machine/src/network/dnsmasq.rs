@@ -18,7 +18,7 @@ const LEASE: &str = "1h";
 /// The number of addresses left free after the last node, for future nodes.
 const NODE_MARGIN: u32 = 50;
 /// The default offset of the DHCP range in a prefix, so that adding a few nodes does not move the range.
-const USUAL_START: u32 = 100;
+const DEFAULT_START: u32 = 100;
 /// The maximum size of a DHCP range.
 const MAX_LEASES: u32 = 4096;
 
@@ -32,7 +32,7 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         return None;
     }
     let mut c = String::new();
-    let mut say = |line: String| {
+    let mut push = |line: String| {
         let _ = writeln!(c, "{line}");
     };
     let domain = &spec.cluster;
@@ -57,47 +57,47 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         "bogus-priv",
         "cache-size=1000",
     ] {
-        say(line.to_owned());
+        push(line.to_owned());
     }
-    say(format!("domain={domain}"));
+    push(format!("domain={domain}"));
     match upstream {
-        Some(server) => say(format!("server={}#{}", server.ip(), server.port())),
-        None => say(format!("local=/{domain}/")),
+        Some(server) => push(format!("server={}#{}", server.ip(), server.port())),
+        None => push(format!("local=/{domain}/")),
     }
     // A machine on several networks gets one default route: via the first network with NAT, or else the first network.
-    let way_out = bridges.iter().position(|b| b.dhcp && b.nat).or(bridges.iter().position(|b| b.dhcp));
+    let default_route = bridges.iter().position(|b| b.dhcp && b.nat).or(bridges.iter().position(|b| b.dhcp));
     for (i, bridge) in bridges.iter().enumerate() {
         let name = &bridge.name;
-        let is_there = !bridge.addresses.is_empty();
-        if is_there {
-            say(format!("interface={name}"));
+        let has_address = !bridge.addresses.is_empty();
+        if has_address {
+            push(format!("interface={name}"));
         }
-        if is_there && !bridge.dhcp {
-            say(format!("no-dhcp-interface={name}"));
+        if has_address && !bridge.dhcp {
+            push(format!("no-dhcp-interface={name}"));
         }
         for address in bridge.addresses.iter().filter(|_| bridge.dhcp) {
             match address {
                 IpNet::V4(net) => {
                     if let Some((start, end)) = range_v4(*net, bridge) {
-                        say(format!("dhcp-range=set:{name},{start},{end},{},{LEASE}", net.netmask()));
+                        push(format!("dhcp-range=set:{name},{start},{end},{},{LEASE}", net.netmask()));
                     }
                 }
                 IpNet::V6(net) => {
                     let (start, end) = range_v6(*net);
                     // Offer stateful DHCPv6 to clients that request it. Others use SLAAC, and dnsmasq names their
                     // addresses after their DHCPv4 leases.
-                    say("enable-ra".to_owned());
-                    say(format!("dhcp-range=set:{name},{start},{end},slaac,ra-names,64,{LEASE}"));
-                    let lifetime = if Some(i) == way_out { ",10,1800" } else { ",10,0" };
-                    say(format!("ra-param={name},mtu:{}{lifetime}", bridge.mtu));
+                    push("enable-ra".to_owned());
+                    push(format!("dhcp-range=set:{name},{start},{end},slaac,ra-names,64,{LEASE}"));
+                    let lifetime = if Some(i) == default_route { ",10,1800" } else { ",10,0" };
+                    push(format!("ra-param={name},mtu:{}{lifetime}", bridge.mtu));
                 }
             }
         }
-        if bridge.dhcp && Some(i) != way_out {
-            say(format!("dhcp-option=tag:{name},option:router"));
+        if bridge.dhcp && Some(i) != default_route {
+            push(format!("dhcp-option=tag:{name},option:router"));
         }
         if bridge.dhcp && bridge.mtu != 1500 {
-            say(format!("dhcp-option=tag:{name},option:mtu,{}", bridge.mtu));
+            push(format!("dhcp-option=tag:{name},option:mtu,{}", bridge.mtu));
         }
         for host in &bridge.hosts {
             let v4 = host.addresses.iter().find(|a| a.is_ipv4());
@@ -112,15 +112,15 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
                 format!("{0}.{domain},{0}", host.name)
             };
             if !addresses.is_empty() {
-                say(format!("host-record={names}{addresses}"));
+                push(format!("host-record={names}{addresses}"));
                 if upstream.is_some() && !known {
                     // Claim only the nodes' names, because the domain may also be a public one, such as `dev`.
-                    say(format!("local=/{}.{domain}/", host.name));
+                    push(format!("local=/{}.{domain}/", host.name));
                 }
                 let v4 = v4.map(|a| format!(",{a}")).unwrap_or_default();
                 let v6 = v6.map(|a| format!(",[{a}]")).unwrap_or_default();
                 if bridge.dhcp {
-                    say(format!("dhcp-host={}{v4}{v6},{}", host.mac, host.name));
+                    push(format!("dhcp-host={}{v4}{v6},{}", host.mac, host.name));
                 }
             }
         }
@@ -168,8 +168,8 @@ fn range_v4(net: Ipv4Net, bridge: &BridgeSpec) -> Option<(Ipv4Addr, Ipv4Addr)> {
         let before = last;
         last = last.max(end);
         let free = first.checked_sub(before.saturating_add(1)).filter(|free| *free > 0)?;
-        let wanted = network.saturating_add(USUAL_START).max(before.saturating_add(NODE_MARGIN));
-        let start = wanted.min(before + 1 + free / 2);
+        let preferred = network.saturating_add(DEFAULT_START).max(before.saturating_add(NODE_MARGIN));
+        let start = preferred.min(before + 1 + free / 2);
         Some((start, (before + free).min(start.saturating_add(MAX_LEASES - 1))))
     });
     // Among ranges of equal size, pick the first.
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_leave_room_for_nodes() {
+    fn ranges_leave_space_for_new_nodes() {
         let range = |net: &str, nodes| {
             let b = bridge(net, nodes);
             let IpNet::V4(n) = b.addresses[0] else { panic!() };
@@ -257,7 +257,7 @@ mod tests {
     proptest! {
         /// For any fixed addresses, the range excludes all of them and covers at least half of the largest gap.
         #[test]
-        fn fixed_addresses_leave_half_of_the_largest_stretch(
+        fn range_covers_half_of_the_largest_gap(
             prefix in 16u8..=32,
             fixed in proptest::collection::vec(any::<u32>(), 0..40),
         ) {
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn no_path_is_part_of_the_text() {
+    fn paths_never_appear_in_the_config() {
         let odd = "/var/lib/a#b \"c\", d\ndhcp-script=/bin/evil";
         let dir = Path::new(odd).to_owned();
         let spec = HostNetworkSpec {

@@ -25,13 +25,13 @@ use tokio::{
 };
 
 /// The total time allowed for connecting to a node.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time allowed per target when there are several. A running node's kernel responds within milliseconds.
-const NEXT_PATIENCE: Duration = Duration::from_secs(1);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The idle time after which TCP keepalive probes start, for ports with several targets.
-const SILENCE: Duration = Duration::from_secs(2);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 /// The number of unanswered keepalive probes, one second apart, after which a connection is closed.
-const SILENT_PROBES: u32 = 3;
+const KEEPALIVE_PROBES: u32 = 3;
 /// The connection limit across all published ports. Each connection uses two of the supervisor's descriptors.
 const MAX_CONNECTIONS: usize = 400;
 /// The delay after a failed accept, for example when descriptors run out.
@@ -39,29 +39,29 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 struct Accepted {
     client: StdStream,
-    aim: Arc<Aim>,
+    targets: Arc<Targets>,
     _permit: OwnedSemaphorePermit,
 }
 
 /// A thread inside the cluster's network namespace that makes the outgoing connections.
 #[derive(Debug, Clone)]
-pub(crate) struct Gate {
+pub(crate) struct Connector {
     accepted: mpsc::UnboundedSender<Accepted>,
-    room: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for Accepted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "connection to one of {:?}", self.aim.targets)
+        write!(f, "connection to one of {:?}", self.targets.addresses)
     }
 }
 
 /// The targets of a published port. Each connection goes to one of them.
 #[derive(Debug)]
-struct Aim {
-    targets: Vec<SocketAddr>,
+struct Targets {
+    addresses: Vec<SocketAddr>,
     /// The index of the target to try first: the one that responded last.
-    answers: AtomicUsize,
+    preferred: AtomicUsize,
     /// The file with the client certificate, for targets that require mutual TLS.
     identity: Option<PathBuf>,
 }
@@ -70,43 +70,43 @@ struct Aim {
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 
-impl Aim {
-    fn of(wish: &PublishTarget) -> Arc<Self> {
-        let targets = [wish.target].into_iter().chain(wish.others.iter().copied()).collect();
-        Arc::new(Self { targets, answers: AtomicUsize::new(0), identity: wish.identity.clone() })
+impl Targets {
+    fn new(published: &PublishTarget) -> Arc<Self> {
+        let targets = [published.target].into_iter().chain(published.others.iter().copied()).collect();
+        Arc::new(Self { addresses: targets, preferred: AtomicUsize::new(0), identity: published.identity.clone() })
     }
 
     /// Connects to a target, with mutual TLS if an identity is configured.
-    async fn reach(&self) -> io::Result<Box<dyn Duplex>> {
-        let connecting = tokio::time::timeout(CONNECT_PATIENCE, self.connect());
+    async fn open(&self) -> io::Result<Box<dyn Duplex>> {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect());
         let node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
         // Disable Nagle's algorithm so that small requests are not delayed.
         let _ = node.set_nodelay(true);
         let Some(file) = &self.identity else { return Ok(Box::new(node)) };
         // Read the certificate for each connection, because it gets renewed.
         let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
-        let speaking = tokio::time::timeout(CONNECT_PATIENCE, tls::connect(&identity, node));
-        Ok(Box::new(speaking.await.map_err(|_| io::ErrorKind::TimedOut)??))
+        let handshake = tokio::time::timeout(CONNECT_TIMEOUT, tls::connect(&identity, node));
+        Ok(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??))
     }
 
     /// Connects to the first target that responds. Later connections try a failed target last.
     async fn connect(&self) -> io::Result<TcpStream> {
-        let count = self.targets.len();
+        let count = self.addresses.len();
         if count == 1 {
-            return connect_to_node(self.targets[0]).await;
+            return connect_to_node(self.addresses[0]).await;
         }
-        let first = self.answers.load(Ordering::Relaxed);
+        let first = self.preferred.load(Ordering::Relaxed);
         let mut failure = io::ErrorKind::NotFound.into();
         for at in (first..first + count).map(|at| at % count) {
-            let connecting = tokio::time::timeout(NEXT_PATIENCE, connect_to_node(self.targets[at])).await;
+            let connecting = tokio::time::timeout(FAILOVER_TIMEOUT, connect_to_node(self.addresses[at])).await;
             match connecting.map_err(|_| io::ErrorKind::TimedOut.into()).flatten() {
                 Ok(node) => {
-                    self.answers.store(at, Ordering::Relaxed);
-                    notice_silence(&node)?;
+                    self.preferred.store(at, Ordering::Relaxed);
+                    enable_keepalive(&node)?;
                     return Ok(node);
                 }
                 Err(e) => {
-                    self.answers.store((at + 1) % count, Ordering::Relaxed);
+                    self.preferred.store((at + 1) % count, Ordering::Relaxed);
                     failure = e;
                 }
             }
@@ -123,17 +123,17 @@ async fn connect_to_node(target: SocketAddr) -> io::Result<TcpStream> {
 
 /// Enables TCP keepalive. A killed machine does not close its connections, and clients should fail over to another
 /// target quickly.
-fn notice_silence(node: &TcpStream) -> io::Result<()> {
-    sockopt::set_tcp_keepidle(node, SILENCE)?;
+fn enable_keepalive(node: &TcpStream) -> io::Result<()> {
+    sockopt::set_tcp_keepidle(node, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(node, Duration::from_secs(1))?;
-    sockopt::set_tcp_keepcnt(node, SILENT_PROBES)?;
+    sockopt::set_tcp_keepcnt(node, KEEPALIVE_PROBES)?;
     sockopt::set_socket_keepalive(node, true)?;
-    let longest = SILENCE + Duration::from_secs(1) * SILENT_PROBES;
+    let longest = KEEPALIVE_IDLE + Duration::from_secs(1) * KEEPALIVE_PROBES;
     sockopt::set_tcp_user_timeout(node, longest.as_millis() as u32)?;
     Ok(())
 }
 
-impl Gate {
+impl Connector {
     /// Starts the thread, which exits when the last clone of this value is dropped.
     pub(crate) fn open(netns: OwnedFd) -> io::Result<Self> {
         let (accepted, mut arriving) = mpsc::unbounded_channel::<Accepted>();
@@ -147,23 +147,23 @@ impl Gate {
                     let _ = ready.send(Ok(()));
                     runtime.block_on(async {
                         while let Some(one) = arriving.recv().await {
-                            tokio::spawn(carry(one));
+                            tokio::spawn(proxy(one));
                         }
                     });
                 }
             }
         })?;
         is_ready.recv().map_err(|_| io::Error::other("the port forwarding thread exited unexpectedly"))??;
-        Ok(Self { accepted, room: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
+        Ok(Self { accepted, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
     }
 }
 
 /// Connects to a target and copies data in both directions. Each direction is closed independently.
-async fn carry(one: Accepted) {
+async fn proxy(accepted: Accepted) {
     let go = async {
-        one.client.set_nonblocking(true)?;
-        let mut client = TcpStream::from_std(one.client)?;
-        let mut node = match one.aim.reach().await {
+        accepted.client.set_nonblocking(true)?;
+        let mut client = TcpStream::from_std(accepted.client)?;
+        let mut node = match accepted.targets.open().await {
             Ok(node) => node,
             Err(e) => {
                 // Reset the connection so that the client sees a refusal. A clean close would look like an empty
@@ -185,40 +185,40 @@ pub(crate) struct Forwarder {
     /// The bound address, with port 0 resolved to the actual port.
     pub listening: SocketAddr,
     publish: String,
-    aim: watch::Sender<Arc<Aim>>,
+    targets: watch::Sender<Arc<Targets>>,
     task: JoinHandle<()>,
 }
 
 impl Forwarder {
     /// Starts listening. For port 0, reuses the port in `before` if it is still free.
     pub(crate) async fn listen(
-        gate: &Gate,
-        wish: &PublishTarget,
+        connector: &Connector,
+        published: &PublishTarget,
         before: Option<SocketAddr>,
     ) -> io::Result<Self> {
-        let wanted = wish.publish.listen;
-        let listener = match before.filter(|b| wanted.port() == 0 && b.ip() == wanted.ip()) {
+        let requested = published.publish.listen;
+        let listener = match before.filter(|b| requested.port() == 0 && b.ip() == requested.ip()) {
             Some(again) => match TcpListener::bind(again).await {
                 Ok(listener) => listener,
-                Err(_) => TcpListener::bind(wanted).await?,
+                Err(_) => TcpListener::bind(requested).await?,
             },
-            None => TcpListener::bind(wanted).await?,
+            None => TcpListener::bind(requested).await?,
         };
         let listening = listener.local_addr()?;
-        let (aim, aimed) = watch::channel(Aim::of(wish));
-        let task = tokio::spawn(accept(listener, aimed, gate.clone()));
-        Ok(Self { listening, publish: wish.publish.to_string(), aim, task })
+        let (targets, receiver) = watch::channel(Targets::new(published));
+        let task = tokio::spawn(accept(listener, receiver, connector.clone()));
+        Ok(Self { listening, publish: published.publish.to_string(), targets, task })
     }
 
     /// Returns whether this forwarder was created for the same `publish` entry.
-    pub(crate) fn is_for(&self, wish: &PublishTarget) -> bool {
-        self.publish == wish.publish.to_string()
+    pub(crate) fn is_for(&self, published: &PublishTarget) -> bool {
+        self.publish == published.publish.to_string()
     }
 
     /// Sends new connections to the targets of `published`.
-    pub(crate) fn aim(&mut self, wish: &PublishTarget) {
-        self.publish = wish.publish.to_string();
-        self.aim.send_replace(Aim::of(wish));
+    pub(crate) fn retarget(&mut self, published: &PublishTarget) {
+        self.publish = published.publish.to_string();
+        self.targets.send_replace(Targets::new(published));
     }
 
     /// Stops listening and waits until the address is free. Established connections stay open.
@@ -234,13 +234,13 @@ impl Drop for Forwarder {
     }
 }
 
-async fn accept(listener: TcpListener, aim: watch::Receiver<Arc<Aim>>, gate: Gate) {
+async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, connector: Connector) {
     loop {
-        let Ok(permit) = Arc::clone(&gate.room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&connector.permits).acquire_owned().await else { return };
         match listener.accept().await.and_then(|(client, _)| client.into_std()) {
             Ok(client) => {
-                let aim = Arc::clone(&aim.borrow());
-                if gate.accepted.send(Accepted { client, aim, _permit: permit }).is_err() {
+                let targets = Arc::clone(&targets.borrow());
+                if connector.accepted.send(Accepted { client, targets, _permit: permit }).is_err() {
                     return;
                 }
             }
@@ -254,16 +254,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn connections_go_to_the_target_that_answers() {
+    async fn connections_fail_over_to_a_listening_target() {
         // Returns an address on which nothing is listening.
         let closed = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let open = listener.local_addr().unwrap();
         let targets = vec![closed().await, open, closed().await];
-        let aim = Aim { targets, answers: AtomicUsize::new(0), identity: None };
+        let aim = Targets { addresses: targets, preferred: AtomicUsize::new(0), identity: None };
         for _ in 0..2 {
             assert_eq!(aim.connect().await.unwrap().peer_addr().unwrap(), open);
-            assert_eq!(aim.answers.load(Ordering::Relaxed), 1);
+            assert_eq!(aim.preferred.load(Ordering::Relaxed), 1);
         }
         drop(listener);
         assert_eq!(aim.connect().await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);

@@ -21,7 +21,7 @@ pub use supervisor::run;
 
 use crate::{
     DaemonError, LinkError, TeardownError,
-    daemon::{self, End},
+    daemon::{self, StopMode},
     files::{self, Durability, Lock},
     netlink::{self, Links},
     netns, sys,
@@ -50,9 +50,9 @@ use stead_model::{
 use stead_os::{PathContext, PathError};
 
 /// dnsmasq normally responds within milliseconds. The margin is for overloaded hosts.
-const UP_PATIENCE: Duration = Duration::from_secs(30);
+const UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the supervisor to stop dnsmasq and exit.
-const DOWN_PATIENCE: Duration = Duration::from_secs(10);
+const DOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Failure for NetworkError {}
 
@@ -61,7 +61,7 @@ impl Failure for NetworkError {}
 pub enum NetworkError {
     /// Another supervisor holds the lock.
     #[error("the network of cluster {0} is already running")]
-    AlreadyRuns(String),
+    AlreadyRunning(String),
     #[error(transparent)]
     Path(#[from] PathError),
     /// An operation on the network namespace failed.
@@ -94,9 +94,9 @@ pub enum NetworkError {
         source: io::Error,
     },
     /// dnsmasq failed to start or does not respond.
-    #[error("dnsmasq is not serving DNS: {why}; {log}")]
+    #[error("dnsmasq is not serving DNS: {reason}; {log}")]
     Dnsmasq {
-        why: String,
+        reason: String,
         /// The end of dnsmasq's log.
         log: String,
     },
@@ -140,27 +140,27 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     refuse_newer(&spec.dir)?;
     let running = supervisor_state(spec);
     let name = spec.netns();
-    let made = netns::create(&name).map_err(|source| NetworkError::Namespace {
+    let created = netns::create(&name).map_err(|source| NetworkError::Namespace {
         operation: "create",
         netns: name.clone(),
         source,
     })?;
-    if made {
+    if created {
         // The namespace's name was deleted manually, and a supervisor may still be in the old namespace.
-        end_supervisor(spec)?;
+        stop_supervisor(spec)?;
     }
-    make_links(spec)?;
+    create_links(spec)?;
     nat::ensure(spec)?;
     let file = spec.dir.join("network.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
-    let wanted = digest(spec);
+    let spec_digest = digest(spec);
     // An older supervisor may ignore the new spec. A pending stop means that a `down` was interrupted.
-    if running.is_some_and(|state| state.is_outdated()) || daemon::announced_end(&spec.dir).is_some() {
-        end_supervisor(spec)?;
+    if running.is_some_and(|state| state.is_outdated()) || daemon::pending_stop(&spec.dir).is_some() {
+        stop_supervisor(spec)?;
     }
     let now = supervisor_state(spec);
     if let Some(state) =
-        now.as_ref().filter(|s| s.ready && s.spec_digest == wanted && s.reload_error.is_none())
+        now.as_ref().filter(|s| s.ready && s.spec_digest == spec_digest && s.reload_error.is_none())
     {
         return Ok(state.clone());
     }
@@ -174,22 +174,22 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
         None => {
             let args = [OsStr::new("network"), OsStr::new("run"), file.as_os_str()];
             let has_begun = |pid| supervisor_state(spec).is_some_and(|s| s.supervisor_pid == pid);
-            let started = daemon::start(exe, &args, &spec.dir, UP_PATIENCE, has_begun);
-            if let Err(DaemonError::EndedEarly { .. }) = &started
+            let started = daemon::start(exe, &args, &spec.dir, UP_TIMEOUT, has_begun);
+            if let Err(DaemonError::ExitedEarly { .. }) = &started
                 && let Some(why) = files::read_json(&spec.dir.join("state.json"))
-                    .and_then(|s: NetworkState| s.error.filter(|_| s.spec_digest == wanted))
+                    .and_then(|s: NetworkState| s.error.filter(|_| s.spec_digest == spec_digest))
             {
                 return Err(NetworkError::Reported(why));
             }
             started?;
         }
     }
-    let is_answer = |s: &NetworkState| {
-        s.attempts > attempts_before && (s.spec_digest == wanted || s.reload_error.is_some())
+    let is_result = |s: &NetworkState| {
+        s.attempts > attempts_before && (s.spec_digest == spec_digest || s.reload_error.is_some())
     };
-    let deadline = Instant::now() + UP_PATIENCE;
+    let deadline = Instant::now() + UP_TIMEOUT;
     loop {
-        match supervisor_state(spec).filter(is_answer) {
+        match supervisor_state(spec).filter(is_result) {
             Some(NetworkState { reload_error: Some(error), .. }) => {
                 return Err(NetworkError::Reported(error));
             }
@@ -201,7 +201,7 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
                 return Err(NetworkError::Reported(why));
             }
             _ if Instant::now() > deadline => {
-                let why = format!("the network is not ready after {} s", UP_PATIENCE.as_secs());
+                let why = format!("the network is not ready after {} s", UP_TIMEOUT.as_secs());
                 return Err(NetworkError::Reported(why));
             }
             _ => thread::sleep(Duration::from_millis(3)),
@@ -229,13 +229,13 @@ pub fn refuse_newer(dir: &Path) -> Result<(), NetworkError> {
     }
 }
 
-fn end_supervisor(spec: &HostNetworkSpec) -> Result<(), DaemonError> {
-    daemon::end(&spec.dir, End::Stop, &[(Signal::TERM, DOWN_PATIENCE)])
+fn stop_supervisor(spec: &HostNetworkSpec) -> Result<(), DaemonError> {
+    daemon::stop(&spec.dir, StopMode::Stop, &[(Signal::TERM, DOWN_TIMEOUT)])
 }
 
 /// Returns the supervisor's state if it is running and not being stopped.
 fn supervisor_state(spec: &HostNetworkSpec) -> Option<NetworkState> {
-    if daemon::announced_end(&spec.dir).is_some() {
+    if daemon::pending_stop(&spec.dir).is_some() {
         return None;
     }
     files::is_supervised(&spec.dir).then(|| files::read_json(&spec.dir.join("state.json"))).flatten()
@@ -260,7 +260,7 @@ const SYSCTLS: [(&str, &str, bool); 8] = [
 /// The host's number on every network. Nodes are numbered from 2 (`ClusterSpec::resolve`).
 const HOST_PART: u8 = 1;
 
-fn make_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
+fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
     let name = spec.netns();
     let enter = |source| NetworkError::Namespace { operation: "enter", netns: name.clone(), source };
     let ns = netns::open(&name).map_err(enter)?;
@@ -268,8 +268,8 @@ fn make_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
     netlink::with(Some(ns.as_fd()), async |links: Links| {
         links.up("lo").await?;
         for (name, _, kind) in links.list().await? {
-            let is_ours = name.starts_with(faults::HELPER);
-            if kind == Some(InfoKind::Bridge) && !is_ours && !spec.bridges.iter().any(|b| b.name == name) {
+            let is_helper = name.starts_with(faults::HELPER);
+            if kind == Some(InfoKind::Bridge) && !is_helper && !spec.bridges.iter().any(|b| b.name == name) {
                 links.delete(&name).await?;
             }
         }
@@ -278,7 +278,7 @@ fn make_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
             links.ensure_bridge(&bridge.name, mac, bridge.mtu, &bridge.addresses).await?;
             if bridge.addresses.is_empty() {
                 // The host is not on this network and must not reply to ARP for its other addresses.
-                links.without_arp(&bridge.name).await?;
+                links.disable_arp(&bridge.name).await?;
                 continue;
             }
             // Add static neighbour entries. Otherwise each lookup would be broadcast to every node, repeatedly until
@@ -350,10 +350,10 @@ pub fn down(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     // If the directory does not exist, there is no concurrent `up` to wait for.
     let _one_at_a_time = Lock::wait(&spec.dir.join("up.lock")).ok();
-    failures.note(end_supervisor(spec));
-    failures.absorb(nat::remove(spec));
+    failures.record(stop_supervisor(spec));
+    failures.merge(nat::remove(spec));
     let netns = spec.netns();
-    failures.note(netns::remove(&netns).map_err(|source| NetworkError::Namespace {
+    failures.record(netns::remove(&netns).map_err(|source| NetworkError::Namespace {
         operation: "remove",
         netns,
         source,

@@ -63,7 +63,7 @@ pub enum NatError {
     },
     /// Every candidate subnet is in use.
     #[error("no free subnet in {UPLINKS} for the uplink of cluster {0}")]
-    NoRoom(ClusterName),
+    NoFreeSubnet(ClusterName),
 }
 
 /// The names and subnets chosen for a cluster's uplink. Stored as `<dir>/nat.json` so that `down` can remove them.
@@ -183,23 +183,23 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
     let name = spec.netns();
     let ns_path = netns::path(&name);
     let ns = netns::open(&name).at("open", &ns_path)?;
-    make_link(&plan, ns.as_fd())?;
+    create_uplink(&plan, ns.as_fd())?;
     let rules = spec.dir.join("nat-inside.nft");
     nft(&rules, &inner_rules(spec), Some(ns.as_fd()))?;
     nft(&spec.dir.join("nat-host.nft"), &plan.host_rules(), None)?;
-    forward(&plan, &ways_out()?)
+    forward(&plan, &egress_interfaces()?)
 }
 
 /// The interfaces of the host's default routes, each paired with `true` for IPv6.
-pub(super) type WaysOut = Vec<(String, bool)>;
+pub(super) type EgressInterfaces = Vec<(String, bool)>;
 
-fn ways_out() -> Result<WaysOut, LinkError> {
+fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
     netlink::with(None, async |links: Links| links.default_interfaces().await)
 }
 
 /// Enables forwarding again if the host's egress interfaces differ from `known`, and returns the current ones.
-pub(super) fn follow(spec: &HostNetworkSpec, known: WaysOut) -> Result<WaysOut, NatError> {
-    let now = ways_out()?;
+pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<EgressInterfaces, NatError> {
+    let now = egress_interfaces()?;
     if now != known
         && let Some(plan) = files::read_json::<Plan>(&plan_file(spec))
     {
@@ -209,7 +209,7 @@ pub(super) fn follow(spec: &HostNetworkSpec, known: WaysOut) -> Result<WaysOut, 
 }
 
 /// Returns a warning for each host firewall chain that drops traffic from clusters. Blocks.
-pub(super) fn obstacles() -> Vec<String> {
+pub(super) fn firewall_warnings() -> Vec<String> {
     let list = |what: &[&str]| {
         Program::new("nft")
             .package("nftables")
@@ -221,7 +221,7 @@ pub(super) fn obstacles() -> Vec<String> {
     let ends_so = |family: &str, table: &str, chain: &str| {
         drops_the_rest(&list(&["list", "chain", family, table, chain]))
     };
-    let chains = dropping(&list(&["-j", "list", "chains"]), ends_so);
+    let chains = dropping_chains(&list(&["-j", "list", "chains"]), ends_so);
     // A firewall that mentions Stead's links either allows them or drops them on purpose.
     let unaware = chains.into_iter().filter(|(family, table, _)| {
         !list(&["list", "table", family, table]).contains(&format!("\"{LINK_PREFIX}"))
@@ -244,7 +244,7 @@ pub(super) fn obstacles() -> Vec<String> {
 /// Finds the chains that drop forwarded IPv4 packets by default in nft's JSON output, as (family, table, name).
 ///
 /// `drops_the_rest` reports whether a chain with an accept policy ends in a rule that drops everything.
-fn dropping(
+fn dropping_chains(
     chains: &str,
     drops_the_rest: impl Fn(&str, &str, &str) -> bool,
 ) -> Vec<(String, String, String)> {
@@ -286,13 +286,13 @@ fn choose(cluster: &ClusterName) -> Result<Plan, NatError> {
     (0..MAX_TRIES)
         .map(|n| candidate(cluster, n))
         .find(|plan| !overlaps(plan))
-        .ok_or_else(|| NatError::NoRoom(cluster.clone()))
+        .ok_or_else(|| NatError::NoFreeSubnet(cluster.clone()))
 }
 
-fn make_link(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
-    let there = netlink::with(Some(ns), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))?;
+fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
+    let exists = netlink::with(Some(ns), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))?;
     netlink::with(None, async |links: Links| {
-        if !there || links.find(&plan.link).await?.is_none() {
+        if !exists || links.find(&plan.link).await?.is_none() {
             let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
             links.add_veth(&plan.link, None, MTU, peer).await?;
             // The link's sysctls exist only now, and this one must be set before addresses are added.
@@ -331,13 +331,13 @@ fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatEr
 
 /// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that the last
 /// cluster can disable it again.
-fn forward(plan: &Plan, ways_out: &WaysOut) -> Result<(), NatError> {
+fn forward(plan: &Plan, egress: &EgressInterfaces) -> Result<(), NatError> {
     let dir = Path::new(FORWARDING_DIR);
     fs::create_dir_all(dir).at("create", dir)?;
     let _lock = Lock::wait(&dir.join(".lock")).at("lock", dir)?;
     let sysctl = Path::new("/proc/sys/net");
     for (family, key, on) in [("ipv4", "forwarding", false), ("ipv6", "force_forwarding", v6_forwards())] {
-        let interfaces = ways_out.iter().filter(|(_, v6)| *v6 == (family == "ipv6")).map(|(name, _)| name);
+        let interfaces = egress.iter().filter(|(_, v6)| *v6 == (family == "ipv6")).map(|(name, _)| name);
         if on {
             continue;
         }
@@ -365,15 +365,15 @@ fn v6_forwards() -> bool {
 /// Removes the cluster's NAT. Idempotent.
 pub(super) fn remove(spec: &HostNetworkSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    take_down(spec, &mut |e: NatError| failures.note(Err(e)));
+    take_down(spec, &mut |e: NatError| failures.record(Err(e)));
     failures.into_result()
 }
 
 fn take_down(spec: &HostNetworkSpec, failed: &mut dyn FnMut(NatError)) {
     let path = plan_file(spec);
     let link = link_name(&spec.cluster);
-    let link_there = netlink::with(None, async |links: Links| Ok(links.find(&link).await?.is_some()));
-    if !path.exists() && !matches!(link_there, Ok(true)) {
+    let link_exists = netlink::with(None, async |links: Links| Ok(links.find(&link).await?.is_some()));
+    if !path.exists() && !matches!(link_exists, Ok(true)) {
         return;
     }
     let mut complete = true;
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_firewall_that_drops_is_found() {
+    fn dropping_firewall_is_detected() {
         // Docker's chains, as printed by nft 1.0.6.
         let chains = r#"{"nftables": [{"metainfo": {"version": "1.0.6", "json_schema_version": 1}},
             {"chain": {"family": "ip", "table": "nat", "name": "DOCKER", "handle": 1}},
@@ -452,7 +452,7 @@ mod tests {
              "prio": 0, "policy": "drop"}},
             {"chain": {"family": "ip", "table": "filter", "name": "INPUT", "handle": 3, "type": "filter", "hook": "input",
              "prio": 0, "policy": "drop"}}]}"#;
-        let found = |chains| dropping(chains, |_, _, name| name == "filter_FORWARD");
+        let found = |chains| dropping_chains(chains, |_, _, name| name == "filter_FORWARD");
         assert_eq!(found(chains), [("ip".to_owned(), "filter".to_owned(), "FORWARD".to_owned())]);
         assert!(found("").is_empty());
         let accepting = chains.replace("FORWARD", "filter_FORWARD").replace("\"drop\"", "\"accept\"");
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_whose_last_rule_takes_all_drops() {
+    fn final_catch_all_drop_is_detected() {
         let chain = |last: &str| {
             format!(
                 "table inet firewalld {{\n\tchain filter_FORWARD {{\n\t\ttype filter hook forward priority filter + 10; policy accept;\n\t\tct state established accept\n\t\t{last}\n\t}}\n}}\n"

@@ -5,7 +5,7 @@ use crate::{
     files,
     netlink::{self, Links},
     netns,
-    tether::Tethered,
+    tether::SupervisedChild,
 };
 use ipnet::Ipv4Net;
 use std::{
@@ -22,11 +22,11 @@ use stead_os::command;
 const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 2), 30);
 const GATEWAY: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 1);
 /// pasta is normally ready within milliseconds. The margin is for overloaded hosts.
-const PATIENCE: Duration = Duration::from_secs(10);
-const GLANCE: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Starts pasta and waits until the uplink exists.
-pub(super) async fn start(spec: &HostNetworkSpec) -> Result<Tethered, NetworkError> {
+pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, NetworkError> {
     let name = spec.netns();
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => NetworkError::Missing { program: "pasta", package: "passt" },
@@ -48,18 +48,18 @@ pub(super) async fn start(spec: &HostNetworkSpec) -> Result<Tethered, NetworkErr
         .stdin(Stdio::null())
         .stdout(log.try_clone().map_err(failed)?)
         .stderr(log);
-    let mut pasta = Tethered::start(command, None, Vec::new()).await.map_err(failed)?;
-    let deadline = Instant::now() + PATIENCE;
-    let there = || -> io::Result<bool> {
+    let mut pasta = SupervisedChild::start(command, None, Vec::new()).await.map_err(failed)?;
+    let deadline = Instant::now() + TIMEOUT;
+    let uplink_exists = || -> io::Result<bool> {
         let ns = netns::open(&name)?;
         netlink::with(Some(ns.as_fd()), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))
             .map_err(io::Error::other)
     };
-    while !there().map_err(failed)? {
-        if pasta.has_ended().is_some() || Instant::now() > deadline {
+    while !uplink_exists().map_err(failed)? {
+        if pasta.try_wait().is_some() || Instant::now() > deadline {
             return Err(failed(io::Error::other(files::tail(&log_path, 500))));
         }
-        tokio::time::sleep(GLANCE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(pasta)
 }

@@ -29,11 +29,11 @@ use tokio::{
 pub(crate) const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1053);
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// How long to wait for a name server before trying the next. Clients retry after five seconds (resolv.conf(5)).
-const ANSWER_PATIENCE: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum lifetime of a TCP connection.
-const CONNECTION_PATIENCE: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on concurrent UDP queries, matching dnsmasq's `dns-forward-max`.
-const MAX_QUESTIONS: usize = 150;
+const MAX_QUERIES: usize = 150;
 /// The limit on concurrent TCP connections.
 const MAX_CONNECTIONS: usize = 20;
 /// The delay after a failed receive or accept, for example when memory runs out.
@@ -46,15 +46,15 @@ const SERVFAIL: u8 = 2;
 
 /// A running forwarder, which stops when dropped.
 #[derive(Debug)]
-pub(crate) struct Relay([JoinHandle<()>; 2]);
+pub(crate) struct DnsForwarder([JoinHandle<()>; 2]);
 
-impl Drop for Relay {
+impl Drop for DnsForwarder {
     fn drop(&mut self) {
         self.0.iter().for_each(JoinHandle::abort);
     }
 }
 
-impl Relay {
+impl DnsForwarder {
     /// Listens inside `ns`. Upstream queries are sent from the caller's namespace.
     pub(crate) fn start(ns: BorrowedFd<'_>) -> io::Result<Self> {
         let (udp, tcp) = netns::inside(ns, || Ok((StdUdp::bind(ADDRESS)?, StdListener::bind(ADDRESS)?)))?;
@@ -66,7 +66,7 @@ impl Relay {
 }
 
 async fn serve(socket: Arc<UdpSocket>) {
-    let room = Arc::new(Semaphore::new(MAX_QUESTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_QUERIES));
     let mut buffer = vec![0; usize::from(u16::MAX)];
     loop {
         let Ok((length, from)) = socket.recv_from(&mut buffer).await else {
@@ -74,36 +74,36 @@ async fn serve(socket: Arc<UdpSocket>) {
             continue;
         };
         // Drop the query when at the limit. The client will retry.
-        let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
-        let (question, socket) = (buffer[..length].to_vec(), Arc::clone(&socket));
-        if question.len() < HEADER {
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
+        let (query, socket) = (buffer[..length].to_vec(), Arc::clone(&socket));
+        if query.len() < HEADER {
             continue;
         }
         tokio::spawn(async move {
             let _permit = permit;
-            let _ = socket.send_to(&answer(question, &name_servers(), Way::Packet).await, from).await;
+            let _ = socket.send_to(&resolve(query, &name_servers(), Transport::Udp).await, from).await;
         });
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Way {
-    Packet,
-    Connection,
+enum Transport {
+    Udp,
+    Tcp,
 }
 
 /// Returns the first successful response from `servers`. If all fail, returns the last failure response or a generated
 /// SERVFAIL.
-async fn answer(mut question: Vec<u8>, servers: &[SocketAddr], way: Way) -> Vec<u8> {
+async fn resolve(mut query: Vec<u8>, servers: &[SocketAddr], transport: Transport) -> Vec<u8> {
     let mut failure = None;
     for server in servers {
-        let asked = async {
-            match way {
-                Way::Packet => ask(&question, *server).await,
-                Way::Connection => ask_at_length(&question, *server).await,
+        let exchange = async {
+            match transport {
+                Transport::Udp => query_udp(&query, *server).await,
+                Transport::Tcp => query_tcp(&query, *server).await,
             }
         };
-        match timeout(ANSWER_PATIENCE, asked).await {
+        match timeout(RESPONSE_TIMEOUT, exchange).await {
             Ok(Ok(answer)) if FAILURES.contains(&(answer[3] & 0x0f)) => failure = Some(answer),
             Ok(Ok(answer)) => return answer,
             _ => {}
@@ -111,31 +111,31 @@ async fn answer(mut question: Vec<u8>, servers: &[SocketAddr], way: Way) -> Vec<
     }
     failure.unwrap_or_else(|| {
         // Turn the query into a SERVFAIL response.
-        question[2] |= 0x80;
-        question[3] = question[3] & 0xf0 | SERVFAIL;
-        question
+        query[2] |= 0x80;
+        query[3] = query[3] & 0xf0 | SERVFAIL;
+        query
     })
 }
 
-async fn ask(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_udp(query: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let from: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
     let mut answer = vec![0; usize::from(u16::MAX)];
     loop {
         let length = socket.recv(&mut answer).await?;
-        if length >= HEADER && answer[..2] == question[..2] && answer[2] & 0x80 != 0 {
+        if length >= HEADER && answer[..2] == query[..2] && answer[2] & 0x80 != 0 {
             answer.truncate(length);
             return Ok(answer);
         }
     }
 }
 
-async fn ask_at_length(question: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
+async fn query_tcp(query: &[u8], server: SocketAddr) -> io::Result<Vec<u8>> {
     let mut server = TcpStream::connect(server).await?;
-    write_message(&mut server, question).await?;
+    write_message(&mut server, query).await?;
     match read_message(&mut server).await? {
         answer if answer.len() >= HEADER => Ok(answer),
         _ => Err(io::ErrorKind::InvalidData.into()),
@@ -155,46 +155,46 @@ async fn write_message(to: &mut TcpStream, message: &[u8]) -> io::Result<()> {
 }
 
 /// Answers the queries on a TCP connection in order, until the client closes it.
-async fn converse(client: &mut TcpStream) -> io::Result<()> {
+async fn serve_connection(client: &mut TcpStream) -> io::Result<()> {
     loop {
-        let question = read_message(client).await?;
-        if question.len() < HEADER {
+        let query = read_message(client).await?;
+        if query.len() < HEADER {
             return Ok(());
         }
-        write_message(client, &answer(question, &name_servers(), Way::Connection).await).await?;
+        write_message(client, &resolve(query, &name_servers(), Transport::Tcp).await).await?;
     }
 }
 
 /// Accepts TCP connections, which clients use for long responses.
 async fn accept(listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        let Ok(permit) = Arc::clone(&room).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let Ok((mut client, _)) = listener.accept().await else {
             tokio::time::sleep(FAILURE_PAUSE).await;
             continue;
         };
         tokio::spawn(async move {
             let _permit = permit;
-            let _ = timeout(CONNECTION_PATIENCE, converse(&mut client)).await;
+            let _ = timeout(CONNECTION_TIMEOUT, serve_connection(&mut client)).await;
         });
     }
 }
 
 /// Returns the host's current name servers.
 fn name_servers() -> Vec<SocketAddr> {
-    listed(&String::from_utf8_lossy(&fs::read(RESOLV_CONF).unwrap_or_default()), interface)
+    parse_resolv_conf(&String::from_utf8_lossy(&fs::read(RESOLV_CONF).unwrap_or_default()), interface)
 }
 
 /// Parses the name servers in a resolv.conf. If it lists none, the default is the local host (resolv.conf(5)).
-fn listed(resolv_conf: &str, interface: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
+fn parse_resolv_conf(resolv_conf: &str, interface: impl Fn(&str) -> Option<u32>) -> Vec<SocketAddr> {
     let server = |line: &str| -> Option<SocketAddr> {
-        let said = line.trim().strip_prefix("nameserver")?.split_whitespace().next()?;
-        match said.split_once('%') {
+        let address_text = line.trim().strip_prefix("nameserver")?.split_whitespace().next()?;
+        match address_text.split_once('%') {
             Some((address, zone)) => {
                 Some(SocketAddrV6::new(address.parse().ok()?, 53, 0, interface(zone)?).into())
             }
-            None => Some((said.parse::<IpAddr>().ok()?, 53).into()),
+            None => Some((address_text.parse::<IpAddr>().ok()?, 53).into()),
         }
     };
     let found: Vec<SocketAddr> = resolv_conf.lines().filter_map(server).collect();
@@ -214,13 +214,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_server_of_the_host_counts() {
+    fn all_name_servers_are_parsed() {
         let text = "# x\nnameserver 127.0.0.53\nnameserver\t192.0.2.1 # y\nnameserver fe80::1%eth0\nnameserver fe80::1%no\n\
                     nameserver x\nsearch a\n";
-        let found = listed(text, |name| (name == "eth0").then_some(7));
-        let said: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
-        assert_eq!(said, ["127.0.0.53:53", "192.0.2.1:53", "[fe80::1%7]:53"]);
-        assert_eq!(listed("search a", |_| None), ["127.0.0.1:53".parse().unwrap()]);
+        let found = parse_resolv_conf(text, |name| (name == "eth0").then_some(7));
+        let addresses: Vec<String> = found.iter().map(SocketAddr::to_string).collect();
+        assert_eq!(addresses, ["127.0.0.53:53", "192.0.2.1:53", "[fe80::1%7]:53"]);
+        assert_eq!(parse_resolv_conf("search a", |_| None), ["127.0.0.1:53".parse().unwrap()]);
     }
 
     /// Starts a name server that always responds with `code`.
@@ -239,10 +239,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_server_that_knows_answers() {
-        let question = [&[1, 2, 1, 0][..], &[0; 20]].concat();
+    async fn first_successful_server_wins() {
+        let query = [&[1, 2, 1, 0][..], &[0; 20]].concat();
         let code =
-            async |servers: &[SocketAddr]| answer(question.clone(), servers, Way::Packet).await[3] & 0x0f;
+            async |servers: &[SocketAddr]| resolve(query.clone(), servers, Transport::Udp).await[3] & 0x0f;
         let (refuses, _r) = server(5).await;
         let (knows, _k) = server(0).await;
         let closed = StdUdp::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_go_on_to_the_next_server_too() {
+    async fn tcp_queries_also_fail_over() {
         let server = async |code: u8| {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
@@ -267,12 +267,12 @@ mod tests {
             });
             (address, task)
         };
-        let question = [&[1, 2, 1, 0][..], &[0; 20]].concat();
+        let query = [&[1, 2, 1, 0][..], &[0; 20]].concat();
         let ((refuses, _r), (knows, _k)) = (server(5).await, server(0).await);
         // This server is unresponsive.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = silent.local_addr().unwrap();
-        let got = answer(question, &[refuses, silent, knows], Way::Connection).await;
+        let got = resolve(query, &[refuses, silent, knows], Transport::Tcp).await;
         assert_eq!((got[..2].to_vec(), got[3] & 0x0f, got.len()), (vec![1, 2], 0, 20_000));
     }
 }

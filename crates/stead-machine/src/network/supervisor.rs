@@ -5,16 +5,16 @@
 
 use super::{
     HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dnsmasq,
-    faults::Wires,
-    forward::{Forwarder, Gate},
+    faults::FaultController,
+    forward::{Forwarder, Connector},
     nat, pasta, probe,
-    relay::{self, Relay},
+    relay::{self, DnsForwarder},
 };
 use crate::{
     daemon,
     files::{self, Durability},
     netns, session,
-    tether::Tethered,
+    tether::SupervisedChild,
 };
 use rustix::process::Signal;
 use std::{
@@ -33,14 +33,14 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The size at which dnsmasq's log is rotated.
 const MAX_LOG_BYTES: u64 = 4 << 20;
 /// How long dnsmasq may take to respond after it starts.
-const DNS_PATIENCE: Duration = Duration::from_secs(10);
+const DNS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay before restarting dnsmasq or pasta after it exits.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
 /// The interval for polling the host's default route, which changes when a laptop moves from Ethernet to Wi-Fi, for
 /// example.
 const ROUTE_POLL: Duration = Duration::from_secs(5);
 /// How long dnsmasq may take to exit before it is killed.
-const END_PATIENCE: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Implements `stead network run FILE`: serves the network until SIGTERM, and reloads `network.json` on SIGHUP.
 ///
@@ -58,16 +58,16 @@ pub fn run(spec: HostNetworkSpec) -> Result<(), NetworkError> {
 
 struct Supervisor {
     spec: HostNetworkSpec,
-    gate: Gate,
+    connector: Connector,
     forwarders: Vec<Forwarder>,
     /// The ports allocated to `publish` entries with port 0, keyed by entry.
     ports: BTreeMap<String, SocketAddr>,
     config: Option<String>,
-    dnsmasq: Option<Tethered>,
-    relay: Option<Relay>,
+    dnsmasq: Option<SupervisedChild>,
+    relay: Option<DnsForwarder>,
     /// pasta, which provides egress in a rootless session.
-    uplink: Option<Tethered>,
-    ways_out: nat::WaysOut,
+    uplink: Option<SupervisedChild>,
+    egress_interfaces: nat::EgressInterfaces,
     warnings: Vec<String>,
     attempts: u32,
     reload_error: Option<String>,
@@ -83,33 +83,33 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
     let mut faults = taken(signal(SignalKind::user_defined1()))?;
     let _lock = daemon::hold(&dir, false)
         .at("lock", &dir)?
-        .ok_or_else(|| NetworkError::AlreadyRuns(spec.cluster.to_string()))?;
+        .ok_or_else(|| NetworkError::AlreadyRunning(spec.cluster.to_string()))?;
     let netns = netns::open(&spec.netns()).map_err(|source| NetworkError::Namespace {
         operation: "enter",
         netns: spec.netns(),
         source,
     })?;
     let own = netns.try_clone().at("set up link faults for", &dir)?;
-    let wires = Wires::new(dir.clone(), own);
-    let mut me = Supervisor {
-        gate: Gate::open(netns).at("publish ports of", &dir)?,
+    let wires = FaultController::new(dir.clone(), own);
+    let mut supervisor = Supervisor {
+        connector: Connector::open(netns).at("publish ports of", &dir)?,
         forwarders: Vec::new(),
         ports: files::read_json::<Plain<_>>(&dir.join("ports.json")).unwrap_or_default().0,
         config: None,
         dnsmasq: None,
         relay: None,
         uplink: None,
-        ways_out: Vec::new(),
+        egress_interfaces: Vec::new(),
         warnings: Vec::new(),
         attempts: 0,
         reload_error: None,
         spec,
     };
-    me.tell(false, None)?;
-    let up = me.converge().await;
+    supervisor.write_state(false, None)?;
+    let up = supervisor.converge().await;
     // Apply the faults before reporting ready, because clients may change them from then on.
-    let (mut wires, mut look) = look_at(wires).await?;
-    me.tell(up.is_ok(), up.as_ref().err())?;
+    let (mut wires, mut next_check) = apply_faults(wires).await?;
+    supervisor.write_state(up.is_ok(), up.as_ref().err())?;
     let ended = loop {
         if let Err(e) = up {
             break Err(e);
@@ -119,40 +119,40 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
             _ = interrupt.recv() => break Ok(()),
             _ = quit.recv() => break Ok(()),
             _ = reload.recv() => {
-                me.reload();
-                me.tell(false, None)?;
-                let outcome = me.converge().await;
-                me.tell(outcome.is_ok(), outcome.as_ref().err())?;
+                supervisor.reload();
+                supervisor.write_state(false, None)?;
+                let outcome = supervisor.converge().await;
+                supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
-            _ = faults.recv() => (wires, look) = look_at(wires).await?,
-            () = due(look) => (wires, look) = look_at(wires).await?,
-            () = died(&mut me.uplink) => {
-                me.uplink = None;
+            _ = faults.recv() => (wires, next_check) = apply_faults(wires).await?,
+            () = due(next_check) => (wires, next_check) = apply_faults(wires).await?,
+            () = exited(&mut supervisor.uplink) => {
+                supervisor.uplink = None;
                 tokio::time::sleep(RESTART_PAUSE).await;
-                let outcome = me.converge().await;
-                me.tell(outcome.is_ok(), outcome.as_ref().err())?;
+                let outcome = supervisor.converge().await;
+                supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
-            () = died(&mut me.dnsmasq) => {
-                me.dnsmasq = None;
-                me.tell(false, None)?;
+            () = exited(&mut supervisor.dnsmasq) => {
+                supervisor.dnsmasq = None;
+                supervisor.write_state(false, None)?;
                 tokio::time::sleep(RESTART_PAUSE).await;
-                let outcome = me.serve_names().await;
-                me.tell(outcome.is_ok(), outcome.as_ref().err())?;
+                let outcome = supervisor.serve_dns().await;
+                supervisor.write_state(outcome.is_ok(), outcome.as_ref().err())?;
             }
-            () = tokio::time::sleep(ROUTE_POLL), if me.has_way_out() && !session::is_inside() => me.follow_route().await,
+            () = tokio::time::sleep(ROUTE_POLL), if supervisor.has_egress() && !session::is_inside() => supervisor.follow_route().await,
         }
     };
-    me.end_dnsmasq().await;
+    supervisor.stop_dnsmasq().await;
     ended
 }
 
 /// Applies the faults that are due and returns the time of the next check.
-async fn look_at(mut wires: Wires) -> Result<(Wires, Option<Instant>), NetworkError> {
-    let looked = tokio::task::spawn_blocking(move || {
+async fn apply_faults(mut wires: FaultController) -> Result<(FaultController, Option<Instant>), NetworkError> {
+    let task = tokio::task::spawn_blocking(move || {
         let next = wires.converge();
         (wires, next.map(|next| Instant::now() + next))
     });
-    looked.await.map_err(|e| NetworkError::Reported(format!("cannot apply link faults: {e}")))
+    task.await.map_err(|e| NetworkError::Reported(format!("cannot apply link faults: {e}")))
 }
 
 /// Waits until `at`, or forever if it is `None`.
@@ -164,15 +164,15 @@ async fn due(at: Option<Instant>) {
 }
 
 /// Waits for a child to exit, or forever if none is running.
-async fn died(program: &mut Option<Tethered>) {
+async fn exited(program: &mut Option<SupervisedChild>) {
     match program {
-        Some(child) => drop(child.ended().await),
+        Some(child) => drop(child.wait().await),
         None => std::future::pending().await,
     }
 }
 
 impl Supervisor {
-    fn tell(&self, ready: bool, error: Option<&NetworkError>) -> Result<(), NetworkError> {
+    fn write_state(&self, ready: bool, error: Option<&NetworkError>) -> Result<(), NetworkError> {
         let state = NetworkState {
             supervisor_pid: std::process::id() as i32,
             ready,
@@ -201,21 +201,21 @@ impl Supervisor {
 
     /// Brings DNS, DHCP, egress and the published ports in line with the spec.
     async fn converge(&mut self) -> Result<(), NetworkError> {
-        if !self.has_way_out() {
+        if !self.has_egress() {
             let _ = self.uplink.take().map(|pasta| pasta.signal(Signal::KILL));
         }
         let outcome = match self.publish().await {
-            Ok(()) => self.serve_names().await,
+            Ok(()) => self.serve_dns().await,
             failed => failed,
         };
         let outcome = match outcome {
-            Ok(()) if self.has_way_out() && session::is_inside() && self.uplink.is_none() => {
+            Ok(()) if self.has_egress() && session::is_inside() && self.uplink.is_none() => {
                 pasta::start(&self.spec).await.map(|started| self.uplink = Some(started))
             }
             outcome => outcome,
         };
-        self.warnings = match self.has_way_out() && !session::is_inside() {
-            true => tokio::task::spawn_blocking(nat::obstacles).await.unwrap_or_default(),
+        self.warnings = match self.has_egress() && !session::is_inside() {
+            true => tokio::task::spawn_blocking(nat::firewall_warnings).await.unwrap_or_default(),
             false => Vec::new(),
         };
         self.attempts += 1;
@@ -226,10 +226,10 @@ impl Supervisor {
         let mut old = std::mem::take(&mut self.forwarders);
         // Keep the listener of a port that only moves to another node.
         let mut kept: Vec<Option<Forwarder>> =
-            self.spec.publish.iter().map(|wish| take(&mut old, |f| f.is_for(wish))).collect();
-        for (wish, kept) in self.spec.publish.iter().zip(&mut kept) {
-            if kept.is_none() && wish.publish.listen.port() != 0 {
-                *kept = take(&mut old, |f| f.listening == wish.publish.listen);
+            self.spec.publish.iter().map(|published| take(&mut old, |f| f.is_for(published))).collect();
+        for (published, kept) in self.spec.publish.iter().zip(&mut kept) {
+            if kept.is_none() && published.publish.listen.port() != 0 {
+                *kept = take(&mut old, |f| f.listening == published.publish.listen);
             }
         }
         // Close unpublished ports before opening any, because a new port may need the same address.
@@ -237,24 +237,24 @@ impl Supervisor {
             forwarder.close().await;
         }
         let mut first_failure = None;
-        for (wish, kept) in self.spec.publish.iter().zip(kept) {
+        for (published, kept) in self.spec.publish.iter().zip(kept) {
             let mut forwarder = match kept {
                 Some(forwarder) => forwarder,
                 None => {
-                    let before = self.ports.get(&wish.publish.to_string()).copied();
-                    match Forwarder::listen(&self.gate, wish, before).await {
+                    let before = self.ports.get(&published.publish.to_string()).copied();
+                    match Forwarder::listen(&self.connector, published, before).await {
                         Ok(forwarder) => forwarder,
                         // Continue with the other ports.
                         Err(source) => {
-                            let address = wish.publish.listen;
+                            let address = published.publish.listen;
                             first_failure.get_or_insert(NetworkError::Listen { address, source });
                             continue;
                         }
                     }
                 }
             };
-            forwarder.aim(wish);
-            self.ports.insert(wish.publish.to_string(), forwarder.listening);
+            forwarder.retarget(published);
+            self.ports.insert(published.publish.to_string(), forwarder.listening);
             self.forwarders.push(forwarder);
         }
         let path = self.spec.dir.join("ports.json");
@@ -262,24 +262,24 @@ impl Supervisor {
         first_failure.map_or(Ok(()), Err)
     }
 
-    fn has_way_out(&self) -> bool {
+    fn has_egress(&self) -> bool {
         self.spec.bridges.iter().any(|b| b.nat)
     }
 
     /// Enables forwarding on the interfaces of the host's current default routes.
     async fn follow_route(&mut self) {
-        let (spec, known) = (self.spec.clone(), std::mem::take(&mut self.ways_out));
+        let (spec, known) = (self.spec.clone(), std::mem::take(&mut self.egress_interfaces));
         // After a failure, the next poll tries again.
         let followed = tokio::task::spawn_blocking(move || nat::follow(&spec, known)).await;
-        self.ways_out = followed.ok().and_then(Result::ok).unwrap_or_default();
+        self.egress_interfaces = followed.ok().and_then(Result::ok).unwrap_or_default();
     }
 
-    async fn serve_names(&mut self) -> Result<(), NetworkError> {
-        if !self.has_way_out() {
+    async fn serve_dns(&mut self) -> Result<(), NetworkError> {
+        if !self.has_egress() {
             self.relay = None;
         } else if self.relay.is_none() {
             let name = self.spec.netns();
-            let started = netns::open(&name).and_then(|ns| Relay::start(ns.as_fd()));
+            let started = netns::open(&name).and_then(|ns| DnsForwarder::start(ns.as_fd()));
             self.relay = Some(started.map_err(|source| NetworkError::Namespace {
                 operation: "start the DNS forwarder in",
                 netns: name,
@@ -290,23 +290,23 @@ impl Supervisor {
         if config == self.config && self.dnsmasq.is_some() == config.is_some() {
             return Ok(());
         }
-        self.end_dnsmasq().await;
+        self.stop_dnsmasq().await;
         self.config = config;
         let Some(config) = &self.config else { return Ok(()) };
         let path = self.spec.dir.join("dnsmasq.conf");
         files::write(&path, config.as_bytes(), Durability::Volatile).at("write", &path)?;
         let mut child = start(&self.spec, path).await?;
-        let answered = answering(&self.spec, &mut child).await;
+        let answered = wait_for_dns(&self.spec, &mut child).await;
         self.dnsmasq = Some(child);
         answered
     }
 
-    async fn end_dnsmasq(&mut self) {
+    async fn stop_dnsmasq(&mut self) {
         let Some(mut child) = self.dnsmasq.take() else { return };
         child.signal(Signal::TERM);
-        if tokio::time::timeout(END_PATIENCE, child.ended()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
             child.signal(Signal::KILL);
-            let _ = tokio::time::timeout(END_PATIENCE, child.ended()).await;
+            let _ = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await;
         }
     }
 }
@@ -316,10 +316,10 @@ fn take(from: &mut Vec<Forwarder>, fits: impl Fn(&Forwarder) -> bool) -> Option<
     from.iter().position(fits).map(|i| from.swap_remove(i))
 }
 
-async fn start(spec: &HostNetworkSpec, config: PathBuf) -> Result<Tethered, NetworkError> {
+async fn start(spec: &HostNetworkSpec, config: PathBuf) -> Result<SupervisedChild, NetworkError> {
     let failed = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => NetworkError::Missing { program: "dnsmasq", package: "dnsmasq-base" },
-        _ => NetworkError::Dnsmasq { why: source.to_string(), log: String::new() },
+        _ => NetworkError::Dnsmasq { reason: source.to_string(), log: String::new() },
     };
     let netns = netns::open(&spec.netns()).map_err(failed)?;
     let (log, writer) = io::pipe().map_err(failed)?;
@@ -333,31 +333,31 @@ async fn start(spec: &HostNetworkSpec, config: PathBuf) -> Result<Tethered, Netw
         .stdin(Stdio::null())
         .stdout(writer.try_clone().map_err(failed)?)
         .stderr(writer);
-    Tethered::start(command, Some(netns), Vec::new()).await.map_err(failed)
+    SupervisedChild::start(command, Some(netns), Vec::new()).await.map_err(failed)
 }
 
 /// Waits until dnsmasq responds on every bridge that it serves.
-async fn answering(spec: &HostNetworkSpec, child: &mut Tethered) -> Result<(), NetworkError> {
+async fn wait_for_dns(spec: &HostNetworkSpec, child: &mut SupervisedChild) -> Result<(), NetworkError> {
     let log = || files::tail(&spec.dir.join("dnsmasq.log"), 1000);
-    let deadline = Instant::now() + DNS_PATIENCE;
+    let deadline = Instant::now() + DNS_TIMEOUT;
     let addresses: Vec<IpAddr> =
         spec.bridges.iter().filter_map(|b| Some(b.addresses.first()?.addr())).collect();
     for address in addresses {
         loop {
             let name = spec.netns();
-            let ask = tokio::task::spawn_blocking(move || {
-                netns::inside(netns::open(&name)?.as_fd(), || probe::answers(address))
+            let query = tokio::task::spawn_blocking(move || {
+                netns::inside(netns::open(&name)?.as_fd(), || probe::responds(address))
             });
-            if ask.await.is_ok_and(|answer| answer.is_ok()) {
+            if query.await.is_ok_and(|answer| answer.is_ok()) {
                 break;
             }
-            if let Some(ended) = child.has_ended() {
+            if let Some(ended) = child.try_wait() {
                 let why = ended.map_or_else(|e| e.to_string(), |status| status.to_string());
-                return Err(NetworkError::Dnsmasq { why: format!("the process exited: {why}"), log: log() });
+                return Err(NetworkError::Dnsmasq { reason: format!("the process exited: {why}"), log: log() });
             }
             if Instant::now() > deadline {
-                let why = format!("no response on {address} within {} s", DNS_PATIENCE.as_secs());
-                return Err(NetworkError::Dnsmasq { why, log: log() });
+                let why = format!("no response on {address} within {} s", DNS_TIMEOUT.as_secs());
+                return Err(NetworkError::Dnsmasq { reason: why, log: log() });
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

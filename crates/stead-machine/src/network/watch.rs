@@ -25,25 +25,25 @@ use std::{
 use stead_model::{Failure, FailureKind, MacAddress};
 use stead_os::{
     CommandError, Program,
-    packet::{FilterStep, PacketSocket},
+    packet::{BpfInstruction, PacketSocket},
 };
 
 /// The interval for retrying a missing link, whose machine may restart.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The BPF program of `tcpdump -ddd not ether multicast`. Frames that a bridge floods to hundreds of nodes would
 /// overflow the queue of a [`PacketTracer`].
-const TO_ONE: [FilterStep; 4] = [
-    FilterStep { code: 48, jt: 0, jf: 0, k: 0 },
-    FilterStep { code: 69, jt: 0, jf: 1, k: 1 },
-    FilterStep { code: 6, jt: 0, jf: 0, k: 0 },
-    FilterStep { code: 6, jt: 0, jf: 0, k: 256 << 10 },
+const UNICAST_ONLY: [BpfInstruction; 4] = [
+    BpfInstruction { code: 48, jt: 0, jf: 0, k: 0 },
+    BpfInstruction { code: 69, jt: 0, jf: 1, k: 1 },
+    BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 },
+    BpfInstruction { code: 6, jt: 0, jf: 0, k: 256 << 10 },
 ];
 /// The length of an Ethernet header.
 const ETHERNET_BYTES: usize = 14;
 
 /// A failure to capture frames.
 #[derive(Debug, thiserror::Error)]
-pub enum WatchError {
+pub enum CaptureError {
     /// The network is not running.
     #[error("cannot open network namespace {netns}")]
     Namespace {
@@ -60,7 +60,7 @@ pub enum WatchError {
     Write(#[source] io::Error),
 }
 
-impl Failure for WatchError {
+impl Failure for CaptureError {
     fn failure_kind(&self) -> FailureKind {
         match self {
             // tcpdump rejected the user's filter.
@@ -71,31 +71,31 @@ impl Failure for WatchError {
 }
 
 /// Compiles a pcap-filter(7) expression to BPF, using tcpdump(8).
-pub fn filter(expression: &[String]) -> Result<Vec<FilterStep>, WatchError> {
+pub fn filter(expression: &[String]) -> Result<Vec<BpfInstruction>, CaptureError> {
     if expression.iter().all(|word| word.trim().is_empty()) {
         return Ok(Vec::new());
     }
     // Without an interface, tcpdump assumes Ethernet and needs no privileges.
     let program = Program::new("tcpdump").package("tcpdump").args(["-ddd", "--"]).args(expression);
-    let printed = program.run().map_err(WatchError::Filter)?;
+    let printed = program.run().map_err(CaptureError::Filter)?;
     Ok(steps(&printed.text()))
 }
 
 /// Parses the output of `tcpdump -ddd`: an instruction count, then four numbers per instruction.
-fn steps(text: &str) -> Vec<FilterStep> {
+fn steps(text: &str) -> Vec<BpfInstruction> {
     let step = |line: &str| {
         let mut numbers = line.split_ascii_whitespace().map(str::parse::<u32>);
         let mut next = || numbers.next()?.ok();
         let (code, jt, jf, k) = (next()?, next()?, next()?, next()?);
-        Some(FilterStep { code: code.try_into().ok()?, jt: jt.try_into().ok()?, jf: jf.try_into().ok()?, k })
+        Some(BpfInstruction { code: code.try_into().ok()?, jt: jt.try_into().ok()?, jf: jf.try_into().ok()?, k })
     };
     text.lines().skip(1).filter_map(step).collect()
 }
 
 /// Opens a network namespace and returns the index of each of its links, by name.
-fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), WatchError> {
+fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> {
     let ns =
-        netns::open(netns).map_err(|source| WatchError::Namespace { netns: netns.to_owned(), source })?;
+        netns::open(netns).map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
     let found = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
     Ok((ns, found.into_iter().map(|(name, index, _)| (name, index)).collect()))
 }
@@ -107,21 +107,21 @@ fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), WatchError> {
 pub fn capture(
     netns: &str,
     wires: &[Wire],
-    filter: &[FilterStep],
-    most: Option<u64>,
+    filter: &[BpfInstruction],
+    limit: Option<u64>,
     stop: BorrowedFd<'_>,
     out: &mut impl Write,
-) -> Result<u64, WatchError> {
+) -> Result<u64, CaptureError> {
     links(netns)?;
     let mut sockets: Vec<Option<PacketSocket>> = wires.iter().map(|_| None).collect();
-    let mut looked: Option<Instant> = None;
+    let mut last_retry: Option<Instant> = None;
     let mut buffer = vec![0; SNAP_BYTES as usize + 8];
-    let mut taken = 0;
-    out.write_all(&pcapng::header(wires.iter().map(|wire| wire.name.as_str()))).map_err(WatchError::Write)?;
-    out.flush().map_err(WatchError::Write)?;
-    while most.is_none_or(|most| taken < most) {
-        if sockets.iter().any(Option::is_none) && looked.is_none_or(|at| at.elapsed() >= LOOK_EVERY) {
-            looked = Some(Instant::now());
+    let mut captured = 0;
+    out.write_all(&pcapng::header(wires.iter().map(|wire| wire.name.as_str()))).map_err(CaptureError::Write)?;
+    out.flush().map_err(CaptureError::Write)?;
+    while limit.is_none_or(|limit| captured < limit) {
+        if sockets.iter().any(Option::is_none) && last_retry.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL) {
+            last_retry = Some(Instant::now());
             // The network may be temporarily down.
             if let Ok((ns, indexes)) = links(netns) {
                 for (wire, socket) in wires.iter().zip(&mut sockets) {
@@ -134,18 +134,18 @@ pub fn capture(
         }
         let mut watched = vec![PollFd::from_borrowed_fd(stop, PollFlags::IN)];
         watched.extend(sockets.iter().flatten().map(|socket| PollFd::new(socket, PollFlags::IN)));
-        let pause = Timespec { tv_sec: 0, tv_nsec: i64::from(LOOK_EVERY.subsec_nanos()) };
+        let pause = Timespec { tv_sec: 0, tv_nsec: i64::from(RETRY_INTERVAL.subsec_nanos()) };
         match poll(&mut watched, Some(&pause)) {
             Ok(_) | Err(Errno::INTR) => {}
-            Err(e) => return Err(WatchError::Write(e.into())),
+            Err(e) => return Err(CaptureError::Write(e.into())),
         }
         if !watched[0].revents().is_empty() {
             break;
         }
         let ready: Vec<bool> = watched[1..].iter().map(|fd| !fd.revents().is_empty()).collect();
         drop(watched);
-        let there = sockets.iter_mut().enumerate().filter(|(_, socket)| socket.is_some());
-        for ((wire, socket), _) in there.zip(ready).filter(|(_, is_ready)| *is_ready) {
+        let open_sockets = sockets.iter_mut().enumerate().filter(|(_, socket)| socket.is_some());
+        for ((wire, socket), _) in open_sockets.zip(ready).filter(|(_, is_ready)| *is_ready) {
             let received = match socket {
                 Some(open) => open.receive(&mut buffer),
                 None => continue,
@@ -162,16 +162,16 @@ pub fn capture(
                 bytes: packet.bytes,
                 length: packet.length as u32,
             };
-            out.write_all(&frame.block()).and_then(|()| out.flush()).map_err(WatchError::Write)?;
-            taken += 1;
+            out.write_all(&frame.block()).and_then(|()| out.flush()).map_err(CaptureError::Write)?;
+            captured += 1;
         }
     }
-    Ok(taken)
+    Ok(captured)
 }
 
 /// One observation of a marked packet on a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sight {
+pub struct Sighting {
     /// The interface name in the cluster's network namespace.
     pub device: String,
     /// `true` if the node sent the packet, `false` if it received it.
@@ -179,7 +179,7 @@ pub struct Sight {
     /// The frame's destination MAC address.
     pub to: MacAddress,
     /// Whether this is an ICMP error that quotes the marked packet.
-    pub is_answer: bool,
+    pub is_icmp: bool,
     /// The capture time, since the Unix epoch.
     pub at: Duration,
     /// The sequence number that follows the mark.
@@ -188,24 +188,24 @@ pub struct Sight {
 
 /// Watches all links of a network for packets that contain a mark.
 #[derive(Debug)]
-pub struct Lookout {
+pub struct PacketTracer {
     socket: PacketSocket,
     names: BTreeMap<u32, String>,
     mark: Vec<u8>,
 }
 
-impl Lookout {
+impl PacketTracer {
     /// Starts watching the running network in `netns`. Blocks.
-    pub fn new(netns: &str, mark: &str) -> Result<Self, WatchError> {
+    pub fn new(netns: &str, mark: &str) -> Result<Self, CaptureError> {
         let (ns, links) = links(netns)?;
-        let socket = netns::inside(ns.as_fd(), || PacketSocket::open(0, &TO_ONE))
-            .map_err(|source| WatchError::Namespace { netns: netns.to_owned(), source })?;
+        let socket = netns::inside(ns.as_fd(), || PacketSocket::open(0, &UNICAST_ONLY))
+            .map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
         let names = links.into_iter().map(|(name, index)| (index, name)).collect();
         Ok(Self { socket, names, mark: mark.as_bytes().to_vec() })
     }
 
     /// Collects marked packets until none has arrived for `quiet`. Blocks.
-    pub fn gather(&self, quiet: Duration) -> Vec<Sight> {
+    pub fn gather(&self, quiet: Duration) -> Vec<Sighting> {
         let mut buffer = vec![0; 64 << 10];
         let mut seen = Vec::new();
         let mut last = Instant::now();
@@ -217,13 +217,13 @@ impl Lookout {
             }
             let Ok(packet) = self.socket.receive(&mut buffer) else { continue };
             let Some(device) = self.names.get(&packet.link) else { continue };
-            if let Some((to, is_answer, number)) = marked(packet.bytes, &self.mark) {
+            if let Some((to, is_icmp, number)) = marked(packet.bytes, &self.mark) {
                 last = Instant::now();
-                seen.push(Sight {
+                seen.push(Sighting {
                     device: device.clone(),
                     is_sent: !packet.is_outgoing,
                     to,
-                    is_answer,
+                    is_icmp,
                     at: packet.at,
                     number,
                 });
@@ -244,25 +244,25 @@ fn marked(frame: &[u8], mark: &[u8]) -> Option<(MacAddress, bool, u32)> {
     while matches!(frame.get(packet - 2..packet)?, [0x81, 0x00] | [0x88, 0xa8]) {
         packet += 4;
     }
-    let is_answer = match frame.get(packet - 2..packet)? {
+    let is_icmp = match frame.get(packet - 2..packet)? {
         [0x08, 0x00] => *frame.get(packet + 9)? == 1,
         [0x86, 0xdd] => *frame.get(packet + 6)? == 58,
         _ => return None,
     };
-    Some((to, is_answer, number))
+    Some((to, is_icmp, number))
 }
 
 /// Returns the bytes received and sent by each link of a running network, by name. Blocks.
-pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, WatchError> {
-    let failed = |source| WatchError::Namespace { netns: netns.to_owned(), source };
+pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> {
+    let failed = |source| CaptureError::Namespace { netns: netns.to_owned(), source };
     let ns = netns::open(netns).map_err(failed)?;
     let text =
         netns::inside(ns.as_fd(), || fs::read_to_string("/proc/thread-self/net/dev")).map_err(failed)?;
-    Ok(counted(&text))
+    Ok(parse_net_dev(&text))
 }
 
 /// Parses `/proc/net/dev`, where each line has a name, a colon, eight receive counters and eight transmit counters.
-fn counted(text: &str) -> BTreeMap<String, (u64, u64)> {
+fn parse_net_dev(text: &str) -> BTreeMap<String, (u64, u64)> {
     let line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;
         let mut numbers = numbers.split_ascii_whitespace();
@@ -278,16 +278,16 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn filters_are_read_as_tcpdump_prints_them() {
+    fn tcpdump_filter_output_is_parsed() {
         let text = "4\n40 0 0 12\n21 0 1 2048\n6 0 0 262144\n6 0 0 0\n";
         let read = steps(text);
         assert_eq!(read.len(), 4);
-        assert_eq!(read[1], FilterStep { code: 21, jt: 0, jf: 1, k: 2048 });
+        assert_eq!(read[1], BpfInstruction { code: 21, jt: 0, jf: 1, k: 2048 });
         assert!(filter(&[]).unwrap().is_empty());
     }
 
     #[test]
-    fn marked_packets_are_known_with_and_without_tags() {
+    fn marked_packets_are_found_with_and_without_vlan_tags() {
         let mut frame = [&[2, 0, 0, 0, 0, 9][..], &[2, 0, 0, 0, 0, 1], &[0x08, 0x00], &[0; 40]].concat();
         frame[14 + 9] = 17;
         frame.extend(b"stead-7:12.rest");
@@ -300,16 +300,16 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_those_of_proc() {
+    fn proc_net_dev_is_parsed() {
         let text = "Inter-|   Receive  |  Transmit\n face |bytes    packets errs|bytes\n\
                     v5d414: 1234 5 0 0 0 0 0 0 987 6 0 0 0 0 0 0\n    lo:       0 0 0 0 0 0 0 0 1 0 0 0 0 0 0 0\n";
-        let read = counted(text);
+        let read = parse_net_dev(text);
         assert_eq!((read["v5d414"], read["lo"], read.len()), ((1234, 987), (0, 1), 2));
     }
 
     proptest! {
         #[test]
-        fn any_frame_is_answered(frame in proptest::collection::vec(any::<u8>(), 0..80)) {
+        fn arbitrary_frames_do_not_panic(frame in proptest::collection::vec(any::<u8>(), 0..80)) {
             let _ = marked(&frame, b"a");
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::{
     MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend,
-    daemon::{self, End},
+    daemon::{self, StopMode},
     files::{self, Durability},
     teardown::Failures,
     vm::VmSpec,
@@ -21,16 +21,16 @@ use stead_model::format::Stored;
 use stead_os::PathContext;
 
 /// A supervisor normally writes its state immediately. The margin is for overloaded hosts.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a supervisor may take to clean up after its machine has exited.
-const TEARDOWN_PATIENCE: Duration = Duration::from_secs(30);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The supervisor flag for a standalone machine.
-const ALONE: &str = "--alone";
+const STANDALONE_FLAG: &str = "--alone";
 /// The flag that makes a supervisor exit with the command that started it.
-const TIED: &str = "--tied";
+const TIED_FLAG: &str = "--tied";
 /// How long to wait for a machine that is already stopping. Its supervisor kills it after `stop_timeout_s`.
-const FINISH_PATIENCE: Duration = Duration::from_secs(65);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Writes `<dir>/machine.json` and starts a detached supervisor for it. Returns the supervisor's PID once it holds the
 /// lock.
@@ -42,7 +42,7 @@ pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
     let dir = &spec.dir;
     files::private_dir(dir).at("create", dir)?;
     if files::is_supervised(dir) {
-        return Err(MachineError::AlreadyRuns(dir.clone()));
+        return Err(MachineError::AlreadyRunning(dir.clone()));
     }
     let file = dir.join("machine.json");
     // A different backend would neither reuse nor remove what a killed supervisor left behind.
@@ -53,13 +53,13 @@ pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
 }
 
 /// Like [`spawn`], but for a standalone machine. If `tied` is set, the machine stops when the calling thread exits.
-pub fn spawn_alone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, MachineError> {
+pub fn spawn_standalone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, MachineError> {
     let dir = &spec.vm.dir;
     files::private_dir(dir).at("create", dir)?;
     if files::is_supervised(dir) {
-        return Err(MachineError::AlreadyRuns(dir.clone()));
+        return Err(MachineError::AlreadyRunning(dir.clone()));
     }
-    start(exe, dir, spec, if tied { &[ALONE, TIED] } else { &[ALONE] })
+    start(exe, dir, spec, if tied { &[STANDALONE_FLAG, TIED_FLAG] } else { &[STANDALONE_FLAG] })
 }
 
 fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i32, MachineError> {
@@ -68,7 +68,7 @@ fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i
     let mut args = vec![OsStr::new("machine"), OsStr::new("supervise"), file.as_os_str()];
     args.extend(flags.iter().map(OsStr::new));
     let is_up = |pid| observe(dir).is_some_and(|s| s.supervisor_pid == pid);
-    Ok(daemon::start(exe, &args, dir, START_PATIENCE, is_up)?)
+    Ok(daemon::start(exe, &args, dir, START_TIMEOUT, is_up)?)
 }
 
 /// Returns the supervisor's state, or `None` if no supervisor holds the lock.
@@ -92,7 +92,7 @@ pub fn observe(dir: &Path) -> Option<MachineState> {
             absence: None,
         })
     })?;
-    if daemon::announced_end(dir).is_some() {
+    if daemon::pending_stop(dir).is_some() {
         state.phase = MachinePhase::Stopping;
     }
     Some(state)
@@ -100,13 +100,13 @@ pub fn observe(dir: &Path) -> Option<MachineState> {
 
 /// Records that a running machine is about to be stopped. Call this before stopping it by any means other than
 /// [`stop`], such as through its agent.
-pub fn announce_end(dir: &Path) -> Result<(), MachineError> {
-    Ok(daemon::announce_end(dir, End::Stop).at("record the pending stop in", dir)?)
+pub fn mark_stopping(dir: &Path) -> Result<(), MachineError> {
+    Ok(daemon::mark_stopping(dir, StopMode::Stop).at("record the pending stop in", dir)?)
 }
 
 /// Returns whether a machine is still running after a graceful stop was requested.
 pub fn is_stopping(dir: &Path) -> bool {
-    daemon::announced_end(dir) == Some(End::Stop) && files::is_supervised(dir)
+    daemon::pending_stop(dir) == Some(StopMode::Stop) && files::is_supervised(dir)
 }
 
 /// Returns the last state that a supervisor wrote, even if it has exited. The state includes the reason why the machine
@@ -118,12 +118,12 @@ pub fn last_state(dir: &Path) -> Option<MachineState> {
 /// Stops a machine gracefully and waits for its supervisor to exit. Kills the machine after `timeout`. Does nothing if
 /// it is not running.
 pub fn stop(dir: &Path, timeout: Duration) -> Result<(), MachineError> {
-    Ok(daemon::end(dir, End::Stop, &[(Signal::TERM, timeout), (Signal::QUIT, TEARDOWN_PATIENCE)])?)
+    Ok(daemon::stop(dir, StopMode::Stop, &[(Signal::TERM, timeout), (Signal::QUIT, TEARDOWN_TIMEOUT)])?)
 }
 
 /// Kills a machine and its supervisor, and waits until the lock is released.
 pub fn kill(dir: &Path) -> Result<(), MachineError> {
-    Ok(daemon::end(dir, End::Kill, &[(Signal::QUIT, TEARDOWN_PATIENCE)])?)
+    Ok(daemon::stop(dir, StopMode::Kill, &[(Signal::QUIT, TEARDOWN_TIMEOUT)])?)
 }
 
 /// Kills machines of one cluster and waits until their locks are released. Returns one result per directory, in order.
@@ -133,15 +133,15 @@ pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
         dirs.iter().map(|d| files::read_json(&d.join("machine.json"))).collect();
     // These supervisors can be killed outright, because `cleanup_all` does their cleanup in one batch.
     let swept =
-        |spec: &Option<MachineSpec>| spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_ends());
-    let (at_once, in_turn): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(|i| swept(&specs[*i]));
+        |spec: &Option<MachineSpec>| spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_stops_guest());
+    let (batched, individually): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(|i| swept(&specs[*i]));
     let mut results: Vec<Result<(), MachineError>> = dirs.iter().map(|_| Ok(())).collect();
-    let paths: Vec<&Path> = at_once.iter().map(|i| dirs[*i].as_path()).collect();
-    for (i, result) in at_once.iter().zip(daemon::kill_all(&paths)) {
+    let paths: Vec<&Path> = batched.iter().map(|i| dirs[*i].as_path()).collect();
+    for (i, result) in batched.iter().zip(daemon::kill_all(&paths)) {
         results[*i] = result.map_err(Into::into);
     }
     thread::scope(|scope| {
-        let kills: Vec<_> = in_turn.iter().map(|i| (*i, scope.spawn(move || kill(&dirs[*i])))).collect();
+        let kills: Vec<_> = individually.iter().map(|i| (*i, scope.spawn(move || kill(&dirs[*i])))).collect();
         for (i, kill) in kills {
             results[i] = kill.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         }
@@ -162,21 +162,21 @@ pub fn directories_of(cluster: &str) -> Vec<PathBuf> {
 }
 
 /// Stops orphaned supervisors along with their machines and networks. Returns the PIDs that did not exit.
-pub fn end_orphans(top: &Path) -> Vec<i32> {
-    daemon::end_orphans(top, TEARDOWN_PATIENCE)
+pub fn stop_orphans(top: &Path) -> Vec<i32> {
+    daemon::stop_orphans(top, TEARDOWN_TIMEOUT)
 }
 
 /// Completes a stop that an interrupted command began. A machine in [`MachinePhase::Stopping`] has exited when this
 /// returns, and any other machine is left alone.
-pub fn finish_end(dir: &Path) -> Result<(), MachineError> {
+pub fn finish_stop(dir: &Path) -> Result<(), MachineError> {
     let Some(state) = observe(dir) else { return Ok(()) };
     if matches!(state.phase, MachinePhase::Starting | MachinePhase::Running) {
         return Ok(());
     }
-    match daemon::announced_end(dir) {
-        Some(End::Kill) => kill(dir),
+    match daemon::pending_stop(dir) {
+        Some(StopMode::Kill) => kill(dir),
         // Without a marker, the machine exited on its own and is being cleaned up.
-        Some(End::Stop) | None => stop(dir, FINISH_PATIENCE),
+        Some(StopMode::Stop) | None => stop(dir, FINISH_TIMEOUT),
     }
 }
 
@@ -195,8 +195,8 @@ pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
     for backend in backend::ALL {
         let machines: Vec<&MachineSpec> = specs.iter().filter(|s| s.backend == *backend).collect();
         if !machines.is_empty() {
-            machines.iter().for_each(|machine| tidy(*backend, &machine.dir, &mut failures));
-            failures.absorb(backend::driver(*backend).cleanup(&machines));
+            machines.iter().for_each(|machine| remove_runtime_files(*backend, &machine.dir, &mut failures));
+            failures.merge(backend::driver(*backend).cleanup(&machines));
         }
     }
     failures.into_result()
@@ -204,36 +204,36 @@ pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
 
 /// Deletes the data that a cluster's machines keep outside this host, including their disks. Call [`cleanup_all`]
 /// first.
-pub fn discard_all(specs: &[MachineSpec], extent: backend::Extent) -> Result<(), TeardownError> {
+pub fn discard_all(specs: &[MachineSpec], scope: backend::DiscardScope) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
         let machines: Vec<&MachineSpec> = specs.iter().filter(|s| s.backend == *backend).collect();
-        failures.absorb(backend::driver(*backend).discard(&machines, extent));
+        failures.merge(backend::driver(*backend).discard(&machines, scope));
     }
     failures.into_result()
 }
 
 /// Like [`cleanup`], but for a standalone machine.
-pub fn cleanup_alone(spec: &VmSpec) -> Result<(), TeardownError> {
+pub fn cleanup_standalone(spec: &VmSpec) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    tidy(spec.backend, &spec.vm.dir, &mut failures);
-    failures.absorb(backend::driver(spec.backend).cleanup_alone(&spec.vm));
+    remove_runtime_files(spec.backend, &spec.vm.dir, &mut failures);
+    failures.merge(backend::driver(spec.backend).cleanup_standalone(&spec.vm));
     failures.into_result()
 }
 
 /// Returns the path of the lock held while a machine is being suspended. If the machine is paused and the lock is free,
 /// the supervisor completes or rolls back the suspend.
-pub fn suspending(dir: &Path) -> PathBuf {
+pub fn suspend_lock(dir: &Path) -> PathBuf {
     dir.join("suspending.lock")
 }
 
 /// Returns the path of the marker file that exists while a machine is paused because the host's disk is full.
-pub fn no_room(dir: &Path) -> PathBuf {
+pub fn disk_full_marker(dir: &Path) -> PathBuf {
     dir.join("no-room")
 }
 
 /// Deletes a suspended machine's saved state, so that its next start is a normal boot.
-pub fn forget(dir: &Path) -> Result<(), MachineError> {
+pub fn discard_suspended_state(dir: &Path) -> Result<(), MachineError> {
     let files = backend::ALL.iter().flat_map(|backend| backend::suspended_files(*backend));
     for path in files.map(|name| dir.join(name)).filter(|path| path.exists()) {
         fs::remove_file(&path).at("remove", &path)?;
@@ -242,11 +242,11 @@ pub fn forget(dir: &Path) -> Result<(), MachineError> {
 }
 
 /// Deletes the runtime files of a machine that has exited.
-fn tidy(backend: Backend, dir: &Path, failures: &mut Failures) {
-    for path in backend::driver(backend).litter().iter().map(|name| dir.join(name)) {
+fn remove_runtime_files(backend: Backend, dir: &Path, failures: &mut Failures) {
+    for path in backend::driver(backend).runtime_files().iter().map(|name| dir.join(name)) {
         match fs::remove_file(&path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => {}
-            removed => failures.note(removed.at("remove", &path)),
+            removed => failures.record(removed.at("remove", &path)),
         }
     }
 }

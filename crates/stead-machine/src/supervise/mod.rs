@@ -16,9 +16,9 @@
 mod control;
 
 pub use control::{
-    announce_end, cleanup, cleanup_all, cleanup_alone, directories_of, discard_all, end_orphans, finish_end,
-    forget, is_stopping, kill, kill_all, last_state, no_room, observe, orphans, spawn, spawn_alone, stop,
-    suspending,
+    mark_stopping, cleanup, cleanup_all, cleanup_standalone, directories_of, discard_all, stop_orphans, finish_stop,
+    discard_suspended_state, is_stopping, kill, kill_all, last_state, disk_full_marker, observe, orphans, spawn, spawn_standalone, stop,
+    suspend_lock,
 };
 
 use crate::{
@@ -40,11 +40,11 @@ use stead_os::{PathContext, chain, note};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A machine that reboots sooner than this is in a reboot loop, and the delay before its next start doubles.
-const SHORT_LIFE: Duration = Duration::from_secs(5);
+const MIN_UPTIME: Duration = Duration::from_secs(5);
 /// The maximum delay before restarting a machine that is in a reboot loop.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 /// A killed machine that has not exited after this long is stuck in the kernel.
-const KILL_PATIENCE: Duration = Duration::from_secs(20);
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Implements `stead machine supervise FILE`: supervises a machine until it powers off or is stopped, then removes its
 /// resources whatever the outcome.
@@ -60,23 +60,23 @@ pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
         spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
     }
     let spec = Arc::new(spec);
-    let life = Life {
+    let context = Context {
         name: spec.name.as_str(),
         dir: &spec.dir,
         grace: Duration::from_secs(u64::from(spec.stop_timeout_s)),
         console: None,
     };
     let prepare = || backend::driver(spec.backend).prepare(&spec);
-    runtime(&spec.dir)?.block_on(supervise(&life, false, prepare, || cleanup(&spec)))
+    runtime(&spec.dir)?.block_on(supervise(&context, false, prepare, || cleanup(&spec)))
 }
 
 /// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the process that started this
 /// one exits.
-pub fn run_alone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
-    let life = Life::alone(spec, None);
-    let prepare = || backend::driver(spec.backend).prepare_alone(&spec.vm, None);
+pub fn run_standalone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
+    let context = Context::standalone(spec, None);
+    let prepare = || backend::driver(spec.backend).prepare_standalone(&spec.vm, None);
     let dir = &spec.vm.dir;
-    let ended = runtime(dir)?.block_on(supervise(&life, tied, prepare, || cleanup_alone(spec)));
+    let ended = runtime(dir)?.block_on(supervise(&context, tied, prepare, || cleanup_standalone(spec)));
     if tied && !daemon::has_starter() {
         // The command that started the machine is gone, so nothing else would remove its directory.
         fs::remove_dir_all(dir).at("remove", dir)?;
@@ -90,12 +90,12 @@ fn runtime(dir: &Path) -> Result<tokio::runtime::Runtime, MachineError> {
 }
 
 /// The supervisor's state and the file through which other processes read it.
-struct Ledger {
+struct StateFile {
     path: PathBuf,
     state: MachineState,
 }
 
-impl Ledger {
+impl StateFile {
     /// Writes the initial state, in which the machine has not started yet.
     fn open(dir: &Path) -> Result<Self, MachineError> {
         let state = MachineState {
@@ -107,9 +107,9 @@ impl Ledger {
             host_boot: host_boot(),
             absence: None,
         };
-        let ledger = Self { path: dir.join("state.json"), state };
-        ledger.write()?;
-        Ok(ledger)
+        let state_file = Self { path: dir.join("state.json"), state };
+        state_file.write()?;
+        Ok(state_file)
     }
     fn phase(&mut self, phase: MachinePhase) -> Result<(), MachineError> {
         self.state.phase = phase;
@@ -126,28 +126,28 @@ pub fn host_boot() -> Option<String> {
 }
 
 async fn supervise(
-    life: &Life<'_>,
+    context: &Context<'_>,
     tied: bool,
     prepare: impl FnOnce() -> Result<Box<dyn Prepared>, MachineError>,
     cleanup: impl FnOnce() -> Result<(), TeardownError>,
 ) -> Result<(), MachineError> {
-    let dir = life.dir;
-    let mut wishes = Wishes::listen().at("install signal handlers for", dir)?;
+    let dir = context.dir;
+    let mut signals = StopSignals::listen().at("install signal handlers for", dir)?;
     let _lock =
-        daemon::hold(dir, tied).at("lock", dir)?.ok_or_else(|| MachineError::AlreadyRuns(dir.to_owned()))?;
-    let mut ledger = Ledger::open(dir)?;
-    let lived = match prepare() {
-        Ok(mut machine) => live(life, &mut *machine, &mut ledger, &mut wishes).await,
+        daemon::hold(dir, tied).at("lock", dir)?.ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
+    let mut state_file = StateFile::open(dir)?;
+    let ran = match prepare() {
+        Ok(mut machine) => boot_loop(context, &mut *machine, &mut state_file, &mut signals).await,
         Err(e) => Err(e),
     };
-    ledger.state.machine_pid = None;
-    let noted = ledger.phase(MachinePhase::Stopping);
+    state_file.state.machine_pid = None;
+    let recorded = state_file.phase(MachinePhase::Stopping);
     let removed = cleanup().map_err(MachineError::Teardown);
-    let outcome = lived.and(removed).and(noted);
+    let outcome = ran.and(removed).and(recorded);
     if let Err(e) = &outcome {
-        ledger.state.error = Some(chain(e));
+        state_file.state.error = Some(chain(e));
     }
-    ledger.phase(if outcome.is_ok() { MachinePhase::Stopped } else { MachinePhase::Failed })?;
+    state_file.phase(if outcome.is_ok() { MachinePhase::Stopped } else { MachinePhase::Failed })?;
     outcome
 }
 
@@ -158,19 +158,19 @@ async fn supervise(
 ///
 /// # Errors
 /// Reports a failed start or a crash, or [`MachineError::Panicked`] if the kernel panicked.
-pub fn run_here(spec: &VmSpec, console: &Terminal) -> Result<(), MachineError> {
+pub fn run_foreground(spec: &VmSpec, console: &Terminal) -> Result<(), MachineError> {
     let vm = &spec.vm;
     runtime(&vm.dir)?.block_on(async {
-        let mut wishes = Wishes::listen().at("install signal handlers for", &vm.dir)?;
-        let mut ledger = Ledger::open(&vm.dir)?;
-        let plug = console.plug().map_err(MachineError::start(&vm.name))?;
-        let mut machine = backend::driver(spec.backend).prepare_alone(vm, Some(plug))?;
-        live(&Life::alone(spec, Some(console)), &mut *machine, &mut ledger, &mut wishes).await
+        let mut signals = StopSignals::listen().at("install signal handlers for", &vm.dir)?;
+        let mut state_file = StateFile::open(&vm.dir)?;
+        let console_end = console.machine_end().map_err(MachineError::start(&vm.name))?;
+        let mut machine = backend::driver(spec.backend).prepare_standalone(vm, Some(console_end))?;
+        boot_loop(&Context::standalone(spec, Some(console)), &mut *machine, &mut state_file, &mut signals).await
     })
 }
 
 /// The settings that the supervisor's main loop needs.
-struct Life<'a> {
+struct Context<'a> {
     name: &'a str,
     dir: &'a Path,
     /// How long a graceful shutdown may take.
@@ -179,8 +179,8 @@ struct Life<'a> {
     console: Option<&'a Terminal>,
 }
 
-impl<'a> Life<'a> {
-    fn alone(spec: &'a VmSpec, console: Option<&'a Terminal>) -> Self {
+impl<'a> Context<'a> {
+    fn standalone(spec: &'a VmSpec, console: Option<&'a Terminal>) -> Self {
         let vm = &spec.vm;
         Self {
             name: &vm.name,
@@ -192,106 +192,106 @@ impl<'a> Life<'a> {
 }
 
 /// The signals that stop the supervisor.
-struct Wishes {
-    end: tokio::signal::unix::Signal,
+struct StopSignals {
+    terminate: tokio::signal::unix::Signal,
     hang_up: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
     kill: tokio::signal::unix::Signal,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum StopRequest {
     /// Shut down gracefully.
-    End,
+    Graceful,
     /// Shut down gracefully, or kill the machine if a shutdown is already in progress. Comes from Ctrl-C at a terminal.
     Interrupt,
     /// Kill the machine immediately.
     Kill,
 }
 
-impl Wishes {
+impl StopSignals {
     fn listen() -> io::Result<Self> {
         Ok(Self {
-            end: signal(SignalKind::terminate())?,
+            terminate: signal(SignalKind::terminate())?,
             hang_up: signal(SignalKind::hangup())?,
             interrupt: signal(SignalKind::interrupt())?,
             kill: signal(SignalKind::quit())?,
         })
     }
-    async fn next(&mut self) -> Wish {
+    async fn next(&mut self) -> StopRequest {
         tokio::select! {
-            _ = self.end.recv() => Wish::End,
-            _ = self.hang_up.recv() => Wish::End,
-            _ = self.interrupt.recv() => Wish::Interrupt,
-            _ = self.kill.recv() => Wish::Kill,
+            _ = self.terminate.recv() => StopRequest::Graceful,
+            _ = self.hang_up.recv() => StopRequest::Graceful,
+            _ = self.interrupt.recv() => StopRequest::Interrupt,
+            _ = self.kill.recv() => StopRequest::Kill,
         }
     }
 }
 
-async fn live(
-    life: &Life<'_>,
+async fn boot_loop(
+    context: &Context<'_>,
     machine: &mut dyn Prepared,
-    ledger: &mut Ledger,
-    wishes: &mut Wishes,
+    state_file: &mut StateFile,
+    signals: &mut StopSignals,
 ) -> Result<(), MachineError> {
     let mut pause = Duration::ZERO;
     loop {
         tokio::select! {
             () = machine.get_ready() => {}
-            _ = wishes.next() => return Ok(()),
+            _ = signals.next() => return Ok(()),
         }
-        let born = Instant::now();
+        let booted_at = Instant::now();
         let mut guest = machine.boot().await?;
-        ledger.state.machine_pid = Some(guest.pid());
-        ledger.state.boots += 1;
-        ledger.phase(MachinePhase::Running)?;
+        state_file.state.machine_pid = Some(guest.pid());
+        state_file.state.boots += 1;
+        state_file.phase(MachinePhase::Running)?;
         let mut absence = guest.absence();
         let exit = loop {
             tokio::select! {
                 exit = guest.exit() => break exit,
                 Ok(()) = absence.changed() => {
-                    ledger.state.absence = absence.borrow_and_update().clone();
+                    state_file.state.absence = absence.borrow_and_update().clone();
                     // Failing to write the state is no reason to stop the machine.
-                    ledger.write().unwrap_or_else(|e| note(chain(&e)));
+                    state_file.write().unwrap_or_else(|e| note(chain(&e)));
                 }
-                wish = wishes.next() => {
+                request = signals.next() => {
                     // Stop the machine even if its state cannot be written.
-                    let noted = ledger.phase(MachinePhase::Stopping);
-                    ledger.state.error = end(life.grace, &mut *guest, wish, wishes).await;
-                    return noted;
+                    let recorded = state_file.phase(MachinePhase::Stopping);
+                    state_file.state.error = stop_guest(context.grace, &mut *guest, request, signals).await;
+                    return recorded;
                 }
             }
         };
-        (ledger.state.machine_pid, ledger.state.absence) = (None, None);
+        (state_file.state.machine_pid, state_file.state.absence) = (None, None);
         match exit {
             Exit::PowerOff => return Ok(()),
             Exit::Crashed(why) => {
-                let console = console::tail(life.dir);
-                return Err(MachineError::Crashed { name: life.name.to_owned(), why, console });
+                let console = console::tail(context.dir);
+                return Err(MachineError::Crashed { name: context.name.to_owned(), reason: why, console });
             }
             // A kernel panic shows up as a reboot.
-            Exit::Reboot if life.console.is_some_and(Terminal::saw_panic) => {
-                return Err(MachineError::Panicked { name: life.name.to_owned() });
+            Exit::Reboot if context.console.is_some_and(Terminal::saw_panic) => {
+                return Err(MachineError::Panicked { name: context.name.to_owned() });
             }
-            Exit::Reboot => ledger.phase(MachinePhase::Starting)?,
+            Exit::Reboot => state_file.phase(MachinePhase::Starting)?,
         }
-        pause = match born.elapsed() < SHORT_LIFE {
-            true => (pause * 2).clamp(Duration::from_millis(100), LONGEST_PAUSE),
+        pause = match booted_at.elapsed() < MIN_UPTIME {
+            true => (pause * 2).clamp(Duration::from_millis(100), MAX_RESTART_DELAY),
             false => Duration::ZERO,
         };
         tokio::select! {
             () = tokio::time::sleep(pause) => {}
-            _ = wishes.next() => return Ok(()),
+            _ = signals.next() => return Ok(()),
         }
     }
 }
 
 /// Stops a running guest: gracefully within `grace`, or immediately if a signal requests that before or during the
 /// shutdown. Returns a message if the graceful shutdown timed out.
-async fn end(grace: Duration, guest: &mut dyn Guest, wish: Wish, wishes: &mut Wishes) -> Option<String> {
+async fn stop_guest(grace: Duration, guest: &mut dyn Guest, request: StopRequest, signals: &mut StopSignals) -> Option<String> {
     let mut late = None;
-    if wish != Wish::Kill {
-        guest.ask_to_end();
+    if request != StopRequest::Kill {
+        guest.request_shutdown();
         let deadline = tokio::time::sleep(grace);
         tokio::pin!(deadline);
         loop {
@@ -303,11 +303,11 @@ async fn end(grace: Duration, guest: &mut dyn Guest, wish: Wish, wishes: &mut Wi
                     late = Some(why);
                     break;
                 }
-                again = wishes.next() => if again != Wish::End { break },
+                again = signals.next() => if again != StopRequest::Graceful { break },
             }
         }
     }
     guest.kill();
-    let _ = tokio::time::timeout(KILL_PATIENCE, guest.exit()).await;
+    let _ = tokio::time::timeout(KILL_TIMEOUT, guest.exit()).await;
     late
 }

@@ -15,7 +15,7 @@ use std::{
 };
 use stead_machine::{
     Accelerator, MachineError, MachinePhase, MachineSpec,
-    backend::{self, Changed},
+    backend::{self, ChangedDevices},
     supervise,
     vm::{Drive, Extras, Link, Nic, Owner, Vm, VmSpec},
 };
@@ -31,11 +31,11 @@ use stead_testkit::{
 };
 
 pub const TESTS: &[Test] = &[
-    ("firecracker::a_node_of_an_image", Needs::vm, a_node_of_an_image),
-    ("firecracker::a_suspended_machine_goes_on", Needs::vm, a_suspended_machine_goes_on),
-    ("firecracker::a_jail_holds", Needs::vm, a_jail_holds),
-    ("firecracker::the_real_one", Needs::vm, the_real_one),
-    ("firecracker::the_real_one_takes_everything", Needs::vm, the_real_one_takes_everything),
+    ("firecracker::a_node_of_an_image", Needs::vm, node_boots_stops_and_powers_off),
+    ("firecracker::a_suspended_machine_goes_on", Needs::vm, suspended_machine_resumes),
+    ("firecracker::a_jail_holds", Needs::vm, jail_confines_the_vmm),
+    ("firecracker::the_real_one", Needs::vm, real_firecracker_accepts_a_node),
+    ("firecracker::the_real_one_takes_everything", Needs::vm, real_firecracker_accepts_every_feature),
 ];
 
 /// A service that prints the node's drives and powers the node off.
@@ -66,7 +66,7 @@ fn machine(up: &Up, image: &Image, program: &Path) -> (MachineSpec, PathBuf) {
     (MachineSpec { backend, accelerator, stop_timeout_s: 60, ..machine }, supervisor)
 }
 
-fn a_node_of_an_image() {
+fn node_boots_stops_and_powers_off() {
     let image = Image::base();
     let up = Up::new("tst-f", |_| {});
     let (s, supervisor) = machine(&up, &image, &exe());
@@ -94,8 +94,8 @@ fn a_node_of_an_image() {
 }
 
 /// Runs a real Firecracker from PATH up to the start of the guest, which needs KVM.
-fn the_real_one() {
-    let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
+fn real_firecracker_accepts_a_node() {
+    let Some(real) = stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe()) else {
         skip(Skip::MissingProgram("firecracker".into()));
     };
     let image = Image::base();
@@ -106,9 +106,9 @@ fn the_real_one() {
     within(BOOT, "the machine to start or exit", ended);
     if supervise::observe(&s.dir).is_none() {
         // Only the last request, which starts the guest, may fail.
-        let why =
+        let error =
             supervise::last_state(&s.dir).and_then(|state| state.error).unwrap_or(format!("{outcome:?}"));
-        assert!(why.contains("InstanceStart") && why.to_lowercase().contains("kvm"), "{why}");
+        assert!(error.contains("InstanceStart") && error.to_lowercase().contains("kvm"), "{error}");
     }
     supervise::stop(&s.dir, Duration::from_secs(70)).expect("stop");
     gone(&s);
@@ -116,7 +116,7 @@ fn the_real_one() {
 }
 
 /// Returns a standalone machine that boots a kernel and runs `script`.
-fn alone(up: &Up, image: &Image, script: &str) -> VmSpec {
+fn standalone(up: &Up, image: &Image, script: &str) -> VmSpec {
     let dir = up.0.dir.join("alone");
     let vm = Vm {
         name: "alone".into(),
@@ -126,7 +126,7 @@ fn alone(up: &Up, image: &Image, script: &str) -> VmSpec {
         memory: Bytes::mib(256),
         kernel: Some(spec(up, image).vmlinux.expect("a kernel")),
         stead_node: None,
-        initrd: Some(stead_testkit::initrd::of_script(&up.0.dir, script)),
+        initrd: Some(stead_testkit::initrd::from_script(&up.0.dir, script)),
         arguments: "quiet".into(),
         drives: Vec::new(),
         node: None,
@@ -147,22 +147,22 @@ fn process(dir: &Path) -> Option<i32> {
     supervise::observe(dir).filter(|state| state.phase == MachinePhase::Running)?.machine_pid
 }
 
-fn a_suspended_machine_goes_on() {
+fn suspended_machine_resumes() {
     let image = Image::base();
     let up = Up::new("tst-z", |_| {});
-    let s = alone(&up, &image, "i=0; while :; do i=$((i+1)); echo \"count $i.\"; sleep 1; done");
+    let s = standalone(&up, &image, "i=0; while :; do i=$((i+1)); echo \"count $i.\"; sleep 1; done");
     let supervisor = supervisor(&up, &[("firecracker", &exe())]);
-    let said =
+    let console_text =
         || String::from_utf8_lossy(&fs::read(s.vm.dir.join("console.log")).unwrap_or_default()).into_owned();
-    supervise::spawn_alone(&supervisor, &s, false).expect("spawn");
-    within(BOOT, "the guest to count", || said().contains("count 3."));
+    supervise::spawn_standalone(&supervisor, &s, false).expect("spawn");
+    within(BOOT, "the guest to count", || console_text().contains("count 3."));
     wait(backend::suspend(&s, &|| Ok(()))).expect("suspend");
     supervise::kill(&s.vm.dir).expect("kill");
     assert!(backend::is_suspended(&s));
-    let before = said().matches("count ").count();
-    supervise::spawn_alone(&supervisor, &s, false).expect("spawn again");
-    within(BOOT, "the guest to resume", || said().contains(&format!("count {}.", before + 3)));
-    assert_eq!(said().matches("count 1.").count(), 1, "the guest rebooted instead of resuming: {}", said());
+    let before = console_text().matches("count ").count();
+    supervise::spawn_standalone(&supervisor, &s, false).expect("spawn again");
+    within(BOOT, "the guest to resume", || console_text().contains(&format!("count {}.", before + 3)));
+    assert_eq!(console_text().matches("count 1.").count(), 1, "the guest rebooted instead of resuming: {}", console_text());
     // The snapshot is used only once.
     assert!(!backend::is_suspended(&s));
     supervise::kill(&s.vm.dir).expect("kill");
@@ -170,22 +170,22 @@ fn a_suspended_machine_goes_on() {
 }
 
 /// Tests the built-in jail, and also Firecracker's `jailer` if it is installed.
-fn a_jail_holds() {
+fn jail_confines_the_vmm() {
     let image = Image::base();
     let up = Up::new("tst-j", |_| {});
-    let jailer = stead_os::command::find_own("jailer");
+    let jailer = stead_os::command::find_preferring_user_path("jailer");
     let (exe, owner) = (exe(), Owner { uid: 61_234, gid: 61_235 });
     for jailer in [None, jailer.as_deref()].into_iter().take(1 + usize::from(jailer.is_some())) {
         let mut programs = vec![("firecracker", exe.as_path())];
         programs.extend(jailer.map(|jailer| ("jailer", jailer)));
         let supervisor = supervisor(&up, &programs);
-        let mut s = alone(&up, &image, "");
+        let mut s = standalone(&up, &image, "");
         let disk = up.0.dir.join("alone/own.img");
         fs::create_dir_all(&s.vm.dir).expect("a directory");
         fs::write(&disk, [0; 4096]).expect("a disk");
         s.vm.drives = vec![Drive { serial: "disk0".into(), path: disk, ..Drive::default() }];
         s.vm.extras.jail = Some(owner);
-        let supervisor_pid = supervise::spawn_alone(&supervisor, &s, false).expect("spawn");
+        let supervisor_pid = supervise::spawn_standalone(&supervisor, &s, false).expect("spawn");
         within(BOOT, "the machine to run", || {
             let ended = supervise::observe(&s.vm.dir).is_none();
             assert!(!ended, "{jailer:?}: {:?}", supervise::last_state(&s.vm.dir));
@@ -196,21 +196,21 @@ fn a_jail_holds() {
         assert!(status.contains("Uid:\t61234\t61234\t61234\t61234"), "{status}");
         assert!(status.contains("Gid:\t61235\t61235\t61235\t61235"), "{status}");
         assert!(status.contains("CapEff:\t0000000000000000") && status.contains("Groups:\t \n"), "{status}");
-        let there: Vec<String> = fs::read_dir(format!("/proc/{pid}/root"))
+        let entries: Vec<String> = fs::read_dir(format!("/proc/{pid}/root"))
             .expect("read the process's root")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
-        assert!(!there.contains(&"usr".to_owned()) && there.contains(&"drive0".to_owned()), "{there:?}");
+        assert!(!entries.contains(&"usr".to_owned()) && entries.contains(&"drive0".to_owned()), "{entries:?}");
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("read the process's cgroups");
         assert!(groups.contains("/stead/-alone/alone-"), "{groups}");
         let traffic = wait(backend::traffic(&s)).expect("traffic counters");
         assert_eq!((traffic.read, traffic.sent), (Bytes(4096), Some(Bytes(60))));
-        wait(backend::adjust(&s, &Changed { drives: vec![0], ..Changed::default() })).expect("adjust");
+        wait(backend::adjust(&s, &ChangedDevices { drives: vec![0], ..ChangedDevices::default() })).expect("adjust");
         // The jailed process must die with its supervisor.
         stead_testkit::host::run("kill", &["-KILL", &supervisor_pid.to_string()]);
         eventually("the VMM to exit with its supervisor", || !alive(pid));
         eventually("the lock to be released", || supervise::observe(&s.vm.dir).is_none());
-        supervise::spawn_alone(&supervisor, &s, false).expect("spawn again");
+        supervise::spawn_standalone(&supervisor, &s, false).expect("spawn again");
         within(BOOT, "the machine to run again", || process(&s.vm.dir).is_some());
         supervise::stop(&s.vm.dir, Duration::from_secs(20)).expect("stop");
         eventually("the cgroups to be removed", || traces("-alone/alone-").is_empty());
@@ -219,8 +219,8 @@ fn a_jail_holds() {
 }
 
 /// A real Firecracker accepts every machine feature, with and without a jail, up to the start of the guest.
-fn the_real_one_takes_everything() {
-    let Some(real) = stead_os::command::find_own("firecracker").filter(|path| *path != exe()) else {
+fn real_firecracker_accepts_every_feature() {
+    let Some(real) = stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe()) else {
         skip(Skip::MissingProgram("firecracker".into()));
     };
     let image = Image::base();
@@ -231,20 +231,20 @@ fn the_real_one_takes_everything() {
     // This exceeds Firecracker's default metadata size limit.
     fs::write(&metadata, format!("{{\"a\":\"{}\"}}", "x".repeat(100_000))).expect("metadata");
     let rate = |amount| Some(Rate { amount, period_ms: 100, burst: 7 });
-    let jailer = stead_os::command::find_own("jailer");
+    let jailer = stead_os::command::find_preferring_user_path("jailer");
     let jails = [(false, None), (true, None), (true, jailer.as_deref())];
     for (jailed, jailer) in jails.into_iter().take(2 + usize::from(jailer.is_some())) {
         let mut programs = vec![("firecracker", real.as_path())];
         programs.extend(jailer.map(|jailer| ("jailer", jailer)));
         let supervisor = supervisor(&up, &programs);
-        let mut s = alone(&up, &image, "");
+        let mut s = standalone(&up, &image, "");
         fs::create_dir_all(&s.vm.dir).expect("a directory");
         let disk = s.vm.dir.join("own.img");
         fs::write(&disk, [0; 4096]).expect("a disk");
         let limits = Limits { bytes: rate(1 << 20), ops: rate(100) };
         s.vm.drives =
             vec![Drive { serial: "disk0".into(), path: disk, limits, is_async: true, ..Drive::default() }];
-        let nic = Nic::new(Nic::address(&unique("q"), 0), Link::Tap(tap.clone()));
+        let nic = Nic::new(Nic::default_mac(&unique("q"), 0), Link::Tap(tap.clone()));
         s.vm.nics = vec![Nic { mtu: Some(1400), rx: limits, tx: limits, ..nic }];
         s.vm.extras = Extras {
             metadata: Some(metadata.clone()),
@@ -257,17 +257,17 @@ fn the_real_one_takes_everything() {
             screen: false,
             jail: jailed.then_some(Owner { uid: 61_234, gid: 61_235 }),
         };
-        let outcome = supervise::spawn_alone(&supervisor, &s, false);
+        let outcome = supervise::spawn_standalone(&supervisor, &s, false);
         let ended = || supervise::observe(&s.vm.dir).is_none_or(|state| state.phase == MachinePhase::Running);
         within(BOOT, "the machine to start or exit", ended);
         if supervise::observe(&s.vm.dir).is_none() {
             // Only the last request, which starts the guest, may fail.
-            let why = supervise::last_state(&s.vm.dir).and_then(|state| state.error);
-            let why =
-                why.unwrap_or_else(|| format!("{:?}", outcome.err().map(|e: MachineError| e.to_string())));
+            let error = supervise::last_state(&s.vm.dir).and_then(|state| state.error);
+            let error =
+                error.unwrap_or_else(|| format!("{:?}", outcome.err().map(|e: MachineError| e.to_string())));
             assert!(
-                why.contains("InstanceStart") && why.to_lowercase().contains("kvm"),
-                "{jailed} {jailer:?}: {why}"
+                error.contains("InstanceStart") && error.to_lowercase().contains("kvm"),
+                "{jailed} {jailer:?}: {error}"
             );
         }
         supervise::kill(&s.vm.dir).expect("kill");

@@ -3,7 +3,7 @@
 use crate::{
     Test,
     network::Up,
-    world::{SOON, alive, answer, assert_no_traces, eventually, exe, sh, traces},
+    world::{SOON, alive, wait_for_value, assert_no_traces, eventually, exe, sh, traces},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -22,10 +22,10 @@ use stead_model::{Bytes, cluster::Backend};
 use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
-    ("machine::life_of_a_namespace_machine", Needs::host, life),
-    ("machine::ends", Needs::host, ends),
+    ("machine::life_of_a_namespace_machine", Needs::host, lifecycle),
+    ("machine::ends", Needs::host, crash_timeout_and_kill),
     ("machine::killed_supervisor", Needs::host, killed_supervisor),
-    ("machine::errors_are_told", Needs::host, errors_are_told),
+    ("machine::errors_are_told", Needs::host, startup_errors_are_reported),
 ];
 
 /// An init that prints its environment, then runs the commands written to the file `command` next to its boot file.
@@ -111,7 +111,7 @@ fn console(spec: &MachineSpec) -> String {
     fs::read_to_string(spec.dir.join("console.log")).unwrap_or_default()
 }
 
-fn say(spec: &MachineSpec, command: &str) {
+fn send_command(spec: &MachineSpec, command: &str) {
     fs::write(spec.dir.join(".command"), command).unwrap();
     fs::rename(spec.dir.join(".command"), spec.dir.join("command")).unwrap();
 }
@@ -136,7 +136,7 @@ fn gone(spec: &MachineSpec) {
     });
 }
 
-fn life() {
+fn lifecycle() {
     require_programs(&["mksquashfs"]);
     let up = Up::new("tst-m", |_| {});
     let (a, b) = (spec(&up, "node1", 1), spec(&up, "node2", 2));
@@ -144,13 +144,13 @@ fn life() {
         supervise::spawn(&exe(), s).expect("spawn");
         eventually("the machine to be up", || boots(s) == 1);
     }
-    let said = console(&a);
-    assert!(said.contains("boot pid 1 args namespace"), "{said}");
+    let output = console(&a);
+    assert!(output.contains("boot pid 1 args namespace"), "{output}");
     // In its own cgroup namespace, init sees itself at the root of every hierarchy.
-    assert!(said.contains("cgroups / \n"), "{said}");
+    assert!(output.contains("cgroups / \n"), "{output}");
     let state = supervise::observe(&a.dir).unwrap();
     assert_eq!((state.phase, state.boots), (MachinePhase::Running, 1));
-    assert!(matches!(supervise::spawn(&exe(), &a), Err(MachineError::AlreadyRuns(_))));
+    assert!(matches!(supervise::spawn(&exe(), &a), Err(MachineError::AlreadyRunning(_))));
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.2"]);
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.3"]);
     let link = sh(&up.netns(), &["ip", "-d", "link", "show", "type", "veth"]);
@@ -180,12 +180,12 @@ fn life() {
         1
     );
     // A reboot keeps the supervisor, starts a new init and restores the network.
-    say(&a, "reboot");
+    send_command(&a, "reboot");
     eventually("the second boot", || boots(&a) == 2);
     eventually("the state of the second boot", || supervise::observe(&a.dir).is_some_and(|s| s.boots == 2));
     sh(&up.netns(), &["ping", "-c1", "-W2", "10.88.0.2"]);
     // Power off from inside the machine.
-    say(&a, "poweroff");
+    send_command(&a, "poweroff");
     gone(&a);
     assert_eq!(supervise::last_state(&a.dir).unwrap().phase, MachinePhase::Stopped);
     // Stop the machine from outside.
@@ -201,12 +201,12 @@ fn life() {
     up.down();
 }
 
-fn ends() {
+fn crash_timeout_and_kill() {
     let up = Up::new("tst-e", |_| {});
     let s = spec(&up, "node1", 1);
     supervise::spawn(&exe(), &s).unwrap();
     eventually("the machine to be up", || boots(&s) == 1);
-    say(&s, "crash");
+    send_command(&s, "crash");
     gone(&s);
     let state = supervise::last_state(&s.dir).unwrap();
     assert_eq!(state.phase, MachinePhase::Failed);
@@ -229,12 +229,12 @@ fn ends() {
     // stopping, and the next command completes the stop. An unmarked machine is left alone.
     supervise::spawn(&exe(), &s).unwrap();
     eventually("the machine to be up a fourth time", || boots(&s) == 4);
-    supervise::finish_end(&s.dir).expect("nothing to finish");
+    supervise::finish_stop(&s.dir).expect("nothing to finish");
     assert_eq!(supervise::observe(&s.dir).unwrap().phase, MachinePhase::Running);
-    supervise::announce_end(&s.dir).expect("announce");
+    supervise::mark_stopping(&s.dir).expect("announce");
     assert_eq!(supervise::observe(&s.dir).unwrap().phase, MachinePhase::Stopping);
     fs::remove_file(s.dir.join("deaf")).unwrap();
-    supervise::finish_end(&s.dir).expect("finish");
+    supervise::finish_stop(&s.dir).expect("finish");
     gone(&s);
     layers::unmount_all(&s.layers_dir).expect("unmount");
     up.down();
@@ -242,7 +242,7 @@ fn ends() {
 
 /// Returns the PID of the machine's init. The machine may be up before its supervisor has recorded the PID.
 fn init_of(dir: &Path) -> i32 {
-    answer(SOON, "the PID of the machine's init", || supervise::observe(dir)?.machine_pid)
+    wait_for_value(SOON, "the PID of the machine's init", || supervise::observe(dir)?.machine_pid)
 }
 
 fn killed_supervisor() {
@@ -280,15 +280,15 @@ fn killed_supervisor() {
     let without_kernel = MachineSpec { backend: Backend::Qemu, ..s.clone() };
     let _ = supervise::spawn(&exe(), &without_kernel);
     gone(&s);
-    let why = supervise::last_state(&s.dir).unwrap().error.unwrap();
-    assert!(why.contains("on the qemu backend"), "{why}");
+    let error_text = supervise::last_state(&s.dir).unwrap().error.unwrap();
+    assert!(error_text.contains("on the qemu backend"), "{error_text}");
     layers::unmount_all(&s.layers_dir).expect("unmount again");
     let name = s.cluster.to_string();
     up.down();
     assert_no_traces(&name);
 }
 
-fn errors_are_told() {
+fn startup_errors_are_reported() {
     let up = Up::new("tst-r", |_| {});
     let mut s = spec(&up, "node1", 1);
     s.stead_node = "/nowhere/stead-node".into();

@@ -25,7 +25,7 @@ fn main() -> ExitCode {
     match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["machine", "supervise", file] => return supervise(stead_machine::supervise::run(read(file))),
         ["machine", "supervise", file, "--alone"] => {
-            return supervise(stead_machine::supervise::run_alone(&read(file), false));
+            return supervise(stead_machine::supervise::run_standalone(&read(file), false));
         }
         ["network", "run", file] => return supervise(stead_machine::network::run(read(file))),
         _ => {}

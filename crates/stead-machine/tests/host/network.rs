@@ -29,7 +29,7 @@ pub const TESTS: &[Test] = &[
     ("network::killed_and_changed", Needs::host, killed_and_changed),
     ("network::other_releases", Needs::host, other_releases),
     ("network::unreadable_spec", Needs::host, unreadable_spec),
-    ("network::way_out", Needs::host, way_out),
+    ("network::way_out", Needs::host, egress),
 ];
 
 pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
@@ -438,7 +438,7 @@ impl Drop for NameServer {
 }
 
 /// Uses a private namespace as the host and another as the internet, so that the real host's network is untouched.
-fn way_out() {
+fn egress() {
     require_programs(&["nft"]);
     let (host, outside) = (unique("tst-host"), unique("tst-outside"));
     struct Gone(Vec<String>);
@@ -483,9 +483,9 @@ fn way_out() {
 
     // External names are resolved by the host's name server, even if they are under the cluster's domain.
     sh(&host, &["ip", "link", "set", "lo", "up"]);
-    let said = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let first =
-        said.lines().find_map(|l| l.strip_prefix("nameserver")?.trim().parse::<std::net::IpAddr>().ok());
+        resolv_conf.lines().find_map(|l| l.strip_prefix("nameserver")?.trim().parse::<std::net::IpAddr>().ok());
     let at = first.filter(std::net::IpAddr::is_ipv4).unwrap_or([127, 0, 0, 1].into());
     if !at.is_loopback() {
         sh(&host, &["ip", "addr", "add", &at.to_string(), "dev", "lo"]);

@@ -27,7 +27,7 @@ use stead_testkit::{
 };
 
 pub const TESTS: &[Test] =
-    &[("vm::life", Needs::vm, life), ("vm::a_node_of_an_image", Needs::vm, a_node_of_an_image)];
+    &[("vm::life", Needs::vm, lifecycle), ("vm::a_node_of_an_image", Needs::vm, node_boots_and_stops)];
 
 /// The boot timeout, which allows for emulation on a busy host.
 pub const BOOT: Duration = Duration::from_secs(180);
@@ -134,11 +134,11 @@ pub fn gone(spec: &MachineSpec) {
     assert_eq!(links, "", "a tap was left behind");
 }
 
-fn life() {
+fn lifecycle() {
     let image = Image::base();
     let up = Up::new("tst-v", |_| {});
     let mut s = spec(&up, &image);
-    s.initrd = Some(stead_testkit::initrd::of_script(&up.0.dir, INIT));
+    s.initrd = Some(stead_testkit::initrd::from_script(&up.0.dir, INIT));
     supervise::spawn(&exe(), &s).expect("spawn");
     within(BOOT, "the guest's shell", || shells(&s) == 1);
     // Expect virtio PCI devices: a drive (1001) for each layer, the spec and the disk, a NIC (1000) and an RNG (1005).
@@ -180,7 +180,7 @@ fn life() {
     up.down();
 }
 
-fn a_node_of_an_image() {
+fn node_boots_and_stops() {
     let image = Image::base();
     let up = Up::new("tst-w", |_| {});
     let mut s = spec(&up, &image);
@@ -197,7 +197,7 @@ fn a_node_of_an_image() {
     if !initrd.windows(8).any(|w| w == b"evdev.ko") {
         skip(Skip::Other("it answers; but its initrd has no evdev module to hear the power button".into()));
     }
-    let said = console(&s);
-    assert!(said.contains("power button") && said.contains("services stopped"), "{said}");
+    let output = console(&s);
+    assert!(output.contains("power button") && output.contains("services stopped"), "{output}");
     up.down();
 }

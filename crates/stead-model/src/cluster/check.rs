@@ -2,7 +2,7 @@
 //! includes the path of the offending key.
 
 use super::{
-    BackendChoice, COMPUTED_MACS, ClusterSpec, Engine, EngineKind, MachineDefaults, Network, Nodes, Publish,
+    BackendChoice, GENERATED_MAC_PREFIX, ClusterSpec, Engine, EngineKind, MachineDefaults, Network, Nodes, Publish,
     ResolvedNode,
     lab::{NODE, ROUTER, TESTER},
 };
@@ -16,20 +16,20 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// A key path, such as `networks[1].ipv4`, and a message that describes the problem.
-pub(super) type Fault = (String, String);
+pub(super) type KeyError = (String, String);
 
 /// Interface names that are reserved by the kernel or by Stead.
-const TAKEN_LINKS: [&str; 14] = [
+const RESERVED_INTERFACE_NAMES: [&str; 14] = [
     "lo", "all", "default", "tunl0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "sit0", "ip6tnl0",
     "ip6gre0", "dummy0", "uplink",
 ];
 /// The minimum memory for a node with services. A smaller value probably has the wrong unit.
-const LEAST_MEMORY: Bytes = Bytes::mib(32);
+const MIN_MEMORY: Bytes = Bytes::mib(32);
 /// A VM's kernel and initrd use about half of this.
-const LEAST_VM_MEMORY: Bytes = Bytes::mib(128);
+const MIN_VM_MEMORY: Bytes = Bytes::mib(128);
 /// The engine's daemon alone uses about 150 MiB.
-const LEAST_ENGINE_MEMORY: Bytes = Bytes::mib(256);
-const MOST_CPUS: u32 = 1024;
+const MIN_ENGINE_MEMORY: Bytes = Bytes::mib(256);
+const MAX_CPUS: u32 = 1024;
 
 /// IPv4 ranges that cannot be assigned to an interface, each with the reason.
 const UNUSABLE_V4: [(&str, &str); 5] = [
@@ -44,21 +44,21 @@ const UNUSABLE_V6: [(&str, &str); 3] =
     [("::/32", "is reserved"), ("fe80::/10", "is link-local"), ("ff00::/8", "is multicast")];
 
 /// Runs all checks in this module.
-pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
-    machines(spec)?;
-    hardware_addresses(&spec.nodes)?;
-    roles(spec)?;
-    host_on_first_network(spec)?;
-    networks(&spec.networks)?;
-    carried(spec)?;
-    addresses(spec)?;
-    let topology = Topology::of(spec)?;
-    faults(spec, &topology)?;
-    publish(&spec.publish)?;
-    names(spec)?;
+pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
+    check_machines(spec)?;
+    check_mac_addresses(&spec.nodes)?;
+    check_roles(spec)?;
+    check_host_address(spec)?;
+    check_networks(&spec.networks)?;
+    check_vlans_and_bonds(spec)?;
+    check_addresses(spec)?;
+    let topology = Topology::from_spec(spec)?;
+    check_faults(spec, &topology)?;
+    check_publish(&spec.publish)?;
+    check_names(spec)?;
     if let Some(Engine::Full(options)) = &spec.engine {
         preseed::check(options.kind, &options.preseed)
-            .map_err(|(key, why)| (format!("engine.preseed{key}"), why))?;
+            .map_err(|(key, reason)| (format!("engine.preseed{key}"), reason))?;
         if let Some(pressure) = options.pressure {
             let members = spec.resolve().into_iter().filter(|node| node.is_member);
             let amounts = members.filter_map(|node| node.memory?.amount());
@@ -67,8 +67,8 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
     }
     match (&spec.kubernetes, spec.engine_kind()) {
         (Some(_), Some(kind)) if !kind.has_control_planes() => {
-            let why = format!("kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}");
-            return Err(("kubernetes".to_owned(), why));
+            let reason = format!("kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}");
+            return Err(("kubernetes".to_owned(), reason));
         }
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
             drop(spec.kubernetes_nodes()?);
@@ -77,17 +77,17 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), Fault> {
         _ => {}
     }
     SystemSpec { sysctl: spec.sysctl.clone(), services: spec.services.clone(), ..Default::default() }
-        .check_part()
+        .check_partial()
 }
 
-fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
     let has_engine = spec.engine_kind().is_some_and(|kind| kind != EngineKind::None);
     let check = |path: &str, machine: &MachineDefaults, backend: Option<BackendChoice>, is_member: bool| {
-        let fail = |key: &str, why: String| Err((format!("{path}.{key}"), why));
-        if let Some(n) = machine.cpus.filter(|n| *n == 0 || *n > MOST_CPUS) {
-            return fail("cpus", format!("{n} is not between 1 and {MOST_CPUS}"));
+        let fail = |key: &str, reason: String| Err((format!("{path}.{key}"), reason));
+        if let Some(n) = machine.cpus.filter(|n| *n == 0 || *n > MAX_CPUS) {
+            return fail("cpus", format!("{n} is not between 1 and {MAX_CPUS}"));
         }
-        remote(spec, machine, backend).or_else(|(key, why)| fail(key, why.to_owned()))?;
+        check_remote(spec, machine, backend).or_else(|(key, reason)| fail(key, reason.to_owned()))?;
         let mut arguments = machine.kernel_arguments.iter().flatten();
         if let Some(bad) = arguments
             .find(|word| word.is_empty() || word.contains(|c: char| c.is_whitespace() || c.is_control()))
@@ -95,17 +95,17 @@ fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
             return fail("kernel_arguments", format!("{bad:?} is not a single argument; put each argument in its own list entry"));
         }
         if let Some(Memory::Amount(amount)) = machine.memory {
-            let (least, of) = if has_engine && is_member {
-                (LEAST_ENGINE_MEMORY, "a node with an engine")
+            let (minimum, node_kind) = if has_engine && is_member {
+                (MIN_ENGINE_MEMORY, "a node with an engine")
             } else if let Some(BackendChoice::Fixed(backend)) = backend
                 && backend.has_kernel()
             {
-                (LEAST_VM_MEMORY, "a VM")
+                (MIN_VM_MEMORY, "a VM")
             } else {
-                (LEAST_MEMORY, "a node")
+                (MIN_MEMORY, "a node")
             };
-            if amount < least {
-                return fail("memory", format!("{amount} is too small: {of} needs at least {least}"));
+            if amount < minimum {
+                return fail("memory", format!("{amount} is too small: {node_kind} needs at least {minimum}"));
             }
         }
         Ok(())
@@ -128,20 +128,20 @@ fn machines(spec: &ClusterSpec) -> Result<(), Fault> {
         return Err(("faults".into(), "faults cannot be injected into a cluster that runs on a remote".into()));
     }
     let instance = |node: &crate::NodeName| format!("{}-{node}", spec.name);
-    match spec.node_names().iter().map(instance).find(|name| name.len() > LONGEST_INSTANCE_NAME) {
+    match spec.node_names().iter().map(instance).find(|name| name.len() > MAX_INSTANCE_NAME) {
         Some(name) => Err((
             "name".into(),
-            format!("the instance name {name} would exceed {LONGEST_INSTANCE_NAME} characters; shorten the cluster or node name"),
+            format!("the instance name {name} would exceed {MAX_INSTANCE_NAME} characters; shorten the cluster or node name"),
         )),
         None => Ok(()),
     }
 }
 
 /// The maximum length of an instance name in Incus and LXD.
-const LONGEST_INSTANCE_NAME: usize = 63;
+const MAX_INSTANCE_NAME: usize = 63;
 
 /// Validates the keys that apply to machines on a remote. The error is a key and a message.
-fn remote(
+fn check_remote(
     spec: &ClusterSpec,
     machine: &MachineDefaults,
     backend: Option<BackendChoice>,
@@ -169,7 +169,7 @@ fn remote(
 }
 
 /// Checks that every role exists, and that only roles outside the engine's cluster have their own image.
-fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
     if let Nodes::List(nodes) = &spec.nodes {
         for (i, node) in nodes.iter().enumerate() {
             let Some(role) = &node.role else { continue };
@@ -206,9 +206,9 @@ fn roles(spec: &ClusterSpec) -> Result<(), Fault> {
 }
 
 /// Validates VLANs and bonds.
-fn carried(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
     for (i, network) in spec.networks.iter().enumerate() {
-        let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
+        let fail = |key: &str, reason: String| Err((format!("networks[{i}].{key}"), reason));
         if network.over.is_empty() {
             return match (network.vlan, network.bond) {
                 (Some(_), _) => fail("vlan", "a VLAN requires `over`, which names its parent network".to_owned()),
@@ -261,11 +261,11 @@ fn carried(spec: &ClusterSpec) -> Result<(), Fault> {
 }
 
 /// Checks that each fault rule names an existing link and describes a valid fault.
-fn faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), Fault> {
+fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError> {
     for (i, rule) in spec.faults.iter().enumerate() {
-        let fail = |key: &str, why: String| Err((format!("faults[{i}]{key}"), why));
-        if let Err(why) = topology.wire(&rule.link) {
-            return fail(".link", why);
+        let fail = |key: &str, reason: String| Err((format!("faults[{i}]{key}"), reason));
+        if let Err(reason) = topology.wire(&rule.link) {
+            return fail(".link", reason);
         }
         let faults = rule.faults();
         if faults == Default::default() {
@@ -288,15 +288,15 @@ fn faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), Fault> {
     Ok(())
 }
 
-fn hardware_addresses(nodes: &Nodes) -> Result<(), Fault> {
+fn check_mac_addresses(nodes: &Nodes) -> Result<(), KeyError> {
     let Nodes::List(nodes) = nodes else { return Ok(()) };
     for (i, node) in nodes.iter().enumerate() {
         let Some(mac) = node.mac else { continue };
-        let fail = |why: String| Err((format!("nodes[{i}].mac"), format!("{mac} {why}")));
+        let fail = |reason: String| Err((format!("nodes[{i}].mac"), format!("{mac} {reason}")));
         if mac.0[0] & 1 != 0 {
             return fail("is a multicast address".to_owned());
         }
-        if mac.0.starts_with(&COMPUTED_MACS) {
+        if mac.0.starts_with(&GENERATED_MAC_PREFIX) {
             return fail("is in the range that Stead reserves for virtual machines".to_owned());
         }
         if let Some(other) = nodes[..i].iter().find(|other| other.mac == Some(mac)) {
@@ -308,37 +308,37 @@ fn hardware_addresses(nodes: &Nodes) -> Result<(), Fault> {
 
 /// Checks that the host has an address on the first network. Bare-metal clusters are exempt, because Stead does not
 /// configure the host there and `host: 0` only disables the nodes' DNS server.
-fn host_on_first_network(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_host_address(spec: &ClusterSpec) -> Result<(), KeyError> {
     let is_bare_metal =
         matches!(&spec.nodes, Nodes::List(nodes) if nodes.iter().all(|node| node.mac.is_some()));
     if spec.networks.first().is_some_and(|first| first.host == Some(0) && (first.nat || !is_bare_metal)) {
-        let why = "the first network needs a host address, because Stead connects to the nodes over it; remove `host: 0`";
-        return Err(("networks[0].host".to_owned(), why.to_owned()));
+        let reason = "the first network needs a host address, because Stead connects to the nodes over it; remove `host: 0`";
+        return Err(("networks[0].host".to_owned(), reason.to_owned()));
     }
     Ok(())
 }
 
-fn networks(networks: &[Network]) -> Result<(), Fault> {
+fn check_networks(networks: &[Network]) -> Result<(), KeyError> {
     let mut prefixes: Vec<(IpNet, &str)> = Vec::new();
     for (i, network) in networks.iter().enumerate() {
         let name = network.name.as_str();
-        let fail = |key: &str, why: String| Err((format!("networks[{i}].{key}"), why));
-        if TAKEN_LINKS.contains(&name) {
+        let fail = |key: &str, reason: String| Err((format!("networks[{i}].{key}"), reason));
+        if RESERVED_INTERFACE_NAMES.contains(&name) {
             return fail("name", format!("{name:?} is a reserved interface name"));
         }
         if let Some(p) = network.ipv4
-            && let Some(why) = unusable(p.into())
+            && let Some(reason) = unusable(p.into())
         {
-            return fail("ipv4", format!("{p} {why} and cannot be assigned to nodes"));
+            return fail("ipv4", format!("{p} {reason} and cannot be assigned to nodes"));
         }
         if let Some(p) = network.ipv6
-            && let Some(why) = unusable(p.into())
+            && let Some(reason) = unusable(p.into())
         {
-            return fail("ipv6", format!("{p} {why} and cannot be assigned to nodes"));
+            return fail("ipv6", format!("{p} {reason} and cannot be assigned to nodes"));
         }
         for (key, prefix) in prefixes_of(network) {
-            if let Some((other, whose)) = prefixes.iter().find(|(p, _)| overlap(p, &prefix)) {
-                return fail(key, format!("{prefix} overlaps with {other} of network {whose}"));
+            if let Some((other, owner)) = prefixes.iter().find(|(p, _)| overlap(p, &prefix)) {
+                return fail(key, format!("{prefix} overlaps with {other} of network {owner}"));
             }
             prefixes.push((prefix, name));
         }
@@ -361,19 +361,19 @@ pub(super) fn overlap(a: &IpNet, b: &IpNet) -> bool {
 }
 
 pub(super) fn unusable(prefix: IpNet) -> Option<&'static str> {
-    let v4 = UNUSABLE_V4.iter().filter_map(|(p, why)| Some((IpNet::V4(p.parse::<Ipv4Net>().ok()?), *why)));
-    let v6 = UNUSABLE_V6.iter().filter_map(|(p, why)| Some((IpNet::V6(p.parse::<Ipv6Net>().ok()?), *why)));
-    v4.chain(v6).find(|(p, _)| overlap(p, &prefix)).map(|(_, why)| why)
+    let v4 = UNUSABLE_V4.iter().filter_map(|(p, reason)| Some((IpNet::V4(p.parse::<Ipv4Net>().ok()?), *reason)));
+    let v6 = UNUSABLE_V6.iter().filter_map(|(p, reason)| Some((IpNet::V6(p.parse::<Ipv6Net>().ok()?), *reason)));
+    v4.chain(v6).find(|(p, _)| overlap(p, &prefix)).map(|(_, reason)| reason)
 }
 
 /// Checks that static addresses are valid host addresses on the first network, and that all addresses are unique.
-fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
     let Some(network) = spec.networks.first() else { return Ok(()) };
     let nodes = if let Nodes::List(nodes) = &spec.nodes { &nodes[..] } else { &[] };
     let host: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
     for (i, node) in nodes.iter().enumerate() {
         for address in &node.addresses {
-            let fail = |why: String| Err((format!("nodes[{i}].addresses"), format!("{address} {why}")));
+            let fail = |reason: String| Err((format!("nodes[{i}].addresses"), format!("{address} {reason}")));
             let prefixes: Vec<IpNet> = prefixes_of(network).map(|(_, p)| p).collect();
             let Some(prefix) = prefixes.iter().find(|p| p.contains(address)) else {
                 let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
@@ -403,13 +403,13 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
     for node in spec.resolve() {
         for nic in &node.nics {
             let network = spec.networks.iter().find(|network| network.name == nic.network);
-            if let Some(why) = network.and_then(|network| numbered_out(&node, network, &nic.addresses)) {
-                return Err((key_of_number(spec, &node), format!("{why} on network {}", nic.network)));
+            if let Some(reason) = network.and_then(|network| invalid_node_address(&node, network, &nic.addresses)) {
+                return Err((number_key(spec, &node), format!("{reason} on network {}", nic.network)));
             }
             for address in nic.addresses.iter().map(IpNet::addr) {
                 if let Some(other) = seen.insert(address, node.name.to_string()) {
-                    let why = format!("{address} is already used by {other}");
-                    return Err((key_of_number(spec, &node), why));
+                    let reason = format!("{address} is already used by {other}");
+                    return Err((number_key(spec, &node), reason));
                 }
             }
         }
@@ -418,7 +418,7 @@ fn addresses(spec: &ClusterSpec) -> Result<(), Fault> {
 }
 
 /// Returns an error message if the node's number produces an unusable address on the network.
-fn numbered_out(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> Option<String> {
+fn invalid_node_address(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> Option<String> {
     let is_of = |prefix: IpNet, ip: IpAddr| {
         prefix.contains(&ip) && ip != prefix.network() && (ip.is_ipv6() || ip != prefix.broadcast())
     };
@@ -428,7 +428,7 @@ fn numbered_out(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> 
 }
 
 /// Returns the path of the key that determines a node's number.
-fn key_of_number(spec: &ClusterSpec, node: &ResolvedNode) -> String {
+fn number_key(spec: &ClusterSpec, node: &ResolvedNode) -> String {
     match &spec.nodes {
         Nodes::List(_) => format!("nodes[{}].addresses", node.index),
         Nodes::Count(_) => "nodes".to_owned(),
@@ -436,14 +436,14 @@ fn key_of_number(spec: &ClusterSpec, node: &ResolvedNode) -> String {
     }
 }
 
-fn publish(all: &[Publish]) -> Result<(), Fault> {
+fn check_publish(all: &[Publish]) -> Result<(), KeyError> {
     for (i, one) in all.iter().enumerate() {
-        let fail = |why: String| Err((format!("publish[{i}]"), format!("{one}: {why}")));
+        let fail = |reason: String| Err((format!("publish[{i}]"), format!("{one}: {reason}")));
         let ip = one.listen.ip();
         if ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast()) {
             return fail(format!("cannot listen on the multicast or broadcast address {ip}"));
         }
-        if let Some(other) = published_already(&all[..i], one) {
+        if let Some(other) = conflicting_publish(&all[..i], one) {
             return fail(format!("the port is already published by {other}"));
         }
     }
@@ -451,7 +451,7 @@ fn publish(all: &[Publish]) -> Result<(), Fault> {
 }
 
 /// Returns the entry in `all` whose listen address conflicts with that of `one`.
-pub(super) fn published_already<'a>(all: &'a [Publish], one: &Publish) -> Option<&'a Publish> {
+pub(super) fn conflicting_publish<'a>(all: &'a [Publish], one: &Publish) -> Option<&'a Publish> {
     let ip = one.listen.ip();
     all.iter().find(|other| {
         let same_address = other.listen.ip() == ip
@@ -462,7 +462,7 @@ pub(super) fn published_already<'a>(all: &'a [Publish], one: &Publish) -> Option
 }
 
 /// Rejects reserved node names.
-fn names(spec: &ClusterSpec) -> Result<(), Fault> {
+fn check_names(spec: &ClusterSpec) -> Result<(), KeyError> {
     for (i, name) in spec.node_names().iter().enumerate() {
         let reserved = match name.as_str() {
             "localhost" => Some("is reserved for the loopback address"),
@@ -472,8 +472,8 @@ fn names(spec: &ClusterSpec) -> Result<(), Fault> {
             }
             _ => None,
         };
-        if let Some(why) = reserved {
-            return Err((format!("nodes[{i}].name"), format!("\"{name}\" {why}")));
+        if let Some(reason) = reserved {
+            return Err((format!("nodes[{i}].name"), format!("\"{name}\" {reason}")));
         }
     }
     Ok(())
@@ -492,11 +492,11 @@ mod tests {
 
     /// Checks the line number and message of each validation error.
     #[test]
-    fn what_a_cluster_file_cannot_mean_is_refused_with_its_line() {
+    fn validation_errors_report_the_line() {
         let lan = "networks:\n- name: lan\n  ipv4: 10.0.0.0/24\n  ipv6: fd00::/64\n";
         let node =
             |address: &str| format!("{lan}nodes:\n- name: a\n  addresses:\n  - {address}\n- name: b\n");
-        for (yaml, line, says) in [
+        for (yaml, line, expected) in [
             ("nodes: 1\nmachine:\n  memory: 2048\n".to_owned(), 5, "has no unit"),
             ("nodes: 1\nmachine:\n  memory: 1MiB\n".to_owned(), 5, "machine.memory: 1MiB is too small"),
             ("nodes: 1\nengine: incus\nmachine:\n  memory: 200MiB\n".to_owned(), 6, "a node with an engine"),
@@ -532,13 +532,13 @@ mod tests {
             ("nodes: 1\nengine:\n  kind: incus\n  preseed:\n    storage_pools:\n    - name: x\n".to_owned(), 8, "has no driver"),
             ("nodes: 1\nengine:\n  kind: incus\n  preseed:\n    config:\n      core.htps_address: x\n".to_owned(), 8, "did you mean \"core.https_address\""),
         ] {
-            let said = error(&yaml);
-            assert!(said.starts_with(&format!("c.yaml:{line}")) && said.contains(says), "{yaml}\n{said}");
+            let message = error(&yaml);
+            assert!(message.starts_with(&format!("c.yaml:{line}")) && message.contains(expected), "{yaml}\n{message}");
         }
     }
 
     #[test]
-    fn what_a_cluster_file_may_say_is_taken() {
+    fn accepts_valid_cluster_files() {
         for yaml in [
             "nodes: 1\nmachine: {memory: 25%, cpus: 1}",
             "nodes: 1\nmachine: {memory: 64MiB}",

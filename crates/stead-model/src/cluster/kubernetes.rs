@@ -5,7 +5,7 @@
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
-    check::{Fault, overlap, prefixes_of, published_already, unusable},
+    check::{KeyError, overlap, prefixes_of, conflicting_publish, unusable},
 };
 use crate::{
     images::{self, ImageSource},
@@ -46,11 +46,11 @@ const SERVICE_CIDRS: [&str; 6] = [
 ];
 /// The maximum difference between the prefix lengths of the pod CIDR and a node's share of it (`clusterSubnetMaxDiff`
 /// in `pkg/controller/nodeipam/ipam/cidrset`).
-const MOST_POD_BITS: u8 = 16;
+const MAX_NODE_BITS: u8 = 16;
 /// The minimum number of host bits in a Service CIDR. Its first addresses are used by the API and DNS.
-const LEAST_SERVICE_BITS: u8 = 4;
+const MIN_SERVICE_BITS: u8 = 4;
 /// The maximum number of host bits that kubeadm accepts in a Service CIDR (`MaximumBitsForServiceSubnet`).
-const MOST_KUBEADM_SERVICE_BITS: u8 = 20;
+const MAX_KUBEADM_SERVICE_BITS: u8 = 20;
 /// The standard taint that keeps pods off control plane nodes.
 const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane";
 
@@ -134,13 +134,13 @@ pub enum IpFamily {
 }
 
 impl IpFamily {
-    fn of(range: &IpNet) -> Self {
+    fn of_range(range: &IpNet) -> Self {
         match range {
             IpNet::V4(_) => Self::Ipv4,
             IpNet::V6(_) => Self::Ipv6,
         }
     }
-    fn has(self, address: &IpAddr) -> bool {
+    fn contains(self, address: &IpAddr) -> bool {
         address.is_ipv4() == (self == Self::Ipv4)
     }
     fn bits(self) -> u8 {
@@ -235,18 +235,18 @@ impl ClusterSpec {
         let Some(lan) = self.networks.first() else {
             return fail("networks", "Kubernetes requires at least one network".to_owned());
         };
-        control_planes(options, nodes.len())?;
+        check_control_planes(options, nodes.len())?;
         let families = families(options, lan)?;
-        let ranges = Ranges::of(self, options, &families, &nodes)?;
-        components(options)?;
-        labels(self, options)?;
+        let ranges = Ranges::resolve(self, options, &families, &nodes)?;
+        check_components(options)?;
+        check_labels(self, options)?;
         let api_names = self.api_names(options)?;
-        images::check_all(&options.images).or_else(|(key, why)| fail(&key, why))?;
+        images::check_all(&options.images).or_else(|(key, reason)| fail(&key, reason))?;
         if let Some(at) = options.manifests.iter().position(String::is_empty) {
             return fail(&format!("manifests[{at}]"), "the path is empty".to_owned());
         }
         let published = self.publish_registry();
-        if let Some(clash) = published.and_then(|own| published_already(&self.publish, &own).cloned()) {
+        if let Some(clash) = published.and_then(|own| conflicting_publish(&self.publish, &own).cloned()) {
             return fail("registry", format!("the port is already published by {clash}"));
         }
         if options.registry == Some(0) {
@@ -254,7 +254,7 @@ impl ClusterSpec {
         }
         let first = nodes.first().and_then(|node| node.nics.first()).zip(families.first());
         let serves =
-            first.and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.has(a)));
+            first.and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
         let registry = options.registry.zip(serves);
         let registry = registry.map(|(port, ip)| Registry { port, address: (ip, REGISTRY_PORT).into() });
         let workers = nodes.len() > options.control_planes() as usize;
@@ -270,7 +270,7 @@ impl ClusterSpec {
             let default = if control_plane && workers { vec![taint] } else { Vec::new() };
             let address = |family: &IpFamily| {
                 let all = node.nics.first()?.addresses.iter().map(IpNet::addr);
-                all.into_iter().find(|a| family.has(a))
+                all.into_iter().find(|a| family.contains(a))
             };
             // Give each node only the options of components that it runs, so that unrelated changes do not restart it.
             let has = |component: Component| {
@@ -317,7 +317,7 @@ impl ClusterSpec {
 
     /// Returns the additional names for the API certificate: `api_names`, and the host addresses on which the API is
     /// published.
-    fn api_names(&self, options: &Kubernetes) -> Result<Vec<String>, Fault> {
+    fn api_names(&self, options: &Kubernetes) -> Result<Vec<String>, KeyError> {
         let domain = |name: &str| {
             let label = |l: &str| {
                 !l.is_empty()
@@ -344,31 +344,31 @@ impl ClusterSpec {
 }
 
 /// Returns an error for a key in the `kubernetes` section.
-fn fail<T>(key: &str, why: String) -> Result<T, Fault> {
-    Err((format!("kubernetes.{key}"), why))
+fn fail<T>(key: &str, reason: String) -> Result<T, KeyError> {
+    Err((format!("kubernetes.{key}"), reason))
 }
 
-fn control_planes(options: &Kubernetes, nodes: usize) -> Result<(), Fault> {
+fn check_control_planes(options: &Kubernetes, nodes: usize) -> Result<(), KeyError> {
     let count = options.control_planes();
     if ![1, 3, 5].contains(&count) {
-        let why = format!("{count} is not 1, 3 or 5; an even number of control planes adds no fault tolerance");
-        return fail("control_planes", why);
+        let reason = format!("{count} is not 1, 3 or 5; an even number of control planes adds no fault tolerance");
+        return fail("control_planes", reason);
     }
     if count as usize > nodes {
-        let why = format!(
+        let reason = format!(
             "{count} control planes require {count} nodes, but there {}",
             match nodes {
                 1 => "is only 1".to_owned(),
                 n => format!("are only {n}"),
             }
         );
-        return fail("control_planes", why);
+        return fail("control_planes", reason);
     }
     Ok(())
 }
 
-fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, Fault> {
-    let has: Vec<IpFamily> = prefixes_of(lan).map(|(_, prefix)| IpFamily::of(&prefix)).collect();
+fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, KeyError> {
+    let has: Vec<IpFamily> = prefixes_of(lan).map(|(_, prefix)| IpFamily::of_range(&prefix)).collect();
     for (at, family) in options.ip_families.iter().enumerate() {
         let key = format!("ip_families[{at}]");
         if !has.contains(family) {
@@ -389,64 +389,64 @@ struct Ranges {
 }
 
 /// An address range that is in use, and a description of its owner.
-type Taken = (IpNet, String);
+type UsedRange = (IpNet, String);
 
 impl Ranges {
-    fn of(
+    fn resolve(
         spec: &ClusterSpec,
         options: &Kubernetes,
         families: &[IpFamily],
         nodes: &[ResolvedNode],
-    ) -> Result<Self, Fault> {
-        let whose = |n: &Network| format!("network {}", n.name);
-        let mut taken: Vec<Taken> = spec
+    ) -> Result<Self, KeyError> {
+        let owner = |n: &Network| format!("network {}", n.name);
+        let mut taken: Vec<UsedRange> = spec
             .networks
             .iter()
-            .flat_map(|n| prefixes_of(n).map(move |(_, prefix)| (prefix, whose(n))))
+            .flat_map(|n| prefixes_of(n).map(move |(_, prefix)| (prefix, owner(n))))
             .collect();
         // Reserve the explicit ranges first, so that the defaults avoid them.
-        let pods = given("pod_cidrs", &options.pod_cidrs, families, &mut taken)?;
-        let services = given("service_cidrs", &options.service_cidrs, families, &mut taken)?;
+        let pods = explicit_ranges("pod_cidrs", &options.pod_cidrs, families, &mut taken)?;
+        let services = explicit_ranges("service_cidrs", &options.service_cidrs, families, &mut taken)?;
         let pods = match pods.is_empty() {
-            true => chosen("pod_cidrs", &POD_CIDRS, families, &mut taken)?,
+            true => default_ranges("pod_cidrs", &POD_CIDRS, families, &mut taken)?,
             false => pods,
         };
         let services = match services.is_empty() {
-            true => chosen("service_cidrs", &SERVICE_CIDRS, families, &mut taken)?,
+            true => default_ranges("service_cidrs", &SERVICE_CIDRS, families, &mut taken)?,
             false => services,
         };
-        room_for_pods(options, &pods, nodes.len())?;
-        room_for_services(options, &services)?;
+        check_pod_capacity(options, &pods, nodes.len())?;
+        check_service_capacity(options, &services)?;
         let load_balancers = load_balancers(spec, options, families, nodes)?;
         Ok(Self { pods, services, load_balancers })
     }
 }
 
 /// Validates the ranges listed under `key`, and returns them in the order of `families`.
-fn given(
+fn explicit_ranges(
     key: &str,
     ranges: &[IpNet],
     families: &[IpFamily],
-    taken: &mut Vec<Taken>,
-) -> Result<Vec<IpNet>, Fault> {
+    taken: &mut Vec<UsedRange>,
+) -> Result<Vec<IpNet>, KeyError> {
     for (at, range) in ranges.iter().enumerate() {
-        let refuse = |why: String| fail(&format!("{key}[{at}]"), why);
-        let (range, family) = (range.trunc(), IpFamily::of(range));
+        let reject = |reason: String| fail(&format!("{key}[{at}]"), reason);
+        let (range, family) = (range.trunc(), IpFamily::of_range(range));
         if !families.contains(&family) {
-            return refuse(format!("{range} is {family}, which is not one of the cluster's IP families"));
+            return reject(format!("{range} is {family}, which is not one of the cluster's IP families"));
         }
-        if let Some(other) = ranges[..at].iter().find(|r| IpFamily::of(r) == family) {
-            return refuse(format!("{other} and {range} are in the same IP family, but only one range per family is allowed"));
+        if let Some(other) = ranges[..at].iter().find(|r| IpFamily::of_range(r) == family) {
+            return reject(format!("{other} and {range} are in the same IP family, but only one range per family is allowed"));
         }
-        if let Some(why) = unusable(range) {
-            return refuse(format!("{range} {why}"));
+        if let Some(reason) = unusable(range) {
+            return reject(format!("{range} {reason}"));
         }
-        if let Some((other, whose)) = taken.iter().find(|(r, _)| overlap(r, &range)) {
-            return refuse(format!("{range} overlaps with {other} of {whose}"));
+        if let Some((other, owner)) = taken.iter().find(|(r, _)| overlap(r, &range)) {
+            return reject(format!("{range} overlaps with {other} of {owner}"));
         }
         taken.push((range, key.to_owned()));
     }
-    let of = |family: &IpFamily| ranges.iter().find(|r| IpFamily::of(r) == *family).map(IpNet::trunc);
+    let of = |family: &IpFamily| ranges.iter().find(|r| IpFamily::of_range(r) == *family).map(IpNet::trunc);
     match families.iter().find(|f| of(f).is_none()) {
         Some(missing) if !ranges.is_empty() => {
             fail(key, format!("the {missing} range is missing; list one range per IP family, or omit the key"))
@@ -456,16 +456,16 @@ fn given(
 }
 
 /// Picks the first candidate in each family that does not overlap a used range.
-fn chosen(
+fn default_ranges(
     key: &str,
     candidates: &[&str],
     families: &[IpFamily],
-    taken: &mut Vec<Taken>,
-) -> Result<Vec<IpNet>, Fault> {
+    taken: &mut Vec<UsedRange>,
+) -> Result<Vec<IpNet>, KeyError> {
     let mut ranges = Vec::new();
     for family in families {
         let all =
-            candidates.iter().filter_map(|c| c.parse::<IpNet>().ok()).filter(|c| IpFamily::of(c) == *family);
+            candidates.iter().filter_map(|c| c.parse::<IpNet>().ok()).filter(|c| IpFamily::of_range(c) == *family);
         let free = all.into_iter().find(|c| !taken.iter().any(|(r, _)| overlap(r, c)));
         let Some(free) = free else {
             return fail(key, format!("every default {family} range overlaps with a network; set this key explicitly"));
@@ -477,9 +477,9 @@ fn chosen(
 }
 
 /// Checks that the controller manager can allocate a subnet of each pod CIDR to every node.
-fn room_for_pods(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(), Fault> {
+fn check_pod_capacity(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(), KeyError> {
     for range in pods {
-        let (argument, usual) = match range {
+        let (argument, default_length) = match range {
             // Single-stack clusters use a different argument name.
             _ if pods.len() == 1 => ("node-cidr-mask-size", if range.addr().is_ipv4() { 24 } else { 64 }),
             IpNet::V4(_) => ("node-cidr-mask-size-ipv4", 24),
@@ -487,44 +487,44 @@ fn room_for_pods(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Result<(
         };
         let manager = options.components.get(&Component::ControllerManager);
         let part = match manager.and_then(|m| m.arguments.get(argument)) {
-            Some(value) => match value.0.parse().ok().filter(|part| *part <= IpFamily::of(range).bits()) {
+            Some(value) => match value.0.parse().ok().filter(|part| *part <= IpFamily::of_range(range).bits()) {
                 Some(part) => part,
                 None => {
                     let key = format!("components.controller_manager.arguments.{argument}");
                     return fail(&key, format!("{:?} is not a valid prefix length", value.0));
                 }
             },
-            None => usual,
+            None => default_length,
         };
         let bits = part.checked_sub(range.prefix_len());
-        let room = bits.map_or(0, |bits| 1usize << bits.min(MOST_POD_BITS));
-        if room < nodes {
-            let why = match room {
+        let capacity = bits.map_or(0, |bits| 1usize << bits.min(MAX_NODE_BITS));
+        if capacity < nodes {
+            let reason = match capacity {
                 0 => format!("{range} is too small: each node needs a /{part}"),
-                _ => format!("{range} fits only {room} nodes at a /{part} each, but the cluster has {nodes}"),
+                _ => format!("{range} fits only {capacity} nodes at a /{part} each, but the cluster has {nodes}"),
             };
-            return fail("pod_cidrs", why);
+            return fail("pod_cidrs", reason);
         }
-        if let (IpNet::V6(_), Some(bits)) = (range, bits.filter(|bits| *bits > MOST_POD_BITS)) {
-            let longest = range.prefix_len() + bits - MOST_POD_BITS;
-            let why =
+        if let (IpNet::V6(_), Some(bits)) = (range, bits.filter(|bits| *bits > MAX_NODE_BITS)) {
+            let longest = range.prefix_len() + bits - MAX_NODE_BITS;
+            let reason =
                 format!("{range} is too large: with a /{part} per node, the largest allowed range is a /{longest}");
-            return fail("pod_cidrs", why);
+            return fail("pod_cidrs", reason);
         }
     }
     Ok(())
 }
 
-fn room_for_services(options: &Kubernetes, services: &[IpNet]) -> Result<(), Fault> {
+fn check_service_capacity(options: &Kubernetes, services: &[IpNet]) -> Result<(), KeyError> {
     for range in services {
-        let all = IpFamily::of(range).bits();
+        let all = IpFamily::of_range(range).bits();
         let bits = all - range.prefix_len();
-        if bits < LEAST_SERVICE_BITS {
-            let why = format!("{range} is too small: the smallest allowed range is a /{}", all - LEAST_SERVICE_BITS);
-            return fail("service_cidrs", why);
+        if bits < MIN_SERVICE_BITS {
+            let reason = format!("{range} is too small: the smallest allowed range is a /{}", all - MIN_SERVICE_BITS);
+            return fail("service_cidrs", reason);
         }
-        if options.bootstrap == Bootstrap::Kubeadm && bits > MOST_KUBEADM_SERVICE_BITS {
-            let largest = all - MOST_KUBEADM_SERVICE_BITS;
+        if options.bootstrap == Bootstrap::Kubeadm && bits > MAX_KUBEADM_SERVICE_BITS {
+            let largest = all - MAX_KUBEADM_SERVICE_BITS;
             return fail(
                 "service_cidrs",
                 format!("{range} is too large: the largest range that kubeadm allows is a /{largest}"),
@@ -541,7 +541,7 @@ fn load_balancers(
     options: &Kubernetes,
     families: &[IpFamily],
     nodes: &[ResolvedNode],
-) -> Result<Vec<IpNet>, Fault> {
+) -> Result<Vec<IpNet>, KeyError> {
     let Some(lan) = spec.networks.first() else { return Ok(Vec::new()) };
     let prefixes: Vec<IpNet> = prefixes_of(lan).map(|(_, prefix)| prefix).collect();
     let host = lan.host_addresses().into_iter().map(|a| (a.addr(), "the host's address".to_owned()));
@@ -558,26 +558,26 @@ fn load_balancers(
     let clash = |range: &IpNet| used.iter().find(|(address, _)| range.contains(address));
     let Some(given) = &options.load_balancer_cidrs else {
         let of = |family: &IpFamily| {
-            let prefix = prefixes.iter().find(|p| IpFamily::of(p) == *family)?;
+            let prefix = prefixes.iter().find(|p| IpFamily::of_range(p) == *family)?;
             candidates(*prefix).into_iter().find(|range| clash(range).is_none())
         };
         return Ok(families.iter().filter_map(of).collect());
     };
     let mut ranges: Vec<IpNet> = Vec::new();
     for (at, range) in given.iter().map(IpNet::trunc).enumerate() {
-        let refuse = |why: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {why}"));
-        if !families.contains(&IpFamily::of(&range)) {
-            return refuse(format!("is {}, which is not one of the cluster's IP families", IpFamily::of(&range)));
+        let reject = |reason: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {reason}"));
+        if !families.contains(&IpFamily::of_range(&range)) {
+            return reject(format!("is {}, which is not one of the cluster's IP families", IpFamily::of_range(&range)));
         }
         if !prefixes.iter().any(|p| p.contains(&range)) {
             let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
-            return refuse(format!("is outside the first network ({})", all.join(" or ")));
+            return reject(format!("is outside the first network ({})", all.join(" or ")));
         }
-        if let Some((address, whose)) = clash(&range) {
-            return refuse(format!("contains {address}, {whose}"));
+        if let Some((address, owner)) = clash(&range) {
+            return reject(format!("contains {address}, {owner}"));
         }
         if let Some(other) = ranges.iter().find(|r| overlap(r, &range)) {
-            return refuse(format!("overlaps with {other}"));
+            return reject(format!("overlaps with {other}"));
         }
         ranges.push(range);
     }
@@ -608,7 +608,7 @@ fn candidates(prefix: IpNet) -> Vec<IpNet> {
 
 /// Returns the arguments that Stead manages and that users cannot override, each with the cluster file key that
 /// controls it, if any. A trailing `*` matches any suffix.
-fn own_arguments(component: Component) -> &'static [(&'static str, Option<&'static str>)] {
+fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'static str>)] {
     match component {
         Component::Etcd => &[
             ("name", None),
@@ -673,7 +673,7 @@ fn own_arguments(component: Component) -> &'static [(&'static str, Option<&'stat
 }
 
 /// Returns the configuration keys that Stead manages, or `None` if the component has no configuration file.
-fn own_configuration(component: Component) -> Option<&'static [(&'static str, Option<&'static str>)]> {
+fn managed_configuration(component: Component) -> Option<&'static [(&'static str, Option<&'static str>)]> {
     match component {
         Component::Kubelet => Some(&[
             ("apiVersion", None),
@@ -695,7 +695,7 @@ fn own_configuration(component: Component) -> Option<&'static [(&'static str, Op
     }
 }
 
-fn components(options: &Kubernetes) -> Result<(), Fault> {
+fn check_components(options: &Kubernetes) -> Result<(), KeyError> {
     for (component, extra) in &options.components {
         let own = |list: &[(&str, Option<&str>)], name: &str| {
             let is = |pattern: &str| match pattern.strip_suffix('*') {
@@ -719,17 +719,17 @@ fn components(options: &Kubernetes) -> Result<(), Fault> {
                     format!("{name:?} is not a valid argument name; write it without the leading \"--\""),
                 );
             }
-            if let Some(why) = own(own_arguments(*component), name) {
-                return fail(&key, why);
+            if let Some(reason) = own(managed_arguments(*component), name) {
+                return fail(&key, reason);
             }
         }
         let key = format!("components.{component}.configuration");
-        match (&extra.configuration, own_configuration(*component)) {
+        match (&extra.configuration, managed_configuration(*component)) {
             (serde_json::Value::Null, _) => {}
             (_, None) => return fail(&key, "only kubelet and proxy have a configuration file; use `arguments` instead".to_owned()),
             (serde_json::Value::Object(keys), Some(list)) => {
-                if let Some((name, why)) = keys.keys().find_map(|name| Some((name, own(list, name)?))) {
-                    return fail(&format!("{key}.{name}"), why);
+                if let Some((name, reason)) = keys.keys().find_map(|name| Some((name, own(list, name)?))) {
+                    return fail(&format!("{key}.{name}"), reason);
                 }
             }
             _ => return fail(&key, "expected a mapping".to_owned()),
@@ -738,15 +738,15 @@ fn components(options: &Kubernetes) -> Result<(), Fault> {
     Ok(())
 }
 
-fn labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), Fault> {
+fn check_labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), KeyError> {
     let check = |path: &str, labels: &BTreeMap<String, Scalar>| {
         for (key, value) in labels {
-            let refuse = |why: String| fail(&format!("{path}labels.{key}"), why);
+            let reject = |reason: String| fail(&format!("{path}labels.{key}"), reason);
             if !is_qualified_name(key) {
-                return refuse(format!("{key:?} is not a valid label key; expected NAME or DOMAIN/NAME"));
+                return reject(format!("{key:?} is not a valid label key; expected NAME or DOMAIN/NAME"));
             }
             if !is_label_value(&value.0) {
-                return refuse(format!(
+                return reject(format!(
                     "{:?} is not a valid label value; use up to 63 letters, digits, '-', '_' and '.'",
                     value.0
                 ));
@@ -764,8 +764,8 @@ fn labels(spec: &ClusterSpec, options: &Kubernetes) -> Result<(), Fault> {
         for (at, taint) in own.taints.iter().flatten().enumerate() {
             let same = |other: &&Taint| other.key == taint.key && other.effect == taint.effect;
             if let Some(other) = own.taints.iter().flatten().take(at).find(same) {
-                let why = format!("taints {other} and {taint} have the same key and effect");
-                return fail(&format!("nodes.{node}.taints[{at}]"), why);
+                let reason = format!("taints {other} and {taint} have the same key and effect");
+                return fail(&format!("nodes.{node}.taints[{at}]"), reason);
             }
         }
     }
@@ -791,7 +791,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_of_nodes_is_enough() {
+    fn defaults_need_only_a_node_count() {
         let all = nodes("nodes: 3\n");
         let one = &all[0];
         assert!(one.control_plane && !all[1].control_plane);
@@ -810,7 +810,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_that_are_not_given_overlap_with_no_network() {
+    fn default_ranges_avoid_networks() {
         let all = nodes(
             "nodes: 2\nnetworks: [{name: lan, ipv4: 10.0.0.0/8}]\nkubernetes: {service_cidrs: [172.24.0.0/20]}\n",
         );
@@ -829,7 +829,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_has_its_own_part() {
+    fn per_node_options_are_applied() {
         let all = nodes(
             "nodes: 4\npublish: ['192.0.2.1:6443:node1:6443', '127.0.0.1:0:node1:6443']\nkubernetes:\n  control_planes: 3\n  \
              labels: {zone: a, spare: true}\n  nodes:\n    node1: {taints: []}\n    node4:\n      labels: {zone: b}\n      \
@@ -848,7 +848,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_node_has_the_registry() {
+    fn registry_runs_on_the_first_node() {
         let all = nodes("nodes: 2\nkubernetes: {registry: 5001, ip_families: [ipv6]}\n");
         let registry = all[1].registry.as_ref().unwrap();
         assert_eq!((registry.port, registry.address.to_string().as_str()), (5001, "[fd88::2]:5000"));
@@ -857,9 +857,9 @@ mod tests {
 
     /// Checks the line number and message of each validation error.
     #[test]
-    fn what_a_cluster_cannot_have_is_refused_with_its_line() {
+    fn validation_errors_report_the_line() {
         let section = |text: &str| format!("nodes: 3\nkubernetes:\n  {}\n", text.replace('\n', "\n  "));
-        for (yaml, line, says) in [
+        for (yaml, line, expected) in [
             (section("control_planes: 2"), 6, "kubernetes.control_planes: 2 is not 1, 3 or 5"),
             (section("control_planes: 5"), 6, "5 control planes require 5 nodes, but there are only 3"),
             (section("ip_families: [ipv4, ipv4]"), 6, "ipv4 is listed twice"),
@@ -966,18 +966,18 @@ mod tests {
                 "have the same key and effect",
             ),
         ] {
-            let said = read(&yaml).expect_err(&yaml);
-            assert!(said.starts_with(&format!("c.yaml:{line}")) && said.contains(says), "{yaml}\n{said}");
+            let message = read(&yaml).expect_err(&yaml);
+            assert!(message.starts_with(&format!("c.yaml:{line}")) && message.contains(expected), "{yaml}\n{message}");
         }
         let other = "name: demo\nimage: x\nnodes: 1\nengine: incus\nkubernetes: {}\n";
-        let said = ClusterSpec::from_yaml("c.yaml", other).unwrap_err().to_string();
-        assert_eq!(said, "c.yaml:5: kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is incus");
+        let message = ClusterSpec::from_yaml("c.yaml", other).unwrap_err().to_string();
+        assert_eq!(message, "c.yaml:5: kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is incus");
     }
 
     proptest! {
         /// The default ranges never overlap anything, for any network and node count.
         #[test]
-        fn what_is_chosen_is_free(address: u32, length in 8u8..=24, nodes in 1u32..=200) {
+        fn default_ranges_never_overlap(address: u32, length in 8u8..=24, nodes in 1u32..=200) {
             let lan = Ipv4Net::new(address.into(), length).unwrap().trunc();
             let yaml = format!("name: demo\nimage: x\nnodes: {nodes}\nnetworks: [{{name: lan, ipv4: {lan}}}]\n");
             let Ok(spec) = ClusterSpec::from_yaml("c", &yaml) else { return Ok(()) };

@@ -3,7 +3,7 @@
 //! When a file is parsed, [`normalize`] converts links and address templates into networks with prefixes. Later code
 //! deals only with networks.
 
-use super::{ClusterSpec, MachineDefaults, Network, check::Fault};
+use super::{ClusterSpec, MachineDefaults, Network, check::KeyError};
 use crate::{
     faults::{Bitrate, Faults, Share, Time},
     names::{ImageName, NodeName},
@@ -257,7 +257,7 @@ pub(super) fn one_or_more_schema(_: &mut schemars::SchemaGenerator) -> schemars:
 }
 
 /// Converts links into networks, and applies the address templates to networks that have no prefix.
-pub(super) fn settle(spec: &mut ClusterSpec) -> Result<(), Fault> {
+pub(super) fn normalize(spec: &mut ClusterSpec) -> Result<(), KeyError> {
     // Validate the templates even if no network uses them.
     prefixes(&spec.addresses, 0)?;
     let numbered = spec.naming == Naming::Xcluster;
@@ -271,7 +271,7 @@ pub(super) fn settle(spec: &mut ClusterSpec) -> Result<(), Fault> {
         spec.addresses = XCLUSTER_ADDRESSES.map(str::to_owned).to_vec();
     }
     for (at, link) in std::mem::take(&mut spec.links).into_iter().enumerate() {
-        let network = network_of(spec, at, link.options())?;
+        let network = link_network(spec, at, link.options())?;
         spec.networks.push(network);
     }
     let carries = |name: &str| {
@@ -308,7 +308,7 @@ fn xcluster_networks() -> Vec<Network> {
         .collect()
 }
 
-fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Network, Fault> {
+fn link_network(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Network, KeyError> {
     let [left, right] = &link.between[..] else {
         let count = link.between.len();
         return Err((format!("links[{at}]"), format!("a link must connect exactly two nodes, not {count}")));
@@ -331,9 +331,9 @@ fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Networ
         ));
     }
     if link.ipv4.is_none() && link.ipv6.is_none() && spec.addresses.is_empty() {
-        let why = "has no addresses; set `ipv4` or `ipv6` on the link, or add a template such as `addresses: \
+        let reason = "has no addresses; set `ipv4` or `ipv6` on the link, or add a template such as `addresses: \
          [10.1.{net}.{index}/24]`";
-        return Err((format!("links[{at}]"), format!("{name} {why}")));
+        return Err((format!("links[{at}]"), format!("{name} {reason}")));
     }
     Ok(Network {
         ipv4: link.ipv4,
@@ -347,10 +347,10 @@ fn network_of(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Networ
 }
 
 /// Returns the prefixes that the address templates produce for network number `net`.
-fn prefixes(rules: &[String], net: usize) -> Result<(Option<Ipv4Net>, Option<Ipv6Net>), Fault> {
+fn prefixes(rules: &[String], net: usize) -> Result<(Option<Ipv4Net>, Option<Ipv6Net>), KeyError> {
     let (mut ipv4, mut ipv6) = (None, None);
     for (at, rule) in rules.iter().enumerate() {
-        let fail = |why: &str| Err((format!("addresses[{at}]"), format!("{rule:?} {why}")));
+        let fail = |reason: &str| Err((format!("addresses[{at}]"), format!("{rule:?} {reason}")));
         let Some((pattern, length)) = rule.split_once('/') else {
             return fail("has no prefix length; expected a template such as 192.168.{net}.{index}/24");
         };

@@ -2,7 +2,7 @@
 //!
 //! They are checked first, to bound the time and memory that later checks use.
 
-use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule, check::Fault};
+use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule, check::KeyError};
 use crate::text::{MAX_ENTRIES, check_count};
 use serde::Serialize;
 
@@ -18,7 +18,7 @@ const MAX_INHERITED_BYTES: usize = 16 << 20;
 const MAX_ROUTE_CANDIDATES: usize = 8_000_000;
 
 /// Checks the length of each list.
-pub(super) fn lists(spec: &ClusterSpec) -> Result<(), Fault> {
+pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
     let key = if spec.links.len() > spec.networks.len() { "links" } else { "networks" };
     check_count(key, "networks and links", spec.networks.len() + spec.links.len(), MAX_ENTRIES)?;
     check_count("roles", "roles", spec.roles.len(), MAX_ENTRIES)?;
@@ -57,7 +57,7 @@ pub(super) fn lists(spec: &ClusterSpec) -> Result<(), Fault> {
 }
 
 /// Checks the totals that grow with the number of nodes. Links must already have been converted to networks.
-pub(super) fn totals(spec: &ClusterSpec) -> Result<(), Fault> {
+pub(super) fn check_totals(spec: &ClusterSpec) -> Result<(), KeyError> {
     let nodes = spec.names_and_roles();
     let role_bytes = spec.roles.values().map(|role| bytes(&(&role.machine, &role.overlays))).max();
     let inherited = bytes(&(&spec.machine, &spec.overlays)) + role_bytes.unwrap_or(0);
@@ -76,7 +76,7 @@ pub(super) fn totals(spec: &ClusterSpec) -> Result<(), Fault> {
 
     let (mut interfaces, mut neighbours, mut destinations) = (0, 0, 0);
     for (i, network) in spec.networks.iter().enumerate() {
-        let attached: Vec<_> = nodes.iter().filter(|(name, role)| network.has(name, role)).collect();
+        let attached: Vec<_> = nodes.iter().filter(|(name, role)| network.attaches(name, role)).collect();
         interfaces += attached.len();
         check_count("networks", "interfaces", interfaces, MAX_TOTAL)?;
         // The first network is never used for routing.

@@ -1,7 +1,7 @@
 //! Expands a cluster file into individual nodes, applying defaults and assigning numbers and addresses.
 
 use super::{
-    Backend, BackendChoice, BondMode, COMPUTED_MACS, ClusterSpec, Disk, MAX_NODES, MachineDefaults, Naming,
+    Backend, BackendChoice, BondMode, GENERATED_MAC_PREFIX, ClusterSpec, Disk, MAX_NODES, MachineDefaults, Naming,
     Network, NodeEntry, Nodes, Role, RoleCounts, RouteRule,
     lab::{NODE, ROUTER, TESTER},
 };
@@ -69,20 +69,20 @@ pub struct ResolvedNic {
     pub mac: MacAddress,
     pub addresses: Vec<IpNet>,
     pub mtu: u16,
-    pub carrier: Carrier,
+    pub carrier: NicKind,
 }
 
 impl ResolvedNic {
     /// Returns whether the backend must provide this interface. VLAN and bond interfaces are created inside the node.
-    pub fn is_wire(&self) -> bool {
-        self.carrier == Carrier::Wire
+    pub fn is_physical(&self) -> bool {
+        self.carrier == NicKind::Wire
     }
 }
 
 /// The type of a network interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Carrier {
+pub enum NicKind {
     /// An interface that is connected directly to the network's bridge.
     Wire,
     /// A VLAN on another interface.
@@ -227,7 +227,7 @@ impl ClusterSpec {
         let mut nics: Vec<ResolvedNic> = Vec::new();
         let (mut wires, mut bonds) = (0, 0);
         for (net, network) in self.networks.iter().enumerate() {
-            if !network.has(&entry.name, &entry.role) {
+            if !network.attaches(&entry.name, &entry.role) {
                 continue;
             }
             let below: Vec<&ResolvedNic> =
@@ -235,18 +235,18 @@ impl ClusterSpec {
             let (name, carrier, mac) = match (network.vlan, below.first()) {
                 _ if network.over.is_empty() => {
                     wires += 1;
-                    (format!("eth{}", wires - 1), Carrier::Wire, self.mac(net, entry))
+                    (format!("eth{}", wires - 1), NicKind::Wire, self.mac(net, entry))
                 }
                 // The node is not attached to any parent network.
                 (_, None) => continue,
                 (Some(id), Some(link)) => {
-                    (format!("{}.{id}", link.name), Carrier::Vlan { link: link.name.clone(), id }, link.mac)
+                    (format!("{}.{id}", link.name), NicKind::Vlan { link: link.name.clone(), id }, link.mac)
                 }
                 (None, Some(first)) => {
                     bonds += 1;
                     let links = below.iter().map(|link| link.name.clone()).collect();
                     let mode = network.bond.unwrap_or_default();
-                    (format!("bond{}", bonds - 1), Carrier::Bond { links, mode }, first.mac)
+                    (format!("bond{}", bonds - 1), NicKind::Bond { links, mode }, first.mac)
                 }
             };
             let own = entry.own.map(|own| &own.addresses[..]).filter(|own| net == 0 && !own.is_empty());
@@ -264,7 +264,7 @@ impl ClusterSpec {
         if let Some(own) = entry.own.and_then(|own| own.mac).filter(|_| net == 0) {
             return own;
         }
-        let ([x, y], [_, b, c, d]) = (COMPUTED_MACS, entry.number.to_be_bytes());
+        let ([x, y], [_, b, c, d]) = (GENERATED_MAC_PREFIX, entry.number.to_be_bytes());
         MacAddress(match self.naming {
             Naming::Plain => [x, y, net as u8, b, c, d],
             Naming::Xcluster => [0, 0, 0, 1, net as u8, d],
@@ -341,7 +341,7 @@ impl Network {
     }
 
     /// Returns whether a node with this name and role is attached to the network.
-    pub(super) fn has(&self, node: &NodeName, role: &NodeName) -> bool {
+    pub(super) fn attaches(&self, node: &NodeName, role: &NodeName) -> bool {
         self.nodes.as_ref().is_none_or(|on_it| on_it.contains(node) || on_it.contains(role))
     }
 

@@ -13,15 +13,15 @@ const MAX_REPORTED: usize = 10;
 
 /// The keys that [`ClusterSpec::from_yaml`] normalizes away, as written in the file.
 #[derive(Deserialize)]
-struct Written {
+struct RawKeys {
     #[serde(default)]
     links: Vec<IgnoredAny>,
     #[serde(default)]
-    networks: Vec<WrittenNetwork>,
+    networks: Vec<RawNetwork>,
 }
 
 #[derive(Deserialize)]
-struct WrittenNetwork {
+struct RawNetwork {
     dhcp: Option<bool>,
 }
 
@@ -30,7 +30,7 @@ struct WrittenNetwork {
 /// On success, returns one error for each key that has no effect on bare metal.
 pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecError>, SpecError> {
     const MAC: &str = "a bare-metal node needs the `mac` of the interface that it boots from";
-    let error = |key: &str, why: String| SpecError::about(file, yaml, key, why);
+    let error = |key: &str, reason: String| SpecError::for_key(file, yaml, key, reason);
     let Nodes::List(nodes) = &spec.nodes else {
         return Err(error("nodes", format!("must be a list: {MAC}")));
     };
@@ -52,7 +52,7 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
     }
     let keys = unsupported(spec, &machines, &text::from_yaml(file, yaml)?).into_iter().take(MAX_REPORTED);
     Ok(keys
-        .map(|(key, why)| error(&key, format!("is not supported on bare metal ({why}); remove it")))
+        .map(|(key, reason)| error(&key, format!("is not supported on bare metal ({reason}); remove it")))
         .collect())
 }
 
@@ -60,10 +60,10 @@ pub fn cluster(file: &str, yaml: &str, spec: &ClusterSpec) -> Result<Vec<SpecErr
 fn unsupported(
     spec: &ClusterSpec,
     machines: &[(String, &MachineDefaults)],
-    written: &Written,
+    raw: &RawKeys,
 ) -> Vec<(String, &'static str)> {
     let mut found = Vec::new();
-    let mut when = |is_set: bool, key: &str, why| found.extend(is_set.then(|| (key.to_owned(), why)));
+    let mut when = |is_set: bool, key: &str, reason| found.extend(is_set.then(|| (key.to_owned(), reason)));
     for (path, machine) in machines {
         for (key, is_set) in [
             ("backend", machine.backend.is_some_and(|backend| backend != BackendChoice::Auto)),
@@ -77,11 +77,11 @@ fn unsupported(
     when(!spec.publish.is_empty(), "publish", "connect to the nodes directly");
     when(spec.publish_registry().is_some(), "kubernetes.registry", "its port cannot be published");
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
-    when(!written.links.is_empty(), "links", "Stead does not control the links");
-    for (i, (network, as_written)) in spec.networks.iter().zip(&written.networks).enumerate() {
-        let why =
+    when(!raw.links.is_empty(), "links", "Stead does not control the links");
+    for (i, (network, as_written)) in spec.networks.iter().zip(&raw.networks).enumerate() {
+        let reason =
             "only the first network has a MAC address; other networks must use `over` and `vlan`";
-        when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), why);
+        when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), reason);
         when(as_written.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead does not assign addresses by DHCP");
     }
     found
@@ -101,9 +101,9 @@ pub fn spec_from_json(file: &str, json: &str) -> Result<NodeSpec, SpecError> {
     match names.find(|(_, name)| !is_host_name(name)) {
         None => Ok(spec.clone()),
         Some((key, name)) => {
-            let shown: String = name.chars().take(60).collect();
-            let why = format!("{shown:?} is not a host name; use only letters, digits, '-', '_' and '.'");
-            Err(SpecError::about_json(file, json, key, why))
+            let truncated: String = name.chars().take(60).collect();
+            let reason = format!("{truncated:?} is not a host name; use only letters, digits, '-', '_' and '.'");
+            Err(SpecError::for_json_key(file, json, key, reason))
         }
     }
 }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_without_effect_on_bare_metal_are_named() {
+    fn keys_without_effect_are_reported() {
         for (more, line, key) in [
             ("machine: {cpus: 2}", 6, "machine.cpus"),
             ("machine: {memory: 1GiB}", 6, "machine.memory"),
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn names_in_a_spec_are_single_fields() {
+    fn host_names_must_be_single_fields() {
         let parse = |more: &str| {
             spec_from_json("n.json", &format!(r#"{{"schema":1,"cluster":"c","name":"n",{more}}}"#))
         };

@@ -29,7 +29,7 @@ pub enum CmdlineError {
     #[error("kernel arguments: the character {0:?} cannot be passed through a boot loader")]
     Character(char),
     #[error("kernel arguments: iPXE would interpret {0:?} instead of passing it to the kernel")]
-    Word(String),
+    IpxeSyntax(String),
     /// The kernel would truncate the arguments.
     #[error("kernel arguments: {0} bytes exceed the limit of {MAX_BYTES}")]
     TooLong(usize),
@@ -54,28 +54,28 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
     if let Some(c) = arguments.chars().find(|c| !c.is_ascii_graphic() && *c != ' ') {
         return Err(CmdlineError::Character(c));
     }
-    for word in arguments.split(' ') {
+    for argument in arguments.split(' ') {
         // Reject variables, command separators, comments and line continuations (https://ipxe.org/scripting).
-        if word.contains("${")
-            || ["||", "&&", ";"].contains(&word)
-            || word.starts_with('#')
-            || word.ends_with('\\')
+        if argument.contains("${")
+            || ["||", "&&", ";"].contains(&argument)
+            || argument.starts_with('#')
+            || argument.ends_with('\\')
         {
-            return Err(CmdlineError::Word(word.to_owned()));
+            return Err(CmdlineError::IpxeSyntax(argument.to_owned()));
         }
         // Stead sets all other `stead.` arguments itself, and a second value would be ignored.
-        if word.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| word.starts_with(key)) {
-            return Err(CmdlineError::Invalid(word.to_owned()));
+        if argument.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key)) {
+            return Err(CmdlineError::Invalid(argument.to_owned()));
         }
     }
     DiskArguments::parse(arguments).map(drop)
 }
 
 /// Returns a node's kernel arguments from the cluster file: its disks, followed by its `kernel_arguments`.
-pub fn of_node(node: &ResolvedNode) -> String {
+pub fn for_node(node: &ResolvedNode) -> String {
     let disks = node.disks.iter().map(|disk| {
         let role = match disk.role {
-            _ if disk.keeps_state() => "data",
+            _ if disk.stores_state() => "data",
             DiskRole::Storage => "storage",
             _ => "other",
         };
@@ -86,7 +86,7 @@ pub fn of_node(node: &ResolvedNode) -> String {
 
 /// Whether a machine should already have a data disk from an earlier boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum History {
+pub enum InstallState {
     /// The machine is being installed or reinstalled.
     New,
     /// The machine was installed earlier.
@@ -95,7 +95,7 @@ pub enum History {
     Unknown,
 }
 
-impl History {
+impl InstallState {
     /// Returns the kernel argument, which is empty for [`Self::Unknown`].
     pub fn argument(self) -> String {
         match self {
@@ -141,14 +141,14 @@ pub struct DiskArguments {
     /// Contains at most one disk with role `data`; the last one specified takes effect.
     pub disks: Vec<NamedDisk>,
     /// If the argument is repeated, the last value takes effect.
-    pub history: History,
+    pub history: InstallState,
     /// How long to wait for missing disks.
     pub wait: Duration,
 }
 
 impl Default for DiskArguments {
     fn default() -> Self {
-        Self { disks: Vec::new(), history: History::Unknown, wait: DEFAULT_WAIT }
+        Self { disks: Vec::new(), history: InstallState::Unknown, wait: DEFAULT_WAIT }
     }
 }
 
@@ -156,17 +156,17 @@ impl DiskArguments {
     /// Parses the disk settings from a command line, ignoring all other arguments.
     pub fn parse(command_line: &str) -> Result<Self, CmdlineError> {
         let mut parsed = Self::default();
-        for word in command_line.split_ascii_whitespace() {
-            let invalid = || CmdlineError::Invalid(word.to_owned());
-            if let Some(value) = word.strip_prefix(DISK) {
+        for argument in command_line.split_ascii_whitespace() {
+            let invalid = || CmdlineError::Invalid(argument.to_owned());
+            if let Some(value) = argument.strip_prefix(DISK) {
                 let disk = NamedDisk::parse(value).ok_or_else(invalid)?;
                 parsed.disks.retain(|earlier| earlier.role != DiskRole::Data || disk.role != DiskRole::Data);
                 parsed.disks.push(disk);
-            } else if let Some(value) = word.strip_prefix(WAIT) {
+            } else if let Some(value) = argument.strip_prefix(WAIT) {
                 let seconds = value.parse().ok().filter(|seconds| *seconds <= MAX_WAIT_S);
                 parsed.wait = Duration::from_secs(seconds.ok_or_else(invalid)?);
-            } else if word.starts_with(STATE) {
-                let history = [History::New, History::Existing].into_iter().find(|h| h.argument() == word);
+            } else if argument.starts_with(STATE) {
+                let history = [InstallState::New, InstallState::Existing].into_iter().find(|h| h.argument() == argument);
                 parsed.history = history.ok_or_else(invalid)?;
             }
         }
@@ -180,26 +180,26 @@ mod tests {
     use crate::ClusterSpec;
 
     #[test]
-    fn a_node_reads_the_disks_of_its_cluster_file() {
+    fn disks_round_trip_from_cluster_file_to_node() {
         let yaml = "name: c\nimage: x\nnodes: 1\nmachine:\n  kernel_arguments: [stead.disk_wait=5]\n  disks:\n\
             \x20 - {name: SSD-1, size: 1GiB, role: data}\n  - {name: WD-1, size: 2GiB, role: storage}\n  - {name: WD-2, size: 1GiB}\n";
-        let arguments = of_node(&ClusterSpec::from_yaml("c.yaml", yaml).unwrap().resolve()[0]);
+        let arguments = for_node(&ClusterSpec::from_yaml("c.yaml", yaml).unwrap().resolve()[0]);
         check(&arguments).unwrap();
         let parsed =
-            DiskArguments::parse(&format!("quiet {} {arguments}", History::Existing.argument())).unwrap();
+            DiskArguments::parse(&format!("quiet {} {arguments}", InstallState::Existing.argument())).unwrap();
         let disks: Vec<_> = parsed.disks.iter().map(|d| (d.role, d.serial.as_str(), d.size >> 30)).collect();
         assert_eq!(
             disks,
             [(DiskRole::Data, "SSD-1", 1), (DiskRole::Storage, "WD-1", 2), (DiskRole::Other, "WD-2", 1)]
         );
-        assert_eq!((parsed.history, parsed.wait.as_secs()), (History::Existing, 5));
+        assert_eq!((parsed.history, parsed.wait.as_secs()), (InstallState::Existing, 5));
         let overridden = DiskArguments::parse(&format!("{arguments} stead.disk=data:X")).unwrap();
         let data = overridden.disks.iter().filter(|disk| disk.role == DiskRole::Data);
         assert_eq!(data.map(|disk| disk.serial.as_str()).collect::<Vec<_>>(), ["X"]);
     }
 
     #[test]
-    fn arguments_that_would_not_reach_the_kernel_are_refused() {
+    fn unsafe_arguments_are_rejected() {
         check(r#"console=ttyS1,115200 memmap=1M$2M dyndbg="file a.c +p" a=b;c"#).unwrap();
         let long = "a".repeat(MAX_BYTES + 1);
         for bad in [

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn binaries_are_identified_by_their_marker_or_their_agent() {
+    fn detects_revision_from_marker_or_agent_strings() {
         let first = "..no such path in the agent API..";
         let second = format!("{first}stead-agent-protocol..");
         assert_eq!(of(first), NodeRevision::FIRST);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_the_first_revision_refuses_are_reported() {
+    fn reports_features_missing_from_the_first_revision() {
         for (network, feature) in [
             (r#"{"interfaces":[{"name":"eth0"}]}"#, None),
             (r#"{"forwards":true}"#, Some("routing")),

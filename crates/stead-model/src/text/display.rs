@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excerpt_keeps_both_ends() {
+    fn excerpt_keeps_both_ends() {
         assert_eq!(excerpt("short text", 100), "short text");
         for value in ["é".repeat(100_000), "a b ".repeat(100_000)] {
             let short = excerpt(&format!("unknown value {value}, expected none"), 500);

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn other_tildes_are_ordinary_names() {
+    fn other_tildes_are_not_expanded() {
         for name in ["~user/p", "./~/p", "a/~", "p~"] {
             let mut path = PathBuf::from(name);
             Home(Path::new("/home/u")).expand(&mut path);

@@ -26,9 +26,9 @@ impl fmt::Display for UnusedKey {
 }
 
 #[derive(Default)]
-struct Found(Vec<UnusedKey>);
+struct UnusedKeys(Vec<UnusedKey>);
 
-impl Found {
+impl UnusedKeys {
     fn when(&mut self, is_unused: bool, key: impl fmt::Display, reason: &'static str) {
         if is_unused {
             self.0.push(UnusedKey { key: key.to_string(), reason });
@@ -39,7 +39,7 @@ impl Found {
 impl Recipe {
     /// Returns the keys that have no effect in this recipe.
     pub fn unused_keys(&self) -> Vec<UnusedKey> {
-        let mut found = Found::default();
+        let mut found = UnusedKeys::default();
         if let Some(kernel) = &self.kernel {
             let is_unused = kernel.modules_path.is_some() && kernel.path.is_none();
             found.when(is_unused, "kernel.modules_path", "it applies only with `kernel.path`");
@@ -68,7 +68,7 @@ impl Recipe {
 impl ClusterSpec {
     /// Returns the keys that have no effect in this cluster file.
     pub fn unused_keys(&self) -> Vec<UnusedKey> {
-        let mut found = Found::default();
+        let mut found = UnusedKeys::default();
         for (name, role) in &self.roles {
             let is_unused = role.first.is_some() && matches!(self.nodes, Nodes::List(_));
             let reason = "nodes in a list are numbered by their position";
@@ -85,7 +85,7 @@ impl ClusterSpec {
 impl MachineFile {
     /// Returns the keys that have no effect on this machine. A `detached` machine always stores its changes in a file.
     pub fn unused_keys(&self, detached: bool) -> Vec<UnusedKey> {
-        let mut found = Found::default();
+        let mut found = UnusedKeys::default();
         let shares_kernel = matches!(self.backend, BackendChoice::Fixed(backend) if !backend.has_kernel());
         found.when(shares_kernel && self.cmdline.is_some(), "cmdline", "this backend uses the host's kernel");
         let is_unused = self.keep_size.is_some() && self.keep.is_none() && !detached;

@@ -3,7 +3,7 @@
 //! This works on the message text, because the parsers embed nested errors as strings.
 
 /// Rewrites a parser message, which must not include its position.
-pub(super) fn ours(message: &str) -> String {
+pub(super) fn rewrite(message: &str) -> String {
     if let Some(rest) = message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))
         && let Some((found, expected)) = rest.rsplit_once(", expected ")
     {
@@ -48,7 +48,7 @@ pub(super) fn ours(message: &str) -> String {
         ("alias replay", "too many aliases"),
         ("alias expansion limit", "too many aliases"),
     ];
-    if let Some((_, text)) = known.iter().find(|(theirs, _)| message.starts_with(theirs)) {
+    if let Some((_, text)) = known.iter().find(|(prefix, _)| message.starts_with(prefix)) {
         return (*text).to_owned();
     }
     match message.strip_prefix("expected ") {
@@ -202,18 +202,18 @@ mod tests {
     }
 
     #[test]
-    fn parsers_words_are_the_authors() {
-        let told = |text: &&str| {
+    fn parser_errors_are_rewritten() {
+        let describe = |text: &&str| {
             let head = if text.starts_with("name") { "" } else { "name: a\n" };
             format!("{text:?}: {}\n", failure::<All>(&format!("{head}{text}")))
         };
-        let all: String = VALUES.iter().map(told).collect();
+        let all: String = VALUES.iter().map(describe).collect();
         insta::assert_snapshot!(all);
     }
 
     #[test]
     fn no_message_names_a_rust_type_or_function() {
-        let tell = |error: String| {
+        let assert_plain = |error: String| {
             for word in
                 ["struct", "enum ", "Option", "_", "u16", "u32", "u64", "i8", "f64", "serde", "policy"]
             {
@@ -221,15 +221,15 @@ mod tests {
             }
         };
         for text in VALUES {
-            tell(failure::<All>(&format!("name: a\n{text}")));
+            assert_plain(failure::<All>(&format!("name: a\n{text}")));
         }
         for text in ["", "[]", "3", "name", "port: 1", "name: a\nname: b", "name: a\nother: b"] {
-            tell(failure::<All>(text));
+            assert_plain(failure::<All>(text));
         }
         for text in
             ["{", "[]", r#"{"name": 3}"#, r#"{"name": "a", "port": 70000}"#, r#"{"name": "a", "on": "x"}"#]
         {
-            tell(from_json::<All>("f", text).unwrap_err().to_string());
+            assert_plain(from_json::<All>("f", text).unwrap_err().to_string());
         }
     }
 }

@@ -7,7 +7,7 @@ mod paths;
 pub mod text;
 
 use crate::{
-    cluster::{Carrier, ClusterSpec, Network, ResolvedNic, ResolvedNode},
+    cluster::{NicKind, ClusterSpec, Network, ResolvedNic, ResolvedNode},
     names::NodeName,
     node::SharedRoute,
 };
@@ -18,7 +18,7 @@ use serde::Serialize;
 pub struct Topology {
     /// The networks, in file order. The first is the management network, over which nodes do not forward packets.
     pub networks: Vec<Segment>,
-    pub nodes: Vec<Place>,
+    pub nodes: Vec<TopologyNode>,
 }
 
 /// A network in a topology.
@@ -37,7 +37,7 @@ pub struct Segment {
 
 /// A node in a topology.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Place {
+pub struct TopologyNode {
     pub name: NodeName,
     pub role: NodeName,
     /// Whether the node forwards IP packets.
@@ -61,41 +61,41 @@ impl Topology {
     ///
     /// # Errors
     /// Returns a key path and a message if a route has an unknown destination or an unreachable next hop.
-    pub fn of(spec: &ClusterSpec) -> Result<Self, (String, String)> {
+    pub fn from_spec(spec: &ClusterSpec) -> Result<Self, (String, String)> {
         let resolved = spec.resolve();
         let mut topology = Self {
-            networks: spec.networks.iter().map(Segment::of).collect(),
-            nodes: resolved.iter().map(Place::of).collect(),
+            networks: spec.networks.iter().map(Segment::new).collect(),
+            nodes: resolved.iter().map(TopologyNode::new).collect(),
         };
-        let mut all = topology.paths();
+        let mut all = topology.shortest_routes();
         for (at, node) in resolved.iter().enumerate() {
-            let mut given: Vec<SharedRoute> = Vec::new();
+            let mut explicit: Vec<SharedRoute> = Vec::new();
             for (key, rule) in spec.routes_of(node) {
-                for route in topology.given(at, &key, rule)? {
+                for route in topology.static_routes(at, &key, rule)? {
                     // A node's own routes take precedence over its role's.
-                    if given.iter().all(|other| other.to != route.to) {
-                        given.push(route);
+                    if explicit.iter().all(|other| other.to != route.to) {
+                        explicit.push(route);
                     }
                 }
             }
-            all[at].retain(|route| given.iter().all(|other| other.to != route.to));
-            all[at].extend(given);
+            all[at].retain(|route| explicit.iter().all(|other| other.to != route.to));
+            all[at].extend(explicit);
             all[at].sort();
         }
-        for (place, routes) in topology.nodes.iter_mut().zip(all) {
-            place.routes = routes;
+        for (topo_node, routes) in topology.nodes.iter_mut().zip(all) {
+            topo_node.routes = routes;
         }
         Ok(topology)
     }
 
     /// Returns whether the topology has no routers, routes, bonds or VLANs.
     pub fn is_plain(&self) -> bool {
-        let is_plain = |place: &Place| !place.forwards && place.routes.is_empty();
+        let is_plain = |topo_node: &TopologyNode| !topo_node.forwards && topo_node.routes.is_empty();
         self.nodes.iter().all(is_plain) && self.networks.iter().all(|network| network.over.is_empty())
     }
 
-    pub fn node(&self, name: &str) -> Option<&Place> {
-        self.nodes.iter().find(|place| place.name.as_str() == name)
+    pub fn node(&self, name: &str) -> Option<&TopologyNode> {
+        self.nodes.iter().find(|topo_node| topo_node.name.as_str() == name)
     }
 
     /// Looks up a link by a name such as `node1:eth1` or `node1:lan`. The name of a two-node network selects the first
@@ -103,44 +103,44 @@ impl Topology {
     ///
     /// # Errors
     /// Returns a message if the name is unknown or ambiguous.
-    pub fn wire(&self, word: &str) -> Result<Wire<'_>, String> {
-        let Some((node, nic)) = word.split_once(':') else { return self.link(word) };
-        let place = self.node(node).ok_or_else(|| format!("node {node} not found"))?;
-        let found = place.nics.iter().find(|found| found.name == nic || found.network == nic);
+    pub fn wire(&self, name: &str) -> Result<Wire<'_>, String> {
+        let Some((node, nic)) = name.split_once(':') else { return self.link(name) };
+        let topo_node = self.node(node).ok_or_else(|| format!("node {node} not found"))?;
+        let found = topo_node.nics.iter().find(|found| found.name == nic || found.network == nic);
         let Some(found) = found else {
             let have: Vec<String> =
-                place.nics.iter().map(|nic| format!("{} ({})", nic.name, nic.network)).collect();
+                topo_node.nics.iter().map(|nic| format!("{} ({})", nic.name, nic.network)).collect();
             return Err(format!("{node} has no interface {nic}; its interfaces are {}", have.join(", ")));
         };
         match &found.carrier {
-            Carrier::Wire => Ok(place.wire(found)),
-            Carrier::Vlan { link, .. } => Err(format!("{word} is a VLAN on {link}; use {node}:{link} instead")),
-            Carrier::Bond { links, .. } => Err(format!(
-                "{word} is a bond of {}; use one of its links, such as {node}:{}",
+            NicKind::Wire => Ok(topo_node.wire(found)),
+            NicKind::Vlan { link, .. } => Err(format!("{name} is a VLAN on {link}; use {node}:{link} instead")),
+            NicKind::Bond { links, .. } => Err(format!(
+                "{name} is a bond of {}; use one of its links, such as {node}:{}",
                 links.join(" and "),
                 links[0]
             )),
         }
     }
 
-    fn link(&self, word: &str) -> Result<Wire<'_>, String> {
-        let on_it = |place: &&Place| place.nics.iter().any(|nic| nic.network == word && nic.is_wire());
-        let ends: Vec<&Place> = self.nodes.iter().filter(on_it).collect();
-        let nic = ends.first().and_then(|place| place.nics.iter().find(|nic| nic.network == word));
+    fn link(&self, name: &str) -> Result<Wire<'_>, String> {
+        let on_it = |topo_node: &&TopologyNode| topo_node.nics.iter().any(|nic| nic.network == name && nic.is_physical());
+        let ends: Vec<&TopologyNode> = self.nodes.iter().filter(on_it).collect();
+        let nic = ends.first().and_then(|topo_node| topo_node.nics.iter().find(|nic| nic.network == name));
         match (&ends[..], nic) {
-            ([place, _], Some(nic)) => Ok(place.wire(nic)),
-            ([place, ..], _) => Err(format!(
-                "network {word} has {} nodes; specify one node's link, such as {}:{word}",
+            ([topo_node, _], Some(nic)) => Ok(topo_node.wire(nic)),
+            ([topo_node, ..], _) => Err(format!(
+                "network {name} has {} nodes; specify one node's link, such as {}:{name}",
                 ends.len(),
-                place.name
+                topo_node.name
             )),
-            ([], _) => Err(format!("link {word} not found; use a link name, or a node and interface such as node1:eth1")),
+            ([], _) => Err(format!("link {name} not found; use a link name, or a node and interface such as node1:eth1")),
         }
     }
 }
 
 impl Segment {
-    fn of(network: &Network) -> Self {
+    fn new(network: &Network) -> Self {
         let v4 = network.ipv4.map(|prefix| IpNet::V4(prefix.trunc()));
         let v6 = network.ipv6.map(|prefix| IpNet::V6(prefix.trunc()));
         Self {
@@ -153,8 +153,8 @@ impl Segment {
     }
 }
 
-impl Place {
-    fn of(node: &ResolvedNode) -> Self {
+impl TopologyNode {
+    fn new(node: &ResolvedNode) -> Self {
         Self {
             name: node.name.clone(),
             role: node.role.clone(),
@@ -166,13 +166,13 @@ impl Place {
 
     /// Returns the [`Wire`] for one of this node's physical interfaces.
     fn wire<'a>(&'a self, nic: &'a ResolvedNic) -> Wire<'a> {
-        let wires = self.nics.iter().filter(|other| other.is_wire());
+        let wires = self.nics.iter().filter(|other| other.is_physical());
         let index = wires.take_while(|other| other.name != nic.name).count();
         Wire { node: &self.name, nic, index }
     }
 
     /// Returns the node's interface on a network.
-    pub fn on(&self, network: &str) -> Option<&ResolvedNic> {
+    pub fn nic_on(&self, network: &str) -> Option<&ResolvedNic> {
         self.nics.iter().find(|nic| nic.network == network)
     }
 }

@@ -9,7 +9,7 @@ fn read(yaml: &str) -> Result<ClusterSpec, String> {
 
 fn topology(yaml: &str) -> Topology {
     let spec = read(yaml).unwrap_or_else(|e| panic!("{yaml}\n{e}"));
-    Topology::of(&spec).unwrap()
+    Topology::from_spec(&spec).unwrap()
 }
 
 /// Returns a node's IPv4 next hops to a network.
@@ -41,7 +41,7 @@ links:
 }
 
 #[test]
-fn connections_are_divided_among_equal_ways() {
+fn equal_cost_paths_share_traffic() {
     let lab = diamond();
     assert_eq!(lab.networks[3].name, "link1", "the name router1-router3 should be too long for a link");
     // Routers are numbered from 201, and the links are networks 3 to 6.
@@ -60,7 +60,7 @@ fn connections_are_divided_among_equal_ways() {
 }
 
 #[test]
-fn a_file_s_own_routes_come_first() {
+fn static_routes_override_computed_routes() {
     let lab = topology(&format!(
         "nodes: {{node: 2, router: 2, tester: 1}}
 {RULE}
@@ -81,10 +81,10 @@ roles:
 }
 
 #[test]
-fn what_a_topology_cannot_mean_is_refused_with_its_line() {
+fn validation_errors_report_the_line() {
     let two = "nodes: [{name: a}, {name: b}]\n";
     let nets = "networks:\n- {name: lan, ipv4: 10.0.0.0/24}\n- {name: x, ipv4: 10.0.1.0/24, nodes: [a]}\n";
-    for (yaml, line, says) in [
+    for (yaml, line, expected) in [
         (format!("{two}links: [[a, c]]\n"), 4, "links[0]: c is not a node"),
         (format!("{two}links:\n- [a]\n"), 5, "a link must connect exactly two nodes, not 1"),
         (format!("{two}links:\n- [a, b]\n"), 5, "a-b has no addresses"),
@@ -141,8 +141,8 @@ fn what_a_topology_cannot_mean_is_refused_with_its_line() {
         ),
         ("nodes: [{name: a, role: ruoter}]\n".to_owned(), 3, "unknown role ruoter"),
     ] {
-        let said = read(&yaml).err().unwrap_or_else(|| panic!("accepted:\n{yaml}"));
-        assert!(said.starts_with(&format!("c.yaml:{line}")) && said.contains(says), "{yaml}\n{said}");
+        let message = read(&yaml).err().unwrap_or_else(|| panic!("accepted:\n{yaml}"));
+        assert!(message.starts_with(&format!("c.yaml:{line}")) && message.contains(expected), "{yaml}\n{message}");
     }
 }
 
@@ -159,7 +159,7 @@ fn wires_are_found_by_interface_network_or_link() {
 }
 
 #[test]
-fn tags_and_bonds_go_over_wires() {
+fn vlans_and_bonds_use_physical_interfaces() {
     let lab = topology(&format!(
         "nodes: 2
 {RULE}
@@ -186,7 +186,7 @@ networks:
 }
 
 #[test]
-fn xcluster_s_names_and_numbers() {
+fn xcluster_naming_and_numbering() {
     let spec = read("naming: xcluster\nnodes: {node: 2, router: 1, tester: 1}\n").unwrap();
     let nodes = spec.resolve();
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
@@ -195,7 +195,7 @@ fn xcluster_s_names_and_numbers() {
     assert_eq!(nodes[2].nics[2].addresses[0].to_string(), "192.168.2.201/24");
     assert_eq!(nodes[0].nics[1].addresses[1], "fd00::192.168.1.1/120".parse().unwrap());
     assert_eq!(spec.networks[0].host_addresses()[0].to_string(), "192.168.0.250/24");
-    let lab = Topology::of(&spec).unwrap();
+    let lab = Topology::from_spec(&spec).unwrap();
     assert_eq!(hops(&lab, "vm-001", "net2"), ["192.168.1.201"]);
     // A parsed spec is unchanged after a round trip through the cluster record.
     let again: ClusterSpec = serde_json::from_str(&serde_json::to_string(&spec).unwrap()).unwrap();
@@ -205,7 +205,7 @@ fn xcluster_s_names_and_numbers() {
 proptest! {
     /// Following the routes reaches the destination without loops, whichever next hop is chosen.
     #[test]
-    fn every_way_arrives(
+    fn every_route_reaches_its_destination(
         places in proptest::collection::vec(proptest::collection::btree_set(1usize..7, 0..4), 1..9),
         routers in 1usize..9,
         choices in proptest::collection::vec(0usize..4, 12),

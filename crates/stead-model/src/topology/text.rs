@@ -1,23 +1,23 @@
 //! Formats a topology as text. It lists the networks and then the nodes, with similar nodes on one line.
 
-use super::{Place, Segment, Topology};
+use super::{TopologyNode, Segment, Topology};
 use crate::node::SharedRoute;
 use std::{fmt, net::IpAddr};
 
 /// The maximum number of next hops to list by name. Beyond this, only their count is shown.
-const NAMED_HOPS: usize = 4;
+const MAX_NAMED_HOPS: usize = 4;
 
 /// Consecutive nodes that differ only in their number.
 #[derive(Debug)]
 pub struct Group<'a> {
     /// Never empty.
-    pub places: Vec<&'a Place>,
+    pub nodes: Vec<&'a TopologyNode>,
 }
 
 impl Group<'_> {
     /// Returns a label such as `node1` or `node1 … node4`.
     pub fn name(&self) -> String {
-        match &self.places[..] {
+        match &self.nodes[..] {
             [one] => one.name.to_string(),
             [first, .., last] => format!("{} … {}", first.name, last.name),
             [] => String::new(),
@@ -29,20 +29,20 @@ impl Topology {
     /// Groups consecutive nodes that differ only in their number.
     pub fn groups(&self) -> Vec<Group<'_>> {
         let mut groups: Vec<Group<'_>> = Vec::new();
-        for place in &self.nodes {
-            match groups.last_mut().filter(|group| group.places[0].is_like(place)) {
-                Some(group) => group.places.push(place),
-                None => groups.push(Group { places: vec![place] }),
+        for node in &self.nodes {
+            match groups.last_mut().filter(|group| group.nodes[0].is_like(node)) {
+                Some(group) => group.nodes.push(node),
+                None => groups.push(Group { nodes: vec![node] }),
             }
         }
         groups
     }
 
     /// Returns the node that has `address`.
-    fn who_has(&self, address: IpAddr) -> Option<&Place> {
+    fn node_with_address(&self, address: IpAddr) -> Option<&TopologyNode> {
         self.nodes
             .iter()
-            .find(|place| place.nics.iter().flat_map(|nic| &nic.addresses).any(|own| own.addr() == address))
+            .find(|node| node.nics.iter().flat_map(|nic| &nic.addresses).any(|own| own.addr() == address))
     }
 
     fn route(&self, route: &SharedRoute) -> String {
@@ -51,20 +51,20 @@ impl Topology {
             None if route.to.prefix_len() == 0 => "default".to_owned(),
             None => route.to.to_string(),
         };
-        let name = |hop| self.who_has(hop).map_or_else(|| hop.to_string(), |place| place.name.to_string());
+        let name = |hop| self.node_with_address(hop).map_or_else(|| hop.to_string(), |node| node.name.to_string());
         let mut via: Vec<String> = route.via.iter().map(|hop| name(*hop)).collect();
         via.dedup();
         match via.len() {
-            n if n > NAMED_HOPS => format!("{to} via {n} nodes"),
+            n if n > MAX_NAMED_HOPS => format!("{to} via {n} nodes"),
             _ => format!("{to} via {}", via.join(", ")),
         }
     }
 }
 
-impl Place {
+impl TopologyNode {
     /// Returns whether two nodes differ only in their number.
     fn is_like(&self, other: &Self) -> bool {
-        let networks = |place: &Self| place.nics.iter().map(|nic| nic.network.clone()).collect::<Vec<_>>();
+        let networks = |node: &Self| node.nics.iter().map(|nic| nic.network.clone()).collect::<Vec<_>>();
         (&self.role, self.forwards, networks(self)) == (&other.role, other.forwards, networks(other))
             && self.routes == other.routes
     }
@@ -90,7 +90,7 @@ impl fmt::Display for Topology {
         }
         writeln!(f, "nodes:")?;
         for group in self.groups() {
-            let first = group.places[0];
+            let first = group.nodes[0];
             let nics: Vec<String> =
                 first.nics.iter().map(|nic| format!("{} {}", nic.name, nic.network)).collect();
             let forwards = if first.forwards { ", forwards" } else { "" };

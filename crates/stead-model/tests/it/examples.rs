@@ -4,9 +4,9 @@ use std::{fs, path::Path};
 use stead_model::{ClusterSpec, MachineFile, Recipe, Topology, recipe::Base};
 
 /// Returns the name and contents of each `*.yaml` file in a repository directory, if it exists.
-fn yaml_files(folder: &str) -> Vec<(String, String)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(folder);
-    let Ok(entries) = fs::read_dir(&folder) else { return Vec::new() };
+fn yaml_files(dir: &str) -> Vec<(String, String)> {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(dir);
+    let Ok(entries) = fs::read_dir(&dir) else { return Vec::new() };
     let mut files: Vec<_> = entries
         .map(|e| e.expect("the directory should be readable").path())
         .filter(|p| p.extension().is_some_and(|x| x == "yaml"))
@@ -39,17 +39,17 @@ fn examples_are_cluster_files() {
 }
 
 #[test]
-fn labs_are_whole_topologies() {
+fn labs_route_between_nodes_and_testers() {
     let files = yaml_files("examples/labs");
     assert!(files.len() >= 12, "found only {} labs", files.len());
     for (file, text) in &files {
         let cluster = ClusterSpec::from_yaml(file, text).unwrap_or_else(|e| panic!("{e}"));
         assert_eq!(format!("{}.yaml", cluster.name), *file, "a lab's file should be named after its cluster");
-        let lab = Topology::of(&cluster).unwrap();
+        let lab = Topology::from_spec(&cluster).unwrap();
         // Nodes and testers must have routes to each other.
         let known = |from: &str, to: &str| {
             let (Some(from), Some(to)) = (lab.node(from), lab.node(to)) else { return true };
-            let on_it = |nic: &&stead_model::cluster::ResolvedNic| from.on(&nic.network).is_some();
+            let on_it = |nic: &&stead_model::cluster::ResolvedNic| from.nic_on(&nic.network).is_some();
             to.nics.iter().skip(1).filter(|nic| !nic.addresses.is_empty()).any(|nic| {
                 on_it(&nic)
                     || from.routes.iter().any(|route| nic.addresses.iter().any(|a| a.trunc() == route.to))
@@ -60,7 +60,7 @@ fn labs_are_whole_topologies() {
 }
 
 #[test]
-fn examples_of_machines_are_machine_files() {
+fn machine_examples_parse() {
     let files = yaml_files("examples/machine");
     assert!(!files.is_empty());
     for (file, text) in files {
@@ -72,7 +72,7 @@ fn examples_of_machines_are_machine_files() {
 
 /// The example's image must contain everything in the image that is built for Ansible.
 #[test]
-fn the_example_of_provisioning_has_what_a_managed_instance_has() {
+fn provisioning_example_includes_the_managed_image_packages() {
     let packages = |file: &str| {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file);
         let recipe = Recipe::from_yaml(file, &fs::read_to_string(path).unwrap()).unwrap();

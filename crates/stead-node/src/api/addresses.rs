@@ -24,13 +24,13 @@ impl Addresses {
             .await?;
         let messages: Vec<AddressMessage> =
             netlink.address().get().execute().try_collect().await.map_err(io::Error::other)?;
-        Ok(usable(messages.iter().filter_map(address_of)))
+        Ok(usable(messages.iter().filter_map(local_address)))
     }
 }
 
 /// Returns the local address. On a point-to-point link that is `Local`, and `Address` is the peer; IPv6 only has
 /// `Address`.
-fn address_of(message: &AddressMessage) -> Option<IpAddr> {
+fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     let local = message.attributes.iter().find_map(|a| match a {
         AddressAttribute::Local(ip) => Some(*ip),
         _ => None,
@@ -58,14 +58,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_addresses_that_others_can_use() {
+    fn loopback_and_link_local_addresses_are_dropped() {
         let all = ["fd00::2", "10.0.0.2", "127.0.0.1", "::1", "fe80::1", "169.254.3.4", "10.0.0.2"];
         let parsed = all.iter().map(|a| a.parse().unwrap());
         assert_eq!(usable(parsed), ["10.0.0.2", "fd00::2"]);
     }
 
     #[tokio::test]
-    async fn the_kernel_answers() {
+    async fn reads_addresses_from_the_kernel() {
         let addresses = Addresses::default();
         for _ in 0..2 {
             assert!(addresses.read().await.unwrap().iter().all(|a| !a.starts_with("127.")));

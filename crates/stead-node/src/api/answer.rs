@@ -10,17 +10,17 @@ use stead_model::agent::ErrorBody;
 
 /// A response body. An error in the stream aborts the connection, so the client can detect a truncated response.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
-pub type Answer = Result<Response<Body>, Refusal>;
+pub type ApiResult = Result<Response<Body>, ApiError>;
 
 /// An error response: an HTTP status, a message and an optional hint.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct ApiError {
     pub status: StatusCode,
     pub body: ErrorBody,
     pub allow: Option<&'static str>,
 }
 
-impl Refusal {
+impl ApiError {
     pub fn new(status: StatusCode, error: impl Into<String>) -> Self {
         Self { status, body: ErrorBody { error: error.into(), hint: None }, allow: None }
     }
@@ -30,7 +30,7 @@ impl Refusal {
     }
     pub fn into_response(self) -> Response<Body> {
         let bytes = serde_json::to_vec(&self.body).unwrap_or_default();
-        let mut response = with_body(self.status, "application/json", whole(bytes));
+        let mut response = with_body(self.status, "application/json", full_body(bytes));
         if let Some(allow) = self.allow {
             response.headers_mut().insert(header::ALLOW, header::HeaderValue::from_static(allow));
         }
@@ -38,15 +38,15 @@ impl Refusal {
     }
 }
 
-pub fn json(value: &impl Serialize) -> Answer {
+pub fn json(value: &impl Serialize) -> ApiResult {
     let bytes = serde_json::to_vec(value).map_err(|e| {
-        Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the response: {e}"))
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the response: {e}"))
     })?;
-    Ok(with_body(StatusCode::OK, "application/json", whole(bytes)))
+    Ok(with_body(StatusCode::OK, "application/json", full_body(bytes)))
 }
 
 pub fn empty(status: StatusCode) -> Response<Body> {
-    let mut response = Response::new(whole(Vec::new()));
+    let mut response = Response::new(full_body(Vec::new()));
     *response.status_mut() = status;
     response
 }
@@ -66,6 +66,6 @@ fn with_body(status: StatusCode, content_type: &'static str, body: Body) -> Resp
     response
 }
 
-fn whole(bytes: Vec<u8>) -> Body {
+fn full_body(bytes: Vec<u8>) -> Body {
     Full::from(bytes).map_err(|never| match never {}).boxed_unsync()
 }

@@ -30,11 +30,11 @@ use tokio::{
 use tokio_rustls::server::TlsStream;
 
 /// Timeout for the client's first frame, which carries the request.
-const FIRST_FRAME: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of frames (up to 16 KiB each) queued for the client. One is enough to overlap reading with sending.
 const QUEUE: usize = 1;
 /// Grace period between SIGHUP and SIGKILL.
-const HANG_UP: Duration = Duration::from_secs(2);
+const HANGUP_GRACE: Duration = Duration::from_secs(2);
 /// How long to wait for the client to close after the exit frame. Closing with unread client data would reset the
 /// connection, and the exit frame could be lost.
 const LINGER: Duration = Duration::from_secs(2);
@@ -46,14 +46,14 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
     let stream = parts.io.into_inner();
     let watched = stream.get_ref().0.as_fd().try_clone_to_owned();
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let gone = async {
+    let disconnected = async {
         match watched {
-            Ok(fd) => closed_by_peer(readiness::watched(fd, Interest::READABLE)).await,
+            Ok(fd) => closed_by_peer(readiness::register(fd, Interest::READABLE)).await,
             Err(_) => pending().await,
         }
     };
     let mut buffer = BytesMut::from(&parts.read_buf[..]);
-    if session(&mut reader, &mut buffer, &mut writer, gone, &reaper).await {
+    if session(&mut reader, &mut buffer, &mut writer, disconnected, &reaper).await {
         let _ = timeout(LINGER, async {
             writer.shutdown().await?;
             tokio::io::copy(&mut reader, &mut tokio::io::sink()).await
@@ -80,18 +80,18 @@ async fn session<R, W>(
     reader: &mut R,
     buffer: &mut BytesMut,
     writer: &mut W,
-    gone: impl Future<Output = ()>,
+    disconnected: impl Future<Output = ()>,
     reaper: &Reaper,
 ) -> bool
 where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    let request = match timeout(FIRST_FRAME, read_frame(reader, buffer)).await {
+    let request = match timeout(REQUEST_TIMEOUT, read_frame(reader, buffer)).await {
         Ok(Ok(Some(Frame::Request(request)))) => request,
-        Ok(Ok(Some(_))) => return refuse(writer, "the first frame is not a request").await,
+        Ok(Ok(Some(_))) => return reject(writer, "the first frame is not a request").await,
         Ok(Err(e)) if e.kind() == io::ErrorKind::InvalidData => {
-            return refuse(writer, &format!("the first frame is not a request: {}", crate::chain(&e))).await;
+            return reject(writer, &format!("the first frame is not a request: {}", crate::chain(&e))).await;
         }
         _ => return false,
     };
@@ -99,27 +99,27 @@ where
         Ok(started) => started,
         Err(failed) => return send(writer, Frame::Exit(failed)).await,
     };
-    let (ended, leader) = watch::channel(None);
+    let (exited, leader) = watch::channel(None);
     let finished = {
-        let talk = talk(&channel, &mut exit, &ended, writer);
-        let listen = listen(&channel, pid, &leader, reader, buffer);
+        let sending = send_output(&channel, &mut exit, &exited, writer);
+        let receiving = receive_input(&channel, pid, &leader, reader, buffer);
         tokio::select! {
-            sent = talk => sent.is_ok(),
-            () = listen => false,
-            () = gone => false,
+            sent = sending => sent.is_ok(),
+            () = receiving => false,
+            () = disconnected => false,
         }
     };
     let running = leader.borrow().is_none();
     if !finished && running {
         // Closing the terminal also sends SIGHUP to its foreground process group.
         drop(channel);
-        end_group(pid, &mut exit).await;
+        kill_group(pid, &mut exit).await;
     }
     finished
 }
 
-async fn refuse<W: AsyncWrite + Unpin>(writer: &mut W, why: &str) -> bool {
-    send(writer, Frame::Exit(ExecExit { code: 126, error: Some(why.to_owned()) })).await
+async fn reject<W: AsyncWrite + Unpin>(writer: &mut W, reason: &str) -> bool {
+    send(writer, Frame::Exit(ExecExit { code: 126, error: Some(reason.to_owned()) })).await
 }
 
 async fn send<W: AsyncWrite + Unpin>(writer: &mut W, frame: Frame) -> bool {
@@ -127,28 +127,28 @@ async fn send<W: AsyncWrite + Unpin>(writer: &mut W, frame: Frame) -> bool {
 }
 
 /// Sends the command's output, followed by its exit status.
-async fn talk<W: AsyncWrite + Unpin>(
+async fn send_output<W: AsyncWrite + Unpin>(
     channel: &Channel,
     exit: &mut oneshot::Receiver<Exit>,
-    ended: &watch::Sender<Option<Exit>>,
+    exited: &watch::Sender<Option<Exit>>,
     writer: &mut W,
 ) -> io::Result<()> {
     let (frames, mut queue) = mpsc::channel(QUEUE);
-    let hear = async {
+    let collect = async {
         let leader = async {
             // The sender belongs to the reaper, which runs for the lifetime of the node.
-            let how = exit.await.unwrap_or(Exit::Signal(9));
-            ended.send_replace(Some(how));
-            how
+            let status = exit.await.unwrap_or(Exit::Signal(9));
+            exited.send_replace(Some(status));
+            status
         };
-        let stdout = pump(channel.stdout(), Frame::Stdout, &frames, ended.subscribe());
+        let stdout = pump(channel.stdout(), Frame::Stdout, &frames, exited.subscribe());
         let stderr = async {
             if let Some(stderr) = channel.stderr() {
-                pump(stderr, Frame::Stderr, &frames, ended.subscribe()).await;
+                pump(stderr, Frame::Stderr, &frames, exited.subscribe()).await;
             }
         };
-        let (how, (), ()) = tokio::join!(leader, stdout, stderr);
-        let _ = frames.send(Frame::Exit(ExecExit { code: how.shell_code(), error: None })).await;
+        let (status, (), ()) = tokio::join!(leader, stdout, stderr);
+        let _ = frames.send(Frame::Exit(ExecExit { code: status.shell_code(), error: None })).await;
         drop(frames);
         Ok(())
     };
@@ -159,7 +159,7 @@ async fn talk<W: AsyncWrite + Unpin>(
         }
         Ok(())
     };
-    tokio::try_join!(hear, write).map(|_| ())
+    tokio::try_join!(collect, write).map(|_| ())
 }
 
 /// Forwards one output stream until EOF. After the leader exits, forwards at most one pipe buffer more, because
@@ -168,24 +168,24 @@ async fn pump(
     output: &process::Pipe,
     frame: fn(Bytes) -> Frame,
     frames: &mpsc::Sender<Frame>,
-    mut ended: watch::Receiver<Option<Exit>>,
+    mut exited: watch::Receiver<Option<Exit>>,
 ) {
-    let mut rest = None;
+    let mut remaining = None;
     loop {
-        if rest.is_none() && ended.borrow_and_update().is_some() {
-            rest = Some(output.capacity());
+        if remaining.is_none() && exited.borrow_and_update().is_some() {
+            remaining = Some(output.capacity());
         }
-        let data = match rest {
+        let data = match remaining {
             Some(0) => return,
-            Some(_) => output.read_rest().await,
+            Some(_) => output.read_remaining().await,
             None => tokio::select! {
                 data = output.read() => data,
-                _ = ended.changed() => continue,
+                _ = exited.changed() => continue,
             },
         };
         match data {
             Ok(data) if !data.is_empty() => {
-                rest = rest.map(|rest| rest.saturating_sub(data.len()));
+                remaining = remaining.map(|remaining| remaining.saturating_sub(data.len()));
                 if frames.send(frame(data)).await.is_err() {
                     return;
                 }
@@ -196,7 +196,7 @@ async fn pump(
 }
 
 /// Handles the client's frames. Returns when the client disconnects or violates the protocol.
-async fn listen<R: AsyncRead + Unpin>(
+async fn receive_input<R: AsyncRead + Unpin>(
     channel: &Channel,
     pid: Pid,
     leader: &watch::Receiver<Option<Exit>>,
@@ -225,10 +225,10 @@ async fn listen<R: AsyncRead + Unpin>(
     }
 }
 
-async fn end_group(pid: Pid, exit: &mut oneshot::Receiver<Exit>) {
+async fn kill_group(pid: Pid, exit: &mut oneshot::Receiver<Exit>) {
     let _ = kill_process_group(pid, Signal::HUP);
     // A stopped process only handles SIGHUP after SIGCONT.
     let _ = kill_process_group(pid, Signal::CONT);
-    let _ = timeout(HANG_UP, exit).await;
+    let _ = timeout(HANGUP_GRACE, exit).await;
     let _ = kill_process_group(pid, Signal::KILL);
 }

@@ -3,7 +3,7 @@
 //! Packing and unpacking block on disk I/O, so each transfer runs on its own thread and exchanges chunks over a
 //! channel. A transfer is aborted if the client stalls.
 
-use super::answer::{self, Answer, Refusal};
+use super::answer::{self, ApiResult, ApiError};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::stream;
 use http_body_util::BodyExt;
@@ -26,14 +26,14 @@ const QUEUE: usize = 2;
 /// Size of a chunk sent to the client, in bytes.
 const CHUNK: usize = 64 * 1024;
 /// A transfer is aborted if the client neither sends nor receives a chunk for this long.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// After an error, the remaining upload is discarded for at most this long and at most `DISCARD_LIMIT` bytes, so that
 /// the client receives the error instead of a connection reset.
-const DISCARD_TIME: Duration = Duration::from_secs(5);
-const DISCARD: usize = 64 << 20;
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+const DISCARD_LIMIT: usize = 64 << 20;
 
 /// Streams a file or directory tree as a tar archive.
-pub async fn get(path: String, transfers: &Arc<Semaphore>) -> Answer {
+pub async fn get(path: String, transfers: &Arc<Semaphore>) -> ApiResult {
     let permit = permit(transfers)?;
     let (chunks, receiver) = mpsc::channel::<io::Result<Bytes>>(QUEUE);
     let (found, exists) = oneshot::channel();
@@ -53,9 +53,9 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> Answer {
     })?;
     match exists.await {
         Ok(Ok(())) => {}
-        Ok(Err(e)) => return Err(refusal(&e)),
+        Ok(Err(e)) => return Err(api_error(&e)),
         Err(_) => {
-            return Err(Refusal::new(
+            return Err(ApiError::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "packing the files failed unexpectedly",
             ));
@@ -68,7 +68,7 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> Answer {
 }
 
 /// Unpacks the uploaded tar archive into a directory.
-pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -> Answer {
+pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -> ApiResult {
     let permit = permit(transfers)?;
     let (chunks, receiver) = mpsc::channel(QUEUE);
     let (done, result) = oneshot::channel();
@@ -79,7 +79,7 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
         );
     })?;
     loop {
-        let chunk = match timeout(STALL, body.frame()).await {
+        let chunk = match timeout(STALL_TIMEOUT, body.frame()).await {
             Ok(None) => break,
             Ok(Some(Ok(frame))) => match frame.into_data() {
                 Ok(data) => Ok(data),
@@ -104,15 +104,15 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
         Err(unpack::UnpackError::Read(io::Error::other("unpacking failed unexpectedly")))
     });
     if let Err(error) = result {
-        let _ = timeout(DISCARD_TIME, discard(&mut body)).await;
+        let _ = timeout(DISCARD_TIMEOUT, discard(&mut body)).await;
         let status = match &error {
-            unpack::UnpackError::Target { source, .. } => refusal(source).status,
+            unpack::UnpackError::Target { source, .. } => api_error(source).status,
             unpack::UnpackError::Read(_)
-            | unpack::UnpackError::Refused { .. }
+            | unpack::UnpackError::Rejected { .. }
             | unpack::UnpackError::Skipped { .. } => StatusCode::BAD_REQUEST,
             unpack::UnpackError::Write { .. } => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        return Err(Refusal::new(status, crate::chain(&error)));
+        return Err(ApiError::new(status, crate::chain(&error)));
     }
     Ok(answer::empty(StatusCode::NO_CONTENT))
 }
@@ -121,15 +121,15 @@ async fn discard(body: &mut Incoming) {
     let mut total = 0;
     while let Some(Ok(frame)) = body.frame().await {
         total += frame.data_ref().map_or(0, Bytes::len);
-        if total > DISCARD {
+        if total > DISCARD_LIMIT {
             return;
         }
     }
 }
 
-fn permit(transfers: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Refusal> {
+fn permit(transfers: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ApiError> {
     Arc::clone(transfers).try_acquire_owned().map_err(|_| {
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, "too many file transfers are running")
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too many file transfers are running")
             .hint("try again when another transfer has finished")
     })
 }
@@ -138,17 +138,17 @@ fn spawn(
     name: &str,
     permit: OwnedSemaphorePermit,
     work: impl FnOnce() + Send + 'static,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
         work();
         drop(permit);
     });
     thread.map(drop).map_err(|e| {
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread for the transfer: {e}"))
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread for the transfer: {e}"))
     })
 }
 
-fn refusal(error: &io::Error) -> Refusal {
+fn api_error(error: &io::Error) -> ApiError {
     let status = match error.kind() {
         io::ErrorKind::NotFound => StatusCode::NOT_FOUND,
         io::ErrorKind::NotADirectory | io::ErrorKind::InvalidInput | io::ErrorKind::InvalidFilename => {
@@ -156,7 +156,7 @@ fn refusal(error: &io::Error) -> Refusal {
         }
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    Refusal::new(status, error.to_string())
+    ApiError::new(status, error.to_string())
 }
 
 /// Adapts the response channel to blocking `Write`.
@@ -169,7 +169,7 @@ struct ChunkWriter {
 impl ChunkWriter {
     fn send(&self, chunk: io::Result<Bytes>) -> io::Result<()> {
         // The timer must be created inside the runtime.
-        match self.runtime.block_on(async { timeout(STALL, self.chunks.send(chunk)).await }) {
+        match self.runtime.block_on(async { timeout(STALL_TIMEOUT, self.chunks.send(chunk)).await }) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(io::ErrorKind::BrokenPipe.into()),
             Err(_) => Err(io::ErrorKind::TimedOut.into()),

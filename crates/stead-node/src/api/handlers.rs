@@ -2,7 +2,7 @@
 
 use super::{
     addresses::Addresses,
-    answer::{self, Answer, Body, Refusal},
+    answer::{self, ApiResult, Body, ApiError},
     exec, files, logs,
     route::{Route, RouteError, route},
 };
@@ -23,7 +23,7 @@ use tokio::{sync::Semaphore, time::timeout};
 /// Maximum size of a JSON request, in bytes. A join token takes a few KiB.
 const MAX_JSON: usize = 64 * 1024;
 /// Timeout for receiving a JSON request body.
-const JSON_TIME: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent commands. Each uses a process and up to about 200 KiB of buffers.
 const MAX_EXECS: usize = 32;
 /// Maximum number of concurrent file transfers. Each uses a thread.
@@ -54,34 +54,34 @@ impl Api {
     }
 
     /// Handles one request. Errors become error responses.
-    pub async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
-        self.handle.be_reached();
+    pub async fn respond(&self, request: Request<Incoming>) -> Response<Body> {
+        self.handle.mark_contacted();
         let target = request.uri().path_and_query().map_or("/", |t| t.as_str());
         let negotiated = negotiate(&request);
         let version = *negotiated.as_ref().unwrap_or(&PROTOCOL);
-        let answer = match route(request.method().as_str(), target) {
-            _ if let Err(refusal) = negotiated => Err(refusal),
-            Ok(route) => self.fulfil(route, request).await,
+        let result = match route(request.method().as_str(), target) {
+            _ if let Err(api_error) = negotiated => Err(api_error),
+            Ok(route) => self.dispatch(route, request).await,
             Err(error) => {
-                let mut refusal = match &error {
-                    RouteError::NotFound => Refusal::new(StatusCode::NOT_FOUND, error.to_string()),
+                let mut api_error = match &error {
+                    RouteError::NotFound => ApiError::new(StatusCode::NOT_FOUND, error.to_string()),
                     RouteError::Method { .. } => {
-                        Refusal::new(StatusCode::METHOD_NOT_ALLOWED, error.to_string())
+                        ApiError::new(StatusCode::METHOD_NOT_ALLOWED, error.to_string())
                     }
-                    RouteError::Query { .. } => Refusal::new(StatusCode::BAD_REQUEST, error.to_string()),
+                    RouteError::Query { .. } => ApiError::new(StatusCode::BAD_REQUEST, error.to_string()),
                 };
                 if let RouteError::Method { allowed } = error {
-                    refusal.allow = Some(allowed);
+                    api_error.allow = Some(allowed);
                 }
-                Err(refusal)
+                Err(api_error)
             }
         };
-        let mut response = answer.unwrap_or_else(Refusal::into_response);
+        let mut response = result.unwrap_or_else(ApiError::into_response);
         response.headers_mut().insert(PROTOCOL_HEADER, header::HeaderValue::from(version));
         response
     }
 
-    async fn fulfil(&self, route: Route, request: Request<Incoming>) -> Answer {
+    async fn dispatch(&self, route: Route, request: Request<Incoming>) -> ApiResult {
         match route {
             Route::Status => answer::json(&self.status().await),
             Route::Logs { service, tail, follow } => self.logs(&service, tail, follow).await,
@@ -92,54 +92,54 @@ impl Api {
             Route::JoinToken => {
                 let message: JoinTokenRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&whole(async move { engine.join_token(&message).await }).await?)
+                answer::json(&run_to_completion(async move { engine.join_token(&message).await }).await?)
             }
             Route::Join => {
                 let message: JoinRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&whole(async move { engine.join(&message).await }).await?)
+                answer::json(&run_to_completion(async move { engine.join(&message).await }).await?)
             }
             Route::Access => {
                 let message: AccessRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&whole(async move { engine.access(&message).await }).await?)
+                answer::json(&run_to_completion(async move { engine.access(&message).await }).await?)
             }
             Route::TrustToken => {
                 let message: TrustTokenRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&whole(async move { engine.trust_token(&message.client).await }).await?)
+                answer::json(&run_to_completion(async move { engine.trust_token(&message.client).await }).await?)
             }
             Route::RemoveMember => {
                 let message: RemoveMemberRequest = json(request).await?;
                 let engine = self.engine()?;
-                whole(async move { engine.remove(&message).await }).await?;
+                run_to_completion(async move { engine.remove(&message).await }).await?;
                 Ok(answer::empty(StatusCode::NO_CONTENT))
             }
             Route::RestoreMember => {
                 let message: RestoreMemberRequest = json(request).await?;
                 let engine = self.engine()?;
-                whole(async move { engine.restore(&message).await }).await?;
+                run_to_completion(async move { engine.restore(&message).await }).await?;
                 Ok(answer::empty(StatusCode::NO_CONTENT))
             }
             Route::Backup => {
                 let engine = self.engine()?;
-                whole(async move { engine.back_up().await }).await?;
+                run_to_completion(async move { engine.back_up().await }).await?;
                 Ok(answer::empty(StatusCode::NO_CONTENT))
             }
             Route::Rest => {
                 let engine = self.engine()?;
-                whole(async move { engine.rest().await }).await?;
+                run_to_completion(async move { engine.stop_workloads().await }).await?;
                 Ok(answer::empty(StatusCode::NO_CONTENT))
             }
             Route::Reset => {
                 let message: ResetRequest = json(request).await?;
                 let engine = self.engine()?;
-                whole(async move { engine.reset(&message).await }).await?;
+                run_to_completion(async move { engine.reset(&message).await }).await?;
                 Ok(answer::empty(StatusCode::NO_CONTENT))
             }
             Route::Instances => {
                 let engine = self.engine()?;
-                answer::json(&engine.workloads().await.map_err(refused_by_engine)?)
+                answer::json(&engine.workloads().await.map_err(engine_error)?)
             }
             Route::Reboot => self.stop(json(request).await?, Stop::Reboot),
             Route::Shutdown => self.stop(json(request).await?, Stop::Shutdown),
@@ -156,30 +156,30 @@ impl Api {
         status
     }
 
-    fn engine(&self) -> Result<Arc<dyn Engine>, Refusal> {
-        self.engine.clone().ok_or_else(|| Refusal::new(StatusCode::NOT_FOUND, "this node has no engine"))
+    fn engine(&self) -> Result<Arc<dyn Engine>, ApiError> {
+        self.engine.clone().ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "this node has no engine"))
     }
 
-    fn stop(&self, request: StopRequest, how: fn(Duration) -> Stop) -> Answer {
+    fn stop(&self, request: StopRequest, how: fn(Duration) -> Stop) -> ApiResult {
         if request.deadline_s > MAX_DEADLINE_S {
-            let why = format!("deadline_s is {}, but the maximum is 86400 (one day)", request.deadline_s);
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, why));
+            let reason = format!("deadline_s is {}, but the maximum is 86400 (one day)", request.deadline_s);
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, reason));
         }
         self.handle.request_stop(how(Duration::from_secs(request.deadline_s.into())));
         Ok(answer::empty(StatusCode::ACCEPTED))
     }
 
-    async fn logs(&self, service: &str, tail: Option<u64>, follow: bool) -> Answer {
+    async fn logs(&self, service: &str, tail: Option<u64>, follow: bool) -> ApiResult {
         // Check the name against the known logs before using it in a path.
         let names = self.log_names().await;
         if !names.contains(service) {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            return Err(Refusal::new(StatusCode::NOT_FOUND, format!("service {service:?} not found"))
+            return Err(ApiError::new(StatusCode::NOT_FOUND, format!("service {service:?} not found"))
                 .hint(format!("logs: {}", names.join(", "))));
         }
         let (dir, service) = (self.handle.log_dir().to_owned(), service.to_owned());
         let reader = blocking(move || logs::Reader::open(&dir, &service, tail)).await.map_err(|e| {
-            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the log: {e}"))
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the log: {e}"))
         })?;
         Ok(answer::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
     }
@@ -198,17 +198,17 @@ impl Api {
         names
     }
 
-    fn exec(&self, mut request: Request<Incoming>) -> Answer {
+    fn exec(&self, mut request: Request<Incoming>) -> ApiResult {
         let upgrade = request.headers().get(header::UPGRADE).and_then(|v| v.to_str().ok());
         if !upgrade.is_some_and(|u| u.eq_ignore_ascii_case("stead-exec")) {
-            return Err(Refusal::new(
+            return Err(ApiError::new(
                 StatusCode::UPGRADE_REQUIRED,
                 "exec requires the header Upgrade: stead-exec",
             ));
         }
         let Ok(permit) = Arc::clone(&self.execs).try_acquire_owned() else {
-            let why = format!("{MAX_EXECS} commands are already running");
-            return Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, why));
+            let reason = format!("{MAX_EXECS} commands are already running");
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason));
         };
         let upgraded = hyper::upgrade::on(&mut request);
         let reaper = self.handle.reaper().clone();
@@ -228,56 +228,56 @@ impl Api {
 
 /// Returns the protocol version to respond with: the client's, if this agent supports it. Protocol 1 clients send no
 /// version header and can read responses of the current version.
-fn negotiate(request: &Request<Incoming>) -> Result<u32, Refusal> {
+fn negotiate(request: &Request<Incoming>) -> Result<u32, ApiError> {
     let Some(header) = request.headers().get(PROTOCOL_HEADER) else { return Ok(PROTOCOL) };
-    let theirs = header.to_str().unwrap_or("?");
-    theirs.parse().ok().filter(|version| (FIRST_PROTOCOL..=PROTOCOL).contains(version)).ok_or_else(|| {
-        let why = format!(
+    let requested = header.to_str().unwrap_or("?");
+    requested.parse().ok().filter(|version| (FIRST_PROTOCOL..=PROTOCOL).contains(version)).ok_or_else(|| {
+        let reason = format!(
             "this agent supports protocol versions {FIRST_PROTOCOL} to {PROTOCOL}, but the request uses \
-             version {theirs}"
+             version {requested}"
         );
-        Refusal::new(StatusCode::BAD_REQUEST, why).hint("rebuild this node's image with a newer Stead")
+        ApiError::new(StatusCode::BAD_REQUEST, reason).hint("rebuild this node's image with a newer Stead")
     })
 }
 
 /// Reads a JSON request body, with limits on size and time.
-async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, Refusal> {
+async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, ApiError> {
     let too_long = || {
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {MAX_JSON} bytes"))
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {MAX_JSON} bytes"))
     };
     let body = request.into_body();
     if body.size_hint().lower() > MAX_JSON as u64 {
         return Err(too_long());
     }
-    let bytes = match timeout(JSON_TIME, Limited::new(body, MAX_JSON).collect()).await {
+    let bytes = match timeout(BODY_TIMEOUT, Limited::new(body, MAX_JSON).collect()).await {
         Ok(Ok(collected)) => collected.to_bytes(),
         Ok(Err(error)) if error.is::<LengthLimitError>() => return Err(too_long()),
         Ok(Err(error)) => {
-            return Err(Refusal::new(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")));
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, format!("cannot read the request: {error}")));
         }
         Err(_) => {
-            return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the request body"));
+            return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out waiting for the request body"));
         }
     };
     serde_json::from_slice(&bytes)
-        .map_err(|e| Refusal::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
+        .map_err(|e| ApiError::new(StatusCode::BAD_REQUEST, format!("invalid request body: {e}")))
 }
 
 /// Runs an engine operation to completion even if the client disconnects, so that a join is never left half done.
-async fn whole<T: Send + 'static>(
+async fn run_to_completion<T: Send + 'static>(
     action: impl Future<Output = Result<T, EngineError>> + Send + 'static,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     match tokio::spawn(action).await {
-        Ok(result) => result.map_err(refused_by_engine),
-        Err(e) => Err(Refusal::new(
+        Ok(result) => result.map_err(engine_error),
+        Err(e) => Err(ApiError::new(
             StatusCode::INTERNAL_SERVER_ERROR,
             format!("the engine operation failed unexpectedly: {e}"),
         )),
     }
 }
 
-fn refused_by_engine(error: EngineError) -> Refusal {
-    Refusal::new(StatusCode::BAD_GATEWAY, crate::chain(&error))
+fn engine_error(error: EngineError) -> ApiError {
+    ApiError::new(StatusCode::BAD_GATEWAY, crate::chain(&error))
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
@@ -290,9 +290,9 @@ mod tests {
     use tokio::{sync::oneshot, time::sleep};
 
     #[tokio::test]
-    async fn an_engine_action_ends_even_if_its_client_goes_away() {
+    async fn engine_operation_completes_after_client_disconnects() {
         let (done, seen) = oneshot::channel();
-        let action = whole(async move {
+        let action = run_to_completion(async move {
             sleep(Duration::from_millis(50)).await;
             let _ = done.send(());
             Ok(())
@@ -302,8 +302,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_engine_action_that_panics_is_answered() {
-        let refusal = whole::<()>(async { panic!("on purpose") }).await.unwrap_err();
-        assert_eq!(refusal.status, StatusCode::INTERNAL_SERVER_ERROR);
+    async fn panicking_engine_operation_returns_500() {
+        let api_error = run_to_completion::<()>(async { panic!("on purpose") }).await.unwrap_err();
+        assert_eq!(api_error.status, StatusCode::INTERNAL_SERVER_ERROR);
     }
 }

@@ -15,7 +15,7 @@ use std::{
 /// Bytes per read.
 const CHUNK: usize = 32 * 1024;
 /// Poll interval when following a log. It feels immediate and costs about 10 system calls per second.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A read position in a log.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ pub fn stream(reader: Reader, follow: bool) -> impl Stream<Item = io::Result<Byt
             if !follow {
                 return Ok(None);
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     })
 }
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_and_unfinished_ones() {
+    fn tail_handles_long_and_unterminated_lines() {
         let dir = tempfile::tempdir().unwrap();
         let long = "x".repeat(CHUNK * 2 + 3);
         fs::write(dir.path().join("s.log"), format!("first\n{long}\nlast")).unwrap();
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn follows_rotation_truncation_and_a_log_that_comes_later() {
+    fn follows_rotation_truncation_and_late_creation() {
         let dir = tempfile::tempdir().unwrap();
         let (log, rotated) = (dir.path().join("s.log"), dir.path().join("s.log.1"));
         let mut reader = Reader::open(dir.path(), "s", Some(0)).unwrap();

@@ -42,13 +42,13 @@ const MAX_CONNECTIONS: usize = 64;
 /// Maximum number of unauthenticated connections. Any peer can hold one for up to [`HANDSHAKE_TIMEOUT`].
 const MAX_HANDSHAKES: usize = 32;
 /// Timeout for the TLS handshake, which takes about 100 ms on an emulated node.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a rejected client to close its connection.
 const LINGER: Duration = Duration::from_secs(1);
 /// Encrypted bytes buffered per connection for a slow client: two TLS records.
 const TLS_BUFFER: usize = 32 * 1024;
 /// Timeout for request headers, which also serves as the idle timeout.
-const HEAD: Duration = Duration::from_secs(60);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of headers per request. Stead's client sends five.
 const MAX_HEADERS: usize = 32;
 /// Maximum size of a request head, in bytes. It fits a percent-encoded path of 4096 bytes plus the headers.
@@ -56,7 +56,7 @@ const MAX_HEAD: usize = 16 * 1024;
 /// Maximum size of a connection's read buffer, in bytes.
 const MAX_BUFFER: usize = 64 * 1024;
 /// Delay between bind attempts. The address may be assigned late, for example by DHCP.
-const BIND_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Idle time before TCP keepalive probes start. A dead client is detected after five probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
@@ -76,7 +76,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return Ok(listener),
-            Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => sleep(BIND_AGAIN).await,
+            Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => sleep(RETRY_INTERVAL).await,
             // The kernel has no IPv6 support.
             Err(e)
                 if e.raw_os_error() == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())
@@ -108,7 +108,7 @@ pub async fn serve_on(
             Err(_) => {
                 // Usually the process is out of file descriptors, or the connection was reset in the backlog. Both are
                 // transient.
-                sleep(BIND_AGAIN).await;
+                sleep(RETRY_INTERVAL).await;
                 continue;
             }
         };
@@ -116,12 +116,12 @@ pub async fn serve_on(
         clock::check(&handle);
         let (acceptor, connections, api) = (acceptor.clone(), Arc::clone(&connections), Arc::clone(&api));
         tokio::spawn(async move {
-            let _ = prepare(&stream);
+            let _ = set_socket_options(&stream);
             let handshake = async {
-                match timeout(HANDSHAKE, acceptor.accept(stream).into_fallible()).await.ok()? {
+                match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {
                     Ok(stream) => Some(stream),
-                    Err((_, refused)) => {
-                        linger(refused).await;
+                    Err((_, rejected)) => {
+                        linger(rejected).await;
                         None
                     }
                 }
@@ -131,11 +131,11 @@ pub async fn serve_on(
             let Ok(_connected) = connections.try_acquire_owned() else { return };
             let service = service_fn(move |request| {
                 let api = Arc::clone(&api);
-                async move { io::Result::Ok(api.answer(request).await) }
+                async move { io::Result::Ok(api.respond(request).await) }
             });
             let _ = http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout(HEAD)
+                .header_read_timeout(HEADER_TIMEOUT)
                 .max_headers(MAX_HEADERS)
                 .max_header_size(MAX_HEAD)
                 .max_buf_size(MAX_BUFFER)
@@ -147,15 +147,15 @@ pub async fn serve_on(
 }
 
 /// Lets a rejected client read the TLS alert. Closing with its request unread would reset the connection.
-async fn linger(mut refused: TcpStream) {
+async fn linger(mut rejected: TcpStream) {
     let _ = timeout(LINGER, async {
-        refused.shutdown().await?;
-        tokio::io::copy(&mut refused, &mut tokio::io::sink()).await
+        rejected.shutdown().await?;
+        tokio::io::copy(&mut rejected, &mut tokio::io::sink()).await
     })
     .await;
 }
 
-fn prepare(stream: &TcpStream) -> io::Result<()> {
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
     stream.set_nodelay(true)?;
     set_socket_keepalive(stream, true)?;

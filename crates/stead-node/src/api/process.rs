@@ -1,7 +1,7 @@
 //! Starts a command in a new session, attached to pipes or a pseudo-terminal, and performs its I/O.
 
 use crate::{
-    readiness::watched,
+    readiness::register,
     reaper::{Exit, Reaper},
 };
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use std::{
     sync::{Mutex, PoisonError},
     time::Duration,
 };
-use stead_model::agent::{ExecExit, ExecRequest, Size};
+use stead_model::agent::{ExecExit, ExecRequest, TerminalSize};
 use tokio::{
     io::{Interest, unix::AsyncFd},
     sync::oneshot,
@@ -73,16 +73,16 @@ pub struct Pipe {
 /// # Errors
 /// Returns the exit status to report: 127 if the command is not found, 126 for any other failure.
 pub fn start(request: &ExecRequest, reaper: &Reaper) -> Result<Started, ExecExit> {
-    let cannot = |error: String| ExecExit { code: 126, error: Some(error) };
+    let failure = |error: String| ExecExit { code: 126, error: Some(error) };
     let [program, arguments @ ..] = request.command.as_slice() else {
-        return Err(cannot("the command is empty".to_owned()));
+        return Err(failure("the command is empty".to_owned()));
     };
     if let Some(key) = request.environment.keys().find(|k| k.is_empty() || k.contains('=')) {
-        return Err(cannot(format!("invalid environment variable name {key:?}")));
+        return Err(failure(format!("invalid environment variable name {key:?}")));
     }
     let cwd = match &request.cwd {
         Some(cwd) if Path::new(cwd).is_dir() => cwd,
-        Some(cwd) => return Err(cannot(format!("cannot change directory to {cwd:?}: no such directory"))),
+        Some(cwd) => return Err(failure(format!("cannot change directory to {cwd:?}: no such directory"))),
         None if access("/root", Access::EXEC_OK).is_ok() => "/root",
         None => "/",
     };
@@ -94,11 +94,11 @@ pub fn start(request: &ExecRequest, reaper: &Reaper) -> Result<Started, ExecExit
     command.envs(&request.environment);
     run(command, request.tty, reaper).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => ExecExit { code: 127, error: Some(format!("{program:?} not found")) },
-        _ => cannot(format!("cannot run {program:?}: {e}")),
+        _ => failure(format!("cannot run {program:?}: {e}")),
     })
 }
 
-fn run(mut command: Command, tty: Option<Size>, reaper: &Reaper) -> io::Result<Started> {
+fn run(mut command: Command, tty: Option<TerminalSize>, reaper: &Reaper) -> io::Result<Started> {
     let master = match tty {
         Some(size) => {
             let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
@@ -153,7 +153,7 @@ fn run(mut command: Command, tty: Option<Size>, reaper: &Reaper) -> io::Result<S
     Ok(Started { pid: running.pid, exit: running.exit, channel, _child: running.child })
 }
 
-fn winsize(size: Size) -> Winsize {
+fn winsize(size: TerminalSize) -> Winsize {
     Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
@@ -197,7 +197,7 @@ impl Channel {
             }
         }
     }
-    pub fn resize(&self, size: Size) {
+    pub fn resize(&self, size: TerminalSize) {
         if let Self::Tty(master) = self {
             let _ = tcsetwinsize(&master.fd, winsize(size));
         }
@@ -214,7 +214,7 @@ impl Channel {
 impl Pipe {
     fn new(fd: OwnedFd, grace: Duration) -> io::Result<Self> {
         fcntl_setfl(&fd, fcntl_getfl(&fd)? | OFlags::NONBLOCK)?;
-        Ok(Self { fd: watched(fd, Interest::READABLE | Interest::WRITABLE)?, grace })
+        Ok(Self { fd: register(fd, Interest::READABLE | Interest::WRITABLE)?, grace })
     }
 
     fn read_now(fd: &OwnedFd) -> io::Result<Bytes> {
@@ -244,7 +244,7 @@ impl Pipe {
 
     /// Reads output left after the leader has exited, or an empty buffer if there is none. Calls `read` directly,
     /// because the event loop's readiness may be stale.
-    pub async fn read_rest(&self) -> io::Result<Bytes> {
+    pub async fn read_remaining(&self) -> io::Result<Bytes> {
         match Self::read_now(self.fd.get_ref()) {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock && !self.grace.is_zero() => {
                 timeout(self.grace, self.read()).await.unwrap_or(Ok(Bytes::new()))

@@ -72,10 +72,10 @@ pub enum RouteError {
         allowed: &'static str,
     },
     /// Status 400: the query string is invalid.
-    #[error("query parameter {key:?} {why}")]
+    #[error("query parameter {key:?} {reason}")]
     Query {
         key: String,
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -109,22 +109,22 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
             let (service, tail, follow) = (next(), next(), next());
             Route::Logs {
                 service: service.unwrap_or_else(|| "node".to_owned()),
-                tail: tail.map(|v| v.parse().map_err(|_| bad("tail", "is not a number"))).transpose()?,
+                tail: tail.map(|v| v.parse().map_err(|_| invalid_parameter("tail", "is not a number"))).transpose()?,
                 follow: match follow.as_deref() {
                     None | Some("false") => false,
                     Some("true") => true,
-                    Some(_) => return Err(bad("follow", "must be true or false")),
+                    Some(_) => return Err(invalid_parameter("follow", "must be true or false")),
                 },
             }
         }
         ("/v1/files", method) => {
             let path = parameters(query, &["path"])?.into_iter().next().flatten();
-            let path = path.ok_or_else(|| bad("path", "is missing"))?;
+            let path = path.ok_or_else(|| invalid_parameter("path", "is missing"))?;
             if !path.starts_with('/') {
-                return Err(bad("path", "is not absolute"));
+                return Err(invalid_parameter("path", "is not absolute"));
             }
             if path.contains('\0') {
-                return Err(bad("path", "contains a NUL"));
+                return Err(invalid_parameter("path", "contains a NUL"));
             }
             if method == "GET" { Route::GetFiles { path } } else { Route::PutFiles { path } }
         }
@@ -159,21 +159,21 @@ fn parameters(query: &str, known: &[&str]) -> Result<Vec<Option<String>>, RouteE
     for pair in query.split('&').filter(|p| !p.is_empty()) {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
         let Some(slot) = known.iter().position(|k| *k == key).and_then(|at| values.get_mut(at)) else {
-            return Err(bad(key, "is unknown"));
+            return Err(invalid_parameter(key, "is unknown"));
         };
         if value.len() > MAX_VALUE {
-            return Err(bad(key, "is too long"));
+            return Err(invalid_parameter(key, "is too long"));
         }
-        let value = query::decode(value).ok_or_else(|| bad(key, "is not percent-encoded UTF-8"))?;
+        let value = query::decode(value).ok_or_else(|| invalid_parameter(key, "is not percent-encoded UTF-8"))?;
         if slot.replace(value).is_some() {
-            return Err(bad(key, "is repeated"));
+            return Err(invalid_parameter(key, "is repeated"));
         }
     }
     Ok(values)
 }
 
-fn bad(key: &str, why: &'static str) -> RouteError {
-    RouteError::Query { key: key.chars().take(80).collect(), why }
+fn invalid_parameter(key: &str, reason: &'static str) -> RouteError {
+    RouteError::Query { key: key.chars().take(80).collect(), reason }
 }
 
 #[cfg(test)]
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_requests_say_what_is_wrong() {
+    fn invalid_requests_report_the_reason() {
         for (method, target, want) in [
             ("GET", "/", "no such path"),
             ("GET", "/v1/status/", "no such path"),
@@ -236,11 +236,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_request_line_is_answered(method in "[A-Z]{0,7}", target in "(/v1/(logs|files|exec)?[?].{0,60})|.{0,60}") {
+        fn parsing_never_panics(method in "[A-Z]{0,7}", target in "(/v1/(logs|files|exec)?[?].{0,60})|.{0,60}") {
             let _ = route(&method, &target);
         }
         #[test]
-        fn paths_survive(path in "/.{0,40}") {
+        fn paths_round_trip(path in "/.{0,40}") {
             prop_assume!(!path.contains('\0'));
             let target = format!("/v1/files?path={}", query::encode(&path));
             prop_assert_eq!(route("GET", &target), Ok(Route::GetFiles { path }));

@@ -46,7 +46,7 @@ pub fn apply(plan: &BootPlan, mut warn: impl FnMut(String)) -> Result<(), StepEr
 }
 
 fn step(step: &Step, warn: &mut dyn FnMut(String)) -> Result<(), StepError> {
-    let done = match step {
+    let result = match step {
         Step::MakePrivate => {
             mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).map_err(Into::into)
         }
@@ -66,8 +66,8 @@ fn step(step: &Step, warn: &mut dyn FnMut(String)) -> Result<(), StepError> {
         Step::File { path } => {
             fs::OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path).map(|_| ())
         }
-        Step::Node { folder, device } => make_node(folder, device),
-        Step::Symlink { path, to } => make_link(path, to),
+        Step::Node { dir, device } => create_device_node(dir, device),
+        Step::Symlink { path, to } => create_symlink(path, to),
         Step::DataDisk { device, target, tools } => {
             return disks::prepare_root_disk(device, target, tools, warn).map_err(StepError::Disk);
         }
@@ -77,7 +77,7 @@ fn step(step: &Step, warn: &mut dyn FnMut(String)) -> Result<(), StepError> {
         Step::PivotRoot { root } => pivot(root),
         Step::MoveRoot { root } => move_root(root),
     };
-    done.map_err(|source| StepError::System { what: describe(step), source })
+    result.map_err(|source| StepError::System { what: describe(step), source })
 }
 
 /// Describes the step for an error message.
@@ -95,7 +95,7 @@ fn describe(step: &Step) -> String {
         Step::ReadOnly { path } => format!("make {} read-only", path.display()),
         Step::Shadow { path, .. } => format!("mount a private copy over {}", path.display()),
         Step::File { path } => format!("create {}", path.display()),
-        Step::Node { folder, device } => format!("create device node {}/{}", folder.display(), device.name),
+        Step::Node { dir, device } => format!("create device node {}/{}", dir.display(), device.name),
         Step::Symlink { path, .. } => format!("create symlink {}", path.display()),
         Step::DataDisk { device, .. } => format!("prepare data disk {}", device.display()),
         Step::Unmount { path } => format!("unmount {}", path.display()),
@@ -120,12 +120,12 @@ fn read_only(path: &Path) -> io::Result<()> {
             mount_bind(path, path)?;
             Ok(mount_remount(path, flags, c"")?)
         }
-        done => Ok(done?),
+        result => Ok(result?),
     }
 }
 
-fn make_node(folder: &Path, device: &Device) -> io::Result<()> {
-    let path = folder.join(&device.name);
+fn create_device_node(dir: &Path, device: &Device) -> io::Result<()> {
+    let path = dir.join(&device.name);
     let kind = if device.block { FileType::BlockDevice } else { FileType::CharacterDevice };
     match mknodat(CWD, &path, kind, Mode::from_raw_mode(device.mode), makedev(device.major, device.minor)) {
         // mknod is not permitted in a user namespace. Bind-mount the device that the namespace's creator provided.
@@ -133,14 +133,14 @@ fn make_node(folder: &Path, device: &Device) -> io::Result<()> {
             fs::File::create(&path)?;
             return Ok(mount_bind(Path::new("/dev").join(&device.name), &path)?);
         }
-        made => made?,
+        result => result?,
     }
     // mknod applies the umask.
     fs::set_permissions(&path, fs::Permissions::from_mode(device.mode))
 }
 
 /// Creates a symlink, replacing any entry that devtmpfs already has under that name.
-fn make_link(path: &Path, to: &Path) -> io::Result<()> {
+fn create_symlink(path: &Path, to: &Path) -> io::Result<()> {
     if fs::symlink_metadata(path).is_ok() {
         fs::remove_file(path)?;
     }
@@ -148,14 +148,14 @@ fn make_link(path: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn install_self(path: &Path) -> io::Result<()> {
-    if show_self(path).is_ok() {
+    if bind_mount_self(path).is_ok() {
         return Ok(());
     }
     fs::copy("/proc/self/exe", path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o755))
 }
 
-fn show_self(path: &Path) -> io::Result<()> {
+fn bind_mount_self(path: &Path) -> io::Result<()> {
     let program = fs::read_link("/proc/self/exe")?;
     fs::File::create(path)?;
     mount_bind(&program, path)?;

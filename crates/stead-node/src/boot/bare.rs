@@ -10,7 +10,7 @@ use crate::{
     hardware::Loader,
     mounts::{Flag, mount_filesystem},
     slots::Slots,
-    state::Bare,
+    state::MetalState,
 };
 use std::{
     fs::{self, File},
@@ -20,19 +20,19 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::{
-    metal::{Carrier, Contents, Lease, Part, Slot, Ticket},
+    metal::{ImageLocation, ImageContents, Lease, Partition, Slot, Ticket},
     node::VmBoot,
     text::MAX_TEXT_BYTES,
 };
 use stead_os::{
     LoopDevice,
-    gpt::{COPY_BYTES, SECTOR, Table},
+    gpt::{PRIMARY_BYTES, SECTOR, Table},
     loops,
 };
 
 /// How long to wait for disks. USB sticks and controllers with many drives can be slow to appear.
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(100);
+const DISK_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Rounds of driver loading when there is no particular disk to wait for. Each round can reveal more devices: a
 /// controller, then its ports, then their disks. The extra rounds cover slow devices.
 const DRIVER_ROUNDS: u32 = 10;
@@ -41,7 +41,7 @@ const IMAGE: &str = "/image";
 const SYS_BLOCK: &str = "/sys/block";
 
 /// The image and spec that the machine boots.
-pub(super) struct Found {
+pub(super) struct BootSource {
     /// The layers' block devices, lowest first.
     pub layers: Vec<PathBuf>,
     /// The contents of `node.json`, if present.
@@ -50,7 +50,7 @@ pub(super) struct Found {
     _layers: Vec<LoopDevice>,
 }
 
-impl Found {
+impl BootSource {
     fn new(layers: Vec<LoopDevice>, spec: Option<String>) -> Self {
         Self { layers: layers.iter().map(|layer| layer.path().to_owned()).collect(), spec, _layers: layers }
     }
@@ -59,16 +59,16 @@ impl Found {
 /// Finds the image and the spec. Details of the machine are stored in `machine` even on failure, and non-fatal problems
 /// are passed to `warn`.
 pub(super) fn find(
-    carrier: &Carrier,
+    carrier: &ImageLocation,
     command_line: &str,
-    machine: &mut Bare,
+    machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<Found, String> {
+) -> Result<BootSource, String> {
     let mut loader = Loader::new();
     match carrier {
-        Carrier::Disk { slot, id } => on_disk(*slot, id, &mut loader, machine, warn),
-        Carrier::Medium => on_medium(&mut loader, warn),
-        Carrier::Memory => in_memory(command_line, &mut loader, machine, warn),
+        ImageLocation::Disk { slot, id } => on_disk(*slot, id, &mut loader, machine, warn),
+        ImageLocation::Medium => on_medium(&mut loader, warn),
+        ImageLocation::Memory => in_memory(command_line, &mut loader, machine, warn),
     }
 }
 
@@ -76,9 +76,9 @@ fn on_disk(
     slot: Slot,
     id: &str,
     loader: &mut Loader,
-    machine: &mut Bare,
+    machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<Found, String> {
+) -> Result<BootSource, String> {
     let (disk, table) = until_found(loader, || {
         let mut with_id: Vec<(PathBuf, Table)> = whole_disks()
             .into_iter()
@@ -96,53 +96,53 @@ fn on_disk(
     })?
     .ok_or_else(|| format!("no disk with ID {id} found"))?;
     // The kernel may have just detected the disk and still be reading its partition table.
-    until_found(loader, || Ok(partition(&disk, Part::B)))?;
+    until_found(loader, || Ok(partition(&disk, Partition::B)))?;
     // Do this before any partition is in use, because the kernel cannot reread the table afterwards.
-    match rest::take(&disk, &table) {
+    match rest::ensure_exists(&disk, &table) {
         Ok(taken) => taken.into_iter().for_each(&mut *warn),
         Err(e) => warn(format!("cannot create a data partition on {}: {e}", disk.display())),
     }
-    let part = |part: Part| {
+    let part = |part: Partition| {
         partition(&disk, part).ok_or_else(|| format!("{} has no partition {}", disk.display(), part.label()))
     };
-    machine.data = part(Part::Data).ok();
-    let (state, other) = (part(Part::State)?, part(slot.other().part())?);
+    machine.data = part(Partition::Data).ok();
+    let (state, other) = (part(Partition::State)?, part(slot.other().partition())?);
     let slots = machine.slots.insert(Slots { running: slot, contents: None, state, other });
-    mount(&part(slot.part())?, "squashfs")?;
+    mount(&part(slot.partition())?, "squashfs")?;
     let (layers, contents) = layers(Path::new(IMAGE))?;
     slots.contents = Some(contents);
-    let spec = File::open(part(Part::Spec)?).map_err(|e| e.to_string()).and_then(read_spec_tar);
-    Ok(Found::new(layers, spec.ok().map(|(node, _)| node)))
+    let spec = File::open(part(Partition::Spec)?).map_err(|e| e.to_string()).and_then(read_spec_tar);
+    Ok(BootSource::new(layers, spec.ok().map(|(node, _)| node)))
 }
 
-fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
+fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, String> {
     loader.load_named("isofs").into_iter().for_each(&mut *warn);
-    let folder = Path::new(IMAGE).join(Contents::FOLDER);
+    let dir = Path::new(IMAGE).join(ImageContents::DIR);
     let medium = until_found(loader, || {
-        let is_it = |device: &PathBuf| {
+        let has_image = |device: &PathBuf| {
             if mount(device, "iso9660").is_err() {
                 return false;
             }
-            let found = folder.join(Contents::FILE).exists();
+            let found = dir.join(ImageContents::FILE).exists();
             if !found {
                 let _ = rustix::mount::unmount(IMAGE, rustix::mount::UnmountFlags::DETACH);
             }
             found
         };
-        Ok(media().into_iter().find(is_it))
+        Ok(media().into_iter().find(has_image))
     })?;
     medium.ok_or("no CD or USB stick with a Stead image found")?;
-    found_in(&folder, loader, warn)
+    find_in_dir(&dir, loader, warn)
 }
 
 fn in_memory(
     command_line: &str,
     loader: &mut Loader,
-    machine: &mut Bare,
+    machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<Found, String> {
+) -> Result<BootSource, String> {
     let top = Path::new("/");
-    let found = found_in(top, loader, warn)?;
+    let found = find_in_dir(top, loader, warn)?;
     if found.spec.is_none()
         && let Ok(text) = fs::read_to_string(top.join(Ticket::FILE))
     {
@@ -150,7 +150,7 @@ fn in_memory(
         let _ = fs::remove_file(top.join(Ticket::FILE));
         let ticket =
             stead_model::format::decode(text.as_bytes()).map_err(|e| format!("{}: {e}", Ticket::FILE))?;
-        let lease = Lease::of(command_line).ok_or("the firmware did not pass an IP address on the kernel command line")?;
+        let lease = Lease::from_cmdline(command_line).ok_or("the firmware did not pass an IP address on the kernel command line")?;
         machine.ticket = Some((ticket, lease));
     }
     Ok(found)
@@ -158,33 +158,33 @@ fn in_memory(
 
 /// Finds the image and spec in a directory. Also loads the initrd's disk drivers, which are unavailable after the first
 /// stage.
-fn found_in(folder: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<Found, String> {
-    let (layers, _) = layers(folder)?;
-    let spec = File::open(folder.join(Contents::SPEC)).ok().map(read_spec_tar).transpose()?;
+fn find_in_dir(dir: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, String> {
+    let (layers, _) = layers(dir)?;
+    let spec = File::open(dir.join(ImageContents::SPEC)).ok().map(read_spec_tar).transpose()?;
     for _ in 0..DRIVER_ROUNDS {
         loader.load().into_iter().for_each(&mut *warn);
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
-    Ok(Found::new(layers, spec.map(|(node, _)| node)))
+    Ok(BootSource::new(layers, spec.map(|(node, _)| node)))
 }
 
 /// Polls `probe` until it finds something, loading drivers for newly detected devices in between. Returns `None` after
 /// [`DISK_TIMEOUT`].
 fn until_found<T>(
     loader: &mut Loader,
-    mut look: impl FnMut() -> Result<Option<T>, String>,
+    mut probe: impl FnMut() -> Result<Option<T>, String>,
 ) -> Result<Option<T>, String> {
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
         // Ignore load errors: another driver may handle the device, and a missing disk is reported anyway.
         loader.load();
-        if let Some(found) = look()? {
+        if let Some(found) = probe()? {
             return Ok(Some(found));
         }
-        if began.elapsed() > PATIENCE {
+        if start.elapsed() > DISK_TIMEOUT {
             return Ok(None);
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -201,13 +201,13 @@ fn media() -> Vec<PathBuf> {
 }
 
 /// Returns a partition's device, or `None` if the kernel has not detected it yet.
-fn partition(disk: &Path, part: Part) -> Option<PathBuf> {
+fn partition(disk: &Path, part: Partition) -> Option<PathBuf> {
     let all = loops::partitions(disk).ok()?;
     Some(all.into_iter().find(|partition| partition.number == part.number())?.device)
 }
 
 fn read_table(disk: &Path) -> Option<Table> {
-    let mut copy = vec![0; COPY_BYTES];
+    let mut copy = vec![0; PRIMARY_BYTES];
     let mut file = File::open(disk).ok()?;
     file.seek(SeekFrom::Start(SECTOR)).and_then(|_| file.read_exact(&mut copy)).ok()?;
     Table::parse(&copy).ok()
@@ -225,15 +225,15 @@ fn mount(device: &Path, filesystem: &str) -> Result<(), String> {
 }
 
 /// Attaches the layers in a directory to loop devices, and returns them with the image's description.
-fn layers(folder: &Path) -> Result<(Vec<LoopDevice>, Contents), String> {
-    let path = folder.join(Contents::FILE);
+fn layers(dir: &Path) -> Result<(Vec<LoopDevice>, ImageContents), String> {
+    let path = dir.join(ImageContents::FILE);
     let mut text = String::new();
     File::open(&path)
         .and_then(|file| file.take(MAX_TEXT_BYTES as u64).read_to_string(&mut text))
         .map_err(|e| format!("cannot read {}: {e}", path.display()))?;
-    let contents = Contents::from_json(&text).map_err(|e| e.to_string())?;
+    let contents = ImageContents::from_json(&text).map_err(|e| e.to_string())?;
     let options = loops::Options { read_only: true, autoclear: true, ..Default::default() };
-    let attach = |n| LoopDevice::attach(&folder.join(VmBoot::layer_serial(n)), &options);
+    let attach = |n| LoopDevice::attach(&dir.join(VmBoot::layer_serial(n)), &options);
     let layers = (0..contents.layers).take(super::MAX_LAYERS + 1).map(attach);
     Ok((layers.collect::<Result<_, _>>().map_err(|e| crate::chain(&e))?, contents))
 }
@@ -243,10 +243,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_says_what_it_is() {
+    fn missing_or_invalid_image_json_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         assert!(layers(dir.path()).unwrap_err().contains("image.json"));
-        fs::write(dir.path().join(Contents::FILE), "{}").unwrap();
+        fs::write(dir.path().join(ImageContents::FILE), "{}").unwrap();
         assert!(layers(dir.path()).is_err());
     }
 }

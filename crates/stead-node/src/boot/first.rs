@@ -4,10 +4,10 @@ use super::{BootPlan, Device, Facts, SELF_PATH, apply::apply, bare, fork, plan};
 use crate::{
     cgroups::Layout,
     data_disk, disks,
-    handle::say,
+    handle::print_console,
     modules::{self, Module},
     mounts::{self, mount_filesystem},
-    state::{Bare, BootState, Mode, Upper},
+    state::{MetalState, BootState, Mode, Upper},
 };
 use rustix::{
     fs::{FileType, major, minor, stat},
@@ -24,7 +24,7 @@ use std::{
 };
 use stead_model::{
     cluster::DATA_SERIAL,
-    metal::{Carrier, Part},
+    metal::{ImageLocation, Partition},
     node::{NamespaceBoot, NodeSpec, RootUpper, VmBoot},
     text,
 };
@@ -32,7 +32,7 @@ use stead_model::{
 /// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
 /// or on a slow host.
 const DRIVES_TIMEOUT: Duration = Duration::from_secs(10);
-const DRIVES_PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum size of a file on the spec drive, in bytes. Protects against a corrupt drive.
 const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;
 
@@ -55,13 +55,13 @@ pub fn vm() -> BootState {
     let _ = reboot(RebootCommand::CadOff);
     open_console();
     quiet_kernel();
-    state.note("init began");
+    state.event("init began");
     let (now, later) = modules::split(modules::listed(), Path::new(VIRTIO_DEVICES));
     modules::load(&now).into_iter().for_each(|error| state.warn(error));
-    state.note("modules loaded");
-    state.later = later.into_iter().map(Module::opened).collect();
-    if let Err(why) = vm_root(&mut state) {
-        enter_rescue(&mut state, Path::new("/stead"), why);
+    state.event("modules loaded");
+    state.deferred_modules = later.into_iter().map(Module::opened).collect();
+    if let Err(reason) = vm_root(&mut state) {
+        enter_rescue(&mut state, Path::new("/stead"), reason);
     }
     state
 }
@@ -86,19 +86,19 @@ fn read_line(path: &str) -> String {
 
 fn vm_root(state: &mut BootState) -> Result<(), String> {
     let command_line = read_line("/proc/cmdline");
-    if let Some(carrier) = Carrier::of(&command_line) {
-        return bare_root(state, &carrier?, &command_line);
+    if let Some(carrier) = ImageLocation::from_cmdline(&command_line) {
+        return metal_root(state, &carrier?, &command_line);
     }
     let sys_block = Path::new(SYS_BLOCK);
     let spec_drive = wait_for(&[VmBoot::SPEC_SERIAL.to_owned()], sys_block)?.remove(0);
     let template = VmBoot::template(&command_line);
     if let Some(layers) = template {
-        state.load_later_modules();
+        state.load_deferred_modules();
         if layers > 0 {
-            make_vm_root(state, layers, Upper::Tmpfs(None))?;
+            mount_vm_root(state, layers, Upper::Tmpfs(None))?;
         }
         fork::wait(&spec_drive, sys_block).map_err(|e| format!("cannot read the fork's node spec: {e}"))?;
-        state.begin_again();
+        state.restart_timeline();
     }
     let (spec, layers) = read_vm_spec(state, &spec_drive)?;
     let upper = match spec.root {
@@ -107,11 +107,11 @@ fn vm_root(state: &mut BootState) -> Result<(), String> {
         RootUpper::Tmpfs => Upper::Tmpfs(None),
         RootUpper::Disk(serial) => {
             // The driver for the data disk's filesystem is one of the deferred modules.
-            state.load_later_modules();
+            state.load_deferred_modules();
             Upper::Disk(wait_for(&[serial], sys_block)?.remove(0))
         }
     };
-    make_vm_root(state, layers, upper)
+    mount_vm_root(state, layers, upper)
 }
 
 /// Reads the node spec and the number of layers from the spec drive.
@@ -119,7 +119,7 @@ fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u
     let (node, boot) = read_spec_drive(spec_drive)?;
     let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text).map_err(|e| e.to_string()));
     if let Some(Ok(VmBoot { fork: Some(fork), .. })) = &boot {
-        fork::become_own(fork).map_err(|e| format!("cannot set the fork's clock and random seed: {e}"))?;
+        fork::reset_clock_and_rng(fork).map_err(|e| format!("cannot set the fork's clock and random seed: {e}"))?;
         state.macs.clone_from(&fork.macs);
     }
     // The kernel generates the boot ID on first read, so a template must not read it.
@@ -134,12 +134,12 @@ fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u
     Ok((spec, boot.layers))
 }
 
-fn make_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), String> {
-    let most = super::MAX_LAYERS + 1;
-    let wanted: Vec<String> = (0..layers).take(most).map(VmBoot::layer_serial).collect();
-    let layers = wait_for(&wanted, Path::new(SYS_BLOCK))?;
-    state.note("drives found");
-    make_root_of(state, layers, disks_by_serial(), upper)
+fn mount_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), String> {
+    let limit = super::MAX_LAYERS + 1;
+    let serials: Vec<String> = (0..layers).take(limit).map(VmBoot::layer_serial).collect();
+    let layers = wait_for(&serials, Path::new(SYS_BLOCK))?;
+    state.event("drives found");
+    mount_root_from_devices(state, layers, disks_by_serial(), upper)
 }
 
 /// Returns the attached disks by serial, excluding the layer and spec drives.
@@ -152,7 +152,7 @@ fn disks_by_serial() -> BTreeMap<String, Device> {
 }
 
 /// Mounts the root of a machine that runs its own kernel.
-fn make_root_of(
+fn mount_root_from_devices(
     state: &mut BootState,
     layers: Vec<PathBuf>,
     disks: BTreeMap<String, Device>,
@@ -169,30 +169,30 @@ fn make_root_of(
         devices: Vec::new(),
         console: None,
     };
-    make_root(state, &facts)?;
+    mount_root(state, &facts)?;
     state.upper = Some(upper);
     Ok(())
 }
 
 /// Mounts the root of a bare-metal machine. If there is no spec yet, the second stage fetches it.
-fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Result<(), String> {
+fn metal_root(state: &mut BootState, carrier: &ImageLocation, command_line: &str) -> Result<(), String> {
     // The deferred modules include the loop driver and disk filesystems.
-    state.load_later_modules();
+    state.load_deferred_modules();
     state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
-    let (mut machine, mut warnings) = (Bare::default(), Vec::new());
+    let (mut machine, mut warnings) = (MetalState::default(), Vec::new());
     let found = bare::find(carrier, command_line, &mut machine, &mut |warning| warnings.push(warning));
     warnings.into_iter().for_each(|warning| state.warn(warning));
     // Record this even if no image was found, so that the node can fall back to the other slot.
-    state.bare = Some(machine.clone());
+    state.metal = Some(machine.clone());
     let found = found?;
-    state.note("image found");
+    state.event("image found");
     let spec = found.spec.as_deref().map(read_spec).transpose()?;
     state.spec.clone_from(&spec);
-    let is_from_disk = matches!(carrier, Carrier::Disk { .. });
+    let is_from_disk = matches!(carrier, ImageLocation::Disk { .. });
     // A persistent root needs the data disk now. Otherwise the second stage selects it.
     if let Some(spec) = spec.as_ref().filter(|spec| !is_from_disk && spec.root != RootUpper::Tmpfs) {
         machine.data = data_disk::select_for_root(spec)?;
-        state.bare = Some(machine.clone());
+        state.metal = Some(machine.clone());
     }
     let mut disks = disks_by_serial();
     if !is_from_disk {
@@ -212,11 +212,11 @@ fn bare_root(state: &mut BootState, carrier: &Carrier, command_line: &str) -> Re
             return Err(format!(
                 "this machine has no node spec: build its disk or boot medium with --spec, write a tar \
                  archive containing node.json to partition {}, or boot it from `stead serve`",
-                Part::Spec.label()
+                Partition::Spec.label()
             ));
         }
     };
-    make_root_of(state, found.layers.clone(), disks, upper)
+    mount_root_from_devices(state, found.layers.clone(), disks, upper)
 }
 
 /// Returns the directory in which the root is assembled, creating it if necessary.
@@ -225,7 +225,7 @@ fn staging(path: &str) -> PathBuf {
     path.into()
 }
 
-fn make_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
+fn mount_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
     let plan: BootPlan = plan(facts).map_err(|e| crate::chain(&e))?;
     let mut warnings = Vec::new();
     let result = apply(&plan, |w| warnings.push(w));
@@ -233,15 +233,15 @@ fn make_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
         state.warn(warning);
     }
     result.map_err(|e| crate::chain(&e))?;
-    state.note("root mounted");
+    state.event("root mounted");
     Ok(())
 }
 
 /// Switches to an in-memory root that contains only this binary, so that the node can still report why it failed.
 /// `directory` is used for staging.
-fn enter_rescue(state: &mut BootState, directory: &Path, why: String) {
-    say(format_args!("rescue: {why}"));
-    state.rescue = Some(why);
+fn enter_rescue(state: &mut BootState, directory: &Path, reason: String) {
+    print_console(format_args!("rescue: {reason}"));
+    state.rescue = Some(reason);
     let _ = fs::create_dir_all(directory);
     let facts = Facts {
         mode: state.mode,
@@ -254,13 +254,13 @@ fn enter_rescue(state: &mut BootState, directory: &Path, why: String) {
         devices: Vec::new(),
         console: None,
     };
-    if let Err(e) = make_root(state, &facts) {
+    if let Err(e) = mount_root(state, &facts) {
         state.warn(format!("cannot mount the rescue root: {e}"));
     }
 }
 
 /// Re-executes this binary in the new root. Returns only if that fails.
-fn hand_over(mut state: BootState) -> BootState {
+fn exec_second_stage(mut state: BootState) -> BootState {
     if let Err(e) = close_inherited().and_then(|()| state.save()) {
         state.warn(format!("cannot pass the boot state to the second stage: {e}"));
         return state;
@@ -289,21 +289,21 @@ fn close_inherited() -> io::Result<()> {
 }
 
 /// Waits for the drives with the given serials and returns their devices in the same order.
-fn wait_for(wanted: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String> {
-    let until = Instant::now() + DRIVES_TIMEOUT;
+fn wait_for(serials: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String> {
+    let deadline = Instant::now() + DRIVES_TIMEOUT;
     loop {
-        let there = disks::serials(sys_block);
+        let present = disks::serials(sys_block);
         let find = |serial: &String| {
-            there.iter().find(|(s, d)| s == serial && d.exists()).map(|(_, device)| device.clone())
+            present.iter().find(|(s, d)| s == serial && d.exists()).map(|(_, device)| device.clone())
         };
-        let found: Vec<Option<PathBuf>> = wanted.iter().map(find).collect();
+        let found: Vec<Option<PathBuf>> = serials.iter().map(find).collect();
         if found.iter().all(Option::is_some) {
             return Ok(found.into_iter().flatten().collect());
         }
-        if Instant::now() > until {
+        if Instant::now() > deadline {
             let missing: Vec<&str> =
-                wanted.iter().zip(&found).filter(|(_, f)| f.is_none()).map(|(w, _)| w.as_str()).collect();
-            let seen: Vec<&str> = there.iter().map(|(s, _)| s.as_str()).collect();
+                serials.iter().zip(&found).filter(|(_, f)| f.is_none()).map(|(w, _)| w.as_str()).collect();
+            let seen: Vec<&str> = present.iter().map(|(s, _)| s.as_str()).collect();
             return Err(format!(
                 "no drive with serial {} after {} s; drives: {}",
                 missing.join(", "),
@@ -311,7 +311,7 @@ fn wait_for(wanted: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String>
                 if seen.is_empty() { "none".to_owned() } else { seen.join(", ") }
             ));
         }
-        thread::sleep(DRIVES_PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -350,12 +350,12 @@ fn read_spec(text: &str) -> Result<NodeSpec, String> {
 pub fn namespace(file: &Path) -> BootState {
     let mut state = BootState::new(Mode::Namespace);
     state.boot_id = read_line("/proc/sys/kernel/random/uuid");
-    state.note("init began");
+    state.event("init began");
     let mut staging = PathBuf::from("/tmp");
-    if let Err(why) = namespace_root(&mut state, file, &mut staging) {
-        enter_rescue(&mut state, &staging, why);
+    if let Err(reason) = namespace_root(&mut state, file, &mut staging) {
+        enter_rescue(&mut state, &staging, reason);
     }
-    hand_over(state)
+    exec_second_stage(state)
 }
 
 /// Mounts the root of a namespace machine. Updates `staging` once a better directory for a rescue root is known.
@@ -408,7 +408,7 @@ fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> 
             .collect(),
         console: console(),
     };
-    make_root(state, &facts)?;
+    mount_root(state, &facts)?;
     state.upper = Some(upper);
     Ok(())
 }
@@ -442,8 +442,8 @@ fn console() -> Option<PathBuf> {
         return None;
     }
     let path = fs::read_link("/proc/self/fd/1").ok()?;
-    let (ours, there) = (rustix::fs::fstat(io::stdout()).ok()?, stat(&path).ok()?);
-    (ours.st_rdev == there.st_rdev && ours.st_ino == there.st_ino).then_some(path)
+    let (opened, at_path) = (rustix::fs::fstat(io::stdout()).ok()?, stat(&path).ok()?);
+    (opened.st_rdev == at_path.st_rdev && opened.st_ino == at_path.st_ino).then_some(path)
 }
 
 #[cfg(test)]
@@ -475,13 +475,13 @@ mod tests {
     }
 
     #[test]
-    fn a_drive_without_a_spec_is_refused() {
+    fn drive_without_spec_is_rejected() {
         assert!(read_spec_tar(io::Cursor::new(tar_of(&[("a", "b")]))).unwrap_err().contains("no node.json"));
         assert!(read_spec_tar(io::Cursor::new(vec![0xff; 4096])).is_err());
     }
 
     #[test]
-    fn missing_drives_are_named() {
+    fn device_at_describes_only_device_nodes() {
         let dir = tempfile::tempdir().unwrap();
         assert!(wait_for(&[], dir.path()).unwrap().is_empty());
         assert_eq!(

@@ -4,7 +4,7 @@
 //! dropped, and the random number generator must be reseeded.
 #![allow(unsafe_code)]
 
-use crate::{disks, handle::say};
+use crate::{disks, handle::print_console};
 use rustix::{
     fs::OFlags,
     io::Errno,
@@ -21,7 +21,7 @@ use std::{
 };
 use stead_model::node::{Fork, VmBoot};
 
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The largest sector size, in bytes. O_DIRECT reads must be aligned to it.
 const SECTOR: usize = 4096;
 
@@ -36,27 +36,27 @@ const BLKRRPART: Opcode = 0x125F;
 pub(super) fn wait(spec_drive: &Path, sys_block: &Path) -> io::Result<()> {
     let drive = OpenOptions::new().read(true).custom_flags(OFlags::DIRECT.bits() as i32).open(spec_drive)?;
     let mut buffer = vec![0; 2 * SECTOR];
-    let border = buffer.as_ptr().align_offset(SECTOR);
-    let sector = &mut buffer[border..border + SECTOR];
-    say(format_args!("{}", VmBoot::READY));
+    let offset = buffer.as_ptr().align_offset(SECTOR);
+    let sector = &mut buffer[offset..offset + SECTOR];
+    print_console(format_args!("{}", VmBoot::READY));
     loop {
         drive.read_exact_at(sector, 0)?;
         if sector.iter().any(|byte| *byte != 0) {
             break;
         }
-        thread::sleep(PAUSE);
+        thread::sleep(POLL_INTERVAL);
     }
-    forget(&drive)?;
+    invalidate_cache(&drive)?;
     // The layer drives are unchanged, so their caches stay valid.
     for (_, drive) in disks::serials(sys_block).iter().filter(|(serial, _)| !disks::is_machine_drive(serial))
     {
-        forget(&File::open(drive)?)?;
+        invalidate_cache(&File::open(drive)?)?;
     }
     Ok(())
 }
 
 /// Drops the kernel's cached data and partition table for a drive.
-fn forget(drive: &File) -> io::Result<()> {
+fn invalidate_cache(drive: &File) -> io::Result<()> {
     // SAFETY: neither ioctl takes an argument.
     unsafe {
         ioctl(drive, NoArg::<BLKFLSBUF>::new())?;
@@ -69,7 +69,7 @@ fn forget(drive: &File) -> io::Result<()> {
 }
 
 /// Sets the fork's clock and reseeds its random number generator.
-pub(super) fn become_own(fork: &Fork) -> io::Result<()> {
+pub(super) fn reset_clock_and_rng(fork: &Fork) -> io::Result<()> {
     let time = Duration::from_micros(fork.time_us);
     let time = Timespec { tv_sec: time.as_secs() as i64, tv_nsec: i64::from(time.subsec_nanos()) };
     clock_settime(ClockId::Realtime, time)?;

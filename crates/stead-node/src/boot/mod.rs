@@ -121,7 +121,7 @@ pub enum Step {
     /// Creates a device node.
     Node {
         /// The /dev directory.
-        folder: PathBuf,
+        #[serde(rename = "folder")] dir: PathBuf,
         device: Device,
     },
     /// Creates a symbolic link.
@@ -180,19 +180,19 @@ pub enum PlanError {
 }
 
 impl BootPlan {
-    fn must(&mut self, step: Step) {
+    fn required(&mut self, step: Step) {
         self.0.push(Planned { step, optional: false });
     }
-    fn may(&mut self, step: Step) {
+    fn optional(&mut self, step: Step) {
         self.0.push(Planned { step, optional: true });
     }
     fn mount(&mut self, source: &str, target: PathBuf, filesystem: &str, flags: &[Flag], data: &str) {
-        self.must(Step::Directory { path: target.clone() });
-        self.must(mount(source, target, filesystem, flags, data));
+        self.required(Step::Directory { path: target.clone() });
+        self.required(mount(source, target, filesystem, flags, data));
     }
-    fn may_mount(&mut self, source: &str, target: PathBuf, filesystem: &str, flags: &[Flag], data: &str) {
-        self.may(Step::Directory { path: target.clone() });
-        self.may(mount(source, target, filesystem, flags, data));
+    fn optional_mount(&mut self, source: &str, target: PathBuf, filesystem: &str, flags: &[Flag], data: &str) {
+        self.optional(Step::Directory { path: target.clone() });
+        self.optional(mount(source, target, filesystem, flags, data));
     }
 }
 
@@ -213,24 +213,24 @@ pub fn plan(facts: &Facts) -> Result<BootPlan, PlanError> {
     }
     let mut plan = BootPlan::default();
     if facts.mode == Mode::Namespace {
-        plan.must(Step::MakePrivate);
+        plan.required(Step::MakePrivate);
     }
     plan_root(facts, &mut plan);
     let root = facts.staging.join("root");
     plan_kernel_filesystems(facts, &root, &mut plan);
     plan_cgroups(&facts.cgroups, &root, &mut plan);
-    plan.must(Step::Directory { path: root.join("run/stead") });
+    plan.required(Step::Directory { path: root.join("run/stead") });
     if facts.mode == Mode::Namespace {
-        keep_off_the_host(&root, &mut plan);
+        protect_host_settings(&root, &mut plan);
     }
     match facts.mode {
         Mode::Namespace => {
-            plan.must(Step::InstallSelf { path: root.join(SELF_PATH.trim_start_matches('/')) });
-            plan.must(Step::PivotRoot { root });
+            plan.required(Step::InstallSelf { path: root.join(SELF_PATH.trim_start_matches('/')) });
+            plan.required(Step::PivotRoot { root });
         }
         Mode::Vm => {
-            plan.may(Step::FreeInitrd);
-            plan.must(Step::MoveRoot { root });
+            plan.optional(Step::FreeInitrd);
+            plan.required(Step::MoveRoot { root });
         }
     }
     Ok(plan)
@@ -244,47 +244,47 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
         Upper::Tmpfs(Some(bytes)) => format!(",size={bytes}"),
         _ => String::new(),
     };
-    plan.must(mount("stead", staging.clone(), "tmpfs", &[], &format!("mode=0755{limit}")));
-    plan.must(Step::Directory { path: root.clone() });
+    plan.required(mount("stead", staging.clone(), "tmpfs", &[], &format!("mode=0755{limit}")));
+    plan.required(Step::Directory { path: root.clone() });
     if facts.layers.is_empty() {
-        plan.must(mount("stead-rescue", root, "tmpfs", &[], "mode=0755"));
+        plan.required(mount("stead-rescue", root, "tmpfs", &[], "mode=0755"));
         return;
     }
     for (n, layer) in facts.layers.iter().enumerate() {
         let target = staging.join(format!("layer/{n}"));
-        plan.must(Step::Directory { path: target.clone() });
-        plan.must(match facts.mode {
+        plan.required(Step::Directory { path: target.clone() });
+        plan.required(match facts.mode {
             Mode::Vm => mount(&layer.to_string_lossy(), target, "squashfs", &[Flag::Ro], ""),
             Mode::Namespace => Step::Bind { source: layer.clone(), target },
         });
     }
-    plan.must(Step::Enter { path: staging.clone() });
+    plan.required(Step::Enter { path: staging.clone() });
     let lower = lower_dirs(facts.layers.len());
     let data = staging.join("data");
-    plan.must(Step::Directory { path: data.clone() });
+    plan.required(Step::Directory { path: data.clone() });
     if let Upper::Disk(device) = &facts.upper {
         let tools = staging.join("tools");
-        plan.must(Step::Directory { path: tools.clone() });
+        plan.required(Step::Directory { path: tools.clone() });
         // An overlay without an upper directory needs two lower layers, so add the empty `data` directory.
-        plan.must(mount(
+        plan.required(mount(
             "stead-tools",
             tools.clone(),
             "overlay",
             &[Flag::Ro],
             &format!("lowerdir={lower}:data"),
         ));
-        for folder in TOOL_FOLDERS {
-            plan.must(Step::Bind { source: Path::new("/").join(folder), target: tools.join(folder) });
+        for dir in TOOL_DIRS {
+            plan.required(Step::Bind { source: Path::new("/").join(dir), target: tools.join(dir) });
         }
-        plan.must(Step::DataDisk { device: device.clone(), target: data.clone(), tools: tools.clone() });
-        for folder in TOOL_FOLDERS {
-            plan.must(Step::Unmount { path: tools.join(folder) });
+        plan.required(Step::DataDisk { device: device.clone(), target: data.clone(), tools: tools.clone() });
+        for dir in TOOL_DIRS {
+            plan.required(Step::Unmount { path: tools.join(dir) });
         }
-        plan.must(Step::Unmount { path: tools });
+        plan.required(Step::Unmount { path: tools });
     }
-    plan.must(Step::Directory { path: data.join("upper") });
-    plan.must(Step::Directory { path: data.join("work") });
-    plan.must(mount(
+    plan.required(Step::Directory { path: data.join("upper") });
+    plan.required(Step::Directory { path: data.join("work") });
+    plan.required(mount(
         "stead-root",
         root,
         "overlay",
@@ -294,7 +294,7 @@ fn plan_root(facts: &Facts, plan: &mut BootPlan) {
 }
 
 /// Directories that mkfs and modprobe need in their root.
-const TOOL_FOLDERS: [&str; 3] = ["dev", "proc", "sys"];
+const TOOL_DIRS: [&str; 3] = ["dev", "proc", "sys"];
 
 /// Returns the `lowerdir` option, which lists the topmost layer first.
 fn lower_dirs(layers: usize) -> String {
@@ -322,41 +322,41 @@ fn plan_kernel_filesystems(facts: &Facts, root: &Path, plan: &mut BootPlan) {
         &[Nosuid, Noexec],
         "newinstance,ptmxmode=0666,mode=0620,gid=5",
     );
-    plan.may(Step::Symlink { path: dev.join("ptmx"), to: "pts/ptmx".into() });
+    plan.optional(Step::Symlink { path: dev.join("ptmx"), to: "pts/ptmx".into() });
     plan.mount("shm", dev.join("shm"), "tmpfs", &[Nosuid, Nodev], "mode=1777");
-    plan.may_mount("mqueue", dev.join("mqueue"), "mqueue", &all, "");
+    plan.optional_mount("mqueue", dev.join("mqueue"), "mqueue", &all, "");
     for (name, to) in [("fd", "/proc/self/fd"), ("stdin", "fd/0"), ("stdout", "fd/1"), ("stderr", "fd/2")] {
-        plan.may(Step::Symlink { path: dev.join(name), to: to.into() });
+        plan.optional(Step::Symlink { path: dev.join(name), to: to.into() });
     }
     let by_serial = dev.join("disk/by-serial");
     if facts.mode == Mode::Namespace {
         hide_memory_blocks(root, &all, plan);
     }
-    plan.must(Step::Directory { path: by_serial.clone() });
+    plan.required(Step::Directory { path: by_serial.clone() });
     for (serial, device) in &facts.disks {
         if is_file_name(serial) {
             let to = Path::new("../..").join(&device.name);
-            plan.must(Step::Symlink { path: by_serial.join(serial), to });
+            plan.required(Step::Symlink { path: by_serial.join(serial), to });
         }
     }
     plan.mount("run", root.join("run"), "tmpfs", &[Nosuid, Nodev], "mode=0755");
     for (serial, source) in facts.volumes.iter().filter(|(serial, _)| is_file_name(serial)) {
-        let place = Path::new("run/stead/volumes").join(serial);
-        plan.must(Step::Directory { path: root.join(&place) });
-        plan.must(Step::Bind { source: source.clone(), target: root.join(&place) });
-        plan.must(Step::Symlink { path: by_serial.join(serial), to: Path::new("/").join(place) });
+        let mount_point = Path::new("run/stead/volumes").join(serial);
+        plan.required(Step::Directory { path: root.join(&mount_point) });
+        plan.required(Step::Bind { source: source.clone(), target: root.join(&mount_point) });
+        plan.required(Step::Symlink { path: by_serial.join(serial), to: Path::new("/").join(mount_point) });
     }
     plan.mount("tmp", root.join("tmp"), "tmpfs", &[Nosuid, Nodev], "mode=1777");
     if facts.mode == Mode::Vm {
         // In a namespace these belong to the host, so they are not mounted.
-        plan.may_mount("securityfs", root.join("sys/kernel/security"), "securityfs", &all, "");
-        plan.may_mount("tracefs", root.join("sys/kernel/tracing"), "tracefs", &all, "");
-        plan.may_mount("bpf", root.join("sys/fs/bpf"), "bpf", &all, "mode=0700");
+        plan.optional_mount("securityfs", root.join("sys/kernel/security"), "securityfs", &all, "");
+        plan.optional_mount("tracefs", root.join("sys/kernel/tracing"), "tracefs", &all, "");
+        plan.optional_mount("bpf", root.join("sys/fs/bpf"), "bpf", &all, "mode=0700");
     }
 }
 
 /// Path under /dev of a fully visible sysfs. LXC uses the same path for nested containers.
-const WHOLE_SYSFS: &str = ".lxc/sys";
+const UNMASKED_SYSFS: &str = ".lxc/sys";
 
 /// Hides the host's memory blocks in a namespace's sysfs. An engine reads three files per 128 MiB block whenever it
 /// reports its resources, and every member queries every other. Without the blocks it uses the total from
@@ -365,21 +365,21 @@ const WHOLE_SYSFS: &str = ".lxc/sys";
 /// A second, unmasked sysfs is mounted too, because the kernel only lets an unprivileged container mount sysfs if one
 /// is fully visible.
 fn hide_memory_blocks(root: &Path, flags: &[Flag], plan: &mut BootPlan) {
-    plan.must(Step::Private { path: root.join(WHOLE) });
-    plan.mount("sysfs", root.join("dev").join(WHOLE_SYSFS), "sysfs", flags, "");
+    plan.required(Step::Private { path: root.join(UNMASKED_DIR) });
+    plan.mount("sysfs", root.join("dev").join(UNMASKED_SYSFS), "sysfs", flags, "");
     let read_only: Vec<Flag> = flags.iter().copied().chain([Flag::Ro]).collect();
     // A kernel without memory hotplug has no such directory.
-    plan.may_mount("stead", root.join("sys/devices/system/memory"), "tmpfs", &read_only, "mode=0555,size=4k");
+    plan.optional_mount("stead", root.join("sys/devices/system/memory"), "tmpfs", &read_only, "mode=0555,size=4k");
 }
 
 /// Directory for unmasked proc and sysfs mounts. The kernel only lets an unprivileged container mount proc or sysfs if
 /// a fully visible one exists (`mount_too_revealing` in fs/namespace.c), and the regular mounts are partly masked. The
 /// name is the one LXC uses, which container runtimes skip when they list devices for a privileged container.
-const WHOLE: &str = "dev/.lxc";
+const UNMASKED_DIR: &str = "dev/.lxc";
 /// Entries of /proc that affect the entire host and are not namespaced.
 const HOST_PROC: [&str; 8] = ["acpi", "bus", "dynamic_debug", "fs", "irq", "mtrr", "scsi", "sysrq-trigger"];
 /// Entries of /proc/sys that are scoped to the node's own namespaces.
-const OWN_SYSCTLS: [&str; 16] = [
+const NAMESPACED_SYSCTLS: [&str; 16] = [
     "net",
     "fs/mqueue",
     "kernel/hostname",
@@ -431,26 +431,26 @@ const SHADOWED_SYSCTLS: [&str; 27] = [
 
 /// Prevents a namespace node from changing the host's kernel settings. Host-wide settings become read-only, namespaced
 /// ones stay writable, and those that services insist on writing are replaced by copies.
-fn keep_off_the_host(root: &Path, plan: &mut BootPlan) {
+fn protect_host_settings(root: &Path, plan: &mut BootPlan) {
     use Flag::{Nodev, Noexec, Nosuid};
-    let (proc, sys, whole) = (root.join("proc"), root.join("sys"), root.join(WHOLE));
-    plan.mount("proc", whole.join("proc"), "proc", &[Nosuid, Nodev, Noexec], "");
+    let (proc, sys, unmasked) = (root.join("proc"), root.join("sys"), root.join(UNMASKED_DIR));
+    plan.mount("proc", unmasked.join("proc"), "proc", &[Nosuid, Nodev, Noexec], "");
     for part in HOST_PROC {
-        plan.may(Step::ReadOnly { path: proc.join(part) });
+        plan.optional(Step::ReadOnly { path: proc.join(part) });
     }
-    plan.must(Step::ReadOnly { path: proc.join("sys") });
-    for part in OWN_SYSCTLS {
-        let source = whole.join("proc/sys").join(part);
-        plan.may(Step::Expose { source, target: proc.join("sys").join(part) });
+    plan.required(Step::ReadOnly { path: proc.join("sys") });
+    for part in NAMESPACED_SYSCTLS {
+        let source = unmasked.join("proc/sys").join(part);
+        plan.optional(Step::Expose { source, target: proc.join("sys").join(part) });
     }
     for key in SHADOWED_SYSCTLS {
         let copy = root.join(sysctl::SHADOWS.trim_start_matches('/')).join(key);
-        plan.may(Step::Shadow { path: proc.join("sys").join(key), copy });
+        plan.optional(Step::Shadow { path: proc.join("sys").join(key), copy });
     }
-    plan.must(Step::ReadOnly { path: sys.clone() });
+    plan.required(Step::ReadOnly { path: sys.clone() });
     // Keep the node's own interfaces writable. sysfs shows the network namespace in which it was mounted.
     let interfaces = "devices/virtual/net";
-    plan.may(Step::Expose { source: whole.join("sys").join(interfaces), target: sys.join(interfaces) });
+    plan.optional(Step::Expose { source: unmasked.join("sys").join(interfaces), target: sys.join(interfaces) });
 }
 
 /// Returns whether an untrusted serial is safe to use as a file name.
@@ -471,28 +471,28 @@ const STANDARD_DEVICES: [(&str, u32, u32, u32); 8] = [
 ];
 
 fn plan_namespace_devices(facts: &Facts, dev: &Path, plan: &mut BootPlan) {
-    let node = |device: Device| Step::Node { folder: dev.to_owned(), device };
-    plan.must(Step::Directory { path: dev.join("net") });
+    let node = |device: Device| Step::Node { dir: dev.to_owned(), device };
+    plan.required(Step::Directory { path: dev.join("net") });
     for (name, major, minor, mode) in STANDARD_DEVICES {
-        plan.must(node(Device { name: name.to_owned(), block: false, major, minor, mode }));
+        plan.required(node(Device { name: name.to_owned(), block: false, major, minor, mode }));
     }
     for device in &facts.devices {
         if let Some(parent) = Path::new(&device.name).parent().filter(|p| *p != Path::new("")) {
-            plan.may(Step::Directory { path: dev.join(parent) });
+            plan.optional(Step::Directory { path: dev.join(parent) });
         }
-        plan.may(node(device.clone()));
+        plan.optional(node(device.clone()));
     }
     for device in facts.disks.values() {
-        plan.must(node(device.clone()));
+        plan.required(node(device.clone()));
     }
     match &facts.console {
         Some(path) => {
-            plan.may(Step::File { path: dev.join("console") });
-            plan.may(Step::Bind { source: path.clone(), target: dev.join("console") });
+            plan.optional(Step::File { path: dev.join("console") });
+            plan.optional(Step::Bind { source: path.clone(), target: dev.join("console") });
         }
         // Without a terminal, /dev/console is a null device, so that processes can still open it.
         None => {
-            plan.may(node(Device { name: "console".into(), block: false, major: 1, minor: 3, mode: 0o600 }))
+            plan.optional(node(Device { name: "console".into(), block: false, major: 1, minor: 3, mode: 0o600 }))
         }
     }
 }
@@ -504,21 +504,21 @@ fn plan_cgroups(layout: &Layout, root: &Path, plan: &mut BootPlan) {
         plan.mount("cgroups", base.clone(), "tmpfs", &all, "mode=0755,size=1m");
     }
     for group in &layout.v1 {
-        let folder = Layout::folder(group);
+        let dir = Layout::v1_dir(group);
         let data = match group.iter().any(|o| o.starts_with("name=")) {
             true => format!("none,{}", group.join(",")),
             false => group.join(","),
         };
-        plan.may_mount("cgroup", base.join(&folder), "cgroup", &all, &data);
+        plan.optional_mount("cgroup", base.join(&dir), "cgroup", &all, &data);
         if group.len() > 1 {
             for controller in group {
-                plan.may(Step::Symlink { path: base.join(controller), to: folder.clone().into() });
+                plan.optional(Step::Symlink { path: base.join(controller), to: dir.clone().into() });
             }
         }
     }
-    if let Some(folder) = layout.unified_folder() {
-        let target = if folder.is_empty() { base } else { base.join(folder) };
-        plan.may_mount("cgroup2", target, "cgroup2", &all, "nsdelegate");
+    if let Some(dir) = layout.unified_dir() {
+        let target = if dir.is_empty() { base } else { base.join(dir) };
+        plan.optional_mount("cgroup2", target, "cgroup2", &all, "nsdelegate");
     }
 }
 

@@ -31,42 +31,42 @@ fn facts(mode: Mode, layers: usize, disk: bool, v1: bool, serials: &[String]) ->
 
 /// Simulates a plan against the set of existing paths, as strictly as the kernel would.
 fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
-    let mut there: BTreeSet<PathBuf> = [facts.staging.clone(), "/dev".into(), "/".into()].into();
+    let mut existing: BTreeSet<PathBuf> = [facts.staging.clone(), "/dev".into(), "/".into()].into();
     let mut cwd = PathBuf::from("/");
-    let mut left = false;
-    let has = |there: &BTreeSet<PathBuf>, p: &Path| {
-        there.contains(p).then_some(()).ok_or(format!("{p:?} is used before it is created"))
+    let mut switched = false;
+    let has = |existing: &BTreeSet<PathBuf>, p: &Path| {
+        existing.contains(p).then_some(()).ok_or(format!("{p:?} is used before it is created"))
     };
     for Planned { step, .. } in &plan.0 {
-        if left {
+        if switched {
             return Err(format!("{step:?} comes after the root was changed"));
         }
         match step {
             Step::Directory { path } | Step::Private { path } => {
-                there.extend(path.ancestors().map(Path::to_owned))
+                existing.extend(path.ancestors().map(Path::to_owned))
             }
             Step::Enter { path } => {
-                has(&there, path)?;
+                has(&existing, path)?;
                 cwd.clone_from(path);
             }
             Step::Mount { target, data, filesystem, .. } => {
-                has(&there, target)?;
+                has(&existing, target)?;
                 // A mount hides everything below its target.
-                there.retain(|p| p == target || !p.starts_with(target));
+                existing.retain(|p| p == target || !p.starts_with(target));
                 if filesystem == "overlay" {
                     for option in data.split(',') {
                         let (_, dirs) = option.split_once('=').ok_or("overlay option without value")?;
                         for dir in dirs.split(':') {
-                            has(&there, &cwd.join(dir))?;
+                            has(&existing, &cwd.join(dir))?;
                         }
                     }
                     // Every image has these directories.
-                    there.extend(["dev", "proc", "sys"].map(|d| target.join(d)));
+                    existing.extend(["dev", "proc", "sys"].map(|d| target.join(d)));
                 }
             }
             Step::DataDisk { target, tools, .. } => {
-                has(&there, target)?;
-                has(&there, tools)?;
+                has(&existing, target)?;
+                has(&existing, tools)?;
             }
             // Paths inside proc and sysfs either exist or are skipped.
             Step::Bind { target: path, .. }
@@ -78,37 +78,37 @@ fn check(facts: &Facts, plan: &BootPlan) -> Result<(), String> {
             | Step::Expose { target: path, .. }
             | Step::ReadOnly { path }
             | Step::Shadow { path, .. } => {
-                has(&there, path)?;
+                has(&existing, path)?;
             }
             Step::Unmount { path } => {
-                has(&there, path)?;
-                there.retain(|p| p == path || !p.starts_with(path));
+                has(&existing, path)?;
+                existing.retain(|p| p == path || !p.starts_with(path));
             }
             Step::File { path } | Step::InstallSelf { path } | Step::Symlink { path, .. } => {
-                has(&there, path.parent().ok_or("no parent")?)?;
-                there.insert(path.clone());
+                has(&existing, path.parent().ok_or("no parent")?)?;
+                existing.insert(path.clone());
             }
-            Step::Node { folder, device } => {
-                has(&there, folder.join(&device.name).parent().ok_or("no parent")?)?;
+            Step::Node { dir: folder, device } => {
+                has(&existing, folder.join(&device.name).parent().ok_or("no parent")?)?;
             }
             Step::PivotRoot { root } | Step::MoveRoot { root } => {
                 for needed in ["proc", "sys", "dev", "run/stead", "tmp"] {
-                    has(&there, &root.join(needed))?;
+                    has(&existing, &root.join(needed))?;
                 }
                 if facts.mode == Mode::Namespace {
-                    has(&there, &root.join("run/stead/stead-node"))?;
+                    has(&existing, &root.join("run/stead/stead-node"))?;
                 }
-                left = true;
+                switched = true;
             }
             Step::MakePrivate | Step::FreeInitrd => {}
         }
     }
-    if left { Ok(()) } else { Err("the root is never changed".into()) }
+    if switched { Ok(()) } else { Err("the root is never changed".into()) }
 }
 
 proptest! {
     #[test]
-    fn everything_is_made_before_it_is_used(
+    fn paths_are_created_before_use(
         vm: bool, layers in 0usize..30, disk: bool, v1: bool,
         serials in proptest::collection::vec("[a-z0-9./]{0,12}", 0..4),
     ) {
@@ -122,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn the_last_layer_lies_on_top(vm: bool, layers in 1usize..60) {
+    fn last_layer_is_topmost(vm: bool, layers in 1usize..60) {
         let facts = facts(if vm { Mode::Vm } else { Mode::Namespace }, layers, false, false, &[]);
         let plan = plan(&facts).unwrap();
         // Map each `layer/N` to its source.
@@ -145,7 +145,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_of_the_host_is_touched(layers in 0usize..5, disk: bool, v1: bool) {
+    fn plan_only_writes_under_the_staging_directory(layers in 0usize..5, disk: bool, v1: bool) {
         let facts = facts(Mode::Namespace, layers, disk, v1, &["data".to_owned()]);
         let plan = plan(&facts).unwrap();
         prop_assert_eq!(&plan.0[0].step, &Step::MakePrivate);
@@ -154,7 +154,7 @@ proptest! {
                 Step::Mount { target, .. } | Step::Bind { target, .. } | Step::Expose { target, .. } => target,
                 Step::Directory { path } | Step::Private { path } | Step::File { path } | Step::Symlink { path, .. }
                 | Step::InstallSelf { path } | Step::ReadOnly { path } | Step::Shadow { path, .. } => path,
-                Step::Node { folder, .. } => folder,
+                Step::Node { dir: folder, .. } => folder,
                 _ => continue,
             };
             prop_assert!(written.starts_with(&facts.staging), "{:?}", p);
@@ -183,7 +183,7 @@ fn the_disk_is_prepared_between_layers_and_overlay() {
 }
 
 #[test]
-fn a_hostile_serial_makes_no_path() {
+fn malicious_serial_creates_no_symlink() {
     let plan = plan(&facts(Mode::Vm, 1, false, false, &["../../etc/x".to_owned(), "..".to_owned()])).unwrap();
     assert!(
         !plan.0.iter().any(

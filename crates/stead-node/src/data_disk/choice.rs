@@ -1,7 +1,7 @@
 //! Decides which disk of a bare-metal machine holds the node's state. Has no side effects.
 
 use std::{collections::BTreeSet, path::PathBuf};
-use stead_model::metal::cmdline::History;
+use stead_model::metal::cmdline::InstallState;
 
 /// A physical disk, as opposed to a partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,7 +20,7 @@ impl Disk {
     }
 
     /// Returns whether the disk has at least 90% of `size`. The margin exists because a disk sold as 1 TB has 0.91 TiB.
-    pub fn is_about(&self, size: u64) -> bool {
+    pub fn is_large_enough(&self, size: u64) -> bool {
         self.size >= size / 10 * 9
     }
 }
@@ -65,7 +65,7 @@ pub struct Requirements {
     pub declared: BTreeSet<String>,
     /// Disks that the image uses if they exist.
     pub optional: BTreeSet<String>,
-    pub history: History,
+    pub history: InstallState,
 }
 
 impl Requirements {
@@ -169,7 +169,7 @@ fn existing(disks: &[Disk], required: &Requirements) -> Option<Choice> {
 
 /// Chooses a new data disk, given that no present disk holds the node's state.
 fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
-    let is_new = required.history == History::New;
+    let is_new = required.history == InstallState::New;
     let absent = required.absent(disks).next();
     // A disk without a serial number could be the reserved disk that was not found.
     let is_free = |disk: &&Disk| !required.reserves(disk) && (disk.serial.is_some() || absent.is_none());
@@ -181,12 +181,12 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
         // Other backends treat a data disk's name as a mere label, so a new machine may use any disk.
         (None, Some(serial)) if !is_new => return Choice::Refuse(Refusal::Absent(serial.clone())),
         (None, _) => (disks.iter().filter(is_free).filter(is_empty))
-            .min_by_key(|disk| (disk.content != Content::Unfinished, !disk.is_about(required.size))),
+            .min_by_key(|disk| (disk.content != Content::Unfinished, !disk.is_large_enough(required.size))),
     };
     let with = |content| disks.iter().find(|disk| disk.content == content).cloned();
     let Some(candidate) = candidate.cloned() else {
-        let foreign = with(Content::State(Owner::OtherNode));
-        return foreign.map_or(Choice::Diskless, |disk| Choice::Refuse(Refusal::OtherNode(disk)));
+        let other_node = with(Content::State(Owner::OtherNode));
+        return other_node.map_or(Choice::Diskless, |disk| Choice::Refuse(Refusal::OtherNode(disk)));
     };
     let pool = disks.iter().find(|disk| disk.has_serial(required.pool.as_ref()));
     if let (None, Some(serial)) = (pool, &required.pool) {
@@ -198,7 +198,7 @@ fn new_disk(disks: &[Disk], required: &Requirements) -> Choice {
     }
     // The pool is created after the data disk, so its presence proves that the node has booted before.
     let has_pool = named.is_none() && pool.is_some_and(|disk| disk.content == Content::Other);
-    if required.history == History::Existing || has_pool {
+    if required.history == InstallState::Existing || has_pool {
         return Choice::Refuse(Refusal::Missing(candidate));
     }
     match with(Content::Unreadable) {
@@ -214,7 +214,7 @@ mod tests {
     use proptest::{collection, option, prelude::*, sample::select};
 
     const OWN: Content = State(Owner::ThisNode);
-    const FOREIGN: Content = State(Owner::OtherNode);
+    const OTHER_NODE: Content = State(Owner::OtherNode);
 
     fn disks(list: &[(&str, Content)]) -> Vec<Disk> {
         let disk = |(n, (serial, content)): (usize, &(&str, Content))| Disk {
@@ -226,7 +226,7 @@ mod tests {
         list.iter().enumerate().map(disk).collect()
     }
 
-    fn required(history: History, data: Option<&str>, pool: Option<&str>) -> Requirements {
+    fn required(history: InstallState, data: Option<&str>, pool: Option<&str>) -> Requirements {
         let (data, pool) = (data.map(str::to_owned), pool.map(str::to_owned));
         Requirements { data, size: 0, pool, declared: BTreeSet::new(), optional: BTreeSet::new(), history }
     }
@@ -235,14 +235,14 @@ mod tests {
         match choose(&disks(list), required, Detection::TimedOut) {
             Choice::Use(disk) => format!("use {}", disk.serial.unwrap_or_default()),
             Choice::Format(disk) => format!("format {}", disk.serial.unwrap_or_default()),
-            Choice::Refuse(why) => format!("{why:?}").split('(').next().unwrap().to_owned(),
+            Choice::Refuse(reason) => format!("{reason:?}").split('(').next().unwrap().to_owned(),
             other => format!("{other:?}"),
         }
     }
 
     #[test]
     fn typical_machines() {
-        use History::{Existing, New, Unknown};
+        use InstallState::{Existing, New, Unknown};
         for (list, history, data, pool, expected) in [
             (&[("A", Blank), ("B", Blank)][..], New, None, Some("A"), "format B"),
             (&[("A", Blank)], New, None, Some("A"), "Diskless"),
@@ -258,9 +258,9 @@ mod tests {
             // Earlier releases put the state on the pool's disk, and ignored the data disk's name.
             (&[("A", OWN), ("B", Blank)], Existing, None, Some("A"), "use A"),
             (&[("A", State(Owner::Unknown)), ("B", Blank)], Unknown, Some("B"), None, "use A"),
-            (&[("A", FOREIGN), ("B", OWN)], Existing, None, None, "use B"),
-            (&[("A", FOREIGN)], New, None, None, "OtherNode"),
-            (&[("A", FOREIGN)], New, Some("A"), None, "use A"),
+            (&[("A", OTHER_NODE), ("B", OWN)], Existing, None, None, "use B"),
+            (&[("A", OTHER_NODE)], New, None, None, "OtherNode"),
+            (&[("A", OTHER_NODE)], New, Some("A"), None, "use A"),
             (&[("A", OWN), ("B", OWN)], Existing, None, None, "Ambiguous"),
             (&[("A", OWN), ("B", OWN)], Existing, Some("B"), None, "use B"),
             (&[("A", OWN), ("A", OWN)], Existing, None, None, "use A"),
@@ -277,7 +277,7 @@ mod tests {
 
     fn any_disks() -> impl Strategy<Value = Vec<Disk>> {
         let content =
-            select(&[Blank, Blank, Unfinished, OWN, FOREIGN, State(Owner::Unknown), Other, Unreadable][..]);
+            select(&[Blank, Blank, Unfinished, OWN, OTHER_NODE, State(Owner::Unknown), Other, Unreadable][..]);
         let serials = Just(vec!["A", "B", "C", "D", "", ""]).prop_shuffle();
         (serials, collection::vec(content, 0..5))
             .prop_map(|(serials, contents)| disks(&serials.into_iter().zip(contents).collect::<Vec<_>>()))
@@ -285,7 +285,7 @@ mod tests {
 
     fn any_requirements() -> impl Strategy<Value = Requirements> {
         let set = || collection::btree_set("[A-D]", 0..2);
-        let history = select(&[History::New, History::Existing, History::Unknown][..]);
+        let history = select(&[InstallState::New, InstallState::Existing, InstallState::Unknown][..]);
         (option::of("[A-D]"), 0u64..5 << 30, option::of("[A-D]"), set(), set(), history).prop_map(
             |(data, size, pool, declared, optional, history)| Requirements {
                 data,
@@ -312,7 +312,7 @@ mod tests {
                 let mut reserved = required.pool.iter().chain(&required.declared).chain(&required.optional);
                 prop_assert!(reserved.all(|serial| disk.serial.as_ref() != Some(serial)));
                 prop_assert!(disk.serial.is_some() || required.absent(&disks).count() == 0);
-                prop_assert!(required.history != History::Existing || disk.content == Unfinished);
+                prop_assert!(required.history != InstallState::Existing || disk.content == Unfinished);
             }
         }
 
@@ -324,7 +324,7 @@ mod tests {
             }
             if let Choice::Use(disk) = choice {
                 prop_assert!(matches!(disk.content, State(_)));
-                prop_assert!(disk.content != FOREIGN || disk.serial == required.data);
+                prop_assert!(disk.content != OTHER_NODE || disk.serial == required.data);
             }
         }
 
@@ -332,9 +332,9 @@ mod tests {
         #[test]
         fn later_boots_keep_the_first_choice(mut disks in any_disks(), required in any_requirements(), turn in 0usize..5) {
             disks.retain(|disk| disk.content != Unfinished);
-            let first = Requirements { history: History::New, ..required.clone() };
+            let first = Requirements { history: InstallState::New, ..required.clone() };
             let Choice::Format(chosen) = choose(&disks, &first, Detection::TimedOut) else { return Ok(()) };
-            let later = Requirements { history: History::Existing, ..required };
+            let later = Requirements { history: InstallState::Existing, ..required };
             disks.retain(|disk| *disk != chosen);
             let without = choose(&disks, &later, Detection::TimedOut);
             prop_assert!(matches!(without, Choice::Diskless | Choice::Refuse(_)), "{:?}", without);

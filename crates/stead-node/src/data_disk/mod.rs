@@ -104,7 +104,7 @@ fn warnings(
             DiskRole::Data => chosen,
             _ => disks.iter().find(|disk| disk.serial.as_ref() == Some(&named.serial)),
         };
-        if let Some(disk) = disk.filter(|disk| !disk.is_about(named.size)) {
+        if let Some(disk) = disk.filter(|disk| !disk.is_large_enough(named.size)) {
             warnings.push(format!(
                 "{disk} has {} MiB, but the cluster file specifies {} MiB",
                 disk.size >> 20,
@@ -139,7 +139,7 @@ pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, String> {
             Choice::Wait => std::thread::sleep(POLL_INTERVAL),
             Choice::Use(disk) | Choice::Format(disk) => return Ok(Some(disk.device)),
             Choice::Diskless => return Ok(None),
-            Choice::Refuse(why) => return Err(why.to_string()),
+            Choice::Refuse(reason) => return Err(reason.to_string()),
         }
     }
 }
@@ -151,14 +151,14 @@ pub async fn rescan(scanner: &mut Scanner, reaper: &Reaper) {
     let has_new_devices;
     (has_new_devices, *scanner) = blocking(move || (moved.scan(), moved)).await;
     if has_new_devices {
-        hardware::settle(reaper).await;
+        hardware::load_drivers(reaper).await;
     }
 }
 
 /// Waits for the machine's disks during the second stage and selects the data disk, unless the first stage already did.
 /// A node with an engine enters rescue mode if its state may be on a disk that cannot be used.
 pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper) {
-    let (Some(spec), Some(bare), None) = (state.spec.clone(), state.bare.clone(), &state.rescue) else {
+    let (Some(spec), Some(metal), None) = (state.spec.clone(), state.metal.clone(), &state.rescue) else {
         return;
     };
     let arguments = match arguments() {
@@ -167,10 +167,10 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
     };
     let rules = rules(Some(&spec));
     // A node that booted from a disk keeps its state on that disk.
-    let rule = data_rule(&rules).filter(|_| bare.slots.is_none() && bare.data.is_none());
+    let rule = data_rule(&rules).filter(|_| metal.slots.is_none() && metal.data.is_none());
     if let Some(rule) = rule {
         scanner.set_label(&rule.label);
-        state.note(&format!("waiting up to {} s for the data disk", arguments.wait.as_secs()));
+        state.event(&format!("waiting up to {} s for the data disk", arguments.wait.as_secs()));
     }
     let (disks, required, choice) = loop {
         rescan(&mut scanner, reaper).await;
@@ -189,11 +189,11 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
     };
     let (chosen, refusal): (Option<&Disk>, Option<&Refusal>) = match &choice {
         Choice::Use(disk) | Choice::Format(disk) => (Some(disk), None),
-        Choice::Refuse(why) => (None, Some(why)),
+        Choice::Refuse(reason) => (None, Some(reason)),
         Choice::Wait | Choice::Diskless => (None, None),
     };
     warnings(&disks, &required, &arguments, chosen).into_iter().for_each(|warning| state.warn(warning));
-    if let (Some(named), Some(_)) = (&required.data, &bare.slots) {
+    if let (Some(named), Some(_)) = (&required.data, &metal.slots) {
         state.warn(format!(
             "{named} is not used as the data disk: this node keeps its state on its boot disk"
         ));
@@ -203,13 +203,13 @@ pub async fn select(state: &mut BootState, mut scanner: Scanner, reaper: &Reaper
     if let Err(e) = publish(chosen, reserved) {
         return state.rescue = Some(format!("cannot publish the list of disks: {e}"));
     }
-    if let (Some(disk), Some(bare)) = (chosen, &mut state.bare) {
-        bare.data = Some(disk.device.clone());
-        state.note(&format!("the data disk is {disk}"));
+    if let (Some(disk), Some(metal)) = (chosen, &mut state.metal) {
+        metal.data = Some(disk.device.clone());
+        state.event(&format!("the data disk is {disk}"));
     }
     match refusal {
-        Some(why) if spec.engine.is_some() => state.rescue = Some(why.to_string()),
-        Some(why) => state.warn(why.to_string()),
+        Some(reason) if spec.engine.is_some() => state.rescue = Some(reason.to_string()),
+        Some(reason) => state.warn(reason.to_string()),
         None => {}
     }
 }

@@ -20,9 +20,9 @@ pub const SYS_BLOCK: &str = "/sys/block";
 /// The node spec's path on the data disk.
 pub const STORED_SPEC: &str = "stead/node.json";
 /// Temporary mount point for reading a disk's spec.
-const READING: &str = "/run/stead/kept";
+const PROBE_MOUNT: &str = "/run/stead/kept";
 /// Detection has settled when no device has appeared for this long. usb-storage waits a second before it scans.
-const QUIET: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Smallest usable disk, in bytes. It excludes empty card readers and the boot partitions of an eMMC, which are mostly blank.
 const MIN_SIZE: u64 = 256 << 20;
 
@@ -81,7 +81,7 @@ impl Scanner {
                 },
             ));
         }
-        let devices = hardware::devices(Path::new(hardware::BUSES));
+        let devices = hardware::modaliases(Path::new(hardware::BUSES));
         let has_new_devices = devices != self.devices;
         if has_new_devices || !self.probed.iter().map(|known| &known.disk.device).eq(&before) {
             self.changed = Instant::now();
@@ -117,7 +117,7 @@ impl Scanner {
 
 /// Classifies progress. While devices keep appearing, the wait is extended to at most twice its length.
 fn detection(elapsed: Duration, quiet: Duration, wait: Duration) -> Detection {
-    match quiet >= QUIET {
+    match quiet >= SETTLE_TIME {
         _ if elapsed >= wait * 2 => Detection::TimedOut,
         true if elapsed >= wait => Detection::TimedOut,
         true => Detection::Settled,
@@ -147,7 +147,7 @@ fn size_of(device: &Path) -> Option<u64> {
 
 fn inspect(device: &Path, data_label: &str) -> (Content, Option<String>) {
     let is_data = |label: &str| label == DATA_LABEL || label == data_label;
-    match disks::look(device) {
+    match disks::probe_device(device) {
         Err(_) => (Content::Unreadable, None),
         Ok(probe::Content::Blank) => (Content::Blank, None),
         Ok(probe::Content::Unfinished { label }) if is_data(&label) => (Content::Unfinished, None),
@@ -159,7 +159,7 @@ fn inspect(device: &Path, data_label: &str) -> (Content, Option<String>) {
 }
 
 fn read_spec(device: &Path, kind: Filesystem, is_damaged: bool) -> Option<String> {
-    let at = Path::new(READING);
+    let at = Path::new(PROBE_MOUNT);
     fs::create_dir_all(at).ok()?;
     // Even a read-only mount replays the journal, which must not happen before a repair.
     let options = if is_damaged { "norecovery" } else { "" };

@@ -15,59 +15,59 @@ use stead_model::{Bytes, agent::EventKind};
 use stead_os::{Program, mountinfo::Mount};
 
 /// Resizing a disk is not latency-sensitive, so polling is infrequent.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Unused space below this size is ignored, because filesystems are created slightly smaller than their disk.
 const SLACK: u64 = 16 << 20;
 /// A resize writes little, but can be slow on a busy disk.
-const PATIENCE: Duration = Duration::from_secs(300);
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of superblock bytes needed to reach the last field read here.
 const SUPERBLOCK_BYTES: usize = 0x160;
 
 /// A mounted filesystem that is smaller than its disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Short {
+struct Growable {
     mount: Mount,
     disk: PathBuf,
     size: u64,
 }
 
 /// Polls forever and grows filesystems. A namespace node also sees the host's disks, and skips them.
-pub async fn follow(handle: Handle, in_namespace: bool) {
+pub async fn monitor(handle: Handle, in_namespace: bool) {
     // A disk is only checked again after its size changes.
     let mut seen = BTreeMap::new();
     loop {
-        let looked = blocking(move || {
+        let scan = blocking(move || {
             let mut mounts = mounts::current();
             if in_namespace {
-                let given = given();
+                let attached = attached_disks();
                 mounts
-                    .retain(|mount| fs::canonicalize(&mount.source).is_ok_and(|disk| given.contains(&disk)));
+                    .retain(|mount| fs::canonicalize(&mount.source).is_ok_and(|disk| attached.contains(&disk)));
             }
-            let short = short(&mounts, Path::new("/sys/block"), &mut seen);
-            (short, seen)
+            let growable = find_growable(&mounts, Path::new("/sys/block"), &mut seen);
+            (growable, seen)
         });
-        let (short, still) = looked.await;
-        seen = still;
-        for Short { mount, disk, size } in short {
-            let Some(program) = program(&mount, &disk) else { continue };
+        let (growable, sizes) = scan.await;
+        seen = sizes;
+        for Growable { mount, disk, size } in growable {
+            let Some(program) = resize_command(&mount, &disk) else { continue };
             let what = format!("growing {} to {} to fill its disk", mount.at.display(), Bytes(size));
-            match run(&program, PATIENCE, handle.reaper()).await {
-                Ok(()) => handle.note(EventKind::Disk, what),
+            match run(&program, RESIZE_TIMEOUT, handle.reaper()).await {
+                Ok(()) => handle.event(EventKind::Disk, what),
                 Err(e) => handle.warn(format!("{what} failed: {}", crate::chain(&e))),
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the disks attached to this node.
-fn given() -> Vec<PathBuf> {
+fn attached_disks() -> Vec<PathBuf> {
     let links = fs::read_dir("/dev/disk/by-serial").into_iter().flatten().flatten();
     links.filter_map(|link| fs::canonicalize(link.path()).ok()).collect()
 }
 
 /// Returns the growable filesystems on disks whose size differs from the one in `seen`, and updates `seen`.
-fn short(mounts: &[Mount], sys_block: &Path, seen: &mut BTreeMap<PathBuf, u64>) -> Vec<Short> {
+fn find_growable(mounts: &[Mount], sys_block: &Path, seen: &mut BTreeMap<PathBuf, u64>) -> Vec<Growable> {
     let mut found = Vec::new();
     for mount in mounts.iter().filter(|mount| !mount.is_read_only() && mount.source.starts_with("/dev")) {
         let Ok(disk) = fs::canonicalize(&mount.source) else { continue };
@@ -76,9 +76,9 @@ fn short(mounts: &[Mount], sys_block: &Path, seen: &mut BTreeMap<PathBuf, u64>) 
         if seen.insert(disk.clone(), size) == Some(size) {
             continue;
         }
-        let filled = File::open(&disk).and_then(|disk| filled(&disk, &mount.filesystem));
-        if filled.is_ok_and(|filled| filled.is_some_and(|filled| filled + SLACK <= size)) {
-            found.push(Short { mount: mount.clone(), disk, size });
+        let fs_size = File::open(&disk).and_then(|disk| filesystem_size(&disk, &mount.filesystem));
+        if fs_size.is_ok_and(|fs_size| fs_size.is_some_and(|fs_size| fs_size + SLACK <= size)) {
+            found.push(Growable { mount: mount.clone(), disk, size });
         }
     }
     found
@@ -90,7 +90,7 @@ fn size_of(disk: &Path) -> Option<u64> {
 }
 
 /// Reads a filesystem's size in bytes from its superblock (the kernel's ext4.h, xfs_format.h and btrfs_tree.h).
-fn filled(disk: &impl FileExt, filesystem: &str) -> io::Result<Option<u64>> {
+fn filesystem_size(disk: &impl FileExt, filesystem: &str) -> io::Result<Option<u64>> {
     let at = match filesystem {
         "ext4" => 1024,
         "xfs" => 0,
@@ -113,8 +113,8 @@ fn filled(disk: &impl FileExt, filesystem: &str) -> io::Result<Option<u64>> {
 }
 
 /// Returns the command that grows a mounted filesystem to fill its disk.
-fn program(mount: &Mount, disk: &Path) -> Option<Program> {
-    let program = |name: &str, package| Program::new(name).package(package).timeout(PATIENCE);
+fn resize_command(mount: &Mount, disk: &Path) -> Option<Program> {
+    let program = |name: &str, package| Program::new(name).package(package).timeout(RESIZE_TIMEOUT);
     Some(match mount.filesystem.as_str() {
         "ext4" => program("resize2fs", "e2fsprogs").arg(disk),
         "xfs" => program("xfs_growfs", "xfsprogs").arg(&mount.at),
@@ -133,7 +133,7 @@ mod tests {
     };
 
     #[stead_test(files)]
-    fn superblocks_tell_how_much_is_filled() {
+    fn filesystem_size_is_read_from_the_superblock() {
         let dir = tempfile::tempdir().unwrap();
         let size = 400 << 20;
         for (filesystem, program, args) in [
@@ -147,9 +147,9 @@ mod tests {
                 skip(Skip::MissingProgram(program.into()));
             };
             assert!(made.success());
-            let filled = filled(&File::open(&path).unwrap(), filesystem).unwrap().unwrap();
-            assert!(filled <= size && filled + SLACK > size, "{filesystem}: {filled}");
+            let fs_size = filesystem_size(&File::open(&path).unwrap(), filesystem).unwrap().unwrap();
+            assert!(fs_size <= size && fs_size + SLACK > size, "{filesystem}: {fs_size}");
         }
-        assert_eq!(filled(&File::open("/dev/zero").unwrap(), "tmpfs").unwrap(), None);
+        assert_eq!(filesystem_size(&File::open("/dev/zero").unwrap(), "tmpfs").unwrap(), None);
     }
 }

@@ -43,11 +43,11 @@ pub enum DiskError {
         source: io::Error,
     },
     /// The device is neither blank nor the filesystem that the rule expects.
-    #[error("{device} contains {content}, not {wanted}; left unchanged")]
+    #[error("{device} contains {content}, not {expected}; left unchanged")]
     Occupied {
         device: PathBuf,
         content: String,
-        wanted: String,
+        expected: String,
     },
     #[error("{device} contains {content}, which cannot be mounted on {target}; left unchanged")]
     Mount {
@@ -80,7 +80,7 @@ pub enum DiskError {
 }
 
 /// Identifies the content of a device without modifying it.
-pub fn look(device: &Path) -> Result<Content, DiskError> {
+pub fn probe_device(device: &Path) -> Result<Content, DiskError> {
     let read = |source| DiskError::Read { device: device.to_owned(), source };
     let mut file = File::open(device).map_err(read)?;
     let size = file.seek(SeekFrom::End(0)).map_err(read)?;
@@ -190,7 +190,7 @@ fn occupied(device: &Path, content: &Content, filesystem: Filesystem, label: &st
     DiskError::Occupied {
         device: device.to_owned(),
         content: content.to_string(),
-        wanted: format!("{} labelled {label:?}", name(filesystem)),
+        expected: format!("{} labelled {label:?}", name(filesystem)),
     }
 }
 
@@ -202,9 +202,9 @@ pub fn prepare_root_disk(
     tools: &Path,
     warn: &mut dyn FnMut(String),
 ) -> Result<(), DiskError> {
-    let mut content = look(device)?;
+    let mut content = probe_device(device)?;
     if let Content::Blank | Content::Filesystem { .. } = content
-        && !kernel_knows(name(Filesystem::Ext4))
+        && !kernel_supports(name(Filesystem::Ext4))
     {
         // Load the module explicitly. The kernel would call the initrd's modprobe, which does not exist.
         let _ = Program::new("modprobe").args(["-q", name(Filesystem::Ext4)]).root(tools).run();
@@ -219,14 +219,14 @@ pub fn prepare_root_disk(
             program.root(tools).run().map_err(failed)?;
             set_mark(device, None)?;
             warn(format!("data disk {} was blank and has been formatted", device.display()));
-            content = look(device)?;
+            content = probe_device(device)?;
         }
     }
     mount_device(device, target, Filesystem::Ext4, &content)
 }
 
 /// Returns whether the filesystem's driver is built in or loaded.
-fn kernel_knows(filesystem: &str) -> bool {
+fn kernel_supports(filesystem: &str) -> bool {
     fs::read_to_string("/proc/filesystems")
         .is_ok_and(|text| text.lines().any(|l| l.split_whitespace().last() == Some(filesystem)))
 }
@@ -303,8 +303,8 @@ pub async fn set_up(rules: &[DiskRule], handle: &Handle, in_namespace: bool) -> 
     let mut outcomes = Vec::new();
     let mut used = BTreeSet::new();
     for rule in rules {
-        let (wanted, taken) = (rule.clone(), used.clone());
-        let status = match blocking(move || find(&wanted, &taken, in_namespace)).await {
+        let (owned_rule, taken) = (rule.clone(), used.clone());
+        let status = match blocking(move || find(&owned_rule, &taken, in_namespace)).await {
             None => DiskStatus {
                 name: rule.name.clone(),
                 device: None,
@@ -316,23 +316,23 @@ pub async fn set_up(rules: &[DiskRule], handle: &Handle, in_namespace: bool) -> 
                 let (outcome, detail) = match set_up_one(rule, &device, handle.reaper()).await {
                     Ok(done) => done,
                     Err(e) => {
-                        let why = crate::chain(&e);
-                        handle.warn_unmet(format!("disk {}: {why}", rule.name));
-                        (DiskOutcome::Refused, why)
+                        let reason = crate::chain(&e);
+                        handle.warn_unmet(format!("disk {}: {reason}", rule.name));
+                        (DiskOutcome::Refused, reason)
                     }
                 };
                 let device = Some(device.display().to_string());
                 DiskStatus { name: rule.name.clone(), device, outcome, detail }
             }
         };
-        handle.note(EventKind::Disk, format!("disk {} {}", rule.name, word(status.outcome)));
+        handle.event(EventKind::Disk, format!("disk {} {}", rule.name, outcome_name(status.outcome)));
         handle.add_disk(status.clone());
         outcomes.push(status);
     }
     outcomes
 }
 
-fn word(outcome: DiskOutcome) -> &'static str {
+fn outcome_name(outcome: DiskOutcome) -> &'static str {
     match outcome {
         DiskOutcome::Formatted => "formatted",
         DiskOutcome::Found => "found",
@@ -365,7 +365,7 @@ fn find(rule: &DiskRule, used: &BTreeSet<PathBuf>, in_namespace: bool) -> Option
             let free: Vec<(PathBuf, Content)> = devices
                 .into_iter()
                 .filter(|d| !used.contains(d))
-                .filter_map(|d| look(&d).ok().map(|c| (d, c)))
+                .filter_map(|d| probe_device(&d).ok().map(|c| (d, c)))
                 .collect();
             let labelled = |c: &Content| matches!(c, Content::Filesystem { label: l, .. } | Content::Unfinished { label: l } if l == label);
             let found = free.iter().find(|(_, c)| labelled(c));
@@ -383,11 +383,11 @@ async fn set_up_one(
     reaper: &Reaper,
 ) -> Result<(DiskOutcome, String), DiskError> {
     let owned = || (rule.clone(), device.to_owned());
-    let (of, path) = owned();
+    let (owned_rule, path) = owned();
     if device.is_dir() {
-        return blocking(move || mount_volume(&of, &path)).await;
+        return blocking(move || mount_volume(&owned_rule, &path)).await;
     }
-    let (found, blank) = blocking(move || begin(&of, &path)).await?;
+    let (found, blank) = blocking(move || probe_and_mark(&owned_rule, &path)).await?;
     let (outcome, content) = match blank {
         None => (DiskOutcome::Found, Some(found)),
         Some(size) => {
@@ -397,13 +397,13 @@ async fn set_up_one(
             (DiskOutcome::Formatted, None)
         }
     };
-    let (of, path) = owned();
-    Ok((outcome, blocking(move || mount_rule(&of, &path, content)).await?))
+    let (owned_rule, path) = owned();
+    Ok((outcome, blocking(move || mount_rule(&owned_rule, &path, content)).await?))
 }
 
 /// Probes a device and, if it is blank, marks it for formatting and also returns its size. Blocks on I/O.
-fn begin(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskError> {
-    let content = look(device)?;
+fn probe_and_mark(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskError> {
+    let content = probe_device(device)?;
     match decide(&content, rule.filesystem, &rule.label) {
         Decision::Refuse => Err(occupied(device, &content, rule.filesystem, &rule.label)),
         Decision::Use => Ok((content, None)),
@@ -417,7 +417,7 @@ fn begin(rule: &DiskRule, device: &Path) -> Result<(Content, Option<u64>), DiskE
 /// Mounts the filesystem and the rule's bind mounts, and returns a description for the status. The device is probed
 /// again if `content` is `None`. Can block for a long time while the kernel replays a journal.
 fn mount_rule(rule: &DiskRule, device: &Path, content: Option<Content>) -> Result<String, DiskError> {
-    let content = content.map_or_else(|| look(device), Ok)?;
+    let content = content.map_or_else(|| probe_device(device), Ok)?;
     mount_as(rule, &content.to_string(), |target| mount_device(device, target, rule.filesystem, &content))
 }
 
@@ -426,11 +426,11 @@ fn mount_volume(rule: &DiskRule, volume: &Path) -> Result<(DiskOutcome, String),
     let mut entries =
         fs::read_dir(volume).map_err(|source| DiskError::Read { device: volume.to_owned(), source })?;
     let is_empty = entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found"));
-    let detail = mount_as(rule, "a volume", |target| mount_bind(volume, target).map_err(binding(target)))?;
+    let detail = mount_as(rule, "a volume", |target| mount_bind(volume, target).map_err(bind_error(target)))?;
     Ok((if is_empty { DiskOutcome::Formatted } else { DiskOutcome::Found }, detail))
 }
 
-fn binding<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> DiskError {
+fn bind_error<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> DiskError {
     move |source| DiskError::Bind { path: path.to_owned(), source: source.into() }
 }
 
@@ -441,13 +441,13 @@ fn mount_as(
     mount: impl FnOnce(&Path) -> Result<(), DiskError>,
 ) -> Result<String, DiskError> {
     let Some(target) = rule.mount.as_deref().map(Path::new) else { return Ok(what.to_owned()) };
-    fs::create_dir_all(target).map_err(binding(target))?;
+    fs::create_dir_all(target).map_err(bind_error(target))?;
     mount(target)?;
     for (from, to) in &rule.binds {
         let (from, to) = (target.join(from.trim_start_matches('/')), Path::new(to));
-        fs::create_dir_all(&from).map_err(binding(&from))?;
-        fs::create_dir_all(to).map_err(binding(to))?;
-        mount_bind(&from, to).map_err(binding(to))?;
+        fs::create_dir_all(&from).map_err(bind_error(&from))?;
+        fs::create_dir_all(to).map_err(bind_error(to))?;
+        mount_bind(&from, to).map_err(bind_error(to))?;
     }
     Ok(format!("{what} on {}", target.display()))
 }
@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drives_without_serials_are_known_by_their_order() {
+    fn drives_without_serials_are_named_by_order() {
         let dir = tempfile::tempdir().unwrap();
         let attach = |name: &str, device: &str| {
             fs::create_dir(dir.path().join(name)).unwrap();
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn tools_never_get_an_option_to_overwrite() {
+    fn mkfs_never_gets_a_force_flag() {
         for filesystem in [Filesystem::Ext4, Filesystem::Xfs, Filesystem::Btrfs] {
             let program = format_command(filesystem, "l", Path::new("/dev/vdb"), 10 << 20);
             let line = program.line();
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn drives_of_the_machine_are_not_data_disks() {
+    fn layer_and_spec_drives_are_not_data_disks() {
         let dir = tempfile::tempdir().unwrap();
         for (name, serial) in [("vda", "layer0"), ("vdb", "spec"), ("vdc", "data"), ("loop0", "")] {
             fs::create_dir(dir.path().join(name)).unwrap();

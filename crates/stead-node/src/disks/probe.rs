@@ -79,7 +79,7 @@ pub fn mark(label: &str) -> Vec<u8> {
 }
 
 /// Returns the label if `bytes` is exactly a marker.
-fn marked(bytes: &[u8]) -> Option<String> {
+fn parse_mark(bytes: &[u8]) -> Option<String> {
     let label = bytes.strip_prefix(MARK)?;
     let end = label.iter().position(|b| *b == 0)?;
     let text = std::str::from_utf8(&label[..end]).ok()?;
@@ -101,7 +101,7 @@ pub fn signature_areas(size: u64) -> Vec<(u64, u64)> {
 pub fn probe(device: &mut (impl Read + Seek), size: u64) -> io::Result<Content> {
     let head = read_at(device, 0, IDENTIFIED.min(size))?;
     let mark_start = size.saturating_sub(MARK_BYTES);
-    if let Some(label) = marked(&read_at(device, mark_start, size - mark_start)?) {
+    if let Some(label) = parse_mark(&read_at(device, mark_start, size - mark_start)?) {
         // An interrupted mkfs leaves the marker's label or none. Anything else was written later.
         match identify(&head) {
             Some(Content::Filesystem { label: found, .. }) if found == label || found.is_empty() => {}
@@ -201,7 +201,7 @@ mod tests {
     use proptest::prelude::*;
     use std::io::Cursor;
 
-    fn of(bytes: Vec<u8>) -> Content {
+    fn probe_bytes(bytes: Vec<u8>) -> Content {
         let size = bytes.len() as u64;
         probe(&mut Cursor::new(bytes), size).unwrap()
     }
@@ -212,22 +212,22 @@ mod tests {
         ext4[1024 + 0x38..1024 + 0x3a].copy_from_slice(&[0x53, 0xef]);
         ext4[1024 + 0x78..1024 + 0x7d].copy_from_slice(b"label");
         let found = |damaged| Content::Filesystem { kind: Filesystem::Ext4, label: "label".into(), damaged };
-        assert_eq!(of(ext4.clone()), found(false));
+        assert_eq!(probe_bytes(ext4.clone()), found(false));
         ext4[1024 + 0x3a] = 2;
-        assert_eq!(of(ext4), found(true));
+        assert_eq!(probe_bytes(ext4), found(true));
         let mut mbr = vec![0u8; 1 << 20];
         mbr[510..512].copy_from_slice(&[0x55, 0xaa]);
-        assert_eq!(of(mbr).to_string(), "a partition table or boot sector");
-        assert_eq!(of(vec![0; 5 << 20]), Content::Blank);
-        assert_eq!(of(Vec::new()), Content::Blank);
-        assert_eq!(of(vec![0; 100]), Content::Blank);
+        assert_eq!(probe_bytes(mbr).to_string(), "a partition table or boot sector");
+        assert_eq!(probe_bytes(vec![0; 5 << 20]), Content::Blank);
+        assert_eq!(probe_bytes(Vec::new()), Content::Blank);
+        assert_eq!(probe_bytes(vec![0; 100]), Content::Blank);
     }
 
     #[test]
-    fn a_mirror_superblock_is_enough() {
+    fn btrfs_mirror_superblock_counts_as_content() {
         let mut disk = vec![0u8; 70 << 20];
         disk[(64 << 20) + 64] = b'_';
-        assert!(matches!(of(disk), Content::Other(_)));
+        assert!(matches!(probe_bytes(disk), Content::Other(_)));
     }
 
     #[test]
@@ -236,27 +236,27 @@ mod tests {
         let end = disk.len() - MARK_BYTES as usize;
         disk[end..].copy_from_slice(&mark("mine"));
         let unfinished = Content::Unfinished { label: "mine".into() };
-        assert_eq!(of(disk.clone()), unfinished);
+        assert_eq!(probe_bytes(disk.clone()), unfinished);
         disk[2_000_000] = 1;
-        assert_eq!(of(disk.clone()), unfinished, "mkfs has started");
+        assert_eq!(probe_bytes(disk.clone()), unfinished, "mkfs has started");
         disk[4086..4096].copy_from_slice(b"SWAPSPACE2");
-        assert_eq!(of(disk.clone()), Content::Other("swap"), "the disk was reused afterwards");
+        assert_eq!(probe_bytes(disk.clone()), Content::Other("swap"), "the disk was reused afterwards");
         let last = disk.len() - 1;
         disk[4086..4096].fill(0);
         disk[last] = 1;
-        assert!(matches!(of(disk), Content::Other(_)), "a marker with extra bytes is invalid");
+        assert!(matches!(probe_bytes(disk), Content::Other(_)), "a marker with extra bytes is invalid");
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         /// A single non-zero byte in the head or tail prevents formatting.
         #[test]
-        fn one_byte_saves_a_disk(size in 1usize..(9 << 20), at: prop::sample::Index, byte in 1u8..) {
+        fn one_nonzero_byte_makes_a_disk_non_blank(size in 1usize..(9 << 20), at: prop::sample::Index, byte in 1u8..) {
             let mut disk = vec![0u8; size];
             let at = at.index(size);
             disk[at] = byte;
-            let looked_at = at < (4 << 20) || at >= size.saturating_sub(1 << 20);
-            prop_assert_eq!(of(disk) == Content::Blank, !looked_at);
+            let checked = at < (4 << 20) || at >= size.saturating_sub(1 << 20);
+            prop_assert_eq!(probe_bytes(disk) == Content::Blank, !checked);
         }
     }
 }

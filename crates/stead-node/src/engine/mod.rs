@@ -30,7 +30,7 @@ use stead_model::{
 };
 
 /// A boxed future returned by an [`Engine`] method.
-pub type Work<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+pub type EngineFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// An engine operation failed. The message and source come from the implementation.
 #[derive(Debug, thiserror::Error)]
@@ -57,75 +57,75 @@ impl EngineError {
 pub trait Engine: Send + Sync {
     /// Prepares for the daemon's start. Call this once, after the engine's directory is mounted and before services
     /// start.
-    fn prepare(self: Arc<Self>) -> Work<'static, ()>;
+    fn prepare(self: Arc<Self>) -> EngineFuture<'static, ()>;
 
     /// Bootstraps the engine until it is a cluster member or is waiting for a token, then monitors it until the node
     /// stops. An engine whose components depend on the node's role adds them to `services`.
-    fn settle(self: Arc<Self>, services: Supervisor) -> Work<'static, ()>;
+    fn run(self: Arc<Self>, services: Supervisor) -> EngineFuture<'static, ()>;
 
     /// Returns the last observed status without blocking.
     fn status(&self) -> EngineStatus;
 
     /// Queries the engine for its current status. Returns the last observed one while it is forming or joining.
-    fn status_now(&self) -> Work<'_, EngineStatus>;
+    fn status_now(&self) -> EngineFuture<'_, EngineStatus>;
 
     /// Creates a one-time token for another node to join with, after removing any leftovers of that node's interrupted
     /// join.
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> Work<'a, Result<Token, EngineError>>;
+    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>>;
 
     /// Joins the cluster and returns once the node is an online member. Succeeds if it already is one. After a failure
     /// the node can accept another token.
-    fn join<'a>(&'a self, request: &'a JoinRequest) -> Work<'a, Result<EngineStatus, EngineError>>;
+    fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>>;
 
     /// Removes another member, evacuating it first unless forced. Succeeds if the member does not exist.
-    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> Work<'a, Result<(), EngineError>>;
+    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
     /// Restores a member whose removal was started but not finished, waiting for a removal still running on this node.
     /// Succeeds if the member no longer exists.
-    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> Work<'a, Result<(), EngineError>>;
+    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>>;
 
     /// Writes everything needed to restore the cluster to [`stead_model::agent::BACKUP`] in the engine's directory,
     /// replacing the previous backup.
-    fn back_up(&self) -> Work<'_, Result<(), EngineError>> {
+    fn back_up(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("back up its cluster"))))
     }
 
     /// Either discards this node's membership without contacting the cluster and waits for a token, or restores the
     /// cluster from the backup with this node as its only member.
-    fn reset<'a>(&'a self, _: &'a ResetRequest) -> Work<'a, Result<(), EngineError>> {
+    fn reset<'a>(&'a self, _: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("be reset"))))
     }
 
     /// Stops this node's workloads so that they restart with the engine. This is called before a cluster-wide shutdown,
     /// while the cluster still has quorum.
-    fn rest(&self) -> Work<'_, Result<(), EngineError>> {
+    fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Saves state for the next boot. This is called during node shutdown, while the daemon is still running.
-    fn end(&self) -> Work<'_, Result<(), EngineError>> {
+    fn before_shutdown(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 
     /// Creates a one-time token with which the client named `client` can add its certificate to the engine's trust
     /// store.
-    fn trust_token<'a>(&'a self, _client: &'a str) -> Work<'a, Result<Token, EngineError>> {
+    fn trust_token<'a>(&'a self, _client: &'a str) -> EngineFuture<'a, Result<Token, EngineError>> {
         Box::pin(std::future::ready(Err(EngineError::unsupported("issue trust tokens"))))
     }
 
     /// Lists the instances or pods of the entire cluster.
-    fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>>;
+    fn workloads(&self) -> EngineFuture<'_, Result<Vec<InstanceStatus>, EngineError>>;
 
     /// Grants a client access and returns the environment and files that the stock CLI needs: a configuration with one
     /// remote for Incus, or a kubeconfig for Kubernetes.
-    fn access<'a>(&'a self, request: &'a AccessRequest) -> Work<'a, Result<Access, EngineError>>;
+    fn access<'a>(&'a self, request: &'a AccessRequest) -> EngineFuture<'a, Result<Access, EngineError>>;
 }
 
 /// An engine's task on a standalone machine, which is not part of a cluster.
-pub type Unasked = fn(Handle, Supervisor) -> Work<'static, ()>;
+pub type StandaloneTask = fn(Handle, Supervisor) -> EngineFuture<'static, ()>;
 
 /// Returns the task that an image's engine runs on a standalone machine, if any.
-pub fn unasked(kind: EngineKind) -> Option<Unasked> {
+pub fn standalone_task(kind: EngineKind) -> Option<StandaloneTask> {
     match kind {
         EngineKind::Kubernetes => Some(|handle, services| Box::pin(kubernetes::serve_bare(handle, services))),
         EngineKind::None | EngineKind::Incus | EngineKind::Lxd => None,
@@ -133,17 +133,17 @@ pub fn unasked(kind: EngineKind) -> Option<Unasked> {
 }
 
 /// Creates the engine that the spec selects, if any.
-pub fn of(spec: EngineSpec, node: &NodeName, handle: &Handle) -> Option<Arc<dyn Engine>> {
+pub fn create(spec: EngineSpec, node: &NodeName, handle: &Handle) -> Option<Arc<dyn Engine>> {
     let dialect = match spec.kind {
         EngineKind::None => return None,
         EngineKind::Incus => Dialect::Incus,
         EngineKind::Lxd => Dialect::Lxd,
         EngineKind::Kubernetes => {
-            let made = Kubernetes::new(spec, node.clone(), handle.clone());
-            if made.is_none() {
+            let created = Kubernetes::new(spec, node.clone(), handle.clone());
+            if created.is_none() {
                 handle.warn("engine: the node spec selects Kubernetes but has no `kubernetes` section");
             }
-            return made.map(|engine| Arc::new(engine) as Arc<dyn Engine>);
+            return created.map(|engine| Arc::new(engine) as Arc<dyn Engine>);
         }
     };
     match Incus::new(spec, dialect, node.clone(), handle.clone()) {

@@ -24,12 +24,12 @@ use stead_model::{
 };
 
 /// Interval at which a bond checks its links, in milliseconds. Failover takes two or three checks.
-const BOND_LOOK_MS: u32 = 100;
+const BOND_MONITOR_MS: u32 = 100;
 /// Maximum number of ARP targets per bond (BOND_MAX_ARP_TARGETS in the kernel).
-const MAX_ASKED: usize = 16;
+const MAX_ARP_TARGETS: usize = 16;
 /// Metric of topology routes, chosen so that all other routes take precedence, including a routing daemon's. FRR reads
 /// the top byte of a kernel metric as the administrative distance.
-const LAST_RESORT: u32 = 250 << 24;
+const TOPOLOGY_METRIC: u32 = 250 << 24;
 
 /// A netlink operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +65,7 @@ impl Netlink {
     pub async fn links(&self) -> Result<Vec<Link>, NetworkError> {
         let mut found = Vec::new();
         let mut stream = self.handle.link().get().execute();
-        while let Some(message) = stream.try_next().await.map_err(refused("list interfaces"))? {
+        while let Some(message) = stream.try_next().await.map_err(failed("list interfaces"))? {
             let mut link = Link { index: message.header.index, name: String::new(), mac: None };
             for attribute in message.attributes {
                 match attribute {
@@ -80,7 +80,7 @@ impl Netlink {
     }
 
     /// Changes MAC addresses, given pairs of current and new address. The interfaces must be down.
-    pub async fn readdress(&self, macs: &[(MacAddress, MacAddress)]) -> Result<(), NetworkError> {
+    pub async fn change_macs(&self, macs: &[(MacAddress, MacAddress)]) -> Result<(), NetworkError> {
         if macs.is_empty() {
             return Ok(());
         }
@@ -94,7 +94,7 @@ impl Netlink {
     }
 
     /// Adds a permanent neighbour entry.
-    pub async fn fix_neighbour(
+    pub async fn add_neighbour(
         &self,
         Neighbour { interface, address, mac }: &Neighbour,
     ) -> Result<(), NetworkError> {
@@ -154,21 +154,21 @@ impl Netlink {
                 if let Some(mac) = mac {
                     message = message.address(mac.0.to_vec());
                 }
-                self.make(message.build(), &format!("create bridge {name}"), indexes).await
+                self.create_link(message.build(), &format!("create bridge {name}"), indexes).await
             }
             Step::Bond { name, bond } => {
                 let what = format!("create bond {name}");
-                let made = self.make(bond_message(name, bond), &what, indexes).await;
+                let created = self.create_link(bond_message(name, bond), &what, indexes).await;
                 // Loading the bonding module creates a default bond, which may have this name. Replace it.
-                let links = if made.is_err() { self.links().await? } else { Vec::new() };
-                let Some(own) = links.iter().find(|link| link.name == *name) else { return made };
-                self.handle.link().del(own.index).execute().await.map_err(refused(&what))?;
-                self.make(bond_message(name, bond), &what, indexes).await
+                let links = if created.is_err() { self.links().await? } else { Vec::new() };
+                let Some(own) = links.iter().find(|link| link.name == *name) else { return created };
+                self.handle.link().del(own.index).execute().await.map_err(failed(&what))?;
+                self.create_link(bond_message(name, bond), &what, indexes).await
             }
             Step::Vlan { name, vlan } => {
                 let message = LinkVlan::new(name, index(&vlan.link)?, vlan.id).build();
                 let what = format!("create VLAN interface {name} (ID {} on {})", vlan.id, vlan.link);
-                self.make(message, &what, indexes).await
+                self.create_link(message, &what, indexes).await
             }
             Step::Port { name, bridge } => {
                 let message = LinkUnspec::new_with_index(index(name)?).controller(index(bridge)?).build();
@@ -190,13 +190,13 @@ impl Netlink {
     }
 
     /// Creates a link and updates `indexes`.
-    async fn make(
+    async fn create_link(
         &self,
         message: LinkMessage,
         what: &str,
         indexes: &mut HashMap<String, u32>,
     ) -> Result<(), NetworkError> {
-        self.handle.link().add(message).execute().await.map_err(refused(what))?;
+        self.handle.link().add(message).execute().await.map_err(failed(what))?;
         for link in self.links().await? {
             indexes.insert(link.name, link.index);
         }
@@ -232,18 +232,18 @@ impl Netlink {
         let index = message.header.index;
         let mut request = self.handle.address().add(index, address.addr(), address.prefix_len()).replace();
         *request.message_mut() = message;
-        request.execute().await.map_err(refused(&format!("add address {address}")))
+        request.execute().await.map_err(failed(&format!("add address {address}")))
     }
 
     /// Removes an address if it exists.
     pub async fn remove_address(&self, index: u32, address: IpNet) {
         let mut found = self.handle.address().get().set_link_index_filter(index).execute();
         while let Ok(Some(message)) = found.try_next().await {
-            let is_it = message
+            let is_match = message
                 .attributes
                 .iter()
                 .any(|a| matches!(a, AddressAttribute::Address(ip) if *ip == address.addr()));
-            if is_it && message.header.prefix_len == address.prefix_len() {
+            if is_match && message.header.prefix_len == address.prefix_len() {
                 let _ = self.handle.address().del(message).execute().await;
             }
         }
@@ -267,7 +267,7 @@ impl Netlink {
             {
                 Ok(())
             }
-            done => done.map_err(refused(&format!("remove route {to}"))),
+            done => done.map_err(failed(&format!("remove route {to}"))),
         }
     }
 
@@ -298,7 +298,7 @@ impl Netlink {
             Some(via) => format!("add route {} via {via}", route.to),
             None => format!("add route {}", route.to),
         };
-        self.handle.route().add(message).replace().execute().await.map_err(refused(&what))
+        self.handle.route().add(message).replace().execute().await.map_err(failed(&what))
     }
 
     /// Adds or replaces a multipath route. The kernel picks the interfaces, and fails if a next hop is not directly
@@ -319,10 +319,10 @@ impl Netlink {
             ([_], Some(hop)) => RouteAttribute::Gateway(RouteAddress::from(*hop)),
             _ => RouteAttribute::MultiPath(hops),
         });
-        message.attributes.push(RouteAttribute::Priority(LAST_RESORT));
+        message.attributes.push(RouteAttribute::Priority(TOPOLOGY_METRIC));
         let via: Vec<String> = route.via.iter().map(ToString::to_string).collect();
         let what = format!("add route {} via {}", route.to, via.join(", "));
-        self.handle.route().add(message).replace().execute().await.map_err(refused(&what))
+        self.handle.route().add(message).replace().execute().await.map_err(failed(&what))
     }
 }
 
@@ -338,11 +338,11 @@ fn bond_message(name: &str, bond: &Bond) -> LinkMessage {
         BondMode::BalanceXor => message.xmit_hash_policy(BondXmitHashPolicy::Layer34),
         BondMode::ActiveBackup | BondMode::BalanceRr => message,
     };
-    match bond.asks.is_empty() {
-        true => message.miimon(BOND_LOOK_MS).build(),
+    match bond.arp_targets.is_empty() {
+        true => message.miimon(BOND_MONITOR_MS).build(),
         false => {
-            let asked = bond.asks.iter().copied().take(MAX_ASKED).collect();
-            message.arp_interval(BOND_LOOK_MS).arp_ip_target(asked).build()
+            let targets = bond.arp_targets.iter().copied().take(MAX_ARP_TARGETS).collect();
+            message.arp_interval(BOND_MONITOR_MS).arp_ip_target(targets).build()
         }
     }
 }
@@ -366,7 +366,7 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
     }
 }
 
-fn refused(what: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
+fn failed(what: &str) -> impl FnOnce(rtnetlink::Error) -> NetworkError {
     let what = what.to_owned();
     move |source| NetworkError::Netlink { what, source }
 }

@@ -26,10 +26,10 @@ pub type FirstLease = oneshot::Receiver<()>;
 
 /// Initial reply timeout, which doubles after each attempt. RFC 2131 suggests 4 s, but that is meant for large
 /// networks.
-const FIRST_WAIT: Duration = Duration::from_millis(250);
-const LONGEST_WAIT: Duration = Duration::from_secs(16);
+const INITIAL_TIMEOUT: Duration = Duration::from_millis(250);
+const MAX_TIMEOUT: Duration = Duration::from_secs(16);
 /// Shorter leases are extended to this, so that a misconfigured server cannot cause a busy loop.
-const SHORTEST_LEASE: Duration = Duration::from_secs(30);
+const MIN_LEASE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
@@ -55,7 +55,7 @@ impl Lease {
             return None;
         }
         let seconds = |option| ack.number(option).map(|s| Duration::from_secs(s.into()));
-        let duration = seconds(wire::LEASE_TIME)?.max(SHORTEST_LEASE);
+        let duration = seconds(wire::LEASE_TIME)?.max(MIN_LEASE);
         Some(Self {
             address,
             routers: ack.addresses(wire::ROUTERS),
@@ -63,18 +63,18 @@ impl Lease {
             domain: ack.text(wire::DOMAIN),
             server: ack.addresses(wire::SERVER).first().copied()?,
             duration,
-            renew: seconds(wire::RENEWAL_TIME).unwrap_or(duration / 2).clamp(SHORTEST_LEASE / 2, duration),
+            renew: seconds(wire::RENEWAL_TIME).unwrap_or(duration / 2).clamp(MIN_LEASE / 2, duration),
         })
     }
 }
 
 /// Spawns a task that maintains a lease on an interface for as long as the node runs.
-pub fn keep(interface: String, spec: NetworkSpec, netlink: Netlink, handle: Handle) -> FirstLease {
+pub fn start(interface: String, spec: NetworkSpec, netlink: Netlink, handle: Handle) -> FirstLease {
     let (sender, first) = oneshot::channel();
     tokio::spawn(async move {
         let mut first = Some(sender);
         let mut warned = false;
-        let mut wait = FIRST_WAIT;
+        let mut wait = INITIAL_TIMEOUT;
         loop {
             let client = match Client::open(&interface, &netlink).await {
                 Ok(client) => client,
@@ -83,11 +83,11 @@ pub fn keep(interface: String, spec: NetworkSpec, netlink: Netlink, handle: Hand
                         handle.warn(format!("DHCP on {interface}: {e}"));
                     }
                     tokio::time::sleep(wait).await;
-                    wait = (wait * 2).min(LONGEST_WAIT);
+                    wait = (wait * 2).min(MAX_TIMEOUT);
                     continue;
                 }
             };
-            client.keep(&spec, &netlink, &handle, &mut first).await;
+            client.maintain_lease(&spec, &netlink, &handle, &mut first).await;
         }
     });
     first
@@ -121,18 +121,18 @@ impl Client {
     }
 
     /// Obtains a lease and renews it, returning when it is lost.
-    async fn keep(
+    async fn maintain_lease(
         &self,
         spec: &NetworkSpec,
         netlink: &Netlink,
         handle: &Handle,
         first: &mut Option<oneshot::Sender<()>>,
     ) {
-        let mut lease = self.ask().await;
-        handle.note(EventKind::Network, format!("lease {} on {}", lease.address, self.interface));
+        let mut lease = self.acquire().await;
+        handle.event(EventKind::Network, format!("lease {} on {}", lease.address, self.interface));
         loop {
-            for why in self.set(&lease, spec, netlink).await {
-                handle.warn(format!("DHCP on {}: {why}", self.interface));
+            for reason in self.configure(&lease, spec, netlink).await {
+                handle.warn(format!("DHCP on {}: {reason}", self.interface));
             }
             if let Some(first) = first.take() {
                 let _ = first.send(());
@@ -156,8 +156,8 @@ impl Client {
     }
 
     /// Repeats DHCPDISCOVER and DHCPREQUEST until a lease is granted.
-    async fn ask(&self) -> Lease {
-        let mut wait = FIRST_WAIT;
+    async fn acquire(&self) -> Lease {
+        let mut wait = INITIAL_TIMEOUT;
         loop {
             let id = transaction_id();
             let discover = Message::discover(id, self.mac, &self.hostname);
@@ -167,14 +167,14 @@ impl Client {
             {
                 let request =
                     Message::request(id, self.mac, &self.hostname, offer.your_address, Some(server));
-                let answer = self.exchange(&request, broadcast, &[Kind::Ack, Kind::Nak], wait).await;
+                let reply = self.exchange(&request, broadcast, &[Kind::Ack, Kind::Nak], wait).await;
                 if let Some(lease) =
-                    answer.filter(|a| a.kind() == Some(Kind::Ack)).and_then(|a| Lease::from_ack(&a))
+                    reply.filter(|a| a.kind() == Some(Kind::Ack)).and_then(|a| Lease::from_ack(&a))
                 {
                     return lease;
                 }
             }
-            wait = (wait * 2).min(LONGEST_WAIT);
+            wait = (wait * 2).min(MAX_TIMEOUT);
         }
     }
 
@@ -189,11 +189,11 @@ impl Client {
                 Message::request(transaction_id(), self.mac, &self.hostname, lease.address.addr(), None);
             request.client_address = lease.address.addr();
             let to = SocketAddrV4::new(to, wire::SERVER_PORT);
-            if let Some(answer) = self.exchange(&request, to, &[Kind::Ack, Kind::Nak], wait).await {
-                return Lease::from_ack(&answer).filter(|_| answer.kind() == Some(Kind::Ack));
+            if let Some(reply) = self.exchange(&request, to, &[Kind::Ack, Kind::Nak], wait).await {
+                return Lease::from_ack(&reply).filter(|_| reply.kind() == Some(Kind::Ack));
             }
             tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(LONGEST_WAIT);
+            wait = (wait * 2).min(MAX_TIMEOUT);
         }
         None
     }
@@ -207,25 +207,25 @@ impl Client {
         wait: Duration,
     ) -> Option<Message> {
         self.socket.send_to(&message.encode(), SocketAddr::V4(to)).await.ok()?;
-        let until = Instant::now() + wait;
+        let deadline = Instant::now() + wait;
         // A reply fits in one Ethernet frame.
         let mut buffer = [0u8; 1500];
         loop {
             let (n, _) =
-                tokio::time::timeout_at(until, self.socket.recv_from(&mut buffer)).await.ok()?.ok()?;
-            let answer = Message::decode(&buffer[..n]);
-            if let Some(answer) = answer
-                && answer.reply
-                && answer.transaction == message.transaction
-                && answer.hardware_address == self.mac
-                && answer.kind().is_some_and(|k| kinds.contains(&k))
+                tokio::time::timeout_at(deadline, self.socket.recv_from(&mut buffer)).await.ok()?.ok()?;
+            let reply = Message::decode(&buffer[..n]);
+            if let Some(reply) = reply
+                && reply.reply
+                && reply.transaction == message.transaction
+                && reply.hardware_address == self.mac
+                && reply.kind().is_some_and(|k| kinds.contains(&k))
             {
-                return Some(answer);
+                return Some(reply);
             }
         }
     }
 
-    async fn set(&self, lease: &Lease, spec: &NetworkSpec, netlink: &Netlink) -> Vec<String> {
+    async fn configure(&self, lease: &Lease, spec: &NetworkSpec, netlink: &Netlink) -> Vec<String> {
         let mut errors = Vec::new();
         if let Err(e) = netlink.add_address(self.index, IpNet::V4(lease.address)).await {
             errors.push(crate::chain(&e));

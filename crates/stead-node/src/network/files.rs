@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn texts() {
+    fn generates_hosts_and_resolv_conf() {
         let spec: NetworkSpec = serde_json::from_str(
             r#"{"interfaces":[{"name":"br0","addresses":["10.0.0.1/24","fd00::1/64"]}],"hosts":{"node2":["10.0.0.2"],"x.y":["10.0.0.9"]}}"#,
         )

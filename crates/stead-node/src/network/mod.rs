@@ -94,7 +94,7 @@ const FORWARDING: [(&str, &str); 3] = [
 ];
 /// Sysctls for ECMP. Hashing on addresses, protocol and ports spreads connections even between the same two nodes.
 /// Policy 1 hashes the same fields, but namespaces on one kernel would all reuse the sender's hash.
-const DIVIDING: [(&str, &str); 4] = [
+const MULTIPATH: [(&str, &str); 4] = [
     ("net/ipv4/fib_multipath_hash_policy", "3"),
     ("net/ipv4/fib_multipath_hash_fields", "55"),
     ("net/ipv6/fib_multipath_hash_policy", "3"),
@@ -115,57 +115,57 @@ pub struct NetworkPlan {
 /// through a temporary one.
 pub fn plan(spec: &NetworkSpec, links: &[Link]) -> NetworkPlan {
     let mut plan = NetworkPlan::default();
-    let mut now: Vec<Link> = links.to_vec();
+    let mut current: Vec<Link> = links.to_vec();
     plan.steps.push(Step::Up("lo".into()));
-    for interface in spec.interfaces.iter().filter(|i| !i.is_made()) {
-        plan_name(interface, &mut now, &mut plan);
+    for interface in spec.interfaces.iter().filter(|i| !i.is_virtual()) {
+        plan_name(interface, &mut current, &mut plan);
     }
-    let divides = spec.forwards || spec.routes.iter().any(|route| route.via.len() > 1);
-    let fixed = FORWARDING.iter().filter(|_| spec.forwards).chain(DIVIDING.iter().filter(|_| divides));
+    let multipath = spec.forwards || spec.routes.iter().any(|route| route.via.len() > 1);
+    let fixed = FORWARDING.iter().filter(|_| spec.forwards).chain(MULTIPATH.iter().filter(|_| multipath));
     for (key, value) in fixed {
         plan.steps.push(Step::Sysctl { key: (*key).to_owned(), value: (*value).to_owned() });
     }
-    if divides {
+    if multipath {
         plan.steps.push(Step::Sysctl { key: SEED.to_owned(), value: seed(spec).to_string() });
     }
     let missing = plan.missing.clone();
-    let there = |name: &str| !missing.iter().any(|m| m == name);
+    let exists = |name: &str| !missing.iter().any(|m| m == name);
     for interface in &spec.interfaces {
         let Some(ports) = &interface.bridge_ports else { continue };
-        let first = ports.iter().find_map(|p| now.iter().find(|l| &l.name == p));
+        let first = ports.iter().find_map(|p| current.iter().find(|l| &l.name == p));
         let mac = interface.mac.or_else(|| first.and_then(|l| l.mac));
-        if !now.iter().any(|l| l.name == interface.name) {
+        if !current.iter().any(|l| l.name == interface.name) {
             plan.steps.push(Step::Bridge { name: interface.name.clone(), mac });
         }
     }
     // Create bonds first, because VLAN interfaces may sit on them.
-    let is_new = |i: &&Interface| !now.iter().any(|l| l.name == i.name);
+    let is_new = |i: &&Interface| !current.iter().any(|l| l.name == i.name);
     for interface in spec.interfaces.iter().filter(is_new) {
         let Some(bond) = &interface.bond else { continue };
         plan.steps.push(Step::Bond { name: interface.name.clone(), bond: bond.clone() });
-        for link in bond.links.iter().filter(|link| there(link)) {
+        for link in bond.links.iter().filter(|link| exists(link)) {
             plan.steps.push(Step::Port { name: link.clone(), bridge: interface.name.clone() });
         }
     }
     for interface in spec.interfaces.iter().filter(is_new) {
-        let Some(vlan) = interface.vlan.as_ref().filter(|vlan| there(&vlan.link)) else { continue };
+        let Some(vlan) = interface.vlan.as_ref().filter(|vlan| exists(&vlan.link)) else { continue };
         plan.steps.push(Step::Vlan { name: interface.name.clone(), vlan: vlan.clone() });
     }
-    for interface in spec.interfaces.iter().filter(|i| there(&i.name)) {
+    for interface in spec.interfaces.iter().filter(|i| exists(&i.name)) {
         if let Some(mtu) = interface.mtu {
             plan.steps.push(Step::Mtu { name: interface.name.clone(), mtu });
         }
     }
     for interface in &spec.interfaces {
-        for port in interface.bridge_ports.iter().flatten().filter(|p| there(p)) {
+        for port in interface.bridge_ports.iter().flatten().filter(|p| exists(p)) {
             plan.steps.push(Step::Port { name: port.clone(), bridge: interface.name.clone() });
         }
     }
-    for interface in spec.interfaces.iter().filter(|i| there(&i.name)) {
+    for interface in spec.interfaces.iter().filter(|i| exists(&i.name)) {
         plan_addresses(interface, spec.forwards, &mut plan);
     }
     // Add routes last, because their gateways may be on any interface.
-    for interface in spec.interfaces.iter().filter(|i| there(&i.name)) {
+    for interface in spec.interfaces.iter().filter(|i| exists(&i.name)) {
         for route in &interface.routes {
             plan.steps.push(Step::Route { name: interface.name.clone(), route: route.clone() });
         }
@@ -187,24 +187,24 @@ fn seed(spec: &NetworkSpec) -> u32 {
     number.max(1)
 }
 
-fn plan_name(interface: &Interface, now: &mut [Link], plan: &mut NetworkPlan) {
+fn plan_name(interface: &Interface, current: &mut [Link], plan: &mut NetworkPlan) {
     let found = match interface.mac {
-        Some(mac) => now.iter().position(|l| l.mac == Some(mac)),
-        None => now.iter().position(|l| l.name == interface.name),
+        Some(mac) => current.iter().position(|l| l.mac == Some(mac)),
+        None => current.iter().position(|l| l.name == interface.name),
     };
     let Some(found) = found else {
         plan.missing.push(interface.name.clone());
         return;
     };
-    if now[found].name == interface.name {
+    if current[found].name == interface.name {
         return;
     }
-    if let Some(other) = now.iter_mut().find(|l| l.name == interface.name) {
+    if let Some(other) = current.iter_mut().find(|l| l.name == interface.name) {
         other.name = format!("stead{}", other.index);
         plan.steps.push(Step::Rename { index: other.index, name: other.name.clone() });
     }
-    now[found].name.clone_from(&interface.name);
-    plan.steps.push(Step::Rename { index: now[found].index, name: interface.name.clone() });
+    current[found].name.clone_from(&interface.name);
+    plan.steps.push(Step::Rename { index: current[found].index, name: interface.name.clone() });
 }
 
 fn plan_addresses(interface: &Interface, forwards: bool, plan: &mut NetworkPlan) {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_over_the_node_s_interface() {
+    fn bridge_over_the_nodes_interface() {
         let plan = plan(
             &spec(
                 r#"{"interfaces":[{"name":"eth0","mac":"02:00:00:00:00:02","mtu":1400},
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_router_with_a_bond_and_a_tag() {
+    fn router_with_a_bond_and_a_vlan() {
         let plan = plan(
             &spec(
                 r#"{"forwards":true,"routes":[{"to":"10.9.0.0/24","via":["10.0.1.3","10.0.2.4"]}],"interfaces":[
@@ -305,8 +305,8 @@ mod tests {
         assert!(bond.is_some() && bond < port && port < vlan && vlan < up("eth1"), "{:?}", plan.steps);
         assert!(up("bond0") < up("bond0.10"), "a VLAN interface comes up after its parent");
         assert!(matches!(plan.steps.last(), Some(Step::SharedRoute(route)) if route.via.len() == 2));
-        let is_made_of_nothing = |step: &Step| matches!(step, Step::Vlan { name, .. } if name == "eth7.10");
-        assert!(plan.missing == ["eth7"] && !plan.steps.iter().any(is_made_of_nothing));
+        let is_orphan_vlan = |step: &Step| matches!(step, Step::Vlan { name, .. } if name == "eth7.10");
+        assert!(plan.missing == ["eth7"] && !plan.steps.iter().any(is_orphan_vlan));
         let set = |key: &str| at(&|step| matches!(step, Step::Sysctl { key: own, .. } if own == key));
         assert!(set("net/ipv4/ip_forward").is_some() && set("net/ipv4/conf/bond0/rp_filter").is_some());
         let seed =
@@ -338,15 +338,15 @@ mod tests {
                 spec.interfaces.push(serde_json::from_str(&json).unwrap());
             }
             let plan = plan(&spec, &links);
-            let mut now = links.clone();
+            let mut current = links.clone();
             for step in &plan.steps {
                 if let Step::Rename { index, name } = step {
-                    prop_assert!(!now.iter().any(|l| &l.name == name), "{} is taken", name);
-                    now.iter_mut().find(|l| l.index == *index).unwrap().name.clone_from(name);
+                    prop_assert!(!current.iter().any(|l| &l.name == name), "{} is taken", name);
+                    current.iter_mut().find(|l| l.index == *index).unwrap().name.clone_from(name);
                 }
             }
             for (n, link) in links.iter().take(named).enumerate() {
-                let end = now.iter().find(|l| l.index == link.index).unwrap();
+                let end = current.iter().find(|l| l.index == link.index).unwrap();
                 prop_assert_eq!(&end.name, &format!("eth{n}"));
             }
         }

@@ -16,7 +16,7 @@ pub mod ready;
 
 use crate::{
     cgroups::{Group, Tree},
-    command::{KILL_GRACE, base_command, wait_bounded},
+    command::{KILL_GRACE, base_command, wait_with_timeout},
     handle::Handle,
     log::Log,
     reaper::{Exit, Running},
@@ -34,30 +34,30 @@ use stead_model::{
     agent::{EventKind, NodePhase, ServiceState, ServiceStatus},
     recipe::{Onboot, Restart, Service},
 };
-use stead_os::cgroup::Entrance;
+use stead_os::cgroup::CgroupHandles;
 use tokio::sync::watch;
 
 /// Initial delay before a service is restarted.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum restart delay.
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// A run of at least this length resets the restart delay.
-const GOOD_RUN: Duration = Duration::from_secs(60);
+const BACKOFF_RESET: Duration = Duration::from_secs(60);
 /// Default number of seconds between the stop signal and SIGKILL.
 const STOP_TIMEOUT_S: u32 = 20;
 /// Default timeout of an onboot command, in seconds.
 const ONBOOT_TIMEOUT_S: u32 = 60;
 
 /// Returns the next restart delay, given the previous delay and how long the service ran.
-pub fn next_pause(last: Option<Duration>, ran: Duration) -> Duration {
+pub fn next_backoff(last: Option<Duration>, ran: Duration) -> Duration {
     match last {
-        Some(last) if ran < GOOD_RUN => (last * 2).min(LONGEST_PAUSE),
-        _ => FIRST_PAUSE,
+        Some(last) if ran < BACKOFF_RESET => (last * 2).min(MAX_BACKOFF),
+        _ => INITIAL_BACKOFF,
     }
 }
 
 /// Parses a signal name, with or without the `SIG` prefix.
-pub fn signal_of(name: &str) -> Option<Signal> {
+pub fn parse_signal(name: &str) -> Option<Signal> {
     let name = name.strip_prefix("SIG").unwrap_or(name);
     let known = [
         ("TERM", Signal::TERM),
@@ -75,7 +75,7 @@ pub fn signal_of(name: &str) -> Option<Signal> {
 }
 
 /// Returns whether the policy restarts a service after this exit. `None` means that it failed to start.
-pub fn restarts(policy: Restart, exit: Option<Exit>) -> bool {
+pub fn should_restart(policy: Restart, exit: Option<Exit>) -> bool {
     match policy {
         Restart::Always => true,
         Restart::OnFailure => exit.is_none_or(|e| !e.success()),
@@ -84,7 +84,7 @@ pub fn restarts(policy: Restart, exit: Option<Exit>) -> bool {
 }
 
 /// Makes the command start in a new session, in the given cgroups, with an optional open file limit.
-fn isolate(command: &mut Command, cgroups: Entrance, nofile: Option<u64>) {
+fn isolate(command: &mut Command, cgroups: CgroupHandles, nofile: Option<u64>) {
     // SAFETY: the closure only calls write(2) on already open descriptors, getrlimit(2), setrlimit(2) and setsid(2).
     // All are async-signal-safe, nothing allocates, and errors are plain errno values.
     #[allow(unsafe_code)]
@@ -107,7 +107,7 @@ fn isolate(command: &mut Command, cgroups: Entrance, nofile: Option<u64>) {
 }
 
 /// Redirects a command's stdout and stderr to a log.
-fn logged(command: &mut Command, log: &Log) -> io::Result<()> {
+fn redirect_to_log(command: &mut Command, log: &Log) -> io::Result<()> {
     let (reader, writer) = io::pipe()?;
     command.stdout(writer.try_clone()?).stderr(writer);
     tokio::spawn(log.clone().copy_from(reader.into()));
@@ -125,10 +125,10 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
         let mut command = base_command(&step.command, &step.environment);
         let group = tree.group("onboot").unwrap_or_default();
         isolate(&mut command, group.entrance(), None);
-        let outcome = match logged(&mut command, &log).and_then(|()| handle.reaper().spawn(&mut command)) {
+        let outcome = match redirect_to_log(&mut command, &log).and_then(|()| handle.reaper().spawn(&mut command)) {
             Ok(running) => {
                 drop(command);
-                match wait_bounded(running, timeout).await {
+                match wait_with_timeout(running, timeout).await {
                     Some(exit) if exit.success() => Ok(()),
                     Some(exit) => Err(exit.to_string()),
                     None => Err(format!("timed out after {} s", timeout.as_secs())),
@@ -137,8 +137,8 @@ pub async fn run_onboot(steps: &[Onboot], handle: &Handle, tree: &Tree) {
             Err(e) => Err(format!("cannot start: {e}")),
         };
         match outcome {
-            Ok(()) => handle.note(EventKind::OnbootDone, format!("onboot {} done", step.name)),
-            Err(why) => handle.warn_unmet(format!("onboot {} failed: {why}", step.name)),
+            Ok(()) => handle.event(EventKind::OnbootDone, format!("onboot {} done", step.name)),
+            Err(reason) => handle.warn_unmet(format!("onboot {} failed: {reason}", step.name)),
         }
     }
 }
@@ -196,7 +196,7 @@ impl Supervisor {
             entries: Mutex::default(),
         }));
         supervisor.add(services);
-        supervisor.0.tell_phase();
+        supervisor.0.update_phase();
         supervisor
     }
 
@@ -211,11 +211,11 @@ impl Supervisor {
         let stopping = entries.stopping;
         let mut tasks = Vec::with_capacity(services.len());
         for service in services {
-            let (stop, stop_wish) = watch::channel(stopping);
+            let (stop, stop_request) = watch::channel(stopping);
             let (progress, seen) = watch::channel(Progress::default());
             let (name, after) = (service.name.clone(), service.after.clone());
             entries.all.push(Entry { name, after, stop, progress: seen });
-            tasks.push((service, progress, stop_wish));
+            tasks.push((service, progress, stop_request));
         }
         for (service, progress, stop) in tasks {
             let path = shared.handle.log_dir().join(format!("{}.log", service.name));
@@ -230,7 +230,7 @@ impl Supervisor {
                     restarts: 0,
                     last_exit: None,
                 },
-                needs: service.after.iter().filter_map(|name| entries.progress_of(name)).collect(),
+                dependencies: service.after.iter().filter_map(|name| entries.progress_of(name)).collect(),
                 service,
                 shared: Arc::clone(shared),
                 progress,
@@ -252,10 +252,10 @@ impl Supervisor {
 
     /// Like [`Self::stop`], but only stops the named services.
     pub async fn stop_some(&self, names: &[&str], deadline: Instant) {
-        let ours = |name: &str| names.contains(&name);
-        let progress = self.0.entries().stop(deadline, ours);
+        let selected = |name: &str| names.contains(&name);
+        let progress = self.0.entries().stop(deadline, selected);
         all_stopped(progress, deadline).await;
-        self.0.entries().all.retain(|e| !ours(&e.name));
+        self.0.entries().all.retain(|e| !selected(&e.name));
     }
 }
 
@@ -274,8 +274,8 @@ impl Entries {
         self.all.iter().find(|e| e.name == name).map(|e| e.progress.clone())
     }
     fn stop(&self, deadline: Instant, which: impl Fn(&str) -> bool) -> Vec<watch::Receiver<Progress>> {
-        let ours = self.all.iter().filter(|e| which(&e.name));
-        ours.map(|e| {
+        let selected = self.all.iter().filter(|e| which(&e.name));
+        selected.map(|e| {
             e.stop.send_replace(Some(deadline));
             e.progress.clone()
         })
@@ -293,22 +293,22 @@ impl Shared {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self, status: &ServiceStatus) {
+    fn publish(&self, status: &ServiceStatus) {
         self.handle.set_service(status.clone());
         self.states
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(status.name.clone(), (status.state, status.restarts));
-        self.tell_phase();
+        self.update_phase();
     }
 
-    fn tell_phase(&self) {
+    fn update_phase(&self) {
         let phase = {
             let states = self.states.lock().unwrap_or_else(PoisonError::into_inner);
             phase_of(states.values().copied())
         };
         if phase == NodePhase::Running && self.handle.first_running() {
-            self.handle.note(EventKind::Running, "running");
+            self.handle.event(EventKind::Running, "running");
         }
         self.handle.set_phase(phase);
     }
@@ -334,54 +334,54 @@ struct Task {
     log: Log,
     status: ServiceStatus,
     progress: watch::Sender<Progress>,
-    needs: Vec<watch::Receiver<Progress>>,
+    dependencies: Vec<watch::Receiver<Progress>>,
     stop: watch::Receiver<Option<Instant>>,
 }
 
 /// How one run of a service ended.
-enum Ended {
+enum RunOutcome {
     /// The service exited on its own, or failed to start if the status is `None`.
-    Itself(Option<Exit>, String),
+    Exited(Option<Exit>, String),
     /// The service must stop by this deadline.
     Stopping(Option<Running>, Group, Instant),
 }
 
 impl Task {
     async fn run(mut self) {
-        self.tell(ServiceState::Waiting, None);
-        if let Some(deadline) = self.wait_for_needs().await {
-            return self.stopped(None, Group::default(), deadline).await;
+        self.set_state(ServiceState::Waiting, None);
+        if let Some(deadline) = self.wait_for_dependencies().await {
+            return self.shut_down(None, Group::default(), deadline).await;
         }
-        let mut pause = None;
+        let mut backoff = None;
         loop {
-            let began = Instant::now();
-            let (exit, why) = match self.run_once().await {
-                Ended::Stopping(running, group, deadline) => {
-                    return self.stopped(running, group, deadline).await;
+            let start = Instant::now();
+            let (exit, reason) = match self.run_once().await {
+                RunOutcome::Stopping(running, group, deadline) => {
+                    return self.shut_down(running, group, deadline).await;
                 }
-                Ended::Itself(exit, why) => (exit, why),
+                RunOutcome::Exited(exit, reason) => (exit, reason),
             };
-            self.status.last_exit = Some(why.clone());
-            if !restarts(self.service.restart, exit) {
-                let well = exit.is_some_and(Exit::success);
-                self.note(EventKind::ServiceEnded, &format!("exited: {why}"));
-                self.tell(if well { ServiceState::Done } else { ServiceState::Failed }, None);
-                if well {
+            self.status.last_exit = Some(reason.clone());
+            if !should_restart(self.service.restart, exit) {
+                let succeeded = exit.is_some_and(Exit::success);
+                self.event(EventKind::ServiceEnded, &format!("exited: {reason}"));
+                self.set_state(if succeeded { ServiceState::Done } else { ServiceState::Failed }, None);
+                if succeeded {
                     self.progress.send_modify(|p| p.ready = true);
                 }
-                let deadline = stop_wanted(&mut self.stop).await;
-                return self.stopped(None, Group::default(), deadline).await;
+                let deadline = stop_requested(&mut self.stop).await;
+                return self.shut_down(None, Group::default(), deadline).await;
             }
-            let wait = next_pause(pause, began.elapsed());
-            pause = Some(wait);
-            let again = wait.as_millis();
-            self.log.line(format!("stead-node: {why}; restarting in {again} ms").as_bytes());
-            self.note(EventKind::ServiceEnded, &format!("exited: {why}"));
-            self.tell(ServiceState::Backoff, None);
+            let wait = next_backoff(backoff, start.elapsed());
+            backoff = Some(wait);
+            let delay_ms = wait.as_millis();
+            self.log.line(format!("stead-node: {reason}; restarting in {delay_ms} ms").as_bytes());
+            self.event(EventKind::ServiceEnded, &format!("exited: {reason}"));
+            self.set_state(ServiceState::Backoff, None);
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
-                deadline = stop_wanted(&mut self.stop) => {
-                    return self.stopped(None, Group::default(), deadline).await;
+                deadline = stop_requested(&mut self.stop) => {
+                    return self.shut_down(None, Group::default(), deadline).await;
                 }
             }
             self.status.restarts = self.status.restarts.saturating_add(1);
@@ -389,8 +389,8 @@ impl Task {
     }
 
     /// Waits until all dependencies are ready. Returns the deadline if a stop is requested first.
-    async fn wait_for_needs(&mut self) -> Option<Instant> {
-        let needs = &mut self.needs;
+    async fn wait_for_dependencies(&mut self) -> Option<Instant> {
+        let needs = &mut self.dependencies;
         let ready = async {
             for need in needs {
                 if need.wait_for(|p| p.ready).await.is_err() {
@@ -400,7 +400,7 @@ impl Task {
         };
         tokio::select! {
             biased;
-            deadline = stop_wanted(&mut self.stop) => Some(deadline),
+            deadline = stop_requested(&mut self.stop) => Some(deadline),
             () = ready => None,
         }
     }
@@ -416,54 +416,54 @@ impl Task {
         };
         let mut command = base_command(&self.service.command, &self.service.environment);
         isolate(&mut command, group.entrance(), self.service.nofile);
-        logged(&mut command, &self.log)?;
+        redirect_to_log(&mut command, &self.log)?;
         let running = self.shared.handle.reaper().spawn(&mut command)?;
         Ok((running, group))
     }
 
-    async fn run_once(&mut self) -> Ended {
+    async fn run_once(&mut self) -> RunOutcome {
         let (mut running, group) = match self.spawn() {
             Ok(started) => started,
             Err(e) => {
-                let why = format!("cannot start: {e}");
-                self.log.line(format!("stead-node: {}: {why}", self.service.command[0]).as_bytes());
-                return Ended::Itself(None, why);
+                let reason = format!("cannot start: {e}");
+                self.log.line(format!("stead-node: {}: {reason}", self.service.command[0]).as_bytes());
+                return RunOutcome::Exited(None, reason);
             }
         };
         let pid = Some(running.pid.as_raw_nonzero().get().unsigned_abs());
-        self.note(EventKind::ServiceStarted, "started");
-        self.tell(ServiceState::Starting, pid);
+        self.event(EventKind::ServiceStarted, "started");
+        self.set_state(ServiceState::Starting, pid);
         if let Some(readiness) = &self.service.ready {
             tokio::select! {
                 biased;
-                exit = &mut running.exit => return self.ended(exit.ok(), &group),
-                deadline = stop_wanted(&mut self.stop) => return Ended::Stopping(Some(running), group, deadline),
+                exit = &mut running.exit => return self.on_exit(exit.ok(), &group),
+                deadline = stop_requested(&mut self.stop) => return RunOutcome::Stopping(Some(running), group, deadline),
                 () = ready::wait(readiness, self.shared.handle.reaper()) => {}
             }
         }
         if self.service.ready.is_some() {
             self.status.checked = true;
-            self.note(EventKind::ServiceReady, "ready");
+            self.event(EventKind::ServiceReady, "ready");
         }
-        self.tell(ServiceState::Ready, pid);
+        self.set_state(ServiceState::Ready, pid);
         self.progress.send_modify(|p| p.ready = true);
         tokio::select! {
             biased;
-            exit = &mut running.exit => self.ended(exit.ok(), &group),
-            deadline = stop_wanted(&mut self.stop) => Ended::Stopping(Some(running), group, deadline),
+            exit = &mut running.exit => self.on_exit(exit.ok(), &group),
+            deadline = stop_requested(&mut self.stop) => RunOutcome::Stopping(Some(running), group, deadline),
         }
     }
 
     /// Kills the processes left by an exited service, which could block its next run.
-    fn ended(&self, exit: Option<Exit>, group: &Group) -> Ended {
+    fn on_exit(&self, exit: Option<Exit>, group: &Group) -> RunOutcome {
         if !self.service.stop_main_only {
             group.kill();
         }
-        Ended::Itself(exit, exit.map_or_else(|| "lost".to_owned(), |e| e.to_string()))
+        RunOutcome::Exited(exit, exit.map_or_else(|| "lost".to_owned(), |e| e.to_string()))
     }
 
     /// Stops the service's process, if any, after its dependents have stopped.
-    async fn stopped(mut self, running: Option<Running>, group: Group, deadline: Instant) {
+    async fn shut_down(mut self, running: Option<Running>, group: Group, deadline: Instant) {
         let dependents = self.shared.entries().stopping_before(&self.service.name);
         let all = async {
             for mut dependent in dependents {
@@ -473,7 +473,7 @@ impl Task {
         let _ = tokio::time::timeout_at(deadline.into(), all).await;
         if let Some(mut running) = running {
             let name = self.service.stop_signal.as_deref().unwrap_or("TERM");
-            let signal = signal_of(name).unwrap_or(Signal::TERM);
+            let signal = parse_signal(name).unwrap_or(Signal::TERM);
             let timeout =
                 Duration::from_secs(u64::from(self.service.stop_timeout_s.unwrap_or(STOP_TIMEOUT_S)));
             let until = (Instant::now() + timeout).min(deadline);
@@ -490,10 +490,10 @@ impl Task {
                 group.kill();
             }
             self.status.last_exit = exit.map(|e| e.to_string());
-            self.note(EventKind::ServiceStopped, "stopped");
+            self.event(EventKind::ServiceStopped, "stopped");
         }
         if !matches!(self.status.state, ServiceState::Done | ServiceState::Failed) {
-            self.tell(ServiceState::Stopped, None);
+            self.set_state(ServiceState::Stopped, None);
         }
         self.progress.send_modify(|p| p.stopped = true);
     }
@@ -507,23 +507,23 @@ impl Task {
         }
     }
 
-    fn note(&self, kind: EventKind, what: &str) {
-        self.shared.handle.note(kind, format!("service {} {what}", self.service.name));
+    fn event(&self, kind: EventKind, what: &str) {
+        self.shared.handle.event(kind, format!("service {} {what}", self.service.name));
     }
 
     /// Sets and publishes the state. Every call is a transition, so it also updates `since_ms`.
-    fn tell(&mut self, state: ServiceState, pid: Option<u32>) {
+    fn set_state(&mut self, state: ServiceState, pid: Option<u32>) {
         // A passed readiness check only holds for the current run.
         self.status.checked &= state == ServiceState::Ready;
         self.status.state = state;
         self.status.since_ms = self.shared.handle.uptime_ms();
         self.status.pid = pid;
-        self.shared.tell(&self.status);
+        self.shared.publish(&self.status);
     }
 }
 
 /// Resolves with the deadline once a stop is requested.
-async fn stop_wanted(stop: &mut watch::Receiver<Option<Instant>>) -> Instant {
+async fn stop_requested(stop: &mut watch::Receiver<Option<Instant>>) -> Instant {
     loop {
         if let Some(deadline) = *stop.borrow_and_update() {
             return deadline;

@@ -1,7 +1,7 @@
 //! Readiness checks for services.
 
 use crate::{
-    command::{base_command, wait_bounded},
+    command::{base_command, wait_with_timeout},
     reaper::Reaper,
 };
 use std::{
@@ -13,16 +13,16 @@ use stead_model::recipe::Readiness;
 use tokio::net::{TcpStream, UnixStream};
 
 /// Short, because a check takes microseconds and all dependents are waiting.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Longer, because each check starts a process.
-const COMMAND_PAUSE: Duration = Duration::from_millis(100);
+const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A check command that runs longer is killed and counts as not ready.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resolves once the service is ready. The caller drops the future if the service exits.
 pub async fn wait(readiness: &Readiness, reaper: &Reaper) {
     while !is_ready(readiness, reaper).await {
-        let pause = if matches!(readiness, Readiness::Command(_)) { COMMAND_PAUSE } else { PAUSE };
+        let pause = if matches!(readiness, Readiness::Command(_)) { COMMAND_POLL_INTERVAL } else { POLL_INTERVAL };
         tokio::time::sleep(pause).await;
     }
 }
@@ -36,7 +36,7 @@ async fn is_ready(readiness: &Readiness, reaper: &Reaper) -> bool {
         }
         Readiness::Path(path) => Path::new(path).exists(),
         Readiness::Command(command) => match reaper.spawn(&mut base_command(command, &Default::default())) {
-            Ok(running) => wait_bounded(running, COMMAND_TIMEOUT).await.is_some_and(|e| e.success()),
+            Ok(running) => wait_with_timeout(running, COMMAND_TIMEOUT).await.is_some_and(|e| e.success()),
             Err(_) => false,
         },
     }

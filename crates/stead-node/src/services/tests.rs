@@ -3,28 +3,28 @@
 use super::*;
 
 #[test]
-fn pauses_double_up_to_a_bound_and_begin_again_after_a_good_run() {
+fn backoff_doubles_up_to_a_limit_and_resets_after_a_long_run() {
     let short = Duration::from_millis(1);
-    let mut pause = next_pause(None, short);
-    assert_eq!(pause, FIRST_PAUSE);
+    let mut pause = next_backoff(None, short);
+    assert_eq!(pause, INITIAL_BACKOFF);
     for expected_ms in [200, 400, 800, 1600, 3200, 6400, 12_800, 25_600, 30_000, 30_000] {
-        pause = next_pause(Some(pause), short);
+        pause = next_backoff(Some(pause), short);
         assert_eq!(pause.as_millis(), expected_ms);
     }
-    assert_eq!(next_pause(Some(pause), GOOD_RUN), FIRST_PAUSE);
+    assert_eq!(next_backoff(Some(pause), BACKOFF_RESET), INITIAL_BACKOFF);
 }
 
 #[test]
 fn policies() {
-    let (well, badly) = (Some(Exit::Code(0)), Some(Exit::Signal(11)));
-    for (policy, after_well, after_bad, unstarted) in [
+    let (success, crash) = (Some(Exit::Code(0)), Some(Exit::Signal(11)));
+    for (policy, after_success, after_crash, unstarted) in [
         (Restart::Always, true, true, true),
         (Restart::OnFailure, false, true, true),
         (Restart::Never, false, false, false),
     ] {
         assert_eq!(
-            (restarts(policy, well), restarts(policy, badly), restarts(policy, None)),
-            (after_well, after_bad, unstarted),
+            (should_restart(policy, success), should_restart(policy, crash), should_restart(policy, None)),
+            (after_success, after_crash, unstarted),
             "{policy:?}"
         );
     }
@@ -44,9 +44,9 @@ fn phases() {
 
 #[test]
 fn signals_by_name() {
-    assert_eq!(signal_of("PWR"), Some(Signal::POWER));
-    assert_eq!(signal_of("SIGTERM"), Some(Signal::TERM));
-    assert_eq!(signal_of("term"), None);
+    assert_eq!(parse_signal("PWR"), Some(Signal::POWER));
+    assert_eq!(parse_signal("SIGTERM"), Some(Signal::TERM));
+    assert_eq!(parse_signal("term"), None);
 }
 
 #[test]

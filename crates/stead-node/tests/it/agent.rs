@@ -1,6 +1,6 @@
 //! Tests the status that the agent of a real namespace node reports.
 
-use crate::common::{Layers, Node, PATIENCE, agent::Trust};
+use crate::common::{Layers, Node, TIMEOUT, agent::Trust};
 use std::time::{Duration, Instant};
 use stead_model::agent::{EventKind, NodePhase, NodeStatus, ServiceState};
 use stead_testkit::stead_test;
@@ -19,7 +19,7 @@ async fn a_service_that_dies_every_200_ms_does_not_count_as_settled() {
     let mut node = Node::boot(&layers, &spec, &[]);
     node.wait_for("agent listening");
     let agent = trust.client(&mut node);
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + TIMEOUT;
     // Counts polls in which a restarted service is ready but has not settled.
     let mut unsettled_reruns = 0;
     let status = loop {

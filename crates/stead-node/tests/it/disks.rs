@@ -94,13 +94,13 @@ fn other_content_of_a_disk_is_left_unchanged() {
     let spec = format!(r#""system":{{"disks":[{}]}}"#, rules.join(","));
     let node = Node::boot(&layers, &spec, &attached);
     node.wait_for("] running");
-    for (name, _, why) in &disks {
+    for (name, _, reason) in &disks {
         let console = node.console();
         let warning =
             console.lines().find(|l| l.contains(&format!("warning: disk {name}: "))).unwrap_or_default();
         assert!(
-            warning.contains(why) && warning.contains("left unchanged"),
-            "{name}: no {why:?} in\n{console}"
+            warning.contains(reason) && warning.contains("left unchanged"),
+            "{name}: no {reason:?} in\n{console}"
         );
     }
     node.shut_down();
@@ -224,7 +224,7 @@ impl Host {
         run("umount", &[&inside]);
         fs::copy(self.path("copy"), &disk).unwrap();
         run("sync", &["-f", &self.path("on")]);
-        self.device = Some(LoopDisk::of(Path::new(&disk)));
+        self.device = Some(LoopDisk::attach(Path::new(&disk)));
     }
     fn freeze(&self) {
         run("fsfreeze", &["--freeze", &self.path("on")]);

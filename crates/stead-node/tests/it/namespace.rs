@@ -243,17 +243,17 @@ fn what_a_node_writes_to_the_kernel_stays_its_own() {
     let layers = Layers::new();
     let mut node = Node::boot(&layers, &spec, &[]);
     node.wait_for("] running");
-    let said = node.log("onboot-write");
+    let output = node.log("onboot-write");
     let after: Vec<_> = HOSTS.iter().map(|(file, ..)| fs::read(file).ok()).collect();
-    assert_eq!(*before, after, "the host's settings are unchanged: {said}");
+    assert_eq!(*before, after, "the host's settings are unchanged: {output}");
     for ((file, value, succeeds), there) in HOSTS.iter().zip(before) {
-        let says = said.contains(&format!("{file} = {value}"));
-        assert_eq!(says, *succeeds && there.is_some(), "{file}: {said}");
+        let says = output.contains(&format!("{file} = {value}"));
+        assert_eq!(says, *succeeds && there.is_some(), "{file}: {output}");
     }
     for (file, value) in OWN {
-        assert!(said.contains(&format!("{file} = {value}")), "{file}: {said}");
+        assert!(output.contains(&format!("{file} = {value}")), "{file}: {output}");
     }
-    assert!(said.contains(" end") && !said.contains("SYSRQ") && !said.contains("IRQ"), "{said}");
+    assert!(output.contains(" end") && !output.contains("SYSRQ") && !output.contains("IRQ"), "{output}");
     let console = node.console();
     for failed in ["read-only", "bind-mount ", "mount a private copy", "create directory", "cgroup"] {
         assert!(!console.contains(&format!("warning: {failed}")), "{console}");
@@ -278,10 +278,10 @@ fn an_impossible_boot_ends_in_rescue() {
             "no disk with serial data",
         ),
     ];
-    for (layer, spec, why) in cases {
+    for (layer, spec, reason) in cases {
         let mut node = Node::boot_raw(&[layer], spec, &[], None);
         node.wait_for("RESCUE: ");
-        assert!(node.console().contains(why), "no {why:?} in {}", node.console());
+        assert!(node.console().contains(reason), "no {reason:?} in {}", node.console());
         // The node keeps running in its rescue root.
         std::thread::sleep(Duration::from_millis(300));
         let root: Vec<PathBuf> =

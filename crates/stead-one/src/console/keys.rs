@@ -2,21 +2,21 @@
 
 /// The modifier keys that are currently pressed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct Modifiers {
     control: bool,
     alt: bool,
 }
 
-impl Held {
+impl Modifiers {
     /// Handles a key event and returns the terminal input for it. `application` is true if the cursor keys are in
     /// application mode.
-    pub fn press(&mut self, key: u32, down: bool, application: bool) -> Vec<u8> {
+    pub fn handle_key(&mut self, key: u32, down: bool, application: bool) -> Vec<u8> {
         match key {
             0xffe3 | 0xffe4 => self.control = down,
             // Alt and Meta.
             0xffe7..=0xffea => self.alt = down,
             _ if down => {
-                let mut bytes = typed(key, self.control, application);
+                let mut bytes = encode_key(key, self.control, application);
                 if self.alt && !bytes.is_empty() {
                     bytes.insert(0, 0x1b);
                 }
@@ -28,7 +28,7 @@ impl Held {
     }
 }
 
-fn typed(key: u32, control: bool, application: bool) -> Vec<u8> {
+fn encode_key(key: u32, control: bool, application: bool) -> Vec<u8> {
     let cursor = |c: char| format!("\x1b{}{c}", if application { 'O' } else { '[' }).into_bytes();
     let fixed = |s: &str| s.as_bytes().to_vec();
     match key {
@@ -85,9 +85,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_typed() {
-        let mut held = Held::default();
-        let mut type_key = |key, down| held.press(key, down, false);
+    fn keysyms_are_translated_to_terminal_input() {
+        let mut modifiers = Modifiers::default();
+        let mut type_key = |key, down| modifiers.handle_key(key, down, false);
         assert_eq!(type_key(0x61, true), b"a");
         assert_eq!(type_key(0x61, false), b"");
         assert_eq!(type_key(0xffe3, true), b"");
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(type_key(0xffc9, true), b"\x1b[24~");
         assert_eq!(type_key(0xffe9, true), b"");
         assert_eq!(type_key(0x78, true), b"\x1bx");
-        assert_eq!(Held::default().press(0xff52, true, true), b"\x1bOA");
-        assert_eq!(Held::default().press(0xffb5, true, false), b"5");
+        assert_eq!(Modifiers::default().handle_key(0xff52, true, true), b"\x1bOA");
+        assert_eq!(Modifiers::default().handle_key(0xffb5, true, false), b"5");
     }
 }

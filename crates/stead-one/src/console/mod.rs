@@ -13,7 +13,7 @@ mod serve;
 pub use serve::serve;
 
 use crate::{
-    context::Context, disks::Place, document::Graphics, engine::Engine, ids::InstanceName, lxdrc::Lxdrc,
+    context::Context, disks::HostPaths, document::Graphics, engine::Engine, ids::InstanceName, lxdrc::Lxdrc,
 };
 use rustix::{
     fs::{FlockOperation, flock},
@@ -35,10 +35,10 @@ use stead_model::Failure;
 use stead_model::format::{self, Format, Stored};
 
 /// How long to wait for a new console to start listening or report an error.
-const UP_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after SIGTERM before sending SIGKILL.
-const END_PATIENCE: Duration = Duration::from_secs(5);
-const GLANCE: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The configuration of a console process. It is stored in a file that only root can read.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,17 +84,17 @@ pub enum ConsoleError {
         source: io::Error,
     },
     #[error("cannot spawn the console process for {instance}")]
-    Run {
+    Spawn {
         instance: InstanceName,
         #[source]
         source: io::Error,
     },
     /// The process exited or timed out before it started listening.
-    #[error("the console for {instance} failed to start: {said}")]
-    NotUp {
+    #[error("the console for {instance} failed to start: {output}")]
+    NotReady {
         instance: InstanceName,
         /// The contents of the console's log.
-        said: String,
+        output: String,
     },
 }
 
@@ -132,20 +132,20 @@ pub fn spec(rc: &Lxdrc, socket: &Path, name: &InstanceName, graphics: &Graphics)
 /// VM can run without it.
 pub fn start(
     context: &Context,
-    place: &Place,
+    paths: &HostPaths,
     rc: &Lxdrc,
     engine: &Engine,
     name: &InstanceName,
     graphics: &Graphics,
 ) -> Result<Vec<String>, ConsoleError> {
-    end(place, name);
+    stop(paths, name);
     let Endpoint::Unix(socket) = engine.client.endpoint() else { return Ok(Vec::new()) };
     let spec = match spec(rc, socket, name, graphics) {
         Ok(spec) => spec,
-        Err(why) => return Ok(vec![why]),
+        Err(reason) => return Ok(vec![reason]),
     };
-    let directory = directory(place, name);
-    let prepare = |source| ConsoleError::Prepare { path: directory.clone(), source };
+    let directory = directory(paths, name);
+    let prepare_error = |source| ConsoleError::Prepare { path: directory.clone(), source };
     let file = directory.join("spec.json");
     let log = (|| {
         fs::create_dir_all(&directory)?;
@@ -154,8 +154,8 @@ pub fn start(
         out.write_all(&serde_json::to_vec(&format::encode(&spec)?)?)?;
         File::options().write(true).create(true).truncate(true).mode(0o600).open(directory.join("log"))
     })()
-    .map_err(prepare)?;
-    let run = |source| ConsoleError::Run { instance: name.clone(), source };
+    .map_err(prepare_error)?;
+    let spawn_error = |source| ConsoleError::Spawn { instance: name.clone(), source };
     let mut command = Command::new(&context.program);
     command
         .args(["one", "console"])
@@ -167,53 +167,53 @@ pub fn start(
         .stdout(Stdio::piped())
         .stderr(log)
         .process_group(0);
-    let mut child = command.spawn().map_err(run)?;
+    let mut child = command.spawn().map_err(spawn_error)?;
     let mut ready = [0; 1];
     let mut stdout = child.stdout.take();
     // The child writes one byte once it is listening. If it fails, it exits without writing.
-    let up = stdout
+    let is_ready = stdout
         .as_mut()
-        .is_some_and(|out| wait_readable(out, UP_PATIENCE) && out.read_exact(&mut ready).is_ok());
-    if !up {
+        .is_some_and(|out| wait_readable(out, START_TIMEOUT) && out.read_exact(&mut ready).is_ok());
+    if !is_ready {
         let _ = child.kill();
         let _ = child.wait();
-        let said = fs::read_to_string(directory.join("log")).unwrap_or_default();
-        return Err(ConsoleError::NotUp { instance: name.clone(), said: said.trim().replace('\n', " ") });
+        let output = fs::read_to_string(directory.join("log")).unwrap_or_default();
+        return Err(ConsoleError::NotReady { instance: name.clone(), output: output.trim().replace('\n', " ") });
     }
     Ok(Vec::new())
 }
 
-fn wait_readable(fd: &impl std::os::fd::AsFd, patience: Duration) -> bool {
+fn wait_readable(fd: &impl std::os::fd::AsFd, limit: Duration) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let mut fds = [PollFd::new(fd, PollFlags::IN)];
-    let timeout = Timespec { tv_sec: patience.as_secs() as i64, tv_nsec: 0 };
-    poll(&mut fds, Some(&timeout)).is_ok_and(|n| n > 0)
+    let timespec = Timespec { tv_sec: limit.as_secs() as i64, tv_nsec: 0 };
+    poll(&mut fds, Some(&timespec)).is_ok_and(|n| n > 0)
 }
 
 /// Stops the instance's console, if there is one, and removes its files.
-pub fn end(place: &Place, name: &InstanceName) {
-    let directory = directory(place, name);
+pub fn stop(paths: &HostPaths, name: &InstanceName) {
+    let directory = directory(paths, name);
     let lock = directory.join("lock");
-    let deadline = Instant::now() + END_PATIENCE;
-    let mut told = false;
-    while let Some(pid) = holder(&lock) {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    let mut signalled = false;
+    while let Some(pid) = lock_holder(&lock) {
         let signal = if Instant::now() > deadline { Signal::KILL } else { Signal::TERM };
-        if (!told || signal == Signal::KILL)
+        if (!signalled || signal == Signal::KILL)
             && let Some(process) = Pid::from_raw(pid)
         {
             let _ = kill_process(process, signal);
-            told = true;
+            signalled = true;
         }
-        if Instant::now() > deadline + END_PATIENCE {
+        if Instant::now() > deadline + STOP_TIMEOUT {
             break;
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     let _ = fs::remove_dir_all(&directory);
 }
 
 /// Returns the PID of the process that holds the lock, or `None` if the lock is free.
-fn holder(lock: &Path) -> Option<i32> {
+fn lock_holder(lock: &Path) -> Option<i32> {
     let file = File::options().read(true).write(true).open(lock).ok()?;
     if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
         return None;
@@ -221,8 +221,8 @@ fn holder(lock: &Path) -> Option<i32> {
     fs::read_to_string(lock).ok()?.trim().parse().ok()
 }
 
-fn directory(place: &Place, name: &InstanceName) -> PathBuf {
-    place.directory(name).join("console")
+fn directory(paths: &HostPaths, name: &InstanceName) -> PathBuf {
+    paths.runtime_dir(name).join("console")
 }
 
 #[cfg(test)]
@@ -237,17 +237,17 @@ mod tests {
     }
 
     #[test]
-    fn other_hosts_need_a_password() {
+    fn remote_access_requires_a_password() {
         let name = "one-7".parse().unwrap();
         let mut rc = Lxdrc::default();
-        let made = |rc: &Lxdrc, xml: &str| spec(rc, Path::new("/s"), &name, &graphics(xml));
-        assert!(made(&rc, "").is_err());
-        assert!(made(&rc, "<LISTEN>0.0.0.0</LISTEN>").is_err());
-        assert!(made(&rc, "<LISTEN>127.0.0.1</LISTEN>").is_ok());
-        let with = made(&rc, "<PASSWD>x y</PASSWD><COMMAND>/bin/sh -l</COMMAND>").unwrap();
+        let build = |rc: &Lxdrc, xml: &str| spec(rc, Path::new("/s"), &name, &graphics(xml));
+        assert!(build(&rc, "").is_err());
+        assert!(build(&rc, "<LISTEN>0.0.0.0</LISTEN>").is_err());
+        assert!(build(&rc, "<LISTEN>127.0.0.1</LISTEN>").is_ok());
+        let with = build(&rc, "<PASSWD>x y</PASSWD><COMMAND>/bin/sh -l</COMMAND>").unwrap();
         assert_eq!(with.command, ["/bin/sh", "-l"]);
         assert!(!format!("{with:?}").contains("x y"));
         rc.vnc.allow_no_password = true;
-        assert_eq!(made(&rc, "").unwrap().command, ["/bin/login"]);
+        assert_eq!(build(&rc, "").unwrap().command, ["/bin/login"]);
     }
 }

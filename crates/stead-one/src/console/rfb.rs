@@ -4,7 +4,7 @@
 //! encodings. It does no I/O and no terminal emulation. It does not use a crate because the only maintained RFB server
 //! accepts clients that request "no authentication" even when a password is set.
 
-use super::screen::{CELL_HEIGHT, CELL_WIDTH, Font, Picture};
+use super::screen::{CELL_HEIGHT, CELL_WIDTH, Font, Frame};
 use des::{
     Des,
     cipher::{Block, BlockCipherEncrypt, KeyInit},
@@ -29,11 +29,11 @@ const ENCODING_EXTENDED_DESKTOP_SIZE: i32 = -308;
 
 /// The ExtendedDesktopSize status code that answers a client's resize request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resized {
+pub enum ResizeStatus {
     /// The screen was resized, rounded down to a multiple of the cell size.
-    Done = 0,
+    Success = 0,
     /// The requested size is outside the supported range.
-    Impossible = 3,
+    InvalidLayout = 3,
 }
 /// Reason codes of the ExtendedDesktopSize pseudo-encoding.
 const REASON_SERVER: u16 = 0;
@@ -71,7 +71,7 @@ pub fn response(password: &str, challenge: &[u8; 16]) -> [u8; 16] {
 }
 
 /// Compares two challenge responses in constant time.
-pub fn same(a: &[u8; 16], b: &[u8; 16]) -> bool {
+pub fn constant_time_eq(a: &[u8; 16], b: &[u8; 16]) -> bool {
     a.iter().zip(b).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
@@ -113,7 +113,7 @@ impl PixelFormat {
         let fits = matches!(bytes[0], 8 | 16 | 32) && channels.iter().all(|(_, shift)| *shift < bytes[0]);
         fits.then_some(Self { bits: bytes[0], big_endian: bytes[2] != 0, channels })
     }
-    fn put(self, pixel: u32, out: &mut Vec<u8>) {
+    fn write_pixel(self, pixel: u32, out: &mut Vec<u8>) {
         let mut value = 0_u32;
         for ((max, shift), level) in self.channels.into_iter().zip([pixel >> 16, pixel >> 8, pixel]) {
             value |= ((level & 0xff) * u32::from(max) / 255) << shift;
@@ -126,86 +126,86 @@ impl PixelFormat {
 
 /// A client-to-server message (RFC 6143, section 7.5).
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Said {
-    Format(PixelFormat),
-    Encodings(Vec<i32>),
-    Update {
+pub enum ClientMessage {
+    SetPixelFormat(PixelFormat),
+    SetEncodings(Vec<i32>),
+    FramebufferUpdateRequest {
         /// If true, the client needs only the regions that changed.
         incremental: bool,
     },
-    Key {
+    KeyEvent {
         /// The X11 keysym.
         key: u32,
         /// True for a key press, false for a release.
         down: bool,
     },
     /// Requests a new screen size, in pixels.
-    Size {
+    SetDesktopSize {
         width: u16,
         height: u16,
     },
     /// A pointer or clipboard event. The terminal has no use for either.
-    Nothing,
+    Ignored,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("RFB protocol error: the client sent {0}")]
-pub struct Nonsense(pub &'static str);
+pub struct ProtocolError(pub &'static str);
 
 /// Removes one message from the front of `bytes` and returns it. Returns `None` if the message is incomplete.
 ///
 /// # Errors
 /// Fails if the message is invalid. The caller must then disconnect the client.
-pub fn take(bytes: &mut Vec<u8>) -> Result<Option<Said>, Nonsense> {
+pub fn parse_message(bytes: &mut Vec<u8>) -> Result<Option<ClientMessage>, ProtocolError> {
     let Some(kind) = bytes.first() else { return Ok(None) };
     let u16_at = |at: usize| bytes.get(at..at + 2).map(|b| u16::from_be_bytes([b[0], b[1]]));
     let u32_at = |at: usize| bytes.get(at..at + 4).map(|b| u32::from_be_bytes([b[0], b[1], b[2], b[3]]));
-    let (length, said) = match kind {
+    let (length, message) = match kind {
         0 => {
             let Some(format) = bytes.get(4..20) else { return Ok(None) };
             let mut sixteen = [0; 16];
             sixteen.copy_from_slice(format);
-            let format = PixelFormat::from_bytes(&sixteen).ok_or(Nonsense("an invalid pixel format"))?;
-            (20, Said::Format(format))
+            let format = PixelFormat::from_bytes(&sixteen).ok_or(ProtocolError("an invalid pixel format"))?;
+            (20, ClientMessage::SetPixelFormat(format))
         }
         2 => {
             let Some(count) = u16_at(2) else { return Ok(None) };
             let count = usize::from(count);
             if count > MAX_ENCODINGS {
-                return Err(Nonsense("too many encodings"));
+                return Err(ProtocolError("too many encodings"));
             }
             let Some(list) = bytes.get(4..4 + 4 * count) else { return Ok(None) };
             let list = list.chunks_exact(4).map(|c| i32::from_be_bytes([c[0], c[1], c[2], c[3]])).collect();
-            (4 + 4 * count, Said::Encodings(list))
+            (4 + 4 * count, ClientMessage::SetEncodings(list))
         }
-        3 => (10, Said::Update { incremental: bytes.get(1).is_some_and(|b| *b != 0) }),
+        3 => (10, ClientMessage::FramebufferUpdateRequest { incremental: bytes.get(1).is_some_and(|b| *b != 0) }),
         4 => {
             let Some(key) = u32_at(4) else { return Ok(None) };
-            (8, Said::Key { key, down: bytes[1] != 0 })
+            (8, ClientMessage::KeyEvent { key, down: bytes[1] != 0 })
         }
-        5 => (6, Said::Nothing),
+        5 => (6, ClientMessage::Ignored),
         6 => {
             let Some(length) = u32_at(4) else { return Ok(None) };
             // The extended clipboard extension encodes its length as a negative number.
             let length = (length as i32).unsigned_abs() as usize;
             if length > MAX_CUT_TEXT_BYTES {
-                return Err(Nonsense("a clipboard message larger than 1 MiB"));
+                return Err(ProtocolError("a clipboard message larger than 1 MiB"));
             }
-            (8 + length, Said::Nothing)
+            (8 + length, ClientMessage::Ignored)
         }
         251 => {
             let (Some(width), Some(height), Some(screens)) = (u16_at(2), u16_at(4), bytes.get(6)) else {
                 return Ok(None);
             };
-            (8 + 16 * usize::from(*screens), Said::Size { width, height })
+            (8 + 16 * usize::from(*screens), ClientMessage::SetDesktopSize { width, height })
         }
-        _ => return Err(Nonsense("an unknown message type")),
+        _ => return Err(ProtocolError("an unknown message type")),
     };
     if bytes.len() < length {
         return Ok(None);
     }
     bytes.drain(..length);
-    Ok(Some(said))
+    Ok(Some(message))
 }
 
 /// Encodes the ServerInit message with the screen size, pixel format and desktop name.
@@ -221,76 +221,76 @@ pub fn server_init(size: (u16, u16), name: &str) -> Vec<u8> {
 
 /// Encodes framebuffer updates for one client. Tracks the client's pixel format, its encodings and the last frame it
 /// received.
-pub struct View {
+pub struct UpdateEncoder {
     format: PixelFormat,
     zlib: Option<Compress>,
     wants_zlib: bool,
-    resizes: bool,
-    extended: bool,
-    answer: Option<Resized>,
-    shown: Option<Picture>,
+    supports_resize: bool,
+    supports_extended_resize: bool,
+    resize_status: Option<ResizeStatus>,
+    last_frame: Option<Frame>,
 }
 
-impl Default for View {
+impl Default for UpdateEncoder {
     fn default() -> Self {
         Self {
             format: PixelFormat::NATIVE,
             zlib: None,
             wants_zlib: false,
-            resizes: false,
-            extended: false,
-            answer: None,
-            shown: None,
+            supports_resize: false,
+            supports_extended_resize: false,
+            resize_status: None,
+            last_frame: None,
         }
     }
 }
 
-impl View {
+impl UpdateEncoder {
     /// Sets the pixel format for subsequent updates.
     pub fn set_format(&mut self, format: PixelFormat) {
         self.format = format;
-        self.shown = None;
+        self.last_frame = None;
     }
     /// Records which encodings the client supports.
     pub fn set_encodings(&mut self, encodings: &[i32]) {
         self.wants_zlib = encodings.contains(&ENCODING_ZLIB);
-        self.resizes = encodings.contains(&ENCODING_DESKTOP_SIZE);
+        self.supports_resize = encodings.contains(&ENCODING_DESKTOP_SIZE);
         let extended = encodings.contains(&ENCODING_EXTENDED_DESKTOP_SIZE);
         // Force a full update: its ExtendedDesktopSize rectangle signals to the client that the server accepts resize
         // requests.
-        if extended && !self.extended {
-            self.shown = None;
+        if extended && !self.supports_extended_resize {
+            self.last_frame = None;
         }
-        self.extended = extended;
+        self.supports_extended_resize = extended;
     }
     /// Queues the result of this client's resize request for the next update.
-    pub fn answer(&mut self, resized: Resized) {
-        self.answer = Some(resized);
+    pub fn set_resize_status(&mut self, status: ResizeStatus) {
+        self.resize_status = Some(status);
     }
     /// Makes the next update redraw the full screen.
-    pub fn forget(&mut self) {
-        if let Some(shown) = &mut self.shown {
-            for look in &mut shown.looks {
-                look.character = '\u{10ffff}';
+    pub fn invalidate(&mut self) {
+        if let Some(shown) = &mut self.last_frame {
+            for cell in &mut shown.cells {
+                cell.character = '\u{10ffff}';
             }
         }
     }
     /// Encodes a FramebufferUpdate that brings the client up to date with `picture`. Returns `None` if nothing changed.
-    pub fn update(&mut self, picture: &Picture, font: &Font) -> Option<Vec<u8>> {
+    pub fn update(&mut self, picture: &Frame, font: &Font) -> Option<Vec<u8>> {
         let mut rectangles = Vec::new();
         let mut count = 0_u16;
-        let same_size = self.shown.as_ref().is_some_and(|s| s.size() == picture.size());
-        let known = self.shown.is_some();
+        let same_size = self.last_frame.as_ref().is_some_and(|s| s.size() == picture.size());
+        let known = self.last_frame.is_some();
         let (width, height) = picture.size();
-        let answer = self.answer.take();
-        if self.extended && (!same_size || answer.is_some()) {
+        let answer = self.resize_status.take();
+        if self.supports_extended_resize && (!same_size || answer.is_some()) {
             let reason = match answer {
                 Some(_) => REASON_THIS_CLIENT,
                 None if known => REASON_OTHER_CLIENT,
                 None => REASON_SERVER,
             };
             let status = answer.map_or(0, |a| a as u16);
-            head(&mut rectangles, (reason, status), (width, height), ENCODING_EXTENDED_DESKTOP_SIZE);
+            write_rectangle_header(&mut rectangles, (reason, status), (width, height), ENCODING_EXTENDED_DESKTOP_SIZE);
             // Report a single screen that covers the framebuffer.
             rectangles.extend([1, 0, 0, 0]);
             rectangles.extend([0, 0, 0, 0, 0, 0, 0, 0]);
@@ -298,29 +298,29 @@ impl View {
             rectangles.extend(height.to_be_bytes());
             rectangles.extend([0; 4]);
             count += 1;
-        } else if !same_size && known && self.resizes {
-            head(&mut rectangles, (0, 0), (width, height), ENCODING_DESKTOP_SIZE);
+        } else if !same_size && known && self.supports_resize {
+            write_rectangle_header(&mut rectangles, (0, 0), (width, height), ENCODING_DESKTOP_SIZE);
             count += 1;
         }
-        let before = self.shown.as_ref().filter(|_| same_size);
+        let before = self.last_frame.as_ref().filter(|_| same_size);
         let columns = picture.columns.max(1);
         let mut runs = Vec::new();
-        for (row, now) in picture.looks.chunks(columns).enumerate() {
-            let then = before.and_then(|b| b.looks.get(row * columns..(row + 1) * columns));
+        for (row, now) in picture.cells.chunks(columns).enumerate() {
+            let then = before.and_then(|b| b.cells.get(row * columns..(row + 1) * columns));
             let differs = |column: usize| then.is_none_or(|t| t[column] != now[column]);
             let Some(first) = (0..now.len()).find(|c| differs(*c)) else { continue };
             let last = (first..now.len()).rev().find(|c| differs(*c)).unwrap_or(first);
             runs.push((row, first, last));
         }
         for (row, first, last) in runs {
-            let looks = &picture.looks[row * columns + first..=row * columns + last];
-            let pixels = font.draw(looks);
+            let cells = &picture.cells[row * columns + first..=row * columns + last];
+            let pixels = font.draw(cells);
             let at = (first as u16 * CELL_WIDTH, row as u16 * CELL_HEIGHT);
-            let size = (looks.len() as u16 * CELL_WIDTH, CELL_HEIGHT);
+            let size = (cells.len() as u16 * CELL_WIDTH, CELL_HEIGHT);
             self.rectangle(&mut rectangles, at, size, &pixels);
             count += 1;
         }
-        self.shown = Some(picture.clone());
+        self.last_frame = Some(picture.clone());
         if count == 0 {
             return None;
         }
@@ -333,7 +333,7 @@ impl View {
     fn rectangle(&mut self, out: &mut Vec<u8>, at: (u16, u16), size: (u16, u16), pixels: &[u32]) {
         let mut bytes = Vec::with_capacity(pixels.len() * usize::from(self.format.bits / 8));
         for pixel in pixels {
-            self.format.put(*pixel, &mut bytes);
+            self.format.write_pixel(*pixel, &mut bytes);
         }
         if self.wants_zlib {
             // The protocol requires a single zlib stream per connection.
@@ -351,17 +351,17 @@ impl View {
                 }
             }
             debug_assert_eq!(stream.total_in() - start, bytes.len() as u64);
-            head(out, at, size, ENCODING_ZLIB);
+            write_rectangle_header(out, at, size, ENCODING_ZLIB);
             out.extend((packed.len() as u32).to_be_bytes());
             out.extend(packed);
         } else {
-            head(out, at, size, ENCODING_RAW);
+            write_rectangle_header(out, at, size, ENCODING_RAW);
             out.extend(bytes);
         }
     }
 }
 
-fn head(out: &mut Vec<u8>, at: (u16, u16), size: (u16, u16), encoding: i32) {
+fn write_rectangle_header(out: &mut Vec<u8>, at: (u16, u16), size: (u16, u16), encoding: i32) {
     for part in [at.0, at.1, size.0, size.1] {
         out.extend(part.to_be_bytes());
     }
@@ -382,42 +382,42 @@ mod tests {
         let challenge = *b"Now is tNow is t";
         let answer = response(&password, &challenge);
         assert_eq!(answer[..8], answer[8..], "equal plaintext blocks must encrypt to equal blocks");
-        assert!(same(&answer, &response(&password, &challenge)));
-        assert!(!same(&answer, &response("other", &challenge)));
+        assert!(constant_time_eq(&answer, &response(&password, &challenge)));
+        assert!(!constant_time_eq(&answer, &response("other", &challenge)));
         assert_eq!(response("12345678", &challenge), response("123456789", &challenge));
         // An empty password gives the all-zero key, which encrypts a zero block to 8ca64de9c1b123a7.
         assert_eq!(response("", &[0; 16])[..8], [0x8c, 0xa6, 0x4d, 0xe9, 0xc1, 0xb1, 0x23, 0xa7]);
     }
 
     #[test]
-    fn messages() {
+    fn client_messages_are_parsed() {
         let mut bytes = vec![4, 1, 0, 0, 0, 0, 0xff, 0x0d, 3, 1, 0, 0, 0, 0, 0, 9, 0];
-        assert_eq!(take(&mut bytes), Ok(Some(Said::Key { key: 0xff0d, down: true })));
-        assert_eq!(take(&mut bytes), Ok(None));
+        assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::KeyEvent { key: 0xff0d, down: true })));
+        assert_eq!(parse_message(&mut bytes), Ok(None));
         bytes.push(9);
-        assert_eq!(take(&mut bytes), Ok(Some(Said::Update { incremental: true })));
+        assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::FramebufferUpdateRequest { incremental: true })));
         assert!(bytes.is_empty());
         let mut bytes = vec![2, 0, 0, 2, 0, 0, 0, 6, 0xff, 0xff, 0xff, 0x21];
-        assert_eq!(take(&mut bytes), Ok(Some(Said::Encodings(vec![6, -223]))));
-        assert!(take(&mut vec![6, 0, 0, 0, 0x7f, 0, 0, 0]).is_err());
-        assert!(take(&mut vec![99]).is_err());
+        assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::SetEncodings(vec![6, -223]))));
+        assert!(parse_message(&mut vec![6, 0, 0, 0, 0x7f, 0, 0, 0]).is_err());
+        assert!(parse_message(&mut vec![99]).is_err());
     }
 
     #[test]
-    fn only_what_changed_is_sent() {
+    fn updates_contain_only_changed_cells() {
         let mut screen = Screen::new(80, 48);
-        let (mut view, font) = (View::default(), Font::default());
-        let first = view.update(&screen.picture(), &font).unwrap();
+        let (mut view, font) = (UpdateEncoder::default(), Font::default());
+        let first = view.update(&screen.frame(), &font).unwrap();
         assert_eq!(first[..4], [0, 0, 0, 3]);
         assert_eq!(first.len(), 4 + 3 * 12 + 80 * 48 * 4);
-        assert_eq!(view.update(&screen.picture(), &font), None);
+        assert_eq!(view.update(&screen.frame(), &font), None);
         screen.print(b"x");
         // Two cells in the first row changed: the letter, and the cursor after it.
-        let update = view.update(&screen.picture(), &font).unwrap();
+        let update = view.update(&screen.frame(), &font).unwrap();
         assert_eq!(update[..16], [0, 0, 0, 1, 0, 0, 0, 0, 0, 16, 0, 16, 0, 0, 0, 0]);
         view.set_encodings(&[ENCODING_ZLIB, ENCODING_DESKTOP_SIZE]);
         screen.resize(160, 48);
-        let update = view.update(&screen.picture(), &font).unwrap();
+        let update = view.update(&screen.frame(), &font).unwrap();
         assert_eq!(update[4..16], [0, 0, 0, 0, 0, 160, 0, 48, 0xff, 0xff, 0xff, 0x21]);
         assert!(update.len() < 1000, "the update was not compressed: {} bytes", update.len());
     }
@@ -425,24 +425,24 @@ mod tests {
     #[test]
     fn every_size_request_is_answered() {
         let mut screen = Screen::new(80, 48);
-        let (mut view, font) = (View::default(), Font::default());
+        let (mut view, font) = (UpdateEncoder::default(), Font::default());
         view.set_encodings(&[ENCODING_EXTENDED_DESKTOP_SIZE]);
         // Returns the reason, status, size and screen count from the next update's first rectangle.
-        let told = |view: &mut View, screen: &Screen| {
-            let update = view.update(&screen.picture(), &font).unwrap();
+        let next_resize = |view: &mut UpdateEncoder, screen: &Screen| {
+            let update = view.update(&screen.frame(), &font).unwrap();
             assert_eq!(update[12..16], ENCODING_EXTENDED_DESKTOP_SIZE.to_be_bytes());
             (update[4..12].to_vec(), update[16])
         };
-        assert_eq!(told(&mut view, &screen), (vec![0, 0, 0, 0, 0, 80, 0, 48], 1));
+        assert_eq!(next_resize(&mut view, &screen), (vec![0, 0, 0, 0, 0, 80, 0, 48], 1));
         screen.resize(160, 48);
-        assert_eq!(told(&mut view, &screen), (vec![0, 2, 0, 0, 0, 160, 0, 48], 1));
+        assert_eq!(next_resize(&mut view, &screen), (vec![0, 2, 0, 0, 0, 160, 0, 48], 1));
         screen.resize(240, 48);
-        view.answer(Resized::Done);
-        assert_eq!(told(&mut view, &screen), (vec![0, 1, 0, 0, 0, 240, 0, 48], 1));
+        view.set_resize_status(ResizeStatus::Success);
+        assert_eq!(next_resize(&mut view, &screen), (vec![0, 1, 0, 0, 0, 240, 0, 48], 1));
         // A rejected request still gets a reply, although the screen is unchanged.
-        view.answer(Resized::Impossible);
-        assert_eq!(told(&mut view, &screen), (vec![0, 1, 0, 3, 0, 240, 0, 48], 1));
-        assert_eq!(view.update(&screen.picture(), &font), None);
+        view.set_resize_status(ResizeStatus::InvalidLayout);
+        assert_eq!(next_resize(&mut view, &screen), (vec![0, 1, 0, 3, 0, 240, 0, 48], 1));
+        assert_eq!(view.update(&screen.frame(), &font), None);
     }
 
     #[test]
@@ -450,7 +450,7 @@ mod tests {
         let sixteen = PixelFormat { bits: 16, big_endian: true, channels: [(31, 11), (63, 5), (31, 0)] };
         assert_eq!(PixelFormat::from_bytes(&sixteen.to_bytes()), Some(sixteen));
         let mut out = Vec::new();
-        sixteen.put(0x00ff_0000, &mut out);
+        sixteen.write_pixel(0x00ff_0000, &mut out);
         assert_eq!(out, [0xf8, 0]);
         let mut bytes = PixelFormat::NATIVE.to_bytes();
         bytes[10] = 40;
@@ -459,13 +459,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(mut bytes: Vec<u8>) {
-            while let Ok(Some(_)) = take(&mut bytes) {}
+        fn parser_never_panics(mut bytes: Vec<u8>) {
+            while let Ok(Some(_)) = parse_message(&mut bytes) {}
         }
         #[test]
-        fn any_format_draws(format: [u8; 16]) {
+        fn encoding_never_panics_for_any_pixel_format(format: [u8; 16]) {
             if let Some(format) = PixelFormat::from_bytes(&format) {
-                format.put(0x00ab_cdef, &mut Vec::new());
+                format.write_pixel(0x00ab_cdef, &mut Vec::new());
             }
         }
     }

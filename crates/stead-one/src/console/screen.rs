@@ -20,9 +20,9 @@ pub const CELL_WIDTH: u16 = 8;
 /// Cell height in pixels.
 pub const CELL_HEIGHT: u16 = 16;
 /// Drawn in place of characters that the font lacks.
-const UNKNOWN: char = '?';
+const REPLACEMENT_CHAR: char = '?';
 /// Limits the buffered replies to terminal queries, because a process can send any number of queries.
-const MAX_ANSWER_BYTES: usize = 64 << 10;
+const MAX_REPLY_BYTES: usize = 64 << 10;
 
 const FOREGROUND: u32 = 0x00d0_d0d0;
 const BACKGROUND: u32 = 0x0000_0000;
@@ -48,7 +48,7 @@ const PALETTE: [u32; 16] = [
 
 /// The character and attributes of one terminal cell.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Look {
+pub struct Cell {
     pub character: char,
     /// Text colour as `0x00rrggbb`.
     pub foreground: u32,
@@ -59,15 +59,15 @@ pub struct Look {
 
 /// A snapshot of the terminal's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Picture {
+pub struct Frame {
     pub columns: usize,
     /// The cells in row-major order.
-    pub looks: Vec<Look>,
+    pub cells: Vec<Cell>,
 }
 
-impl Picture {
+impl Frame {
     pub fn rows(&self) -> usize {
-        self.looks.len() / self.columns.max(1)
+        self.cells.len() / self.columns.max(1)
     }
     /// Returns the width and height in pixels.
     pub fn size(&self) -> (u16, u16) {
@@ -75,7 +75,7 @@ impl Picture {
     }
     /// Returns the contents as text, with trailing spaces removed from each line.
     pub fn text(&self) -> String {
-        let rows = self.looks.chunks(self.columns.max(1));
+        let rows = self.cells.chunks(self.columns.max(1));
         let lines = rows.map(|r| r.iter().map(|l| l.character).collect::<String>().trim_end().to_owned());
         lines.collect::<Vec<_>>().join("\n")
     }
@@ -99,14 +99,14 @@ impl Dimensions for Size {
 
 /// Collects the terminal's replies to queries, such as cursor position reports.
 #[derive(Clone, Default)]
-struct Answers(Arc<Mutex<Vec<u8>>>);
+struct Replies(Arc<Mutex<Vec<u8>>>);
 
-impl EventListener for Answers {
+impl EventListener for Replies {
     fn send_event(&self, event: Event) {
         if let Event::PtyWrite(text) = event {
-            let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            if answers.len() + text.len() <= MAX_ANSWER_BYTES {
-                answers.extend(text.into_bytes());
+            let mut replies = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if replies.len() + text.len() <= MAX_REPLY_BYTES {
+                replies.extend(text.into_bytes());
             }
         }
     }
@@ -114,31 +114,31 @@ impl EventListener for Answers {
 
 /// A terminal emulator.
 pub struct Screen {
-    term: Term<Answers>,
+    term: Term<Replies>,
     parser: Processor,
-    answers: Answers,
+    replies: Replies,
 }
 
 impl Screen {
     /// Creates an empty terminal with as many cells as fit into `width` by `height` pixels.
     pub fn new(width: u16, height: u16) -> Self {
-        let answers = Answers::default();
+        let replies = Replies::default();
         // Disable scrollback, which VNC clients cannot access.
         let config = Config { scrolling_history: 0, ..Config::default() };
         Self {
-            term: Term::new(config, &fitting(width, height), answers.clone()),
+            term: Term::new(config, &grid_size(width, height), replies.clone()),
             parser: Processor::new(),
-            answers,
+            replies,
         }
     }
     /// Feeds command output to the terminal. Returns any replies, which the caller must write to the command's input.
     pub fn print(&mut self, bytes: &[u8]) -> Vec<u8> {
         self.parser.advance(&mut self.term, bytes);
-        std::mem::take(&mut *self.answers.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.replies.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
     /// Resizes the terminal to fit `width` by `height` pixels.
     pub fn resize(&mut self, width: u16, height: u16) {
-        self.term.resize(fitting(width, height));
+        self.term.resize(grid_size(width, height));
     }
     /// Returns the number of columns and rows.
     pub fn cells(&self) -> (u16, u16) {
@@ -149,14 +149,14 @@ impl Screen {
         self.term.mode().contains(TermMode::APP_CURSOR)
     }
     /// Returns the current contents, including the cursor.
-    pub fn picture(&self) -> Picture {
+    pub fn frame(&self) -> Frame {
         let (columns, rows) = (self.term.columns(), self.term.screen_lines());
-        let blank = Look { character: ' ', foreground: FOREGROUND, background: BACKGROUND, underline: false };
-        let mut looks = vec![blank; columns * rows];
+        let blank = Cell { character: ' ', foreground: FOREGROUND, background: BACKGROUND, underline: false };
+        let mut cells = vec![blank; columns * rows];
         let content = self.term.renderable_content();
         for cell in content.display_iter {
             let (row, column) = (cell.point.line.0, cell.point.column.0);
-            let Some(look) = usize::try_from(row).ok().and_then(|r| looks.get_mut(r * columns + column))
+            let Some(target) = usize::try_from(row).ok().and_then(|r| cells.get_mut(r * columns + column))
             else {
                 continue;
             };
@@ -170,26 +170,26 @@ impl Screen {
                 std::mem::swap(&mut foreground, &mut background);
             }
             let hidden = flags.contains(Flags::HIDDEN) || flags.contains(Flags::WIDE_CHAR_SPACER);
-            look.character = if hidden { ' ' } else { cell.c };
-            look.foreground = foreground;
-            look.background = background;
-            look.underline = flags.intersects(Flags::ALL_UNDERLINES);
+            target.character = if hidden { ' ' } else { cell.c };
+            target.foreground = foreground;
+            target.background = background;
+            target.underline = flags.intersects(Flags::ALL_UNDERLINES);
         }
         let cursor = content.cursor;
         if cursor.shape != CursorShape::Hidden
             && let Ok(row) = usize::try_from(cursor.point.line.0)
-            && let Some(look) = looks.get_mut(row * columns + cursor.point.column.0)
+            && let Some(target) = cells.get_mut(row * columns + cursor.point.column.0)
         {
-            (look.foreground, look.background) = (look.background, FOREGROUND);
-            if look.foreground == look.background {
-                look.foreground = BACKGROUND;
+            (target.foreground, target.background) = (target.background, FOREGROUND);
+            if target.foreground == target.background {
+                target.foreground = BACKGROUND;
             }
         }
-        Picture { columns, looks }
+        Frame { columns, cells }
     }
 }
 
-fn fitting(width: u16, height: u16) -> Size {
+fn grid_size(width: u16, height: u16) -> Size {
     // Clamp to a usable range: at least 2 cells, and no more than any real screen shows.
     let cells = |pixels: u16, cell: u16| usize::from((pixels / cell).clamp(2, 1000));
     Size { columns: cells(width, CELL_WIDTH), rows: cells(height, CELL_HEIGHT) }
@@ -232,8 +232,8 @@ pub struct Font {
 
 impl Default for Font {
     fn default() -> Self {
-        let glyphs = psf1(FONT_8X16);
-        Self { unknown: glyphs.get(&UNKNOWN).copied().unwrap_or_default(), glyphs }
+        let glyphs = parse_psf1(FONT_8X16);
+        Self { unknown: glyphs.get(&REPLACEMENT_CHAR).copied().unwrap_or_default(), glyphs }
     }
 }
 
@@ -242,7 +242,7 @@ impl Default for Font {
 /// The file has a header (`36 04 mode height`), the glyphs, and a Unicode table. For each glyph, the table lists UCS-2
 /// characters terminated by FFFF. Entries after FFFE are multi-character sequences, which are skipped because a cell
 /// holds one character. The font crate's own parser is not used because it confuses the height and mode fields.
-fn psf1(file: &[u8]) -> HashMap<char, Glyph> {
+fn parse_psf1(file: &[u8]) -> HashMap<char, Glyph> {
     let mut found = HashMap::new();
     let [0x36, 0x04, mode, height, rest @ ..] = file else { return found };
     let count = if mode & 1 == 0 { 256 } else { 512 };
@@ -271,17 +271,17 @@ impl Font {
     }
 
     /// Renders adjacent cells of one row. Returns `0x00rrggbb` pixels in row-major order.
-    pub fn draw(&self, looks: &[Look]) -> Vec<u32> {
-        let width = looks.len() * usize::from(CELL_WIDTH);
+    pub fn draw(&self, cells: &[Cell]) -> Vec<u32> {
+        let width = cells.len() * usize::from(CELL_WIDTH);
         let mut pixels = vec![0; width * usize::from(CELL_HEIGHT)];
-        for (n, look) in looks.iter().enumerate() {
-            let glyph = self.glyph(look.character);
+        for (n, cell) in cells.iter().enumerate() {
+            let glyph = self.glyph(cell.character);
             for (y, bits) in glyph.iter().enumerate() {
-                let underlined = look.underline && y == usize::from(CELL_HEIGHT) - 2;
+                let underlined = cell.underline && y == usize::from(CELL_HEIGHT) - 2;
                 for x in 0..usize::from(CELL_WIDTH) {
                     let on = underlined || bits & (0x80 >> x) != 0;
                     pixels[y * width + n * usize::from(CELL_WIDTH) + x] =
-                        if on { look.foreground } else { look.background };
+                        if on { cell.foreground } else { cell.background };
                 }
             }
         }
@@ -294,39 +294,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_prints_and_is_answered() {
+    fn output_is_rendered_and_queries_are_answered() {
         let mut screen = Screen::new(800, 600);
         assert_eq!(screen.cells(), (100, 37));
         screen.print(b"hello \x1b[31mred\x1b[0m\r\n\xe2\x94\x80\xe2\x82\xac");
-        let picture = screen.picture();
+        let picture = screen.frame();
         assert!(picture.text().starts_with("hello red\n─€"), "{}", picture.text());
-        assert_eq!(picture.looks[6].foreground, PALETTE[1]);
+        assert_eq!(picture.cells[6].foreground, PALETTE[1]);
         // The cursor is at row 2, column 3.
         assert_eq!(screen.print(b"\x1b[6n"), b"\x1b[2;3R");
-        assert_eq!(picture.looks[100 + 2].background, FOREGROUND, "the cursor is not visible");
+        assert_eq!(picture.cells[100 + 2].background, FOREGROUND, "the cursor is not visible");
         screen.resize(400, 160);
         assert_eq!(screen.cells(), (50, 10));
-        assert_eq!(screen.picture().size(), (400, 160));
+        assert_eq!(screen.frame().size(), (400, 160));
     }
 
     #[test]
     fn letters_are_drawn() {
         let font = Font::default();
-        let look = |character| Look { character, foreground: 1, background: 0, underline: false };
-        let drawn = |c| font.draw(&[look(c)]).iter().filter(|p| **p == 1).count();
+        let cell = |character| Cell { character, foreground: 1, background: 0, underline: false };
+        let drawn = |c| font.draw(&[cell(c)]).iter().filter(|p| **p == 1).count();
         assert!(drawn('A') > 20);
         assert_eq!(drawn(' '), 0);
         assert!(drawn('─') >= 8, "box-drawing characters are not rendered");
-        assert_ne!(font.draw(&[look('é')]), font.draw(&[look('?')]));
+        assert_ne!(font.draw(&[cell('é')]), font.draw(&[cell('?')]));
     }
 
     #[test]
-    fn any_bytes_are_accepted() {
+    fn arbitrary_output_never_panics() {
         let mut screen = Screen::new(100, 100);
         for n in 0..2000_u32 {
             let byte = (n.wrapping_mul(2_654_435_761) >> 13) as u8;
             screen.print(&[0x1b, b'[', byte, byte.rotate_left(3), b'm', byte]);
         }
-        screen.picture();
+        screen.frame();
     }
 }

@@ -3,9 +3,9 @@
 
 use super::{
     Spec,
-    keys::Held,
-    rfb::{self, Resized, Said, View},
-    screen::{Font, Picture, Screen},
+    keys::Modifiers,
+    rfb::{self, ResizeStatus, ClientMessage, UpdateEncoder},
+    screen::{Font, Frame, Screen},
 };
 use crate::engine::PROJECT;
 use rustix::fs::{FlockOperation, flock};
@@ -29,35 +29,35 @@ use tokio::{
 
 /// Maximum number of simultaneous clients per console.
 const MAX_CLIENTS: usize = 8;
-const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client is disconnected if a write to it blocks for this long.
-const SEND_PATIENCE: Duration = Duration::from_secs(30);
+const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum interval between updates. A higher frame rate would not be visible.
-const FRAME: Duration = Duration::from_millis(20);
+const FRAME_INTERVAL: Duration = Duration::from_millis(20);
 /// Each failed login adds this much delay to the next attempt, up to [`MAX_PENALTY`].
 const PENALTY: Duration = Duration::from_secs(1);
 const MAX_PENALTY: Duration = Duration::from_secs(8);
 /// How often to poll the instance's state. The console exits after [`MAX_MISSES`] consecutive polls find it stopped, so
 /// it survives an instance restart.
-const WATCH: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_MISSES: u32 = 3;
 /// The width and height that a client may request, in pixels.
 const SIZES: std::ops::RangeInclusive<u16> = 80..=4096;
 
 /// An event that a client task sends to the terminal task.
 enum Input {
-    Look,
-    Typed(Vec<u8>),
-    Size(u16, u16),
+    Connected,
+    Keys(Vec<u8>),
+    Resize(u16, u16),
 }
 
 /// The terminal state that is broadcast to all clients.
 #[derive(Clone)]
-struct Shown {
-    picture: Rc<Picture>,
+struct SharedState {
+    frame: Rc<Frame>,
     application_keys: bool,
     /// Incremented to disconnect all clients.
-    farewells: u32,
+    disconnects: u32,
     /// Incremented each time a resize request is applied.
     resizes: u32,
 }
@@ -73,11 +73,11 @@ pub fn serve(directory: &Path) -> io::Result<()> {
     write!(lock, "{}", std::process::id())?;
     let spec: Spec = stead_model::format::decode(fs::read(directory.join("spec.json"))?)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let ended = LocalSet::new().block_on(&runtime, console(spec));
+    let result = LocalSet::new().block_on(&runtime, console(spec));
     // Do not wait for blocking tasks: a hung DNS lookup or file read must not keep the process alive.
     runtime.shutdown_background();
     drop(lock);
-    ended
+    result
 }
 
 async fn console(spec: Spec) -> io::Result<()> {
@@ -92,24 +92,24 @@ async fn console(spec: Spec) -> io::Result<()> {
 
     let screen = Screen::new(spec.width, spec.height);
     let first =
-        Shown { picture: Rc::new(screen.picture()), application_keys: false, farewells: 0, resizes: 0 };
-    let (show, shown) = watch::channel(first);
+        SharedState { frame: Rc::new(screen.frame()), application_keys: false, disconnects: 0, resizes: 0 };
+    let (state_sender, state) = watch::channel(first);
     let (input, inputs) = mpsc::channel(256);
-    let run = tokio::task::spawn_local(terminal(Rc::clone(&spec), client.clone(), screen, inputs, show));
-    let accept = accept(listener, Rc::clone(&spec), input, shown);
+    let run = tokio::task::spawn_local(run_terminal(Rc::clone(&spec), client.clone(), screen, inputs, state_sender));
+    let accept = accept(listener, Rc::clone(&spec), input, state);
     tokio::select! {
         _ = terminate.recv() => Ok(()),
-        () = gone(&client, &spec.instance) => Ok(()),
+        () = wait_until_stopped(&client, &spec.instance) => Ok(()),
         ended = accept => ended,
         _ = run => Ok(()),
     }
 }
 
 /// Waits until the instance has been stopped for [`MAX_MISSES`] consecutive polls.
-async fn gone(client: &Client, instance: &str) {
+async fn wait_until_stopped(client: &Client, instance: &str) {
     let mut misses = 0;
     while misses < MAX_MISSES {
-        sleep(WATCH).await;
+        sleep(POLL_INTERVAL).await;
         match client.instance_state(PROJECT, instance).await {
             Ok(state) if matches!(state.status.as_str(), "Running" | "Frozen") => misses = 0,
             // Ignore unanswered polls, because the engine may be restarting.
@@ -123,7 +123,7 @@ async fn accept(
     listener: TcpListener,
     spec: Rc<Spec>,
     input: mpsc::Sender<Input>,
-    shown: watch::Receiver<Shown>,
+    state: watch::Receiver<SharedState>,
 ) -> io::Result<()> {
     let clients = Rc::new(Cell::new(0_usize));
     let penalty = Rc::new(Cell::new(Duration::ZERO));
@@ -142,10 +142,10 @@ async fn accept(
         }
         clients.set(clients.get() + 1);
         let (clients, penalty) = (Rc::clone(&clients), Rc::clone(&penalty));
-        let (spec, input, shown) = (Rc::clone(&spec), input.clone(), shown.clone());
+        let (spec, input, state) = (Rc::clone(&spec), input.clone(), state.clone());
         tokio::task::spawn_local(async move {
             // An error closes only this client's connection.
-            if let Err(error) = serve_client(socket, &spec, &penalty, input, shown).await {
+            if let Err(error) = serve_client(socket, &spec, &penalty, input, state).await {
                 stead_os::note(format_args!("VNC client disconnected: {error}"));
             }
             clients.set(clients.get() - 1);
@@ -158,33 +158,33 @@ async fn serve_client(
     spec: &Spec,
     penalty: &Cell<Duration>,
     input: mpsc::Sender<Input>,
-    mut shown: watch::Receiver<Shown>,
+    mut state: watch::Receiver<SharedState>,
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
-    let patience = HANDSHAKE_PATIENCE + MAX_PENALTY;
-    timeout(patience, greet(&mut socket, spec, penalty)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let limit = HANDSHAKE_TIMEOUT + MAX_PENALTY;
+    timeout(limit, handshake(&mut socket, spec, penalty)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     let closed = || io::Error::from(io::ErrorKind::BrokenPipe);
-    input.send(Input::Look).await.map_err(|_| closed())?;
-    let init = rfb::server_init(shown.borrow().picture.size(), &spec.instance);
+    input.send(Input::Connected).await.map_err(|_| closed())?;
+    let init = rfb::server_init(state.borrow().frame.size(), &spec.instance);
     send(&mut socket, &init).await?;
 
-    let (mut view, font, mut held) = (View::default(), Font::default(), Held::default());
+    let (mut encoder, font, mut modifiers) = (UpdateEncoder::default(), Font::default(), Modifiers::default());
     let mut bytes = Vec::new();
-    let mut wants = false;
-    let mut last = Instant::now() - FRAME;
-    let farewells = shown.borrow().farewells;
+    let mut update_requested = false;
+    let mut last = Instant::now() - FRAME_INTERVAL;
+    let disconnects = state.borrow().disconnects;
     // The value of `resizes` when this client requested a resize. The request is complete once the counter changes.
-    let mut wished: Option<u32> = None;
+    let mut pending_resize: Option<u32> = None;
     loop {
-        if wished.is_some_and(|before| before != shown.borrow().resizes) {
-            view.answer(Resized::Done);
-            wished = None;
+        if pending_resize.is_some_and(|before| before != state.borrow().resizes) {
+            encoder.set_resize_status(ResizeStatus::Success);
+            pending_resize = None;
         }
-        if wants && last.elapsed() >= FRAME {
-            let picture = Rc::clone(&shown.borrow_and_update().picture);
-            if let Some(update) = view.update(&picture, &font) {
+        if update_requested && last.elapsed() >= FRAME_INTERVAL {
+            let picture = Rc::clone(&state.borrow_and_update().frame);
+            if let Some(update) = encoder.update(&picture, &font) {
                 send(&mut socket, &update).await?;
-                wants = false;
+                update_requested = false;
                 last = Instant::now();
             }
         }
@@ -193,49 +193,49 @@ async fn serve_client(
                 if read? == 0 {
                     return Ok(());
                 }
-                while let Some(said) = rfb::take(&mut bytes).map_err(io::Error::other)? {
-                    match said {
-                        Said::Format(format) => view.set_format(format),
-                        Said::Encodings(encodings) => view.set_encodings(&encodings),
-                        Said::Update { incremental } => {
+                while let Some(message) = rfb::parse_message(&mut bytes).map_err(io::Error::other)? {
+                    match message {
+                        ClientMessage::SetPixelFormat(format) => encoder.set_format(format),
+                        ClientMessage::SetEncodings(encodings) => encoder.set_encodings(&encodings),
+                        ClientMessage::FramebufferUpdateRequest { incremental } => {
                             if !incremental {
-                                view.forget();
+                                encoder.invalidate();
                             }
-                            wants = true;
+                            update_requested = true;
                         }
-                        Said::Key { key, down } => {
-                            let typed = held.press(key, down, shown.borrow().application_keys);
+                        ClientMessage::KeyEvent { key, down } => {
+                            let typed = modifiers.handle_key(key, down, state.borrow().application_keys);
                             if !typed.is_empty() {
-                                input.send(Input::Typed(typed)).await.map_err(|_| closed())?;
+                                input.send(Input::Keys(typed)).await.map_err(|_| closed())?;
                             }
                         }
-                        Said::Size { width, height } if SIZES.contains(&width) && SIZES.contains(&height) => {
-                            wished = Some(shown.borrow().resizes);
-                            input.send(Input::Size(width, height)).await.map_err(|_| closed())?;
+                        ClientMessage::SetDesktopSize { width, height } if SIZES.contains(&width) && SIZES.contains(&height) => {
+                            pending_resize = Some(state.borrow().resizes);
+                            input.send(Input::Resize(width, height)).await.map_err(|_| closed())?;
                         }
-                        Said::Size { .. } => view.answer(Resized::Impossible),
-                        Said::Nothing => {}
+                        ClientMessage::SetDesktopSize { .. } => encoder.set_resize_status(ResizeStatus::InvalidLayout),
+                        ClientMessage::Ignored => {}
                     }
                 }
             }
-            changed = shown.changed() => {
+            changed = state.changed() => {
                 changed.map_err(|_| closed())?;
-                if shown.borrow().farewells != farewells {
+                if state.borrow().disconnects != disconnects {
                     return Ok(());
                 }
             }
-            () = sleep(FRAME), if wants && last.elapsed() < FRAME => {}
+            () = sleep(FRAME_INTERVAL), if update_requested && last.elapsed() < FRAME_INTERVAL => {}
         }
     }
 }
 
 async fn send(socket: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
-    timeout(SEND_PATIENCE, socket.write_all(bytes)).await.map_err(|_| io::ErrorKind::TimedOut)?
+    timeout(SEND_TIMEOUT, socket.write_all(bytes)).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 /// Performs the handshake up to and including ClientInit. If a password is set, the client must authenticate.
-async fn greet(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) -> io::Result<()> {
-    let refuse = |why: &str| io::Error::new(io::ErrorKind::PermissionDenied, why.to_owned());
+async fn handshake(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) -> io::Result<()> {
+    let refuse = |reason: &str| io::Error::new(io::ErrorKind::PermissionDenied, reason.to_owned());
     socket.write_all(rfb::VERSION).await?;
     let mut greeting = [0; 12];
     socket.read_exact(&mut greeting).await?;
@@ -257,13 +257,13 @@ async fn greet(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>) ->
         let mut response = [0; 16];
         socket.read_exact(&mut response).await?;
         sleep(penalty.get()).await;
-        if !rfb::same(&response, &rfb::response(password, &challenge)) {
+        if !rfb::constant_time_eq(&response, &rfb::response(password, &challenge)) {
             penalty.set((penalty.get() + PENALTY).min(MAX_PENALTY));
             socket.write_all(&1_u32.to_be_bytes()).await?;
             if minor == 8 {
-                let why = b"wrong password";
-                socket.write_all(&(why.len() as u32).to_be_bytes()).await?;
-                socket.write_all(why).await?;
+                let reason = b"wrong password";
+                socket.write_all(&(reason.len() as u32).to_be_bytes()).await?;
+                socket.write_all(reason).await?;
             }
             return Err(refuse("wrong password"));
         }
@@ -282,38 +282,38 @@ fn random(bytes: &mut [u8]) -> io::Result<()> {
 }
 
 /// Runs the terminal: starts the command on demand and publishes each new frame to the clients.
-async fn terminal(
+async fn run_terminal(
     spec: Rc<Spec>,
     client: Client,
     mut screen: Screen,
     mut inputs: mpsc::Receiver<Input>,
-    show: watch::Sender<Shown>,
+    state_sender: watch::Sender<SharedState>,
 ) {
     let (mut width, mut height) = (spec.width, spec.height);
     let mut ended = false;
     let publish = |screen: &Screen| {
-        show.send_modify(|shown| {
-            shown.picture = Rc::new(screen.picture());
-            shown.application_keys = screen.application_keys();
+        state_sender.send_modify(|state| {
+            state.frame = Rc::new(screen.frame());
+            state.application_keys = screen.application_keys();
         });
     };
     let resized = |screen: &Screen| {
         publish(screen);
-        show.send_modify(|shown| shown.resizes = shown.resizes.wrapping_add(1));
+        state_sender.send_modify(|state| state.resizes = state.resizes.wrapping_add(1));
     };
     let idle = if spec.timeout_s == 0 { Duration::MAX } else { Duration::from_secs(spec.timeout_s.into()) };
     loop {
         // Wait for a client to connect or, if the previous command has exited, for a key press.
         match inputs.recv().await {
             None => return,
-            Some(Input::Size(w, h)) => {
+            Some(Input::Resize(w, h)) => {
                 (width, height) = (w, h);
                 screen.resize(w, h);
                 resized(&screen);
                 continue;
             }
-            Some(Input::Look) if ended => continue,
-            Some(Input::Look | Input::Typed(_)) => {}
+            Some(Input::Connected) if ended => continue,
+            Some(Input::Connected | Input::Keys(_)) => {}
         }
         screen = Screen::new(width, height);
         let command = Command {
@@ -323,41 +323,41 @@ async fn terminal(
             ..Command::default()
         };
         let size = (&mut width, &mut height);
-        let why = match client.exec(PROJECT, &spec.instance, &command).await {
-            Ok(exec) => match talk(exec, &mut screen, &mut inputs, size, idle, (&publish, &resized)).await {
-                Over::Ended => "the command exited".to_owned(),
-                Over::Idle => {
+        let reason = match client.exec(PROJECT, &spec.instance, &command).await {
+            Ok(exec) => match run_session(exec, &mut screen, &mut inputs, size, idle, (&publish, &resized)).await {
+                SessionEnd::Exited => "the command exited".to_owned(),
+                SessionEnd::Idle => {
                     // Disconnect all clients. The next client starts a new session.
-                    show.send_modify(|shown| shown.farewells += 1);
+                    state_sender.send_modify(|state| state.disconnects += 1);
                     ended = false;
                     continue;
                 }
-                Over::Closed => return,
+                SessionEnd::Closed => return,
             },
             Err(error) => format!("cannot run the command: {error}"),
         };
         // Require a key press, or a client that reconnects automatically would restart the command in a loop.
         ended = true;
-        screen.print(format!("\r\n[{why}; press a key to restart it]\r\n").as_bytes());
+        screen.print(format!("\r\n[{reason}; press a key to restart it]\r\n").as_bytes());
         publish(&screen);
     }
 }
 
 /// The reason a terminal session finished.
-enum Over {
-    Ended,
+enum SessionEnd {
+    Exited,
     Idle,
     Closed,
 }
 
-async fn talk(
+async fn run_session(
     exec: Exec,
     screen: &mut Screen,
     inputs: &mut mpsc::Receiver<Input>,
     size: (&mut u16, &mut u16),
     idle: Duration,
     (publish, resized): (&impl Fn(&Screen), &impl Fn(&Screen)),
-) -> Over {
+) -> SessionEnd {
     let Exec { mut stdin, mut stdout, mut control, .. } = exec;
     publish(screen);
     let mut typed = Instant::now();
@@ -366,37 +366,37 @@ async fn talk(
         tokio::select! {
             output = stdout.next() => match output {
                 Ok(Some(bytes)) => {
-                    let answer = screen.print(&bytes);
+                    let reply = screen.print(&bytes);
                     publish(screen);
-                    if !answer.is_empty() && stdin.write(answer.into()).await.is_err() {
-                        return Over::Ended;
+                    if !reply.is_empty() && stdin.write(reply.into()).await.is_err() {
+                        return SessionEnd::Exited;
                     }
                 }
-                Ok(None) | Err(_) => return Over::Ended,
+                Ok(None) | Err(_) => return SessionEnd::Exited,
             },
             input = inputs.recv() => match input {
-                None => return Over::Closed,
-                Some(Input::Look) => {}
-                Some(Input::Typed(bytes)) => {
+                None => return SessionEnd::Closed,
+                Some(Input::Connected) => {}
+                Some(Input::Keys(bytes)) => {
                     typed = Instant::now();
                     if stdin.write(bytes.into()).await.is_err() {
-                        return Over::Ended;
+                        return SessionEnd::Exited;
                     }
                 }
-                Some(Input::Size(width, height)) => {
+                Some(Input::Resize(width, height)) => {
                     (*size.0, *size.1) = (width, height);
                     screen.resize(width, height);
                     resized(screen);
                     let (columns, rows) = screen.cells();
                     if control.resize(columns, rows).await.is_err() {
-                        return Over::Ended;
+                        return SessionEnd::Exited;
                     }
                 }
             },
             // On idle timeout, returning drops the control connection, and the engine then stops the command.
             () = sleep(left.min(Duration::from_secs(1 << 20))) => {
                 if typed.elapsed() >= idle {
-                    return Over::Idle;
+                    return SessionEnd::Idle;
                 }
             }
         }

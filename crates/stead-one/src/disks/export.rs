@@ -19,24 +19,24 @@ const DAEMON: &str = "qemu-storage-daemon";
 /// The name of the image's block node in the daemon.
 const NODE: &str = "disk";
 /// How long to wait after SIGTERM before sending SIGKILL.
-const END_PATIENCE: Duration = Duration::from_secs(10);
-const GLANCE: Duration = Duration::from_millis(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for connecting to the control socket. The daemon is already listening by the time it daemonises.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for growing an image. Only metadata is written, so it does not depend on the size.
-const GROW_PATIENCE: Duration = Duration::from_secs(60);
+const GROW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns true if this host has qemu-storage-daemon and FUSE.
-pub(super) fn is_possible() -> bool {
+pub(super) fn is_available() -> bool {
     command::find(DAEMON).is_some() && Path::new("/dev/fuse").exists()
 }
 
 /// Grows the exported image through the daemon's QMP socket `control`.
 pub(super) async fn grow(control: &Path, size_bytes: u64) -> Result<(), DiskError> {
     let failed = |source: QmpError| DiskError::Daemon { control: control.to_owned(), source };
-    let qmp = Qmp::connect(control, CONNECT_PATIENCE).await.map_err(failed)?;
+    let qmp = Qmp::connect(control, CONNECT_TIMEOUT).await.map_err(failed)?;
     let resize = BlockResize { node_name: NODE.to_owned(), size: size_bytes };
-    qmp.execute(&resize, GROW_PATIENCE).await.map_err(failed)?;
+    qmp.execute(&resize, GROW_TIMEOUT).await.map_err(failed)?;
     Ok(())
 }
 
@@ -50,7 +50,7 @@ fn cache_options(cache: Option<&Cache>) -> serde_json::Value {
 }
 
 /// Starts a daemon that exports a qcow2 image as the file `at`.
-pub(super) fn begin(
+pub(super) fn start(
     image: &Path,
     at: &Path,
     pidfile: &Path,
@@ -96,7 +96,7 @@ pub(super) fn begin(
 }
 
 /// Stops the daemon that exports `at`, if it is still running, and removes its files.
-pub(super) fn end(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
+pub(super) fn stop(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
     let pid = fs::read_to_string(pidfile).ok().and_then(|t| t.trim().parse::<i32>().ok());
     // The PID may have been reused, so check the process's command line.
     let ours = |pid: i32| {
@@ -106,17 +106,17 @@ pub(super) fn end(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
     if let Some(pid) = pid.filter(|pid| ours(*pid))
         && let Some(process) = Pid::from_raw(pid)
     {
-        let deadline = Instant::now() + END_PATIENCE;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         let _ = kill_process(process, Signal::TERM);
         while ours(pid) {
             if Instant::now() > deadline {
                 let _ = kill_process(process, Signal::KILL);
             }
-            thread::sleep(GLANCE);
+            thread::sleep(POLL_INTERVAL);
         }
     }
     mounts::detach(at)?;
-    for path in [at.to_owned(), pidfile.to_owned(), control(pidfile)] {
+    for path in [at.to_owned(), pidfile.to_owned(), control_socket(pidfile)] {
         match fs::remove_file(&path) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
                 return Err(PathError::new("remove", &path)(e).into());
@@ -128,6 +128,6 @@ pub(super) fn end(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
 }
 
 /// Returns the path of the control socket that belongs to a PID file.
-pub(super) fn control(pidfile: &Path) -> PathBuf {
+pub(super) fn control_socket(pidfile: &Path) -> PathBuf {
     pidfile.with_extension("control")
 }

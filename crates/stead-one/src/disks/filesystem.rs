@@ -5,7 +5,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use std::path::Path;
 
 /// Creates a filesystem on a blank device.
-pub(super) fn make(filesystem: &str, device: &Path) -> Result<(), DiskError> {
+pub(super) fn create(filesystem: &str, device: &Path) -> Result<(), DiskError> {
     let quiet = if filesystem == "ext4" || filesystem == "ext3" { "-Fq" } else { "-q" };
     program(&format!("mkfs.{filesystem}")).arg(quiet).arg(device).run()?;
     Ok(())
@@ -38,7 +38,7 @@ pub(super) fn prepare(filesystem: &str, device: &Path, grow: bool) -> Result<Opt
 
 /// Returns the reason a mounted filesystem cannot be grown, if any. The kernel requires CAP_SYS_RESOURCE for online
 /// ext4 resizing (`ext4_resize_begin`).
-pub(super) fn why_not_grow(filesystem: &str) -> Option<&'static str> {
+pub(super) fn online_resize_blocker(filesystem: &str) -> Option<&'static str> {
     let may = || capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE));
     (filesystem.starts_with("ext") && !may()).then_some(
         "growing a mounted ext4 filesystem requires CAP_SYS_RESOURCE, which the driver lacks on this host: \
@@ -52,7 +52,7 @@ pub(super) fn grow(filesystem: &str, at: &Path) -> Result<(), DiskError> {
         "xfs" => program("xfs_growfs").arg("-d").arg(at).run()?,
         "btrfs" => program("btrfs").args(["filesystem", "resize", "max"]).arg(at).run()?,
         _ => {
-            let mount = mounts::uppermost(at)?
+            let mount = mounts::topmost(at)?
                 .ok_or_else(|| DiskError::Unexpected(format!("{} is not mounted", at.display())))?;
             program("resize2fs").arg(mount.source).run()?
         }

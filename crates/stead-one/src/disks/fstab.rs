@@ -59,7 +59,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn an_ordinary_one() {
+    fn parses_a_typical_fstab() {
         let text = "# /etc/fstab\nUUID=aa / ext4 errors=remount-ro 0 1\nLABEL=esp /boot/efi vfat umask=0077 0 1\n\
                     PARTUUID=\"bb-02\" /boot ext4 defaults 0 2\nUUID=cc none swap sw 0 0\n/dev/sr0 /media/cdrom0 iso9660 ro 0 0\n\
                     tmpfs /tmp tmpfs defaults 0 0\nLABEL=x ../climb ext4 defaults\nLABEL=y /a/../../b ext4 defaults\n";
@@ -75,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_climbs(text in "(LABEL|UUID)=[a-z]{0,3}[ \t]+[/.a-z\\\\0-9]{0,20} ext4[ \n]{0,3}") {
+        fn mount_points_never_escape_the_root(text in "(LABEL|UUID)=[a-z]{0,3}[ \t]+[/.a-z\\\\0-9]{0,20} ext4[ \n]{0,3}") {
             for entry in parse(&text) {
                 assert!(entry.at.is_absolute() && !entry.at.components().any(|c| c.as_os_str() == ".."));
             }

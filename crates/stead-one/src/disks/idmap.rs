@@ -37,9 +37,9 @@ fn parse(text: &str) -> Option<String> {
 /// Atomically writes the ID map to a VM's directory.
 pub fn save(vm_directory: &Path, map: &str) -> Result<(), DiskError> {
     let path = vm_directory.join(FILE);
-    let beside = vm_directory.join(".idmaps.lxd.new");
+    let temporary = vm_directory.join(".idmaps.lxd.new");
     let text = format!("---\n:last_state_idmap: '{}'\n", map.replace('\'', "''"));
-    Ok(fs::write(&beside, text).and_then(|()| fs::rename(&beside, &path)).at("write", path)?)
+    Ok(fs::write(&temporary, text).and_then(|()| fs::rename(&temporary, &path)).at("write", path)?)
 }
 
 #[cfg(test)]
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kept_and_found() {
+    fn saved_map_is_loaded_back() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(load(dir.path()).unwrap(), None);
         let map = r#"[{"Isuid":true,"Isgid":false,"Hostid":1000000,"Nsid":0,"Maprange":1000000000}]"#;

@@ -86,14 +86,14 @@ impl Journal {
                 _ => Ok(()),
             };
         }
-        let beside = self.path.with_extension("new");
+        let temporary = self.path.with_extension("new");
         let write = || {
-            let mut file = File::create(&beside)?;
+            let mut file = File::create(&temporary)?;
             for entry in &self.entries {
                 serde_json::to_writer(&mut file, &format::encode(entry)?)?;
                 file.write_all(b"\n")?;
             }
-            fs::rename(&beside, &self.path)
+            fs::rename(&temporary, &self.path)
         };
         Ok(write().at("write", &self.path)?)
     }
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_survive_and_go() {
+    fn entries_persist_until_removed() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::open(dir.path()).unwrap();
         journal.add(DiskId(0), Undo::Unmount { at: "/a".into() }).unwrap();

@@ -6,9 +6,9 @@ use super::{
     DiskError, export, filesystem, fstab,
     journal::Journal,
     mounts, nbd,
-    place::Place,
-    plan::{self, Offer, PlanError, Way},
-    probe::{self, Partition, Window},
+    place::HostPaths,
+    plan::{self, HostSupport, PlanError, MountPlan},
+    probe::{self, Partition, Extent},
     qcow2,
     step::{Step, Undo},
 };
@@ -30,8 +30,8 @@ use stead_os::{
 };
 
 /// How long to wait for the kernel to release a loop device after an unmount.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(5);
-const GLANCE: Duration = Duration::from_millis(50);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A mounted disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub struct Mapped {
     /// The filesystem type.
     pub filesystem: String,
     /// The filesystem types of the other partitions, which are mounted under `at` according to the disk's fstab.
-    pub inside: Vec<String>,
+    pub submounts: Vec<String>,
 }
 
 /// A callback that receives each step before it runs.
@@ -49,30 +49,30 @@ pub type Observer<'a> = Box<dyn FnMut(DiskId, &Step) + 'a>;
 
 /// Maps and unmaps the disks of one VM. The caller must hold the VM's lock.
 pub struct Mapper<'a> {
-    place: &'a Place,
+    paths: &'a HostPaths,
     name: InstanceName,
     filesystem: &'a str,
     journal: Journal,
     observer: Observer<'a>,
     /// Warnings for the VM's log.
-    pub notes: Vec<String>,
+    pub warnings: Vec<String>,
 }
 
 impl<'a> Mapper<'a> {
     /// Opens the VM's journal. `filesystem` is the default filesystem type for volatile disks.
-    pub fn open(place: &'a Place, name: &InstanceName, filesystem: &'a str) -> Result<Self, DiskError> {
+    pub fn open(paths: &'a HostPaths, name: &InstanceName, filesystem: &'a str) -> Result<Self, DiskError> {
         Ok(Self {
-            place,
+            paths,
             name: name.clone(),
             filesystem,
-            journal: Journal::open(&place.directory(name))?,
+            journal: Journal::open(&paths.runtime_dir(name))?,
             observer: Box::new(|_, _| {}),
-            notes: Vec::new(),
+            warnings: Vec::new(),
         })
     }
     /// Registers a callback that receives each step before it runs.
     #[must_use]
-    pub fn observed(mut self, observer: impl FnMut(DiskId, &Step) + 'a) -> Self {
+    pub fn with_observer(mut self, observer: impl FnMut(DiskId, &Step) + 'a) -> Self {
         self.observer = Box::new(observer);
         self
     }
@@ -90,7 +90,7 @@ impl<'a> Mapper<'a> {
         self.unmap(disk.id)?;
         self.try_map(vm, disk, at).inspect_err(|_| {
             if let Err(error) = self.unmap(disk.id) {
-                self.notes.push(stead_os::chain(&error));
+                self.warnings.push(stead_os::chain(&error));
             }
         })
     }
@@ -99,11 +99,11 @@ impl<'a> Mapper<'a> {
         let (mut bytes, format) = match &disk.kind {
             DiskKind::Rbd { .. } => (PathBuf::new(), ImageFormat::Raw),
             DiskKind::File | DiskKind::Block => {
-                let directory = self.place.vm(vm.id, vm.datastore)?;
-                let (source, allowed) = self.place.source(&directory, disk)?;
+                let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
+                let (source, allowed) = self.paths.source(&directory, disk)?;
                 let format = match disk.format {
                     Some(format) => format,
-                    None if qcow2::is_image(&probe::start(&source)?) => ImageFormat::Qcow2,
+                    None if qcow2::is_image(&probe::read_first_sector(&source)?) => ImageFormat::Qcow2,
                     None => ImageFormat::Raw,
                 };
                 if format == ImageFormat::Qcow2 {
@@ -113,12 +113,12 @@ impl<'a> Mapper<'a> {
             }
         };
         let program = match &disk.kind {
-            DiskKind::Rbd { .. } => Some(nbd::Program::Rbd),
-            _ if format == ImageFormat::Qcow2 => Some(nbd::Program::Qemu),
+            DiskKind::Rbd { .. } => Some(nbd::Server::Rbd),
+            _ if format == ImageFormat::Qcow2 => Some(nbd::Server::Qemu),
             _ => None,
         };
-        let (offer, lock) = program.map(|p| self.offer(p)).transpose()?.unwrap_or_default();
-        if let Some(step) = plan::expose(self.place, &self.name, disk, &bytes, format, &offer)? {
+        let (offer, lock) = program.map(|p| self.reserve_device(p)).transpose()?.unwrap_or_default();
+        if let Some(step) = plan::expose(self.paths, &self.name, disk, &bytes, format, &offer)? {
             let exposed = self.perform(disk.id, &step, None)?;
             bytes = exposed.map(|device| device.path().to_owned()).ok_or_else(|| {
                 DiskError::Unexpected(format!("disk {} was mapped but no device appeared", disk.id))
@@ -128,24 +128,24 @@ impl<'a> Mapper<'a> {
         let kind = fs::metadata(&bytes).at("stat", &bytes)?.file_type();
         let layout = probe::layout(&bytes)?;
         match plan::mount(disk, &bytes, kind.is_block_device(), &layout, self.filesystem, at)? {
-            Way::One(steps) => {
+            MountPlan::Steps(steps) => {
                 let device = kind.is_block_device().then(|| bytes.clone());
                 self.perform_all(disk.id, &steps, device)?;
-                Ok(Mapped { at: at.to_owned(), filesystem: kind_of(&steps), inside: Vec::new() })
+                Ok(Mapped { at: at.to_owned(), filesystem: filesystem_type(&steps), submounts: Vec::new() })
             }
-            Way::Search(partitions) => self.map_partitions(disk, &bytes, &partitions, at),
+            MountPlan::FindRoot(partitions) => self.map_partitions(disk, &bytes, &partitions, at),
         }
     }
 
     /// Finds out how this host can expose an image, and reserves an nbd device for `program` if one is free. Hold the
     /// returned lock until the device is connected.
-    fn offer(&self, program: nbd::Program) -> Result<(Offer, Option<fs::File>), DiskError> {
-        let export = export::is_possible();
-        if program == nbd::Program::Qemu && command::find("qemu-nbd").is_none() {
-            return Ok((Offer { export, ..Offer::default() }, None));
+    fn reserve_device(&self, program: nbd::Server) -> Result<(HostSupport, Option<fs::File>), DiskError> {
+        let export = export::is_available();
+        if program == nbd::Server::Qemu && command::find("qemu-nbd").is_none() {
+            return Ok((HostSupport { export, ..HostSupport::default() }, None));
         }
-        let (nbd, lock) = nbd::reserve(program, &self.place.run.join("nbd"))?;
-        Ok((Offer { nbd, export }, lock))
+        let (nbd, lock) = nbd::reserve(program, &self.paths.run.join("nbd"))?;
+        Ok((HostSupport { nbd, export }, lock))
     }
 
     /// Mounts the first partition that contains /etc/fstab as the root, then mounts the partitions listed in that file.
@@ -159,11 +159,11 @@ impl<'a> Mapper<'a> {
         for root in partitions.iter().filter(|p| p.filesystem.as_ref().is_some_and(plan::is_mountable)) {
             let before = self.journal.entries().len();
             // Mount read-only while searching, so that other partitions are never modified.
-            let look = plan::partition(bytes, root, at, true);
+            let probe_steps = plan::partition(bytes, root, at, true);
             let found = self
-                .perform_all(disk.id, &look, None)
+                .perform_all(disk.id, &probe_steps, None)
                 .ok()
-                .and_then(|()| mounts::read_inside(at, Path::new("/etc/fstab"), fstab::MAX_BYTES));
+                .and_then(|()| mounts::read_in_root(at, Path::new("/etc/fstab"), fstab::MAX_BYTES));
             let Some(text) = found else {
                 self.undo_from(before)?;
                 continue;
@@ -175,9 +175,9 @@ impl<'a> Mapper<'a> {
             let mut kinds = Vec::new();
             let mut mounted = vec![(root, at.to_owned())];
             for entry in fstab::parse(&text) {
-                let inside = mounts::directory_inside(at, &entry.at);
-                let (Some(partition), Some(inside)) = (plan::named(partitions, &entry), inside) else {
-                    self.notes.push(format!(
+                let inside = mounts::resolve_dir_in_root(at, &entry.at);
+                let (Some(partition), Some(inside)) = (plan::find_partition(partitions, &entry), inside) else {
+                    self.warnings.push(format!(
                         "disk {}: skipping fstab entry {}: its partition or mount point was not found",
                         disk.id,
                         entry.at.display()
@@ -190,14 +190,14 @@ impl<'a> Mapper<'a> {
                     // The partition is listed twice. Reuse its loop device, because a second device would mount a
                     // second filesystem on the same blocks.
                     steps.retain(|step| matches!(step, Step::Mount { .. }));
-                    device = mounts::uppermost(first)?.map(|mount| mount.source);
+                    device = mounts::topmost(first)?.map(|mount| mount.source);
                 }
                 self.perform_all(disk.id, &steps, device)?;
                 mounted.push((partition, inside));
                 kinds.extend(partition.filesystem.as_ref().map(|f| f.kind.clone()));
             }
             let filesystem = root.filesystem.as_ref().map(|f| f.kind.clone()).unwrap_or_default();
-            return Ok(Mapped { at: at.to_owned(), filesystem, inside: kinds });
+            return Ok(Mapped { at: at.to_owned(), filesystem, submounts: kinds });
         }
         Err(PlanError::NoRoot(disk.id).into())
     }
@@ -227,7 +227,7 @@ impl<'a> Mapper<'a> {
         let mut stuck = BTreeSet::new();
         for (index, entry) in self.journal.entries().iter().enumerate() {
             if let (true, Undo::Unmount { at }) = (chosen(index, entry), &entry.undo)
-                && let Err(error) = mounts::unbrace(at)
+                && let Err(error) = mounts::remove_guard_mount(at)
             {
                 errors.push(stead_os::chain(&error));
             }
@@ -262,8 +262,8 @@ impl<'a> Mapper<'a> {
     ) -> Result<(), DiskError> {
         let mut device = device.map(Device::Path);
         for step in steps {
-            if let Some(made) = self.perform(disk, step, device.as_ref())? {
-                device = Some(made);
+            if let Some(created) = self.perform(disk, step, device.as_ref())? {
+                device = Some(created);
             }
         }
         Ok(())
@@ -284,7 +284,7 @@ impl<'a> Mapper<'a> {
         match step {
             Step::Export { image, at, pidfile, control, cache, readonly } => {
                 self.journal.add(disk, Undo::EndExport { pidfile: pidfile.clone(), at: at.clone() })?;
-                export::begin(image, at, pidfile, control, cache.as_ref(), *readonly)?;
+                export::start(image, at, pidfile, control, cache.as_ref(), *readonly)?;
                 Ok(Some(Device::Path(at.clone())))
             }
             Step::Nbd { image, device, cache, readonly } => {
@@ -305,12 +305,12 @@ impl<'a> Mapper<'a> {
                 Ok(Some(Device::Loop(attach(window, *readonly)?)))
             }
             Step::Format { filesystem } => {
-                filesystem::make(filesystem, need()?)?;
+                filesystem::create(filesystem, need()?)?;
                 Ok(None)
             }
             Step::Prepare { filesystem, grow } => {
                 let note = filesystem::prepare(filesystem, need()?, *grow)?;
-                self.notes.extend(note.map(|note| format!("disk {disk} {note}")));
+                self.warnings.extend(note.map(|note| format!("disk {disk} {note}")));
                 Ok(None)
             }
             Step::Mount { filesystem, at, readonly } => {
@@ -335,7 +335,7 @@ impl<'a> Mapper<'a> {
     }
 }
 
-fn kind_of(steps: &[Step]) -> String {
+fn filesystem_type(steps: &[Step]) -> String {
     let mounted = steps.iter().find_map(|s| match s {
         Step::Mount { filesystem, .. } => Some(filesystem.clone()),
         _ => None,
@@ -360,7 +360,7 @@ impl Device {
 }
 
 /// Attaches a file or byte range to a free loop device.
-fn attach(window: &Window, read_only: bool) -> Result<LoopDevice, DiskError> {
+fn attach(window: &Extent, read_only: bool) -> Result<LoopDevice, DiskError> {
     let (offset_bytes, limit_bytes) = window.part.unwrap_or_default();
     if !read_only {
         require_unused(&window.bytes, offset_bytes)?;
@@ -372,7 +372,7 @@ fn attach(window: &Window, read_only: bool) -> Result<LoopDevice, DiskError> {
 
 /// Fails if the file is still attached to a writable loop device after [`RELEASE_TIMEOUT`].
 fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
-    let deadline = Instant::now() + RELEASE_PATIENCE;
+    let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
         let attached = loops::find(bytes)?;
         let Some(other) = attached.into_iter().find(|a| !a.read_only && a.offset_bytes == offset_bytes)
@@ -382,7 +382,7 @@ fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
         if Instant::now() > deadline {
             return Err(DiskError::InUse { file: bytes.to_owned(), device: other.device });
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -402,7 +402,7 @@ fn detach(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
 /// Undoes one step. This must be idempotent: the journal entry is written first, so the step may never have run.
 fn undo(undo: &Undo) -> Result<(), DiskError> {
     match undo {
-        Undo::EndExport { pidfile, at } => export::end(pidfile, at),
+        Undo::EndExport { pidfile, at } => export::stop(pidfile, at),
         Undo::DisconnectNbd { device, image } => nbd::disconnect(device, image),
         Undo::UnmapRbd { image } => nbd::unmap_rbd(image),
         Undo::DetachLoop { bytes, offset_bytes } => detach(bytes, *offset_bytes),

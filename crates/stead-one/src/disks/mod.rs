@@ -24,7 +24,7 @@ mod resize;
 pub mod step;
 
 pub use map::{Mapped, Mapper};
-pub use place::Place;
+pub use place::HostPaths;
 use std::{
     io,
     path::PathBuf,
@@ -35,14 +35,14 @@ use stead_os::{CommandError, PathError, Program};
 
 /// Timeout for disk tools. It is generous because checking or growing a filesystem takes longer on large disks, and
 /// OpenNebula applies its own timeout to scripts.
-const PROGRAM_PATIENCE: Duration = Duration::from_secs(2 * 3600);
+const TOOL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// How long to wait for a process that was just stopped to close its files.
-const IDLE_PATIENCE: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Prepares a command for a disk tool, with [`TOOL_TIMEOUT`] applied.
 pub(crate) fn program(name: &str) -> Program {
-    Program::new(name).timeout(PROGRAM_PATIENCE)
+    Program::new(name).timeout(TOOL_TIMEOUT)
 }
 
 /// Returns true if `at` is a mount point. Also returns true if the mount table is unreadable, so that callers never
@@ -56,7 +56,7 @@ pub fn is_mounted(at: &std::path::Path) -> bool {
 /// The engine would detach a busy disk anyway, and the process would keep writing to it while OpenNebula copies the
 /// disk or assigns it to another VM.
 pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
-    let deadline = Instant::now() + IDLE_PATIENCE;
+    let deadline = Instant::now() + IDLE_TIMEOUT;
     loop {
         let users = mounts::users(at);
         if users.is_empty() {
@@ -71,8 +71,8 @@ pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
 
 /// Bind-mounts a root filesystem onto itself, because LXD 5.0 unmounts an instance's root once during start. Undoing
 /// the original mount removes both mounts.
-pub fn brace(at: &std::path::Path) -> Result<(), DiskError> {
-    mounts::brace(at)
+pub fn add_guard_mount(at: &std::path::Path) -> Result<(), DiskError> {
+    mounts::add_guard_mount(at)
 }
 
 fn used_by(users: &[String]) -> String {
@@ -86,7 +86,7 @@ pub enum DiskError {
     Tool(#[from] CommandError),
     /// The disk's file is missing or outside the allowed directories.
     #[error(transparent)]
-    Place(#[from] place::PlaceError),
+    Location(#[from] place::LocationError),
     #[error(transparent)]
     Plan(#[from] plan::PlanError),
     #[error(transparent)]

@@ -20,7 +20,7 @@ use stead_os::{
 };
 
 /// How long to retry a busy unmount. A stopped instance can take a moment to release its mounts.
-const BUSY_PATIENCE: Duration = Duration::from_secs(10);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of processes to list in a "busy" error.
 const MAX_USERS: usize = 5;
 
@@ -47,7 +47,7 @@ pub(super) fn attach(device: &Path, filesystem: &str, at: &Path, readonly: bool)
 }
 
 /// Bind-mounts `at` onto itself, unless that has already been done.
-pub(super) fn brace(at: &Path) -> Result<(), DiskError> {
+pub(super) fn add_guard_mount(at: &Path) -> Result<(), DiskError> {
     if mountinfo::read()?.iter().filter(|m| m.at == at).count() != 1 {
         return Ok(());
     }
@@ -60,7 +60,7 @@ pub(super) fn brace(at: &Path) -> Result<(), DiskError> {
 }
 
 /// Removes the bind mount created by [`add_guard_mount`], which may be hiding submounts.
-pub(super) fn unbrace(at: &Path) -> Result<(), DiskError> {
+pub(super) fn remove_guard_mount(at: &Path) -> Result<(), DiskError> {
     while mountinfo::read()?.iter().filter(|m| m.at == at).count() > 1 {
         unmount(at, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).map_err(|e| DiskError::Unmount {
             at: at.to_owned(),
@@ -76,7 +76,7 @@ pub(super) fn unbrace(at: &Path) -> Result<(), DiskError> {
 /// Fails if a mount stays busy. A lazy unmount would be unsafe, because the filesystem could keep writing to a disk
 /// that the next deploy mounts or that OpenNebula copies.
 pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
-    let deadline = Instant::now() + BUSY_PATIENCE;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     // Flush explicitly: another mount namespace may hold a copy of the mount, in which case unmounting does not write
     // the VM's data to disk.
     if is_mountpoint(at)?
@@ -103,15 +103,15 @@ pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
 pub(super) fn users(at: &Path) -> Vec<String> {
     let mounts = mountinfo::read().unwrap_or_default();
     let filesystems: BTreeSet<(u32, u32)> =
-        mounts.iter().filter(|m| m.at.starts_with(at)).filter_map(|m| filesystem_of(&m.at)).collect();
+        mounts.iter().filter(|m| m.at.starts_with(at)).filter_map(|m| device_number(&m.at)).collect();
     if filesystems.is_empty() {
         return Vec::new();
     }
-    let is_there = |link: PathBuf| filesystem_of(&link).is_some_and(|f| filesystems.contains(&f));
+    let is_on_disk = |link: PathBuf| device_number(&link).is_some_and(|f| filesystems.contains(&f));
     let uses = |process: &Path| {
-        ["cwd", "root", "exe"].iter().any(|link| is_there(process.join(link)))
+        ["cwd", "root", "exe"].iter().any(|link| is_on_disk(process.join(link)))
             || fs::read_dir(process.join("fd"))
-                .is_ok_and(|mut all| all.any(|f| f.is_ok_and(|f| is_there(f.path()))))
+                .is_ok_and(|mut all| all.any(|f| f.is_ok_and(|f| is_on_disk(f.path()))))
     };
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten().map(|entry| entry.path());
     let named = processes.filter(|p| uses(p)).filter_map(|process| {
@@ -123,7 +123,7 @@ pub(super) fn users(at: &Path) -> Vec<String> {
 
 /// Returns the device number of the filesystem that contains `path`, without contacting a network file server that may
 /// be down.
-fn filesystem_of(path: &Path) -> Option<(u32, u32)> {
+fn device_number(path: &Path) -> Option<(u32, u32)> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     Some((found.stx_dev_major, found.stx_dev_minor))
 }
@@ -133,12 +133,12 @@ pub(super) fn is_mountpoint(at: &Path) -> Result<bool, DiskError> {
 }
 
 /// Returns the topmost mount on `at`, ignoring mounts under it.
-pub(super) fn uppermost(at: &Path) -> Result<Option<Mount>, DiskError> {
+pub(super) fn topmost(at: &Path) -> Result<Option<Mount>, DiskError> {
     Ok(mountinfo::read()?.into_iter().rev().find(|m| m.at == at))
 }
 
 /// Opens `inside` as if `root` were `/`, so that symlinks in the image cannot escape it.
-fn open_inside(root: &Path, inside: &Path, flags: OFlags) -> io::Result<OwnedFd> {
+fn open_in_root(root: &Path, inside: &Path, flags: OFlags) -> io::Result<OwnedFd> {
     let directory = rustix::fs::openat(
         CWD,
         root,
@@ -150,9 +150,9 @@ fn open_inside(root: &Path, inside: &Path, flags: OFlags) -> io::Result<OwnedFd>
 }
 
 /// Reads up to `limit` bytes from a regular file in an image. Returns `None` if there is no such file.
-pub(super) fn read_inside(root: &Path, inside: &Path, limit: usize) -> Option<String> {
+pub(super) fn read_in_root(root: &Path, inside: &Path, limit: usize) -> Option<String> {
     // Use O_NONBLOCK, because opening a FIFO would otherwise block.
-    let fd = open_inside(root, inside, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
+    let fd = open_in_root(root, inside, OFlags::RDONLY | OFlags::NONBLOCK).ok()?;
     let file = File::from(fd);
     if !file.metadata().ok()?.is_file() {
         return None;
@@ -164,8 +164,8 @@ pub(super) fn read_inside(root: &Path, inside: &Path, limit: usize) -> Option<St
 
 /// Resolves a directory in an image to its host path, keeping symlinks inside the image. Returns `None` if the
 /// directory does not exist.
-pub(super) fn directory_inside(root: &Path, inside: &Path) -> Option<PathBuf> {
-    let fd = open_inside(root, inside, OFlags::PATH | OFlags::DIRECTORY).ok()?;
+pub(super) fn resolve_dir_in_root(root: &Path, inside: &Path) -> Option<PathBuf> {
+    let fd = open_in_root(root, inside, OFlags::PATH | OFlags::DIRECTORY).ok()?;
     let path = fs::read_link(format!("/proc/self/fd/{}", fd.as_raw_fd())).ok()?;
     path.starts_with(root).then_some(path)
 }
@@ -176,7 +176,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn links_of_an_image_stay_in_it() {
+    fn symlinks_cannot_escape_the_image() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();
@@ -184,10 +184,10 @@ mod tests {
         symlink("/etc/real", root.join("etc/fstab")).unwrap();
         symlink("/etc", root.join("boot")).unwrap();
         symlink("../../../../../../etc", root.join("up")).unwrap();
-        assert_eq!(read_inside(&root, Path::new("/etc/fstab"), 100).as_deref(), Some("inside"));
+        assert_eq!(read_in_root(&root, Path::new("/etc/fstab"), 100).as_deref(), Some("inside"));
         for link in ["/boot", "/up", "/../../etc"] {
-            assert_eq!(directory_inside(&root, Path::new(link)), Some(root.join("etc")), "{link}");
+            assert_eq!(resolve_dir_in_root(&root, Path::new(link)), Some(root.join("etc")), "{link}");
         }
-        assert_eq!(read_inside(&root, Path::new("/etc"), 100), None);
+        assert_eq!(read_in_root(&root, Path::new("/etc"), 100), None);
     }
 }

@@ -12,29 +12,29 @@ use std::{
 };
 use stead_os::{PathContext, command};
 
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for a device to report its size after it is connected or its image is grown.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for a disconnected qemu-nbd to flush its cache and exit. It is never killed, because that would
 /// leave the image partly written.
-const DISCONNECT_PATIENCE: Duration = Duration::from_secs(60);
+const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of devices to scan. The kernel creates 16 unless `nbds_max` is set.
-const MOST: u32 = 256;
+const MAX_DEVICES: u32 = 256;
 
 /// The tool that will serve a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Program {
+pub enum Server {
     Qemu,
     Rbd,
 }
 
 /// An nbd device that is not connected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Free {
+pub struct FreeDevice {
     /// The device path, such as `/dev/nbd0`.
     pub device: PathBuf,
     /// True if the kernel would send NBD_CMD_WRITE_ZEROES on this device.
-    pub zeroes: bool,
+    pub write_zeroes: bool,
 }
 
 /// Returns the devices that `program` may use, in order of preference.
@@ -43,17 +43,17 @@ pub struct Free {
 /// on it (observed with 6.12). rbd-nbd (observed with 18.2) logs it as unsupported and stops responding, and writers
 /// then hang until the host is reset. rbd-nbd therefore gets only devices that qemu-nbd has never used, lowest first,
 /// matching its own choice. qemu-nbd prefers devices that it has used before, then the highest numbers.
-pub fn choice(program: Program, free: &[Free]) -> Vec<PathBuf> {
-    let devices = |zeroes: bool| free.iter().filter(move |f| f.zeroes == zeroes).map(|f| f.device.clone());
+pub fn candidates(program: Server, free: &[FreeDevice]) -> Vec<PathBuf> {
+    let devices = |zeroes: bool| free.iter().filter(move |f| f.write_zeroes == zeroes).map(|f| f.device.clone());
     match program {
-        Program::Qemu => devices(true).chain(devices(false).rev()).collect(),
-        Program::Rbd => devices(false).collect(),
+        Server::Qemu => devices(true).chain(devices(false).rev()).collect(),
+        Server::Rbd => devices(false).collect(),
     }
 }
 
 /// The result of looking for a free nbd device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Offer {
+pub enum Availability {
     /// The nbd module is not loaded.
     #[default]
     NoModule,
@@ -64,44 +64,44 @@ pub enum Offer {
 
 /// Finds a device for `program` and locks it with a file in the directory `locks`. Other scripts cannot take the device
 /// while the returned file is open.
-pub(super) fn reserve(program: Program, locks: &Path) -> Result<(Offer, Option<fs::File>), DiskError> {
-    if !sys("nbd0").exists() {
-        return Ok((Offer::NoModule, None));
+pub(super) fn reserve(program: Server, locks: &Path) -> Result<(Availability, Option<fs::File>), DiskError> {
+    if !sysfs_dir("nbd0").exists() {
+        return Ok((Availability::NoModule, None));
     }
     fs::create_dir_all(locks).at("create", locks)?;
-    for device in choice(program, &free()) {
+    for device in candidates(program, &free_devices()) {
         let name = device.file_name().unwrap_or_default();
         let path = locks.join(name);
         let lock = fs::File::create(&path).at("open", &path)?;
         let locked = rustix::fs::flock(&lock, rustix::fs::FlockOperation::NonBlockingLockExclusive).is_ok();
         // Check again, because the previous lock holder may have connected the device.
         if locked && name.to_str().is_some_and(is_free) {
-            return Ok((Offer::Device(device), Some(lock)));
+            return Ok((Availability::Device(device), Some(lock)));
         }
     }
-    Ok((Offer::NoneFree, None))
+    Ok((Availability::NoneFree, None))
 }
 
-fn free() -> Vec<Free> {
-    let names = (0..MOST).map(|n| format!("nbd{n}"));
+fn free_devices() -> Vec<FreeDevice> {
+    let names = (0..MAX_DEVICES).map(|n| format!("nbd{n}"));
     let free = names.filter(|name| Path::new("/dev").join(name).exists() && is_free(name));
     free.map(|name| {
-        let most = fs::read_to_string(sys(&name).join("queue/write_zeroes_max_bytes"));
-        Free { device: Path::new("/dev").join(&name), zeroes: most.is_ok_and(|bytes| bytes.trim() != "0") }
+        let max_bytes = fs::read_to_string(sysfs_dir(&name).join("queue/write_zeroes_max_bytes"));
+        FreeDevice { device: Path::new("/dev").join(&name), write_zeroes: max_bytes.is_ok_and(|bytes| bytes.trim() != "0") }
     })
     .collect()
 }
 
 fn is_free(name: &str) -> bool {
-    let sys = sys(name);
+    let sys = sysfs_dir(name);
     !sys.join("pid").exists() && fs::read_to_string(sys.join("size")).is_ok_and(|s| s.trim() == "0")
 }
 
-fn sys(name: &str) -> PathBuf {
+fn sysfs_dir(name: &str) -> PathBuf {
     Path::new("/sys/block").join(name)
 }
 
-fn sys_of(device: &Path) -> PathBuf {
+fn device_sysfs_dir(device: &Path) -> PathBuf {
     Path::new("/sys/block").join(device.file_name().unwrap_or_default())
 }
 
@@ -131,58 +131,58 @@ pub(super) fn connect(
 
 /// Waits until the device reports at least `size_bytes`.
 fn wait_for_size(device: &Path, size_bytes: u64) -> Result<(), DiskError> {
-    let deadline = Instant::now() + CONNECT_PATIENCE;
-    while size_of(device) < size_bytes {
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    while device_size(device) < size_bytes {
         if Instant::now() > deadline {
             return Err(DiskError::Unexpected(format!("timed out waiting for {} to report the size of its image", device.display())));
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Returns the size of a device in bytes, or 0 if it is not connected.
-fn size_of(device: &Path) -> u64 {
-    let sectors = fs::read_to_string(sys_of(device).join("size")).unwrap_or_default();
+fn device_size(device: &Path) -> u64 {
+    let sectors = fs::read_to_string(device_sysfs_dir(device).join("size")).unwrap_or_default();
     // sysfs reports the size in 512-byte sectors, regardless of the device's block size.
     sectors.trim().parse::<u64>().unwrap_or_default() * 512
 }
 
 /// Disconnects `device` if it is connected to `image`. A connection to any other image is left alone.
 pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
-    let Ok(pid) = fs::read_to_string(sys_of(device).join("pid")) else { return Ok(()) };
+    let Ok(pid) = fs::read_to_string(device_sysfs_dir(device).join("pid")) else { return Ok(()) };
     // sysfs names the nbd client thread, which exits before its process closes the image. Wait for the process instead.
     let status = fs::read_to_string(format!("/proc/{}/status", pid.trim())).unwrap_or_default();
-    let Some(process) = process_of(&status) else { return Ok(()) };
-    let ours = || {
+    let Some(process) = parse_tgid(&status) else { return Ok(()) };
+    let serves_image = || {
         let line = fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line).contains(&*image.to_string_lossy())
     };
-    if !ours() {
+    if !serves_image() {
         return Ok(());
     }
     program("qemu-nbd").arg("--disconnect").arg(device).run()?;
     // Wait for qemu-nbd to exit, so that the transfer driver or the next deploy finds the image flushed and unlocked.
-    let deadline = Instant::now() + DISCONNECT_PATIENCE;
-    while ours() {
+    let deadline = Instant::now() + DISCONNECT_TIMEOUT;
+    while serves_image() {
         if Instant::now() > deadline {
             return Err(DiskError::Unexpected(format!(
                 "timed out waiting for qemu-nbd (PID {process}) to close {}",
                 image.display()
             )));
         }
-        thread::sleep(GLANCE);
+        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// Extracts the process ID (Tgid) from a thread's `/proc/<id>/status`.
-fn process_of(status: &str) -> Option<u32> {
+fn parse_tgid(status: &str) -> Option<u32> {
     status.lines().find_map(|line| line.strip_prefix("Tgid:")?.trim().parse().ok())
 }
 
 /// Returns the options that Ceph's tools need to connect to an image's cluster.
-fn rbd_access(user: Option<&str>, conf: Option<&Path>) -> impl Iterator<Item = String> {
+fn rbd_connection_args(user: Option<&str>, conf: Option<&Path>) -> impl Iterator<Item = String> {
     let conf = conf.map(|conf| ["--conf".to_owned(), conf.display().to_string()]);
     let user = user.map(|user| ["--id".to_owned(), user.to_owned()]);
     conf.into_iter().chain(user).flatten()
@@ -199,7 +199,7 @@ fn rbd_arguments(
     if let Some(device) = device {
         arguments.extend(["--device".to_owned(), device.display().to_string()]);
     }
-    arguments.extend(rbd_access(user, conf));
+    arguments.extend(rbd_connection_args(user, conf));
     if readonly {
         arguments.push("--read-only".to_owned());
     }
@@ -215,8 +215,8 @@ pub(super) fn map_rbd(
     conf: Option<&Path>,
     readonly: bool,
 ) -> Result<PathBuf, DiskError> {
-    let said = program("rbd-nbd").args(rbd_arguments(image, device, user, conf, readonly)).run()?.text();
-    Ok(PathBuf::from(said.trim()))
+    let output = program("rbd-nbd").args(rbd_arguments(image, device, user, conf, readonly)).run()?.text();
+    Ok(PathBuf::from(output.trim()))
 }
 
 /// Grows the Ceph image that is mapped to `device`, unless it is already large enough. rbd-nbd reports the new size to
@@ -228,7 +228,7 @@ pub(super) fn grow_rbd(
     conf: Option<&Path>,
     size_mib: u64,
 ) -> Result<(), DiskError> {
-    if size_of(device) < size_mib << 20 {
+    if device_size(device) < size_mib << 20 {
         program("rbd").args(rbd_grow_arguments(image, user, conf, size_mib)).run()?;
     }
     wait_for_size(device, size_mib << 20)
@@ -236,7 +236,7 @@ pub(super) fn grow_rbd(
 
 fn rbd_grow_arguments(image: &str, user: Option<&str>, conf: Option<&Path>, size_mib: u64) -> Vec<String> {
     let mut arguments = vec!["resize".to_owned(), "--no-progress".to_owned(), format!("--size={size_mib}M")];
-    arguments.extend(rbd_access(user, conf));
+    arguments.extend(rbd_connection_args(user, conf));
     arguments.push(image.to_owned());
     arguments
 }
@@ -247,17 +247,17 @@ pub(super) fn unmap_rbd(image: &str) -> Result<(), DiskError> {
     if command::find("rbd-nbd").is_none() {
         return Ok(());
     }
-    let said = program("rbd-nbd").args(["list-mapped", "--format", "json"]).run()?.text();
-    for device in rbd_devices(&said, image) {
+    let output = program("rbd-nbd").args(["list-mapped", "--format", "json"]).run()?.text();
+    for device in rbd_devices(&output, image) {
         program("rbd-nbd").args(["unmap", &device]).run()?;
     }
     Ok(())
 }
 
 /// Returns the devices that the output of `rbd-nbd list-mapped` lists for `image`.
-fn rbd_devices(said: &str, image: &str) -> Vec<String> {
+fn rbd_devices(output: &str, image: &str) -> Vec<String> {
     let list: Vec<serde_json::Map<String, serde_json::Value>> =
-        serde_json::from_str(said).unwrap_or_default();
+        serde_json::from_str(output).unwrap_or_default();
     let text = |m: &serde_json::Map<String, serde_json::Value>, key: &str| {
         m.get(key).and_then(|v| v.as_str()).unwrap_or_default().to_owned()
     };
@@ -275,19 +275,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rbd_gets_no_device_that_qemu_had() {
+    fn rbd_avoids_devices_that_qemu_used() {
         let free = [("/dev/nbd0", false), ("/dev/nbd2", true), ("/dev/nbd3", false), ("/dev/nbd4", true)];
-        let free = free.map(|(device, zeroes)| Free { device: device.into(), zeroes });
+        let free = free.map(|(device, zeroes)| FreeDevice { device: device.into(), write_zeroes: zeroes });
         let names = |program| {
-            let devices = choice(program, &free);
+            let devices = candidates(program, &free);
             devices.iter().map(|d| d.display().to_string()).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(names(Program::Qemu), "/dev/nbd2 /dev/nbd4 /dev/nbd3 /dev/nbd0");
-        assert_eq!(names(Program::Rbd), "/dev/nbd0 /dev/nbd3");
+        assert_eq!(names(Server::Qemu), "/dev/nbd2 /dev/nbd4 /dev/nbd3 /dev/nbd0");
+        assert_eq!(names(Server::Rbd), "/dev/nbd0 /dev/nbd3");
     }
 
     #[test]
-    fn programs_arguments() {
+    fn tool_arguments() {
         let cache = Cache("none".into());
         insta::assert_snapshot!(
             qemu_arguments(Path::new("/ds/0/7/disk.0"), Path::new("/dev/nbd3"), Some(&cache), true).join(" "),
@@ -303,20 +303,20 @@ mod tests {
             rbd_grow_arguments("one/x", Some("libvirt"), Some(conf), 64).join(" "),
             @"resize --no-progress --size=64M --conf /etc/ceph/two.conf --id libvirt one/x"
         );
-        let said = r#"[{"id":"1","pool":"one","namespace":"","image":"one-7-54-0","snap":"-","device":"/dev/nbd0"},
+        let output = r#"[{"id":"1","pool":"one","namespace":"","image":"one-7-54-0","snap":"-","device":"/dev/nbd0"},
                       {"id":"2","pool":"one","namespace":"","image":"one-7-54-01","snap":"-","device":"/dev/nbd1"}]"#;
-        assert_eq!(rbd_devices(said, "one/one-7-54-0"), ["/dev/nbd0"]);
+        assert_eq!(rbd_devices(output, "one/one-7-54-0"), ["/dev/nbd0"]);
         assert_eq!(rbd_devices("", "one/x"), Vec::<String>::new());
     }
 
     #[test]
-    fn a_threads_process() {
+    fn tgid_is_parsed_from_thread_status() {
         let thread =
             "Name:\tqemu-nbd\nUmask:\t0022\nState:\tD (disk sleep)\nTgid:\t1106\nNgid:\t0\nPid:\t1109\n";
-        assert_eq!(process_of(thread), Some(1106));
+        assert_eq!(parse_tgid(thread), Some(1106));
         // The status is empty if the thread has already exited.
-        assert_eq!(process_of(""), None);
+        assert_eq!(parse_tgid(""), None);
         let own = fs::read_to_string("/proc/thread-self/status").unwrap();
-        assert_eq!(process_of(&own), Some(std::process::id()));
+        assert_eq!(parse_tgid(&own), Some(std::process::id()));
     }
 }

@@ -3,8 +3,8 @@
 use super::{
     fstab::{Entry, Tag},
     nbd,
-    place::Place,
-    probe::{Filesystem, Layout, Partition, Window},
+    place::HostPaths,
+    probe::{Filesystem, Layout, Partition, Extent},
     step::{Cache, Step},
 };
 use crate::{
@@ -14,25 +14,25 @@ use crate::{
 use std::path::Path;
 
 /// The filesystem types that the driver mounts. The kernel supports more, but not all are safe with untrusted images.
-const MOUNTED: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "vfat", "iso9660", "squashfs"];
+const MOUNTABLE: [&str; 9] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs", "vfat", "iso9660", "squashfs"];
 /// The filesystem types that a volatile disk can be formatted with.
-const MADE: [&str; 7] = ["ext4", "xfs", "btrfs", "ext2", "ext3", "f2fs", "vfat"];
+const FORMATTABLE: [&str; 7] = ["ext4", "xfs", "btrfs", "ext2", "ext3", "f2fs", "vfat"];
 /// The filesystem types that support idmapped mounts.
 const SHIFTABLE: [&str; 6] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "f2fs"];
 
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
     #[error("disk {disk} contains {found}, which cannot be mounted")]
-    Content {
+    Unmountable {
         disk: DiskId,
         /// A description of the disk's contents.
         found: String,
     },
     /// A volatile disk requests an unsupported filesystem type.
-    #[error("cannot format disk {disk} with FS={asked}: the supported filesystems are {}", MADE.join(", "))]
-    Made {
+    #[error("cannot format disk {disk} with FS={requested}: the supported filesystems are {}", FORMATTABLE.join(", "))]
+    UnsupportedFilesystem {
         disk: DiskId,
-        asked: String,
+        requested: String,
     },
     #[error("disk {0} has no filesystem, and only volatile disks are formatted automatically")]
     Blank(DiskId),
@@ -54,9 +54,9 @@ pub enum PlanError {
 
 /// The ways in which this host can expose an image as a file or device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Offer {
+pub struct HostSupport {
     /// The nbd device reserved for the disk, if any.
-    pub nbd: nbd::Offer,
+    pub nbd: nbd::Availability,
     /// True if the host has qemu-storage-daemon and /dev/fuse.
     pub export: bool,
 }
@@ -66,19 +66,19 @@ pub struct Offer {
 /// # Errors
 /// Fails if the host lacks the required tool or a free device.
 pub fn expose(
-    place: &Place,
+    paths: &HostPaths,
     name: &InstanceName,
     disk: &Disk,
     source: &Path,
     format: ImageFormat,
-    offer: &Offer,
+    support: &HostSupport,
 ) -> Result<Option<Step>, PlanError> {
     let cache = disk.cache.clone().map(Cache);
     if let DiskKind::Rbd { image, user, conf } = &disk.kind {
-        let device = match &offer.nbd {
-            nbd::Offer::Device(device) => Some(device.clone()),
-            nbd::Offer::NoModule => None,
-            nbd::Offer::NoneFree => return Err(PlanError::NoRbdDevice(disk.id)),
+        let device = match &support.nbd {
+            nbd::Availability::Device(device) => Some(device.clone()),
+            nbd::Availability::NoModule => None,
+            nbd::Availability::NoneFree => return Err(PlanError::NoRbdDevice(disk.id)),
         };
         let (image, user, conf) = (image.clone(), user.clone(), conf.clone());
         return Ok(Some(Step::Rbd { image, device, user, conf, readonly: disk.readonly }));
@@ -87,13 +87,13 @@ pub fn expose(
         return Ok(None);
     }
     let (image, readonly) = (source.to_owned(), disk.readonly);
-    if let nbd::Offer::Device(device) = &offer.nbd {
+    if let nbd::Availability::Device(device) = &support.nbd {
         return Ok(Some(Step::Nbd { image, device: device.clone(), cache, readonly }));
     }
-    if !offer.export {
+    if !support.export {
         return Err(PlanError::NoQcow2(disk.id));
     }
-    let file = |suffix: &str| place.directory(name).join(format!("export.{}{suffix}", disk.id));
+    let file = |suffix: &str| paths.runtime_dir(name).join(format!("export.{}{suffix}", disk.id));
     Ok(Some(Step::Export {
         image,
         at: file(""),
@@ -105,11 +105,11 @@ pub fn expose(
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Way {
+pub enum MountPlan {
     /// The disk has a single filesystem, which these steps mount.
-    One(Vec<Step>),
+    Steps(Vec<Step>),
     /// The disk has several filesystems. The first partition that contains /etc/fstab is the root.
-    Search(Vec<Partition>),
+    FindRoot(Vec<Partition>),
 }
 
 /// Plans how to mount a disk at `at`.
@@ -120,21 +120,21 @@ pub fn mount(
     layout: &Layout,
     filesystem: &str,
     at: &Path,
-) -> Result<Way, PlanError> {
+) -> Result<MountPlan, PlanError> {
     let mut steps = Vec::new();
-    let whole = Window { bytes: bytes.to_owned(), part: None };
+    let whole = Extent { bytes: bytes.to_owned(), part: None };
     match layout {
         Layout::Blank if disk.role == Role::Volatile => {
             let kind = disk.filesystem.as_deref().unwrap_or(filesystem);
-            if !MADE.contains(&kind) {
-                return Err(PlanError::Made { disk: disk.id, asked: kind.to_owned() });
+            if !FORMATTABLE.contains(&kind) {
+                return Err(PlanError::UnsupportedFilesystem { disk: disk.id, requested: kind.to_owned() });
             }
             if !is_device {
                 steps.push(Step::Loop { window: whole, readonly: false });
             }
             steps.push(Step::Format { filesystem: kind.to_owned() });
-            steps.push(mounted(kind, at, disk.readonly));
-            Ok(Way::One(steps))
+            steps.push(mount_step(kind, at, disk.readonly));
+            Ok(MountPlan::Steps(steps))
         }
         Layout::Blank => Err(PlanError::Blank(disk.id)),
         Layout::Filesystem(found) => {
@@ -145,25 +145,25 @@ pub fn mount(
             if !disk.readonly && matches!(kind, "ext2" | "ext3" | "ext4" | "xfs" | "btrfs") {
                 steps.push(Step::Prepare { filesystem: kind.to_owned(), grow: disk.grow });
             }
-            steps.push(mounted(kind, at, disk.readonly));
+            steps.push(mount_step(kind, at, disk.readonly));
             if disk.grow && !disk.readonly && matches!(kind, "xfs" | "btrfs") {
                 steps.push(Step::Grow { filesystem: kind.to_owned(), at: at.to_owned() });
             }
-            Ok(Way::One(steps))
+            Ok(MountPlan::Steps(steps))
         }
         Layout::Partitions(all) => {
             let usable: Vec<&Partition> =
                 all.iter().filter(|p| p.filesystem.as_ref().is_some_and(is_mountable)).collect();
             match usable[..] {
-                [] => Err(PlanError::Content {
+                [] => Err(PlanError::Unmountable {
                     disk: disk.id,
                     found: "a partition table without filesystems".to_owned(),
                 }),
-                [one] => Ok(Way::One(partition(bytes, one, at, disk.readonly))),
-                _ => Ok(Way::Search(all.clone())),
+                [one] => Ok(MountPlan::Steps(partition(bytes, one, at, disk.readonly))),
+                _ => Ok(MountPlan::FindRoot(all.clone())),
             }
         }
-        Layout::Other(kind) => Err(PlanError::Content { disk: disk.id, found: kind.clone() }),
+        Layout::Other(kind) => Err(PlanError::Unmountable { disk: disk.id, found: kind.clone() }),
     }
 }
 
@@ -171,12 +171,12 @@ pub fn mount(
 pub fn partition(bytes: &Path, partition: &Partition, at: &Path, readonly: bool) -> Vec<Step> {
     let kind = partition.filesystem.as_ref().map_or("", |f| f.kind.as_str());
     let part = Some((partition.offset_bytes, partition.length_bytes));
-    let window = Window { bytes: bytes.to_owned(), part };
-    vec![Step::Loop { window, readonly }, mounted(kind, at, readonly)]
+    let window = Extent { bytes: bytes.to_owned(), part };
+    vec![Step::Loop { window, readonly }, mount_step(kind, at, readonly)]
 }
 
 /// Finds the partition that an fstab entry refers to.
-pub fn named<'a>(partitions: &'a [Partition], entry: &Entry) -> Option<&'a Partition> {
+pub fn find_partition<'a>(partitions: &'a [Partition], entry: &Entry) -> Option<&'a Partition> {
     let same = |a: Option<&String>, b: &str| a.is_some_and(|a| a.eq_ignore_ascii_case(b));
     partitions.iter().filter(|p| p.filesystem.as_ref().is_some_and(is_mountable)).find(|p| {
         let filesystem = p.filesystem.as_ref();
@@ -189,7 +189,7 @@ pub fn named<'a>(partitions: &'a [Partition], entry: &Entry) -> Option<&'a Parti
 }
 
 pub fn is_mountable(filesystem: &Filesystem) -> bool {
-    MOUNTED.contains(&filesystem.kind.as_str())
+    MOUNTABLE.contains(&filesystem.kind.as_str())
 }
 /// Returns true if the filesystem type supports idmapped mounts.
 pub fn is_shiftable(kind: &str) -> bool {
@@ -200,11 +200,11 @@ fn mountable(disk: DiskId, filesystem: &Filesystem) -> Result<&str, PlanError> {
     if is_mountable(filesystem) {
         Ok(&filesystem.kind)
     } else {
-        Err(PlanError::Content { disk, found: filesystem.kind.clone() })
+        Err(PlanError::Unmountable { disk, found: filesystem.kind.clone() })
     }
 }
 
-fn mounted(kind: &str, at: &Path, readonly: bool) -> Step {
+fn mount_step(kind: &str, at: &Path, readonly: bool) -> Step {
     // ISO 9660 and squashfs can only be mounted read-only.
     let readonly = readonly || matches!(kind, "iso9660" | "squashfs");
     Step::Mount { filesystem: kind.to_owned(), at: at.to_owned(), readonly }

@@ -67,13 +67,13 @@ pub fn layout(bytes: &Path) -> Result<Layout, DiskError> {
 }
 
 #[derive(Default)]
-struct Found {
+struct BlkidOutput {
     filesystem: Option<Filesystem>,
     is_filesystem: bool,
     table: bool,
 }
 
-fn blkid(bytes: &Path, window: Option<(u64, u64)>) -> Result<Found, DiskError> {
+fn blkid(bytes: &Path, window: Option<(u64, u64)>) -> Result<BlkidOutput, DiskError> {
     let mut arguments: Vec<String> = ["--probe", "--output", "export"].map(str::to_owned).to_vec();
     if let Some((offset, length)) = window {
         arguments.extend([format!("--offset={offset}"), format!("--size={length}")]);
@@ -83,8 +83,8 @@ fn blkid(bytes: &Path, window: Option<(u64, u64)>) -> Result<Found, DiskError> {
 }
 
 /// Parses blkid's `KEY=value` lines, in which special characters are escaped with a backslash.
-fn parse_blkid(text: &str) -> Found {
-    let mut found = Found::default();
+fn parse_blkid(text: &str) -> BlkidOutput {
+    let mut found = BlkidOutput::default();
     let (mut label, mut uuid, mut kind) = (None, None, None);
     for (key, value) in text.lines().filter_map(|l| l.split_once('=')) {
         let value = value.replace('\\', "");
@@ -132,7 +132,7 @@ fn is_zero(bytes: &Path) -> Result<bool, DiskError> {
 }
 
 /// Reads the first 512 bytes of a file.
-pub(super) fn start(bytes: &Path) -> Result<Vec<u8>, DiskError> {
+pub(super) fn read_first_sector(bytes: &Path) -> Result<Vec<u8>, DiskError> {
     let mut start = Vec::new();
     let file = File::open(bytes).at("open", bytes)?;
     file.take(512).read_to_end(&mut start).at("read", bytes)?;
@@ -147,7 +147,7 @@ impl std::fmt::Display for Partition {
 
 /// A file or device, or a byte range within it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Window {
+pub struct Extent {
     /// The path of the file or device.
     pub bytes: PathBuf,
     /// The offset and length in bytes, or `None` for the entire file.

@@ -35,7 +35,7 @@ pub enum Qcow2Error {
         backing: String,
     },
     #[error("the backing chain of {} is circular or too long", .0.display())]
-    Endless(PathBuf),
+    ChainTooLong(PathBuf),
 }
 
 /// The qcow2 header fields that the driver uses.
@@ -122,7 +122,7 @@ pub fn check(image: &Path, allowed: &[PathBuf]) -> Result<(), Qcow2Error> {
         }
         path = next;
     }
-    Err(Qcow2Error::Endless(image.to_owned()))
+    Err(Qcow2Error::ChainTooLong(image.to_owned()))
 }
 
 #[cfg(test)]
@@ -174,14 +174,14 @@ mod tests {
         for bad in ["/etc/shadow", "../other", "json:{}", "nbd:unix:/x", "nbd://h/x", "missing"] {
             assert!(matches!(verdict(image(Some(bad), 0)), Err(Qcow2Error::Backing { .. })), "{bad}");
         }
-        assert!(matches!(verdict(image(Some("disk.0"), 0)), Err(Qcow2Error::Endless(_))));
+        assert!(matches!(verdict(image(Some("disk.0"), 0)), Err(Qcow2Error::ChainTooLong(_))));
         assert!(matches!(verdict(image(None, EXTERNAL_DATA)), Err(Qcow2Error::ExternalData(_))));
         assert!(matches!(verdict(b"raw".to_vec()), Err(Qcow2Error::Header(_))));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes: Vec<u8>) {
+        fn parser_never_panics(bytes: Vec<u8>) {
             let mut image = MAGIC.to_vec();
             image.extend([0, 0, 0, 2]);
             image.extend(bytes);

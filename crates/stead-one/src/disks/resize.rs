@@ -20,12 +20,12 @@ impl Mapper<'_> {
         if partitioned {
             return Err(PlanError::Partitioned(disk).into());
         }
-        let Some(mount) = mounts::uppermost(at)? else {
+        let Some(mount) = mounts::topmost(at)? else {
             return Err(DiskError::Unexpected(format!("disk {disk} is not mounted on this host")));
         };
         // Check this first, so that the disk is not grown when its filesystem cannot be.
-        if let Some(why) = filesystem::why_not_grow(&mount.filesystem) {
-            return Err(DiskError::Unexpected(format!("cannot grow disk {disk}: {why}")));
+        if let Some(reason) = filesystem::online_resize_blocker(&mount.filesystem) {
+            return Err(DiskError::Unexpected(format!("cannot grow disk {disk}: {reason}")));
         }
         for undo in self.undos(disk) {
             match undo {
@@ -33,7 +33,7 @@ impl Mapper<'_> {
                 Undo::EndExport { pidfile, at }
                     if fs::metadata(at).at("stat", at)?.len() < size_mib << 20 =>
                 {
-                    export::grow(&export::control(pidfile), size_mib << 20).await?;
+                    export::grow(&export::control_socket(pidfile), size_mib << 20).await?;
                 }
                 Undo::DisconnectNbd { .. } => {
                     return Err(DiskError::Unexpected(format!(
@@ -41,7 +41,7 @@ impl Mapper<'_> {
                          in use: power off the VM first"
                     )));
                 }
-                Undo::DetachLoop { bytes, .. } => lengthen(bytes, size_mib << 20)?,
+                Undo::DetachLoop { bytes, .. } => extend_file(bytes, size_mib << 20)?,
                 _ => {}
             }
         }
@@ -56,9 +56,9 @@ impl Mapper<'_> {
 }
 
 /// Extends a regular file to `size_bytes`. Larger files and devices are left unchanged.
-fn lengthen(path: &Path, size_bytes: u64) -> Result<(), DiskError> {
-    let now = fs::metadata(path).at("stat", path)?;
-    if now.is_file() && now.len() < size_bytes {
+fn extend_file(path: &Path, size_bytes: u64) -> Result<(), DiskError> {
+    let metadata = fs::metadata(path).at("stat", path)?;
+    if metadata.is_file() && metadata.len() < size_bytes {
         let file = fs::File::options().write(true).open(path).at("open", path)?;
         file.set_len(size_bytes).at("grow", path)?;
     }

@@ -1,6 +1,6 @@
 //! The steps that map a disk, and the actions that undo them.
 
-use super::probe::Window;
+use super::probe::Extent;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -46,7 +46,7 @@ pub enum Step {
     },
     /// Attaches a file, or a byte range of a file or device, to a loop device.
     Loop {
-        window: Window,
+        window: Extent,
         readonly: bool,
     },
     /// Creates a filesystem on a blank disk.

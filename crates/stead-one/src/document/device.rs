@@ -87,7 +87,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub(super) fn of(vm: VmId, disk: Element<'_>) -> Result<Self, DocumentError> {
+    pub(super) fn parse(vm: VmId, disk: Element<'_>) -> Result<Self, DocumentError> {
         let id: DiskId = disk.value("DISK_ID")?.ok_or(DocumentError::Missing("DISK/DISK_ID"))?;
         let role = match disk.text("TYPE").unwrap_or_default().to_ascii_lowercase().as_str() {
             "fs" => Role::Volatile,
@@ -110,8 +110,8 @@ impl Disk {
             format,
             target: target(disk)?,
             readonly: disk.is_yes("READONLY") || disk.text("DISK_TYPE").is_some_and(|t| t.ends_with("CDROM")),
-            cache: word(disk, "CACHE")?,
-            filesystem: word(disk, "FS")?,
+            cache: alphanumeric(disk, "CACHE")?,
+            filesystem: alphanumeric(disk, "FS")?,
             grow: matches!((size, original), (Some(size), Some(original)) if size > original),
             size_mib: size,
             datastore: disk.value("DATASTORE_ID")?,
@@ -174,15 +174,15 @@ fn kind(vm: VmId, id: DiskId, role: Role, disk: Element<'_>) -> Result<DiskKind,
 }
 
 /// The instance mounts kernel filesystems at these paths, so a disk must not cover them.
-const KERNELS: [&str; 3] = ["/proc", "/sys", "/dev"];
+const KERNEL_MOUNTS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
 /// Parses TARGET as a mount point in the instance. Device names such as `vdb` are ignored, since they mean nothing in a
 /// container.
 fn target(disk: Element<'_>) -> Result<Option<PathBuf>, DocumentError> {
     let Some(text) = disk.text("TARGET").filter(|t| t.starts_with('/')) else { return Ok(None) };
     let path = ids::path("TARGET", &text)?;
-    let is_kernels = KERNELS.iter().any(|k| path.starts_with(k));
-    if path.parent().is_none() || is_kernels {
+    let is_kernel_mount = KERNEL_MOUNTS.iter().any(|k| path.starts_with(k));
+    if path.parent().is_none() || is_kernel_mount {
         return Err(
             IdError::new("TARGET", &text, "a path other than / and outside /proc, /sys and /dev").into()
         );
@@ -191,7 +191,7 @@ fn target(disk: Element<'_>) -> Result<Option<PathBuf>, DocumentError> {
 }
 
 /// Reads a value of up to 32 letters and digits, which is safe to pass as a command argument.
-fn word(element: Element<'_>, name: &'static str) -> Result<Option<String>, DocumentError> {
+fn alphanumeric(element: Element<'_>, name: &'static str) -> Result<Option<String>, DocumentError> {
     let Some(text) = element.text(name) else { return Ok(None) };
     if text.len() > 32 || !text.bytes().all(|b| b.is_ascii_alphanumeric()) {
         return Err(IdError::new(name, &text, "at most 32 letters and digits").into());
@@ -216,7 +216,7 @@ pub struct Nic {
 }
 
 impl Nic {
-    pub(super) fn of(nic: Element<'_>) -> Result<Self, DocumentError> {
+    pub(super) fn parse(nic: Element<'_>) -> Result<Self, DocumentError> {
         Ok(Self {
             id: nic.value("NIC_ID")?.ok_or(DocumentError::Missing("NIC/NIC_ID"))?,
             mac: nic.text("MAC").map(mac).transpose()?,
@@ -266,7 +266,7 @@ pub struct Pci {
 }
 
 impl Pci {
-    pub(super) fn of(pci: Element<'_>) -> Result<Self, DocumentError> {
+    pub(super) fn parse(pci: Element<'_>) -> Result<Self, DocumentError> {
         let text = pci.text("ADDRESS").ok_or(DocumentError::Missing("PCI/ADDRESS"))?;
         // OpenNebula writes `0000:01:00:0`, with a colon before the function.
         let parts: Vec<&str> = text.split([':', '.']).collect();
@@ -280,7 +280,7 @@ impl Pci {
             return Err(IdError::new("PCI/ADDRESS", &text, "a PCI address such as 0000:01:00.0").into());
         }
         let address = format!("{}:{}:{}.{}", parts[0], parts[1], parts[2], parts[3]).to_ascii_lowercase();
-        Ok(Self { address, class: word(pci, "CLASS")? })
+        Ok(Self { address, class: alphanumeric(pci, "CLASS")? })
     }
 }
 
@@ -292,7 +292,7 @@ pub struct Context {
 
 impl Context {
     /// Returns `None` if the CONTEXT section has no DISK_ID, which means that there is no context disk.
-    pub(super) fn of(context: Element<'_>) -> Result<Option<Self>, DocumentError> {
+    pub(super) fn parse(context: Element<'_>) -> Result<Option<Self>, DocumentError> {
         Ok(context.value("DISK_ID")?.map(|disk| Self { disk }))
     }
 }
@@ -322,7 +322,7 @@ impl std::fmt::Debug for Graphics {
 
 impl Graphics {
     /// Returns `None` if PORT is not set. OpenNebula assigns the port at deploy time.
-    pub(super) fn of(graphics: Element<'_>) -> Result<Option<Self>, DocumentError> {
+    pub(super) fn parse(graphics: Element<'_>) -> Result<Option<Self>, DocumentError> {
         let Some(port) = graphics.text("PORT") else { return Ok(None) };
         let port: u16 = match port.parse() {
             Ok(0) | Err(_) => {

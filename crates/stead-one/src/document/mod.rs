@@ -12,7 +12,7 @@ pub use device::{Context, Disk, DiskKind, DiskLimits, Graphics, ImageFormat, Nic
 pub use vm::{Vm, read};
 
 /// Validates a MAC address and converts it to the lower-case form that the engines accept.
-pub fn hardware_address(text: &str) -> Result<String, IdError> {
+pub fn parse_mac_address(text: &str) -> Result<String, IdError> {
     device::mac(text.to_owned())
 }
 
@@ -34,5 +34,5 @@ pub enum DocumentError {
     TwoVms(String),
     /// Two devices have the same ID.
     #[error("the VM document defines {0} twice")]
-    Twice(String),
+    Duplicate(String),
 }

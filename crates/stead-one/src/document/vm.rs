@@ -68,15 +68,15 @@ pub fn read(text: &str) -> Result<(Vm, String), DocumentError> {
     } else {
         return Err(DocumentError::Root(root.tag_name().name().chars().take(80).collect()));
     };
-    Ok((of(Element(Some(vm)))?, kept(vm, text)))
+    Ok((parse_vm(Element(Some(vm)))?, trimmed_xml(vm, text)))
 }
 
 /// Returns the XML of a `<VM>` element without the user and context attributes that the driver never reads. These can
 /// be megabytes long, and the engine includes the stored document in every response about the instance.
-fn kept(vm: roxmltree::Node<'_, '_>, text: &str) -> String {
-    let of = |parent: &'static str| vm.descendants().find(move |n| n.has_tag_name(parent)).into_iter();
+fn trimmed_xml(vm: roxmltree::Node<'_, '_>, text: &str) -> String {
+    let section = |parent: &'static str| vm.descendants().find(move |n| n.has_tag_name(parent)).into_iter();
     let dropped = |parent: &'static str, is_read: fn(&str) -> bool| {
-        let elements = of(parent).flat_map(|n| n.children()).filter(roxmltree::Node::is_element);
+        let elements = section(parent).flat_map(|n| n.children()).filter(roxmltree::Node::is_element);
         elements.filter(move |n| !is_read(n.tag_name().name())).map(|n| n.range())
     };
     let user = dropped("USER_TEMPLATE", |name| name.starts_with("LXD_"));
@@ -92,7 +92,7 @@ fn kept(vm: roxmltree::Node<'_, '_>, text: &str) -> String {
     kept
 }
 
-fn of(vm: Element<'_>) -> Result<Vm, DocumentError> {
+fn parse_vm(vm: Element<'_>) -> Result<Vm, DocumentError> {
     let template = vm.child("TEMPLATE");
     let user = vm.child("USER_TEMPLATE");
     let id: VmId = match (vm.value("ID")?, template.value("VMID")?) {
@@ -103,22 +103,22 @@ fn of(vm: Element<'_>) -> Result<Vm, DocumentError> {
         (None, None) => return Err(DocumentError::Missing("VM/ID")),
     };
     // DEPLOY_ID is empty until the first deploy.
-    let name = vm.value("DEPLOY_ID")?.unwrap_or_else(|| InstanceName::of(id));
+    let name = vm.value("DEPLOY_ID")?.unwrap_or_else(|| InstanceName::for_vm(id));
     if let Some(other) = name.vm().filter(|other| *other != id) {
         return Err(DocumentError::TwoVms(format!("ID is {id}, DEPLOY_ID is one-{other}")));
     }
-    let disks = template.children("DISK").map(|d| Disk::of(id, d)).collect::<Result<Vec<_>, _>>()?;
-    let nics = template.children("NIC").map(Nic::of).collect::<Result<Vec<_>, _>>()?;
-    let context = Context::of(template.child("CONTEXT"))?;
+    let disks = template.children("DISK").map(|d| Disk::parse(id, d)).collect::<Result<Vec<_>, _>>()?;
+    let nics = template.children("NIC").map(Nic::parse).collect::<Result<Vec<_>, _>>()?;
+    let context = Context::parse(template.child("CONTEXT"))?;
     let mut taken: Vec<DiskId> = disks.iter().map(|d| d.id).chain(context.iter().map(|c| c.disk)).collect();
     taken.sort_unstable();
-    if let Some(twice) = taken.windows(2).find(|w| w[0] == w[1]) {
-        return Err(DocumentError::Twice(format!("DISK_ID {}", twice[0])));
+    if let Some(duplicate) = taken.windows(2).find(|w| w[0] == w[1]) {
+        return Err(DocumentError::Duplicate(format!("DISK_ID {}", duplicate[0])));
     }
     let mut taken: Vec<_> = nics.iter().map(|n| n.id).collect();
     taken.sort_unstable();
-    if let Some(twice) = taken.windows(2).find(|w| w[0] == w[1]) {
-        return Err(DocumentError::Twice(format!("NIC_ID {}", twice[0])));
+    if let Some(duplicate) = taken.windows(2).find(|w| w[0] == w[1]) {
+        return Err(DocumentError::Duplicate(format!("NIC_ID {}", duplicate[0])));
     }
     let history = vm.child("HISTORY_RECORDS").children("HISTORY").map(|h| Ok((h.number("SEQ")?, h)));
     let newest = history.collect::<Result<Vec<_>, DocumentError>>()?.into_iter().max_by_key(|(seq, _)| *seq);
@@ -133,12 +133,12 @@ fn of(vm: Element<'_>) -> Result<Vm, DocumentError> {
         root: root_disk(template, &disks)?,
         disks,
         nics,
-        pci: template.children("PCI").map(Pci::of).collect::<Result<Vec<_>, _>>()?,
+        pci: template.children("PCI").map(Pci::parse).collect::<Result<Vec<_>, _>>()?,
         context,
         graphics: template
             .children("GRAPHICS")
             .find(|g| g.text("TYPE").is_some_and(|t| t.eq_ignore_ascii_case("vnc")))
-            .map(Graphics::of)
+            .map(Graphics::parse)
             .transpose()?
             .flatten(),
         raw: template
@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_kept_says_the_same_and_is_small() {
+    fn trimmed_document_is_small_and_parses_to_the_same_vm() {
         let large = "x".repeat(100_000);
         let text = format!(
             "<VM><ID>7</ID><TEMPLATE><DISK><DISK_ID>0</DISK_ID></DISK><CONTEXT><DISK_ID>1</DISK_ID><START_SCRIPT>{large}\

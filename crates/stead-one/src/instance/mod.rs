@@ -27,29 +27,29 @@ use stead_incus::types::{Config, Devices};
 pub const STATUS_KEY: &str = "user.one_status";
 /// Controls whether monitoring reports an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shown {
+pub enum Visibility {
     /// A script is changing the instance, so it is not reported.
     Busy,
     /// The instance is reported.
-    Yes,
+    Visible,
     /// The VM is saved. It is not reported, and OpenNebula does not expect it to be.
     Saved,
 }
 
-impl Shown {
+impl Visibility {
     /// Returns the value to store in [`STATUS_KEY`].
     pub fn value(self) -> &'static str {
         match self {
             Self::Busy => "0",
-            Self::Yes => "1",
+            Self::Visible => "1",
             Self::Saved => "saved",
         }
     }
     /// Reads the visibility from an instance's configuration. A missing key, or a value written by OpenNebula's own
     /// driver, means visible.
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let value = config.get(STATUS_KEY).map(String::as_str);
-        [Self::Busy, Self::Saved].into_iter().find(|s| value == Some(s.value())).unwrap_or(Self::Yes)
+        [Self::Busy, Self::Saved].into_iter().find(|s| value == Some(s.value())).unwrap_or(Self::Visible)
     }
 }
 
@@ -98,12 +98,12 @@ pub struct Facts {
 
 impl Facts {
     /// Records the properties of a mounted disk. `supports_shift` is true if the engine supports idmapped mounts.
-    pub fn mapped(&mut self, disk: DiskId, mapped: &Mapped, shifts: bool) {
-        let mut all = std::iter::once(&mapped.filesystem).chain(&mapped.inside);
-        if shifts && all.all(|kind| plan::is_shiftable(kind)) {
+    pub fn record_mapped(&mut self, disk: DiskId, mapped: &Mapped, supports_shift: bool) {
+        let mut all = std::iter::once(&mapped.filesystem).chain(&mapped.submounts);
+        if supports_shift && all.all(|kind| plan::is_shiftable(kind)) {
             self.shiftable.insert(disk);
         }
-        if !mapped.inside.is_empty() {
+        if !mapped.submounts.is_empty() {
             self.nested.insert(disk);
         }
     }
@@ -111,7 +111,7 @@ impl Facts {
 
 /// The instance to request from the engine. It is created empty, and the root disk is then mounted into it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Wanted {
+pub struct InstanceSpec {
     pub name: String,
     pub profiles: Vec<String>,
     /// Instance-level settings, which override those of the profiles.
@@ -136,10 +136,10 @@ pub enum InstanceError {
 }
 
 /// Builds the instance specification for a VM. Also returns warnings for the VM's log.
-pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<String>), InstanceError> {
-    let mut notes = Vec::new();
+pub fn build_spec(vm: &Vm, document: &str, facts: &Facts) -> Result<(InstanceSpec, Vec<String>), InstanceError> {
+    let mut warnings = Vec::new();
     let mut config = Config::new();
-    limits(vm, &mut config);
+    apply_limits(vm, &mut config);
     config.insert("security.privileged".into(), vm.privileged.unwrap_or(false).to_string());
     config.insert("security.nesting".into(), vm.nesting.unwrap_or(false).to_string());
     // Without this key, LXD assumes that the files mounted into an empty instance are already shifted.
@@ -150,15 +150,15 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
     // Disable autostart. After a host reboot the disks are not mounted until OpenNebula deploys the VM again.
     if config
         .insert(AUTOSTART_KEY.into(), "false".into())
-        .is_some_and(|asked| asked != "false" && asked != "0")
+        .is_some_and(|requested| requested != "false" && requested != "0")
     {
-        notes.push(format!(
+        warnings.push(format!(
             "ignoring {AUTOSTART_KEY} in RAW: after a host reboot, OpenNebula must start the VM so that \
              its disks are mounted"
         ));
     }
     // Set these last so that RAW cannot override them. The driver uses them to recognise its instances.
-    config.insert(STATUS_KEY.into(), Shown::Busy.value().into());
+    config.insert(STATUS_KEY.into(), Visibility::Busy.value().into());
     config.insert(DOCUMENT_KEY.into(), encode(document));
     if let Some(mount) = &facts.datastore_mount {
         config.insert(DATASTORE_KEY.into(), mount.display().to_string());
@@ -178,12 +178,12 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
         }
     }
     if let Some(swap) = vm.disks.iter().find(|d| d.is_swap()) {
-        notes.push(format!("skipping swap disk {}: containers cannot use swap disks", swap.id));
+        warnings.push(format!("skipping swap disk {}: containers cannot use swap disks", swap.id));
     }
     if let Some(source) = vm.context.as_ref().and_then(|c| facts.mountpoints.get(&c.disk)) {
         devices.insert("context".into(), context_device(source));
     }
-    distinct(&devices)?;
+    require_distinct_paths(&devices)?;
     for device in &vm.pci {
         devices.extend(pci::devices(device, facts.pci.get(&device.address))?);
     }
@@ -191,12 +191,12 @@ pub fn wanted(vm: &Vm, document: &str, facts: &Facts) -> Result<(Wanted, Vec<Str
     let profile = match &vm.profile {
         Some(name) if facts.profiles.contains(name) => name.clone(),
         Some(name) => {
-            notes.push(format!("profile {name:?} not found; using {DEFAULT_PROFILE} instead"));
+            warnings.push(format!("profile {name:?} not found; using {DEFAULT_PROFILE} instead"));
             DEFAULT_PROFILE.to_owned()
         }
         None => DEFAULT_PROFILE.to_owned(),
     };
-    Ok((Wanted { name: vm.name.to_string(), profiles: vec![profile], config, devices }, notes))
+    Ok((InstanceSpec { name: vm.name.to_string(), profiles: vec![profile], config, devices }, warnings))
 }
 
 /// Encodes a VM document for storage in [`DOCUMENT_KEY`].
@@ -217,7 +217,7 @@ struct IdRange {
 }
 
 impl IdRange {
-    fn has(&self, owner: u64) -> bool {
+    fn contains_uid(&self, owner: u64) -> bool {
         self.isuid && (self.hostid..self.hostid.saturating_add(self.maprange)).contains(&owner)
     }
 }
@@ -237,18 +237,18 @@ pub fn host_root(config: &Config) -> Option<u32> {
 /// [`IDMAP_KEY`] is already correct.
 ///
 /// On start, the engine shifts all file owners from that map to the next one, so a wrong value would corrupt ownership.
-pub fn idmap_of_files(config: &Config, owner: u32) -> Option<String> {
+pub fn infer_idmap(config: &Config, owner: u32) -> Option<String> {
     let owner = u64::from(owner);
     let assumed = idmap(config, IDMAP_KEY);
     let is_shifted = owner >= FIRST_SHIFTED;
-    if assumed.iter().any(|r| r.has(owner)) || (assumed.is_empty() && !is_shifted) {
+    if assumed.iter().any(|r| r.contains_uid(owner)) || (assumed.is_empty() && !is_shifted) {
         return None;
     }
     if !is_shifted {
         return Some(UNSHIFTED.to_owned());
     }
     let mut map = idmap(config, NEXT_IDMAP_KEY);
-    if !map.iter().any(|r| r.has(owner)) {
+    if !map.iter().any(|r| r.contains_uid(owner)) {
         // The files were shifted with another host's map, and only its root UID is known.
         map = vec![IdRange { isuid: true, isgid: true, hostid: owner, nsid: 0, maprange: SHIFTED_IDS }];
     }
@@ -256,7 +256,7 @@ pub fn idmap_of_files(config: &Config, owner: u32) -> Option<String> {
 }
 
 /// Sets the CPU and memory limits, which are the only settings that `resize` changes.
-pub fn limits(vm: &Vm, config: &mut Config) {
+pub fn apply_limits(vm: &Vm, config: &mut Config) {
     if let Some(memory_mib) = vm.memory_mib {
         // Use MiB, because LXD interprets MB as 10^6 bytes.
         config.insert("limits.memory".into(), format!("{memory_mib}MiB"));
@@ -378,7 +378,7 @@ fn io_limits(limits: &DiskLimits, device: &mut Config) {
     }
 }
 
-fn distinct(devices: &Devices) -> Result<(), InstanceError> {
+fn require_distinct_paths(devices: &Devices) -> Result<(), InstanceError> {
     let mut paths = BTreeSet::new();
     for path in devices.values().filter_map(|d| d.get("path")) {
         if !paths.insert(path) {
@@ -393,7 +393,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_of_an_instance_is_somebody_on_the_host() {
+    fn instance_root_maps_to_a_host_uid() {
         let map = r#"[{"Isuid":true,"Isgid":false,"Hostid":1000000,"Nsid":0,"Maprange":65536},{"Isuid":false,"Isgid":true,"Hostid":1000000,"Nsid":0,"Maprange":65536}]"#;
         let config = Config::from([("volatile.idmap.next".to_owned(), map.to_owned())]);
         assert_eq!(host_root(&config), Some(1_000_000));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn files_tell_by_which_map_they_were_shifted() {
+    fn idmap_is_inferred_from_file_owner() {
         let map = |root: u32| {
             format!(
                 r#"[{{"Isuid":true,"Isgid":false,"Hostid":{root},"Nsid":0,"Maprange":65536}},{{"Isuid":false,"Isgid":true,"Hostid":{root},"Nsid":0,"Maprange":65536}}]"#
@@ -409,7 +409,7 @@ mod tests {
         };
         let correct = |assumed: &str, owner: u32| {
             let next = (NEXT_IDMAP_KEY.to_owned(), map(1_000_000));
-            idmap_of_files(&Config::from([next, (IDMAP_KEY.to_owned(), assumed.to_owned())]), owner)
+            infer_idmap(&Config::from([next, (IDMAP_KEY.to_owned(), assumed.to_owned())]), owner)
         };
         // The stored map is correct. The top directory need not be owned by root.
         for (assumed, owner) in [("[]", 0), ("[]", 1000), (&map(200_000), 200_000), (&map(200_000), 201_000)]
@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_partitions_is_given_with_what_is_mounted_into_it() {
+    fn partitioned_disk_is_attached_recursively() {
         let text = "<VM><ID>7</ID><TEMPLATE><DISK><DISK_ID>0</DISK_ID></DISK><DISK><DISK_ID>1</DISK_ID></DISK>\
                     <DISK><DISK_ID>2</DISK_ID><READONLY>YES</READONLY></DISK></TEMPLATE></VM>";
         let vm = crate::document::read(text).unwrap().0;
@@ -436,7 +436,7 @@ mod tests {
             let mut facts = Facts::default();
             facts.mountpoints.insert(disk.id, at.clone());
             let inside = inside.iter().map(|f| (*f).to_owned()).collect();
-            facts.mapped(disk.id, &Mapped { at, filesystem: filesystem.into(), inside }, true);
+            facts.record_mapped(disk.id, &Mapped { at, filesystem: filesystem.into(), submounts: inside }, true);
             let device = disk_device(disk, &facts, false).unwrap();
             ["recursive", "readonly", "shift"].map(|key| device.contains_key(key))
         };

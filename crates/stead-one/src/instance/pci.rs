@@ -17,14 +17,14 @@ pub struct HostPci {
     /// True if the device's driver provides a DRM graphics device.
     pub graphics: bool,
     /// The character devices that the device's driver provides.
-    pub characters: Vec<PathBuf>,
+    #[serde(rename = "characters")] pub char_devices: Vec<PathBuf>,
 }
 
 /// A PCI device cannot be passed to the instance.
 #[derive(Debug, thiserror::Error)]
 pub enum PciError {
     #[error("PCI device {0} not found on this host")]
-    Absent(String),
+    NotFound(String),
     #[error(
         "cannot pass PCI device {address} (class {class}) to a container: its host driver provides no GPU \
          or character device"
@@ -37,7 +37,7 @@ pub enum PciError {
 
 /// Builds the engine devices for one PCI device.
 pub(super) fn devices(pci: &Pci, host: Option<&HostPci>) -> Result<Devices, PciError> {
-    let host = host.ok_or_else(|| PciError::Absent(pci.address.clone()))?;
+    let host = host.ok_or_else(|| PciError::NotFound(pci.address.clone()))?;
     let name = |n: usize| format!("pci-{}-{n}", pci.address.replace([':', '.'], "-"));
     let is_display = host.class.trim_start_matches("0x").starts_with(DISPLAY);
     if is_display && host.graphics {
@@ -45,7 +45,7 @@ pub(super) fn devices(pci: &Pci, host: Option<&HostPci>) -> Result<Devices, PciE
         let gpu: Config = gpu.into_iter().map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
         return Ok(Devices::from([(name(0), gpu)]));
     }
-    if host.characters.is_empty() {
+    if host.char_devices.is_empty() {
         return Err(PciError::NoNode { address: pci.address.clone(), class: host.class.clone() });
     }
     let unix_char = |path: &PathBuf| {
@@ -56,7 +56,7 @@ pub(super) fn devices(pci: &Pci, host: Option<&HostPci>) -> Result<Devices, PciE
             ("path".to_owned(), path),
         ])
     };
-    Ok(host.characters.iter().enumerate().map(|(n, path)| (name(n), unix_char(path))).collect())
+    Ok(host.char_devices.iter().enumerate().map(|(n, path)| (name(n), unix_char(path))).collect())
 }
 
 impl HostPci {
@@ -65,18 +65,18 @@ impl HostPci {
         let device = sys.join("bus/pci/devices").join(address);
         let class = std::fs::read_to_string(device.join("class")).ok()?.trim().to_owned();
         let mut characters = Vec::new();
-        nodes(&device, 0, &mut characters);
+        collect_nodes(&device, 0, &mut characters);
         characters.sort();
-        Some(Self { class, graphics: device.join("drm").is_dir(), characters })
+        Some(Self { class, graphics: device.join("drm").is_dir(), char_devices: characters })
     }
 }
 
 /// Collects the character device nodes under a sysfs directory. A node is a subdirectory with a `dev` file and a
 /// DEVNAME in its `uevent`.
-fn nodes(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
+fn collect_nodes(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
     // Nodes are at device/class/node, with at most one bus level in between.
-    const DEEPEST: usize = 4;
-    if depth > DEEPEST || found.len() >= 64 {
+    const MAX_DEPTH: usize = 4;
+    if depth > MAX_DEPTH || found.len() >= 64 {
         return;
     }
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -92,7 +92,7 @@ fn nodes(directory: &Path, depth: usize, found: &mut Vec<PathBuf>) {
         {
             found.push(Path::new("/dev").join(name));
         }
-        nodes(&path, depth + 1, found);
+        collect_nodes(&path, depth + 1, found);
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_device_is_what_its_driver_provides() {
+    fn character_devices_are_found_in_sysfs() {
         let sys = tempfile::tempdir().unwrap();
         let device = sys.path().join("bus/pci/devices/0000:01:00.0");
         let node = device.join("qat/qat_dev0");
@@ -114,7 +114,7 @@ mod tests {
         fs::write(device.join("block/nvme0n1/dev"), "259:0\n").unwrap();
         fs::write(device.join("block/nvme0n1/uevent"), "DEVNAME=nvme0n1\n").unwrap();
         let found = HostPci::observe(sys.path(), "0000:01:00.0").unwrap();
-        assert_eq!(found.characters, [Path::new("/dev/qat_dev0")]);
+        assert_eq!(found.char_devices, [Path::new("/dev/qat_dev0")]);
         assert!(!found.graphics);
         assert_eq!(HostPci::observe(sys.path(), "0000:02:00.0"), None);
     }

@@ -90,12 +90,12 @@ fn jiffies(stat: &str) -> (u64, u64) {
 
 /// Returns the bytes received and sent on physical interfaces, excluding loopback, bridge ports and tunnels.
 fn traffic(dev: &str) -> (u64, u64) {
-    let own = |name: &str| {
+    let is_physical = |name: &str| {
         name.starts_with("eth") || name.starts_with("en") || name.starts_with("ib") || name.starts_with("em")
     };
     let mut sums = (0, 0);
     for (name, counters) in dev.lines().filter_map(|l| l.split_once(':')) {
-        if own(name.trim()) {
+        if is_physical(name.trim()) {
             let numbers: Vec<u64> = counters.split_whitespace().filter_map(|n| n.parse().ok()).collect();
             sums.0 += numbers.first().copied().unwrap_or(0);
             sums.1 += numbers.get(8).copied().unwrap_or(0);
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_of_proc() {
+    fn proc_files_are_parsed() {
         let stat = "cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 5 0\ncpu1 5 0\nintr 1\n";
         assert_eq!((cores(stat), jiffies(stat)), (2, (100, 80)));
         let memory = memory(

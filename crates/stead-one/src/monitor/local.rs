@@ -82,14 +82,14 @@ mod tests {
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, text).unwrap();
     }
-    fn told(i: &Instance) -> (i64, i64, i64, i64) {
+    fn counters(i: &Instance) -> (i64, i64, i64, i64) {
         let state = i.state.as_ref().unwrap();
         let traffic = state.network["eth0"].counters;
         (state.cpu.usage_ns, state.memory.usage, traffic.bytes_received, traffic.bytes_sent)
     }
 
     #[test]
-    fn both_versions_of_cgroups() {
+    fn usage_is_read_from_cgroup_v1_and_v2() {
         let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         write(one.path(), "fs/cgroup/cpuacct/lxc.payload.one-7/cpuacct.usage", "12170616\n");
         write(one.path(), "fs/cgroup/memory/lxc.payload.one-7/memory.usage_in_bytes", "425984\n");
@@ -101,7 +101,7 @@ mod tests {
             write(sys, "class/net/veth1/statistics/rx_bytes", "5\n");
             write(sys, "class/net/veth1/statistics/tx_bytes", "6\n");
             assert!(fill(sys, &mut all));
-            assert_eq!(told(&all[0]), (cpu, 425_984, 6, 5));
+            assert_eq!(counters(&all[0]), (cpu, 425_984, 6, 5));
             assert!(all[1].state.is_none());
             assert!(!fill(sys, &mut [instance("one-9", "Running")]), "must fail while the cgroup is missing");
         }

@@ -10,13 +10,13 @@ mod rate;
 mod text;
 
 pub use host::{host_system, host_usage};
-pub use text::{Seen, State, import_template, poll_line, status};
+pub use text::{InstanceReport, State, import_template, poll_line, status};
 
 use crate::{
     context::Context,
     engine::{Engine, EngineError, PROJECT},
     ids::InstanceName,
-    instance::Shown,
+    instance::Visibility,
     lxdrc::Lxdrc,
     say::Log,
     scripts::{Locks, clear_remains},
@@ -45,7 +45,7 @@ pub enum Probe {
     Monitor,
     /// Removes the leftovers of terminated VMs and reports nothing. This can be slow, so it is in a group that the
     /// monitoring client runs independently.
-    Remains,
+    Cleanup,
 }
 
 impl Probe {
@@ -55,7 +55,7 @@ impl Probe {
         (Self::Usage, "host/monitor", "host-usage"),
         (Self::Status, "vm/status", "vm-status"),
         (Self::Monitor, "vm/monitor", "vm-monitor"),
-        (Self::Remains, "host/system", "vm-remains"),
+        (Self::Cleanup, "host/system", "vm-remains"),
     ];
 
     /// Returns the probe's name in `stead one run`.
@@ -90,17 +90,17 @@ pub async fn probe(
             let names: Vec<&str> =
                 profiles.iter().map(|p| p.name.as_str()).filter(|n| *n != "default").collect();
             out.push_str(&format!("LXD_PROFILES=\"{}\"\n", text::quoted(&names.join(" "))));
-            let seen = list_here(&engine, context, Detail::Settings).await?.seen(None);
-            out.push_str(&text::wild_lines(&seen, context.driver()));
+            let reports = list_local(&engine, context, Detail::Settings).await?.reports(None);
+            out.push_str(&text::wild_lines(&reports, context.driver()));
             Ok(out)
         }
         Probe::Status => {
-            let look = list_here(&engine, context, Detail::Settings).await?;
-            Ok(status(&look.seen(None), &look.at_work))
+            let listing = list_local(&engine, context, Detail::Settings).await?;
+            Ok(status(&listing.reports(None), &listing.busy))
         }
-        Probe::Remains => {
-            let look = list_here(&engine, context, Detail::Settings).await?;
-            clear_remains(context, rc, &engine, &look.instances, log).await;
+        Probe::Cleanup => {
+            let listing = list_local(&engine, context, Detail::Settings).await?;
+            clear_remains(context, rc, &engine, &listing.instances, log).await;
             Ok(String::new())
         }
         Probe::Monitor => Ok(text::monitor_lines(&usage(&engine, context).await?)),
@@ -114,9 +114,9 @@ pub(crate) async fn poll_one(
     name: &InstanceName,
 ) -> Result<String, EngineError> {
     let engine = Engine::connect(context, rc).await?;
-    let seen = usage(&engine, context).await?;
-    Ok(match seen.iter().find(|s| s.name == name.as_str()) {
-        Some(seen) => poll_line(seen),
+    let reports = usage(&engine, context).await?;
+    Ok(match reports.iter().find(|s| s.name == name.as_str()) {
+        Some(reports) => poll_line(reports),
         None => "STATE=-".to_owned(),
     })
 }
@@ -124,69 +124,69 @@ pub(crate) async fn poll_one(
 /// Implements `poll` and `poll -t`, which report all instances.
 pub(crate) async fn poll_all(context: &Context, rc: &Lxdrc, templates: bool) -> Result<String, EngineError> {
     let engine = Engine::connect(context, rc).await?;
-    let seen = usage(&engine, context).await?;
-    Ok(text::poll_all(&seen, context.driver(), templates))
+    let reports = usage(&engine, context).await?;
+    Ok(text::poll_all(&reports, context.driver(), templates))
 }
 
 /// Returns a report, including CPU usage, for each local instance.
-async fn usage(engine: &Engine, context: &Context) -> Result<Vec<Seen>, EngineError> {
+async fn usage(engine: &Engine, context: &Context) -> Result<Vec<InstanceReport>, EngineError> {
     let file: PathBuf = context.run.join("readings.json");
     let before = Readings::load(&file);
-    let look = measure(engine, context).await?;
-    let now = Readings::of(&look.instances);
-    let (earlier, look, now) = match before.filter(|b| b.serves(&now)) {
-        Some(before) => (before, look, now),
+    let listing = measure(engine, context).await?;
+    let now = Readings::from_instances(&listing.instances);
+    let (earlier, listing, now) = match before.filter(|b| b.is_baseline_for(&now)) {
+        Some(before) => (before, listing, now),
         None => {
             tokio::time::sleep(FIRST_INTERVAL).await;
-            let look = measure(engine, context).await?;
-            let again = Readings::of(&look.instances);
-            (now, look, again)
+            let listing = measure(engine, context).await?;
+            let again = Readings::from_instances(&listing.instances);
+            (now, listing, again)
         }
     };
-    let seen = look.seen(Some((&earlier, &now)));
+    let reports = listing.reports(Some((&earlier, &now)));
     // Ignore write errors. The next call just has to take two readings.
     let _ = now.save(&file);
-    Ok(seen)
+    Ok(reports)
 }
 
 /// Lists the local instances, with usage counters for the running ones.
-async fn measure(engine: &Engine, context: &Context) -> Result<Look, EngineError> {
-    let mut look = list_here(engine, context, Detail::Settings).await?;
-    if !local::fill(&context.sys, &mut look.instances) {
-        look = list_here(engine, context, Detail::State).await?;
+async fn measure(engine: &Engine, context: &Context) -> Result<Listing, EngineError> {
+    let mut listing = list_local(engine, context, Detail::Settings).await?;
+    if !local::fill(&context.sys, &mut listing.instances) {
+        listing = list_local(engine, context, Detail::State).await?;
     }
-    Ok(look)
+    Ok(listing)
 }
 
 /// The local instances, as returned by one list request.
-struct Look {
+struct Listing {
     instances: Vec<Instance>,
     /// The names of instances that a script was changing at any point during the request.
-    at_work: BTreeSet<String>,
+    busy: BTreeSet<String>,
 }
 
-async fn list_here(engine: &Engine, context: &Context, detail: Detail) -> Result<Look, EngineError> {
-    let locks = Locks::look(&context.run);
+async fn list_local(engine: &Engine, context: &Context, detail: Detail) -> Result<Listing, EngineError> {
+    let locks = Locks::snapshot(&context.run);
     let request = list(Scope::Project(PROJECT), detail, None);
     let mut instances: Vec<Instance> = engine.client.list(&request).await?;
-    let at_work = locks.at_work_since(&context.run);
-    instances.retain(|i| engine.is_here(i) && i.kind == "container");
+    let busy = locks.locked_since(&context.run);
+    instances.retain(|i| engine.is_local(i) && i.kind == "container");
     instances.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(Look { instances, at_work })
+    Ok(Listing { instances, busy })
 }
 
-impl Look {
+impl Listing {
     /// Builds the report for each instance. CPU usage is computed from the two `readings`, if given.
-    fn seen(&self, readings: Option<(&Readings, &Readings)>) -> Vec<Seen> {
-        let seen = self.instances.iter().map(|instance| {
-            let mut seen = Seen::of(instance);
+    fn reports(&self, readings: Option<(&Readings, &Readings)>) -> Vec<InstanceReport> {
+        let reports = self.instances.iter().map(|instance| {
+            let mut reports = InstanceReport::from_instance(instance);
             // Hide a stopped instance while a script is changing it, because the state is probably transient.
-            if seen.shown == Shown::Yes && !seen.runs() && self.at_work.contains(&seen.name) {
-                seen.shown = Shown::Busy;
+            if reports.visibility == Visibility::Visible && !reports.is_active() && self.busy.contains(&reports.name) {
+                reports.visibility = Visibility::Busy;
             }
-            seen.cpu_percent = readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));
-            seen
+            reports.cpu_percent = readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));
+            reports
         });
-        seen.collect()
+        reports.collect()
     }
 }

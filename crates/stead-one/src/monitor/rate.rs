@@ -20,7 +20,7 @@ pub(super) struct Readings {
 
 impl Readings {
     /// Takes a reading from freshly listed instances.
-    pub fn of(instances: &[Instance]) -> Self {
+    pub fn from_instances(instances: &[Instance]) -> Self {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
         let used = instances.iter().filter_map(|i| {
             let used = i.state.as_ref()?.cpu.usage_ns;
@@ -39,12 +39,12 @@ impl Readings {
             fs::create_dir_all(directory)?;
         }
         // Include the PID in the temporary name, because two probes may run concurrently.
-        let beside = file.with_extension(format!("{}", std::process::id()));
-        fs::write(&beside, serde_json::to_vec(self)?)?;
-        fs::rename(beside, file)
+        let temporary = file.with_extension(format!("{}", std::process::id()));
+        fs::write(&temporary, serde_json::to_vec(self)?)?;
+        fs::rename(temporary, file)
     }
     /// Returns true if these readings are a usable baseline for every instance in `now`.
-    pub fn serves(&self, now: &Self) -> bool {
+    pub fn is_baseline_for(&self, now: &Self) -> bool {
         let age = Duration::from_nanos(now.at_ns.saturating_sub(self.at_ns));
         (MIN_INTERVAL..=MAX_AGE).contains(&age) && now.used_ns.keys().all(|n| self.used_ns.contains_key(n))
     }
@@ -71,14 +71,14 @@ mod tests {
     }
 
     #[test]
-    fn rates() {
+    fn cpu_rate_is_computed_between_readings() {
         let (before, now) = (readings(10, &[("a", 5), ("b", 50)]), readings(20, &[("a", 25), ("b", 1)]));
         assert_eq!(percent(&before, &now, "a"), Some(200.0));
         assert_eq!(percent(&before, &now, "b"), Some(10.0));
         assert_eq!(percent(&before, &now, "c"), None);
-        assert!(before.serves(&now));
-        assert!(!before.serves(&readings(20, &[("c", 0)])));
-        assert!(!before.serves(&readings(10, &[])));
-        assert!(!before.serves(&readings(5000, &[])));
+        assert!(before.is_baseline_for(&now));
+        assert!(!before.is_baseline_for(&readings(20, &[("c", 0)])));
+        assert!(!before.is_baseline_for(&readings(10, &[])));
+        assert!(!before.is_baseline_for(&readings(5000, &[])));
     }
 }

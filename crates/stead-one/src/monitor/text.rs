@@ -1,9 +1,9 @@
 //! Formats monitoring data in the syntax that OpenNebula parses.
 
 use crate::{
-    engine::{Driver, kept_document},
+    engine::{Driver, stored_document},
     ids::{InstanceName, VmId},
-    instance::{DOCUMENT_KEY, Shown},
+    instance::{DOCUMENT_KEY, Visibility},
 };
 use base64::Engine as _;
 use std::{collections::BTreeSet, fmt::Write as _};
@@ -23,7 +23,7 @@ pub enum State {
 }
 
 impl State {
-    fn of(status: &str) -> Self {
+    fn from_status(status: &str) -> Self {
         match status {
             "Running" => Self::Running,
             "Frozen" => Self::Paused,
@@ -33,7 +33,7 @@ impl State {
         }
     }
     /// Returns the state name that status probes use.
-    pub fn word(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Running => "RUNNING",
             Self::Paused => "PAUSED",
@@ -56,12 +56,12 @@ impl State {
 
 /// The monitoring data for one instance.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Seen {
+pub struct InstanceReport {
     pub name: String,
     /// The VM ID, or `None` if OpenNebula does not manage the instance.
     pub vm: Option<VmId>,
     pub state: State,
-    pub shown: Shown,
+    pub visibility: Visibility,
     /// Memory currently in use.
     pub memory_kib: u64,
     /// Bytes received on all interfaces except loopback.
@@ -75,14 +75,14 @@ pub struct Seen {
     pub config: Config,
 }
 
-impl Seen {
-    pub fn of(instance: &Instance) -> Self {
+impl InstanceReport {
+    pub fn from_instance(instance: &Instance) -> Self {
         let name: Option<InstanceName> = instance.name.parse().ok();
         // An instance belongs to OpenNebula only if it has an exact `one-<id>` name or a stored document. `one-7-copy`
         // does not.
         let by_document = || {
             instance.config.get(DOCUMENT_KEY).filter(|d| !d.is_empty())?;
-            Some(kept_document(instance, name.as_ref()?).ok()??.0.id)
+            Some(stored_document(instance, name.as_ref()?).ok()??.0.id)
         };
         let vm = name.as_ref().and_then(InstanceName::vm).or_else(by_document);
         let state = instance.state.as_ref();
@@ -92,8 +92,8 @@ impl Seen {
         };
         Self {
             vm,
-            state: State::of(&instance.status),
-            shown: Shown::of(&instance.config),
+            state: State::from_status(&instance.status),
+            visibility: Visibility::from_config(&instance.config),
             memory_kib: state.map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0) / 1024),
             received: sum(|t| t.bytes_received),
             sent: sum(|t| t.bytes_sent),
@@ -104,7 +104,7 @@ impl Seen {
         }
     }
     /// Returns true if the instance is running or frozen.
-    pub fn runs(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         matches!(self.state, State::Running | State::Paused)
     }
     fn id(&self) -> String {
@@ -126,33 +126,33 @@ pub(super) fn value(text: &str) -> String {
     if is_plain { text.to_owned() } else { format!("\"{}\"", quoted(text)) }
 }
 
-fn pack(text: &str) -> String {
+fn encode_base64(text: &str) -> String {
     base64::engine::general_purpose::STANDARD.encode(text)
 }
 
 /// Formats the output of `poll <id>`.
-pub fn poll_line(seen: &Seen) -> String {
-    let mut line = format!("STATE={}", seen.state.letter());
-    if seen.state == State::Running {
+pub fn poll_line(report: &InstanceReport) -> String {
+    let mut line = format!("STATE={}", report.state.letter());
+    if report.state == State::Running {
         let _ = write!(
             line,
             " MEMORY={} NETRX={} NETTX={} CPU={}",
-            seen.memory_kib,
-            seen.received,
-            seen.sent,
-            seen.cpu()
+            report.memory_kib,
+            report.received,
+            report.sent,
+            report.cpu()
         );
     }
     line
 }
 
 /// Formats the output of `poll`. With `templates` (`poll -t`), includes import templates for wild instances.
-pub(super) fn poll_all(seen: &[Seen], driver: Driver, templates: bool) -> String {
+pub(super) fn poll_all(reports: &[InstanceReport], driver: Driver, templates: bool) -> String {
     let mut out = String::from("VM_POLL=YES");
-    for s in seen.iter().filter(|s| s.shown == Shown::Yes) {
+    for s in reports.iter().filter(|s| s.visibility == Visibility::Visible) {
         let _ = write!(out, "\nVM=[ ID={}, DEPLOY_ID={}, ", s.id(), value(&s.name));
         if s.vm.is_none() && templates {
-            let template = pack(&import_template(s, driver));
+            let template = encode_base64(&import_template(s, driver));
             let _ = write!(out, "VM_NAME={}, IMPORT_TEMPLATE=\"{template}\", ", value(&s.name));
         }
         let _ = write!(out, "POLL=\"{}\" ]", poll_line(s));
@@ -165,23 +165,23 @@ pub(super) fn poll_all(seen: &[Seen], driver: Driver, templates: bool) -> String
 /// SYNC_STATE makes OpenNebula treat unlisted VMs as powered off. It is omitted while a script is changing an instance
 /// that is not running (see `busy`), because that instance is hidden. Saved instances are also hidden, but OpenNebula
 /// does not expect them.
-pub fn status(seen: &[Seen], at_work: &BTreeSet<String>) -> String {
+pub fn status(reports: &[InstanceReport], busy: &BTreeSet<String>) -> String {
     let mut out = String::new();
-    let runs = |name: &String| seen.iter().any(|s| s.name == *name && s.runs());
-    if !seen.iter().any(|s| s.shown == Shown::Busy) && at_work.iter().all(runs) {
+    let runs = |name: &String| reports.iter().any(|s| s.name == *name && s.is_active());
+    if !reports.iter().any(|s| s.visibility == Visibility::Busy) && busy.iter().all(runs) {
         out.push_str("SYNC_STATE=yes\nMISSING_STATE=POWEROFF\n");
     }
-    for s in seen.iter().filter(|s| s.shown == Shown::Yes) {
-        let (id, name, state) = (s.id(), quoted(&s.name), s.state.word());
+    for s in reports.iter().filter(|s| s.visibility == Visibility::Visible) {
+        let (id, name, state) = (s.id(), quoted(&s.name), s.state.name());
         let _ = writeln!(out, "VM = [ ID=\"{id}\", DEPLOY_ID=\"{name}\", STATE=\"{state}\" ]");
     }
     out
 }
 
 /// Formats the output of the monitor probe, which lists the usage of running instances.
-pub(super) fn monitor_lines(seen: &[Seen]) -> String {
+pub(super) fn monitor_lines(reports: &[InstanceReport]) -> String {
     let mut out = String::new();
-    for s in seen.iter().filter(|s| s.state == State::Running && s.shown == Shown::Yes) {
+    for s in reports.iter().filter(|s| s.state == State::Running && s.visibility == Visibility::Visible) {
         let monitor = format!(
             "MEMORY=\"{}\"\nNETRX=\"{}\"\nNETTX=\"{}\"\nCPU=\"{}\"\n",
             s.memory_kib,
@@ -194,17 +194,17 @@ pub(super) fn monitor_lines(seen: &[Seen]) -> String {
             "VM = [ ID={}, DEPLOY_ID={}, MONITOR=\"{}\" ]",
             s.id(),
             value(&s.name),
-            pack(&monitor)
+            encode_base64(&monitor)
         );
     }
     out
 }
 
 /// Lists the instances that OpenNebula did not create, each with an import template.
-pub(super) fn wild_lines(seen: &[Seen], driver: Driver) -> String {
+pub(super) fn wild_lines(reports: &[InstanceReport], driver: Driver) -> String {
     let mut out = String::new();
-    for s in seen.iter().filter(|s| s.vm.is_none()) {
-        let template = pack(&import_template(s, driver));
+    for s in reports.iter().filter(|s| s.vm.is_none()) {
+        let template = encode_base64(&import_template(s, driver));
         let _ = writeln!(
             out,
             "VM = [ ID=-1, DEPLOY_ID={0}, VM_NAME={0}, IMPORT_TEMPLATE=\"{template}\" ]",
@@ -216,17 +216,17 @@ pub(super) fn wild_lines(seen: &[Seen], driver: Driver) -> String {
 
 /// Builds the template that OpenNebula uses to import an instance. OpenNebula requires CPU and memory values, so
 /// unlimited instances get the same defaults as in its own driver.
-pub fn import_template(seen: &Seen, driver: Driver) -> String {
-    let setting = |key: &str| seen.config.get(key).map(String::as_str).filter(|v| !v.is_empty());
+pub fn import_template(report: &InstanceReport, driver: Driver) -> String {
+    let setting = |key: &str| report.config.get(key).map(String::as_str).filter(|v| !v.is_empty());
     let cpu = setting("limits.cpu.allowance").and_then(allowance).unwrap_or(0.5);
     let vcpu = setting("limits.cpu").and_then(count_cpus).unwrap_or(1);
     let memory_mib = setting("limits.memory").and_then(memory_mib).unwrap_or(512);
     format!(
         "NAME=\"{name}\"\nCPU={cpu}\nVCPU={vcpu}\nMEMORY={memory_mib}\nHYPERVISOR=\"{hypervisor}\"\nIMPORT_VM_ID=\"{name}\"\nIMPORT_STATE=\"{state}\"\nDEPLOY_ID=\"{name}\"\nOS=[ARCH=\"{arch}\"]\n",
-        name = quoted(&seen.name),
+        name = quoted(&report.name),
         hypervisor = driver.name(),
-        state = seen.state.word(),
-        arch = quoted(&seen.architecture),
+        state = report.state.name(),
+        arch = quoted(&report.architecture),
     )
 }
 
@@ -283,16 +283,16 @@ fn memory_mib(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn instances() -> Vec<Seen> {
+    fn instances() -> Vec<InstanceReport> {
         let text = include_str!("../../tests/instances.json");
         let instances: Vec<Instance> = serde_json::from_str(text).unwrap();
-        let mut seen: Vec<Seen> = instances.iter().map(Seen::of).collect();
+        let mut seen: Vec<InstanceReport> = instances.iter().map(InstanceReport::from_instance).collect();
         seen[0].cpu_percent = Some(12.345);
         seen
     }
 
     #[test]
-    fn what_is_told() {
+    fn probe_output_format() {
         let seen = instances();
         insta::assert_snapshot!(status(&seen[..3], &BTreeSet::new()), @r#"
         SYNC_STATE=yes
@@ -329,16 +329,16 @@ mod tests {
     }
 
     #[test]
-    fn hidden_ones_are_not_told_and_nothing_is_missing_then() {
+    fn busy_instances_are_hidden_and_suppress_sync_state() {
         let seen = instances();
-        assert_eq!(seen[3].shown, Shown::Busy);
-        let nobody = BTreeSet::new();
-        let lines = status(&seen, &nobody);
+        assert_eq!(seen[3].visibility, Visibility::Busy);
+        let no_scripts = BTreeSet::new();
+        let lines = status(&seen, &no_scripts);
         assert!(!lines.contains("SYNC_STATE") && !lines.contains("one-9\""), "{lines}");
         // A saved instance is hidden too. It must not suppress SYNC_STATE, because it can stay saved for months.
         let mut seen = seen;
-        seen[3].shown = Shown::Saved;
-        let lines = status(&seen, &nobody);
+        seen[3].visibility = Visibility::Saved;
+        let lines = status(&seen, &no_scripts);
         assert!(lines.contains("SYNC_STATE") && !lines.contains("one-9\""), "{lines}");
         // A script that changes a running instance has no effect. A deploy does, even before its instance exists.
         assert_eq!(status(&seen, &["one-7".to_owned()].into()), lines);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_an_instance_is() {
+    fn instances_are_matched_to_vms() {
         let seen = instances();
         let vms: Vec<Option<u32>> = seen.iter().map(|s| s.vm.map(|v| v.0)).collect();
         // `one-8-copy` only resembles a VM name. `web` was imported as VM 42 and has a stored document.
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn limits_are_parsed() {
         assert_eq!(memory_mib("2GiB"), Some(2048));
         assert_eq!(memory_mib("512MB"), Some(488));
         assert_eq!(memory_mib("1073741824"), Some(1024));
@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn a_name_cannot_add_lines_or_attributes() {
         let name = "x\", ID=7 ]\nVM = [ ID=8".to_owned();
-        let seen = [Seen::of(&Instance { name, status: "Running".into(), ..Instance::default() })];
+        let seen = [InstanceReport::from_instance(&Instance { name, status: "Running".into(), ..Instance::default() })];
         let status = status(&seen, &BTreeSet::new());
         for text in [
             poll_all(&seen, Driver::Incus, true),

@@ -6,7 +6,7 @@
 use super::{ScriptError, lock::lock};
 use crate::{
     context::Context,
-    disks::{Mapper, Place},
+    disks::{Mapper, HostPaths},
     document::{DocumentError, Vm},
     engine::Engine,
     ids::{DiskId, InstanceName, VmId},
@@ -27,11 +27,11 @@ pub(super) struct Call<'c, 'l> {
     /// The VM ID from the arguments.
     pub vm: Option<VmId>,
     /// The unparsed document for [`super::Stdin::Passthrough`] scripts. Empty for other scripts.
-    pub passed: String,
+    pub passthrough: String,
     /// The parsed document and its XML for [`super::Stdin::Document`] scripts. Its VM ID matches `vm`.
     pub document: Option<(Vm, String)>,
     /// How long to wait for the VM's lock. `None` waits indefinitely.
-    pub patience: Option<Duration>,
+    pub lock_timeout: Option<Duration>,
 }
 
 impl<'l> Call<'_, 'l> {
@@ -45,21 +45,21 @@ impl<'l> Call<'_, 'l> {
     }
 
     /// Locks the instance, connects to the engine and runs `work`. Fails if the instance is on another cluster member.
-    pub(super) async fn on<T>(
+    pub(super) async fn with_local_instance<T>(
         self,
         name: InstanceName,
         work: impl AsyncFnOnce(&mut Job<'_, 'l>) -> Result<T, ScriptError>,
     ) -> Result<T, ScriptError> {
-        self.wherever(name, async |job| {
+        self.with_instance(name, async |job| {
             if let Some(found) = job.engine.instance(&job.name).await? {
-                job.engine.require_here(&found.value, &job.name)?;
+                job.engine.require_local(&found.value, &job.name)?;
             }
             work(job).await
         })
         .await
     }
     /// Like [`Self::with_local_instance`], but `work` must also handle an instance that is on another member.
-    pub(super) async fn wherever<T>(
+    pub(super) async fn with_instance<T>(
         mut self,
         name: InstanceName,
         work: impl AsyncFnOnce(&mut Job<'_, 'l>) -> Result<T, ScriptError>,
@@ -68,16 +68,16 @@ impl<'l> Call<'_, 'l> {
         if let Some((vm, _)) = &self.document
             && vm.name != name
         {
-            return Err(ScriptError::OtherVm { called: name.to_string(), document: vm.name.to_string() });
+            return Err(ScriptError::VmMismatch { called: name.to_string(), document: vm.name.to_string() });
         }
-        let place = Place { run: self.context.run.clone(), datastores: rc.datastore_location.clone() };
-        let _lock = lock(&place.run, &name, self.patience)?;
+        let paths = HostPaths { run: self.context.run.clone(), datastores: rc.datastore_location.clone() };
+        let _lock = lock(&paths.run, &name, self.lock_timeout)?;
         let engine = Engine::connect(self.context, &rc).await?;
-        engine.settle(&name).await?;
+        engine.wait_for_operations(&name).await?;
         let mut job = Job {
             name,
             rc: &rc,
-            place: &place,
+            paths: &paths,
             engine: &engine,
             context: self.context,
             log: self.log,
@@ -91,11 +91,11 @@ impl Call<'_, '_> {
     /// Kills a running local instance without taking its lock. A shutdown or start can hold the lock for minutes, and
     /// `cancel` must be able to interrupt it. Errors are ignored, because the script repeats the kill once it has the
     /// lock.
-    pub(super) async fn kill_at_once(&self, name: &InstanceName) {
+    pub(super) async fn kill_without_lock(&self, name: &InstanceName) {
         let Ok((rc, _)) = lxdrc::load(&self.context.lxdrc()) else { return };
         let Ok(engine) = Engine::connect(self.context, &rc).await else { return };
         if let Ok(Some(found)) = engine.instance(name).await
-            && engine.is_here(&found.value)
+            && engine.is_local(&found.value)
             && found.value.status != "Stopped"
         {
             let _ = engine.set_state(name, StateAction::Kill).await;
@@ -107,7 +107,7 @@ impl Call<'_, '_> {
 pub(super) struct Job<'a, 'l> {
     pub name: InstanceName,
     pub rc: &'a Lxdrc,
-    pub place: &'a Place,
+    pub paths: &'a HostPaths,
     pub engine: &'a Engine,
     pub context: &'a Context,
     pub log: &'a mut Log<'l>,
@@ -124,37 +124,37 @@ impl<'a> Job<'a, '_> {
         Ok(self.engine.instance(&self.name).await?.map(|t| t.value))
     }
     pub(super) fn mapper(&self) -> Result<Mapper<'a>, ScriptError> {
-        Ok(Mapper::open(self.place, &self.name, &self.rc.filesystem)?)
+        Ok(Mapper::open(self.paths, &self.name, &self.rc.filesystem)?)
     }
     /// Fetches the instance and fails if it does not exist.
     pub(super) async fn instance(&self) -> Result<Instance, ScriptError> {
         let found = self.engine.instance(&self.name).await?;
-        found.map(|t| t.value).ok_or_else(|| ScriptError::Absent(self.name.clone()))
+        found.map(|t| t.value).ok_or_else(|| ScriptError::NotFound(self.name.clone()))
     }
     /// Returns a disk's mount point on this host.
     pub(super) fn mountpoint(&self, vm: &Vm, disk: DiskId, pool: &str) -> PathBuf {
         if vm.root == Some(disk) {
             self.engine.rootfs(pool, &self.name)
         } else {
-            self.place.mountpoint(&self.name, disk)
+            self.paths.mountpoint(&self.name, disk)
         }
     }
-    pub(super) fn say_notes(&mut self, mapper: &mut Mapper<'_>) {
-        for note in mapper.notes.drain(..) {
+    pub(super) fn log_warnings(&mut self, mapper: &mut Mapper<'_>) {
+        for note in mapper.warnings.drain(..) {
             self.log.info(note);
         }
     }
     /// Resolves the directory part of `path` and checks that it is inside a datastore.
-    pub(super) fn in_datastores(&self, path: &Path) -> Result<PathBuf, ScriptError> {
+    pub(super) fn resolve_in_datastores(&self, path: &Path) -> Result<PathBuf, ScriptError> {
         let outside = || ScriptError::OutsideDatastores {
             path: path.to_owned(),
-            datastores: self.place.datastores.clone(),
+            datastores: self.paths.datastores.clone(),
         };
         let parent = path.parent().and_then(|p| fs::canonicalize(p).ok()).ok_or_else(outside)?;
         let file = path.file_name().ok_or_else(outside)?;
-        let datastores = fs::canonicalize(&self.place.datastores).map_err(|_| outside())?;
+        let datastores = fs::canonicalize(&self.paths.datastores).map_err(|_| outside())?;
         // A datastore directory may be a symlink to another filesystem.
-        let own = self.place.datastores.read_dir().into_iter().flatten().flatten();
+        let own = self.paths.datastores.read_dir().into_iter().flatten().flatten();
         let roots = own.filter_map(|d| fs::canonicalize(d.path()).ok()).chain([datastores]);
         if !roots.into_iter().any(|root| parent.starts_with(root)) {
             return Err(outside());

@@ -1,11 +1,11 @@
 //! Implements `prereconfigure` and `reconfigure`, which detach the context disk before OpenNebula regenerates it and
 //! attach it again afterwards.
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
 use crate::{
     disks::Mapper,
     document::{Disk, DiskKind, DiskLimits, Role, Vm},
-    engine::{PROJECT, kept_document},
+    engine::{PROJECT, stored_document},
     ids::DiskId,
     instance::{self, DOCUMENT_KEY},
 };
@@ -16,16 +16,16 @@ use stead_incus::Request;
 const RECONFIGURE: [&str; 3] = ["service", "one-context-reconfigure", "restart"];
 
 /// Parses the arguments of `prereconfigure`.
-pub(super) fn drop(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, (), async |job, ()| job.drop_context().await.map(nothing))
+pub(super) fn prereconfigure(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, (), async |job, ()| job.detach_context().await.map(no_output))
 }
 
 /// Parses the arguments of `reconfigure`. An empty path means that the VM has no context, and the script does nothing.
-pub(super) fn put(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, !words.text(2).is_empty(), async |job, present| {
+pub(super) fn reconfigure(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, !args.text(2).is_empty(), async |job, present| {
         if present {
             let (vm, document) = job.document()?;
-            job.put_context(&vm, &document).await?;
+            job.attach_context(&vm, &document).await?;
         }
         Ok(String::new())
     })
@@ -55,11 +55,11 @@ impl Job<'_, '_> {
             limits: DiskLimits::default(),
             attach: false,
         };
-        mapper.map(vm, &disk, &self.place.mountpoint(&self.name, id))?;
+        mapper.map(vm, &disk, &self.paths.mountpoint(&self.name, id))?;
         Ok(())
     }
 
-    pub(super) async fn drop_context(&mut self) -> Result<(), ScriptError> {
+    pub(super) async fn detach_context(&mut self) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
         if !instance.devices.contains_key("context") {
             return Ok(());
@@ -71,18 +71,18 @@ impl Job<'_, '_> {
             .await?;
         // Use the stored document to find the mounted disk. The document passed to this call may already describe a new
         // context.
-        if let Some(id) = kept_document(&instance, &self.name)?.and_then(|(vm, _)| vm.context).map(|c| c.disk)
+        if let Some(id) = stored_document(&instance, &self.name)?.and_then(|(vm, _)| vm.context).map(|c| c.disk)
         {
             self.mapper()?.unmap(id)?;
         }
         Ok(())
     }
 
-    pub(super) async fn put_context(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
+    pub(super) async fn attach_context(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let Some(context) = &vm.context else { return Ok(()) };
         let mut mapper = self.mapper()?;
         self.map_context(vm, context.disk, &mut mapper)?;
-        let device = instance::context_device(&self.place.mountpoint(&self.name, context.disk));
+        let device = instance::context_device(&self.paths.mountpoint(&self.name, context.disk));
         // Update the stored document too, because the VM may not have had a context before.
         let kept = instance::encode(document);
         let changed = self

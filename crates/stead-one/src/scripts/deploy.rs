@@ -1,13 +1,13 @@
 //! Implements `deploy`, and the steps that other scripts share for starting an instance.
 
-use super::{Call, Job, Parsed, Running, ScriptError, Words, Work, save};
+use super::{Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, save};
 use crate::{
     console,
     disks::{Mapper, idmap, program},
     document::{DocumentError, Nic, Vm},
     engine::{self, EngineError, PROJECT, root_pool},
     ids::{DiskId, VmId},
-    instance::{self, HostPci, IDMAP_KEY, Shown},
+    instance::{self, HostPci, IDMAP_KEY, Visibility},
 };
 use std::{
     os::unix::fs::MetadataExt,
@@ -26,17 +26,17 @@ struct Deploy {
     host: String,
 }
 
-pub(super) fn parse(words: &Words<'_>) -> Parsed {
-    Ok(Box::new(Deploy { host: words.text(1).to_owned() }))
+pub(super) fn parse(args: &ScriptArgs<'_>) -> ParseResult {
+    Ok(Box::new(Deploy { host: args.text(1).to_owned() }))
 }
 
-impl Work for Deploy {
-    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c> {
+impl Action for Deploy {
+    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
             let name = call.document.as_ref().map(|(vm, _)| vm.name.clone());
-            call.wherever(name.ok_or(DocumentError::Missing("VM"))?, async |job| {
+            call.with_instance(name.ok_or(DocumentError::Missing("VM"))?, async |job| {
                 let (vm, document) = job.document()?;
-                job.require_not_sent(&vm, &self.host)?;
+                job.require_not_migrated(&vm, &self.host)?;
                 job.deploy(&vm, &document, None).await
             })
             .await
@@ -47,11 +47,11 @@ impl Work for Deploy {
 impl Job<'_, '_> {
     /// If an earlier migration sent the VM to another host, fails unless that host confirms that it does not have the
     /// VM.
-    fn require_not_sent(&mut self, vm: &Vm, here: &str) -> Result<(), ScriptError> {
-        let Ok(directory) = self.place.vm(vm.id, vm.datastore) else { return Ok(()) };
-        let Some((host, checkpoint)) = save::sent_to(&directory)? else { return Ok(()) };
+    fn require_not_migrated(&mut self, vm: &Vm, here: &str) -> Result<(), ScriptError> {
+        let Ok(directory) = self.paths.vm_dir(vm.id, vm.datastore) else { return Ok(()) };
+        let Some((host, checkpoint)) = save::migration_destination(&directory)? else { return Ok(()) };
         if host.as_str() != here {
-            self.require_free_of(vm.id, &host, &checkpoint)?;
+            self.require_released(vm.id, &host, &checkpoint)?;
         }
         let _ = std::fs::remove_file(checkpoint);
         Ok(())
@@ -66,8 +66,8 @@ impl Job<'_, '_> {
     ) -> Result<String, ScriptError> {
         let existing = self.find().await?;
         if vm.is_imported() {
-            let Some(instance) = existing else { return Err(ScriptError::Absent(self.name.clone())) };
-            if !self.engine.is_here(&instance) {
+            let Some(instance) = existing else { return Err(ScriptError::NotFound(self.name.clone())) };
+            if !self.engine.is_local(&instance) {
                 self.fetch_imported(&instance).await?;
             }
             if instance.status != "Running" {
@@ -77,32 +77,32 @@ impl Job<'_, '_> {
             return Ok(self.name.to_string());
         }
         if let Some(instance) = existing {
-            if self.engine.is_here(&instance) && self.is_deployed(vm, &instance) {
+            if self.engine.is_local(&instance) && self.is_deployed(vm, &instance) {
                 self.log.info(
                     "the instance is already running with this document: an earlier deploy succeeded, but \
                      OpenNebula did not receive its result",
                 );
                 return Ok(self.name.to_string());
             }
-            self.vm_of(&instance)?;
+            self.deployed_vm(&instance)?;
             if instance.status == "Stopped" {
                 // Validate first, because removing the instance also deletes its snapshots and saved state.
                 self.check_deployable(vm, document).await?;
             }
-            self.clear(&instance).await?;
+            self.remove_stale(&instance).await?;
         }
         let mut mapper = self.mapper()?;
         mapper.unmap_all()?;
-        let made = self.make(vm, document, idmap, &mut mapper).await;
-        let result = match &made {
+        let created = self.create_instance(vm, document, idmap, &mut mapper).await;
+        let result = match &created {
             Ok(pool) => self.bring_up(vm, pool, &mut mapper).await,
             Err(_) => Ok(()),
         };
-        self.say_notes(&mut mapper);
-        if made.is_err() || result.is_err() {
-            self.unwind(&mut mapper, made.is_ok()).await;
+        self.log_warnings(&mut mapper);
+        if created.is_err() || result.is_err() {
+            self.roll_back(&mut mapper, created.is_ok()).await;
         }
-        made?;
+        created?;
         result?;
         Ok(self.name.to_string())
     }
@@ -110,47 +110,47 @@ impl Job<'_, '_> {
     /// Returns true if an earlier deploy of `vm` completed and the document is unchanged. OpenNebula repeats the deploy
     /// if the script was killed before it printed its result.
     fn is_deployed(&self, vm: &Vm, instance: &Instance) -> bool {
-        let kept = engine::kept_document(instance, &self.name).ok().flatten();
+        let stored = engine::stored_document(instance, &self.name).ok().flatten();
         instance.status == "Running"
-            && Shown::of(&instance.config) == Shown::Yes
-            && kept.is_some_and(|(kept, _)| kept == *vm)
+            && Visibility::from_config(&instance.config) == Visibility::Visible
+            && stored.is_some_and(|(stored, _)| stored == *vm)
     }
 
     /// Returns the VM that an earlier deploy created this instance for. Fails if the driver did not create the
     /// instance.
-    fn vm_of(&self, instance: &Instance) -> Result<Vm, ScriptError> {
-        let kept = engine::kept_document(instance, &self.name).ok().flatten().map(|(vm, _)| vm);
-        kept.filter(|vm| !vm.is_imported()).ok_or_else(|| ScriptError::Foreign(self.name.clone()))
+    fn deployed_vm(&self, instance: &Instance) -> Result<Vm, ScriptError> {
+        let stored = engine::stored_document(instance, &self.name).ok().flatten().map(|(vm, _)| vm);
+        stored.filter(|vm| !vm.is_imported()).ok_or_else(|| ScriptError::Unmanaged(self.name.clone()))
     }
 
     /// Removes an instance that was left behind by an interrupted deploy or by a guest that powered itself off.
-    pub(super) async fn clear(&mut self, instance: &Instance) -> Result<(), ScriptError> {
-        let vm = self.vm_of(instance)?;
-        if !self.engine.is_here(instance) {
-            return self.clear_elsewhere(vm.id, &instance.location).await;
+    pub(super) async fn remove_stale(&mut self, instance: &Instance) -> Result<(), ScriptError> {
+        let vm = self.deployed_vm(instance)?;
+        if !self.engine.is_local(instance) {
+            return self.remove_stale_remote(vm.id, &instance.location).await;
         }
         if instance.status != "Stopped" {
             // A running instance that is still marked busy is from a deploy that was killed.
-            if Shown::of(&instance.config) != Shown::Busy {
+            if Visibility::from_config(&instance.config) != Visibility::Busy {
                 return Err(ScriptError::Running(self.name.clone()));
             }
             self.log.info("an earlier deploy was interrupted; recreating the instance");
             self.engine.set_state(&self.name, StateAction::Kill).await?;
         }
-        self.put_away(Some(&vm)).await
+        self.tear_down(Some(&vm)).await
     }
 
     /// Like [`Self::remove_stale`], for an instance on another cluster member. The instance must be stopped, and that
     /// member's host performs the removal.
-    async fn clear_elsewhere(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
-        self.stopped().await?;
-        self.release_elsewhere(vm, member).await
+    async fn remove_stale_remote(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
+        self.wait_until_stopped().await?;
+        self.release_on_member(vm, member).await
     }
 
     /// Moves a stopped, imported instance to the local member. The engine can move it because its root filesystem is in
     /// a storage pool.
     async fn fetch_imported(&mut self, instance: &Instance) -> Result<(), ScriptError> {
-        self.stopped().await?;
+        self.wait_until_stopped().await?;
         let here = self.engine.member.clone().unwrap_or_default();
         self.log
             .info(format_args!("moving instance {} from member {} to {here}", self.name, instance.location));
@@ -161,7 +161,7 @@ impl Job<'_, '_> {
     }
 
     /// Mounts all non-root disks and creates the instance. Returns its storage pool.
-    async fn make(
+    async fn create_instance(
         &mut self,
         vm: &Vm,
         document: &str,
@@ -169,34 +169,34 @@ impl Job<'_, '_> {
         mapper: &mut Mapper<'_>,
     ) -> Result<String, ScriptError> {
         let mut facts = self.engine.facts(self.rc, vm).await?;
-        let directory = self.place.vm(vm.id, vm.datastore)?;
+        let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
         facts.idmap = match idmap {
             Some(map) => Some(map),
             None => idmap::load(&directory)?,
         };
-        facts.datastore_mount = self.place.mount_of(vm.datastore);
+        facts.datastore_mount = self.paths.datastore_mount(vm.datastore);
         for pci in &vm.pci {
             if let Some(found) = HostPci::observe(&self.context.sys, &pci.address) {
                 facts.pci.insert(pci.address.clone(), found);
             }
         }
         // Build the specification once without mounting, to catch document errors before changing anything.
-        for (disk, at) in self.others(vm) {
+        for (disk, at) in self.non_root_mountpoints(vm) {
             facts.mountpoints.insert(disk, at);
         }
-        instance::wanted(vm, document, &facts)?;
+        instance::build_spec(vm, document, &facts)?;
         for disk in vm.disks.iter().filter(|d| !d.is_swap() && vm.root != Some(d.id)) {
-            let mapped = mapper.map(vm, disk, &self.place.mountpoint(&self.name, disk.id))?;
-            facts.mapped(disk.id, &mapped, self.engine.shifts);
+            let mapped = mapper.map(vm, disk, &self.paths.mountpoint(&self.name, disk.id))?;
+            facts.record_mapped(disk.id, &mapped, self.engine.supports_shift);
         }
         if let Some(context) = &vm.context {
             self.map_context(vm, context.disk, mapper)?;
         }
-        let (wanted, notes) = instance::wanted(vm, document, &facts)?;
-        for note in notes {
-            self.log.info(note);
+        let (spec, warnings) = instance::build_spec(vm, document, &facts)?;
+        for warning in warnings {
+            self.log.info(warning);
         }
-        self.engine.create(&wanted).await?;
+        self.engine.create(&spec).await?;
         Ok(facts.pool)
     }
 
@@ -204,39 +204,39 @@ impl Job<'_, '_> {
     async fn bring_up(&mut self, vm: &Vm, pool: &str, mapper: &mut Mapper<'_>) -> Result<(), ScriptError> {
         self.map_root(vm, mapper, pool)?;
         self.correct_idmap(pool).await?;
-        self.free_interfaces(vm, &vm.nics);
+        self.remove_stale_interfaces(vm, &vm.nics);
         self.first_start(vm).await?;
         self.start_console(vm)?;
-        self.engine.show(&self.name, Shown::Yes).await?;
+        self.engine.set_visibility(&self.name, Visibility::Visible).await?;
         Ok(())
     }
 
     /// Starts a new instance. If the engine rejects idmapped mounts, retries without them: LXD 5.0 claims to support
     /// them, but fails on newer kernels.
     async fn first_start(&mut self, vm: &Vm) -> Result<(), ScriptError> {
-        if !self.engine.shifts {
-            self.give_all(vm).await?;
+        if !self.engine.supports_shift {
+            self.chown_disks(vm).await?;
         }
         match self.engine.set_state(&self.name, StateAction::Start).await {
             Err(error) if error.is_shift_refused() => {
-                self.without_shift(vm, &error).await?;
+                self.disable_shift(vm, &error).await?;
                 self.start().await
             }
-            Err(error) => Err(self.not_started(error).await),
+            Err(error) => Err(self.start_error(error).await),
             Ok(()) => Ok(()),
         }
     }
 
     async fn start(&mut self) -> Result<(), ScriptError> {
         match self.engine.set_state(&self.name, StateAction::Start).await {
-            Err(error) => Err(self.not_started(error).await),
+            Err(error) => Err(self.start_error(error).await),
             Ok(()) => Ok(()),
         }
     }
 
     /// Builds the error for a failed start. The engine's own error gives no cause, so it is taken from the instance's
     /// log.
-    async fn not_started(&mut self, source: EngineError) -> ScriptError {
+    async fn start_error(&mut self, source: EngineError) -> ScriptError {
         let lines = self.engine.start_errors(&self.name).await;
         let Some(cause) = lines.first().map(|line| cause(line).to_owned()) else { return source.into() };
         for line in lines {
@@ -247,7 +247,7 @@ impl Job<'_, '_> {
 
     /// Deletes host-side interfaces left over from an earlier run of the VM, which would prevent the engine from
     /// creating them.
-    pub(super) fn free_interfaces<'n>(&mut self, vm: &Vm, nics: impl IntoIterator<Item = &'n Nic>) {
+    pub(super) fn remove_stale_interfaces<'n>(&mut self, vm: &Vm, nics: impl IntoIterator<Item = &'n Nic>) {
         // Only delete names that follow OpenNebula's pattern for this VM, because a document could name any host
         // interface.
         let own = format!("one-{}-", vm.id);
@@ -260,10 +260,10 @@ impl Job<'_, '_> {
         }
     }
 
-    async fn without_shift(&mut self, vm: &Vm, error: &EngineError) -> Result<(), ScriptError> {
+    async fn disable_shift(&mut self, vm: &Vm, error: &EngineError) -> Result<(), ScriptError> {
         self.log.debug(error);
         // Ignore write errors. Without the marker, the next start just fails and retries like this one.
-        let _ = std::fs::write(self.context.run.join(engine::UNSHIFTED), "");
+        let _ = std::fs::write(self.context.run.join(engine::NO_SHIFT_MARKER), "");
         self.engine
             .change(&self.name, |_, devices| {
                 for device in devices.values_mut() {
@@ -271,22 +271,22 @@ impl Job<'_, '_> {
                 }
             })
             .await?;
-        self.give_all(vm).await
+        self.chown_disks(vm).await
     }
 
     /// Applies [`Self::chown_disk`] to every non-root disk.
-    async fn give_all(&mut self, vm: &Vm) -> Result<(), ScriptError> {
+    async fn chown_disks(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let others = vm.disks.iter().filter(|d| !d.is_swap() && vm.root != Some(d.id));
         for disk in others.map(|d| d.id).collect::<Vec<DiskId>>() {
-            self.give(disk).await?;
+            self.chown_disk(disk).await?;
         }
         Ok(())
     }
 
     /// Changes the owner of a disk's top directory from the host's root to the instance's root. Existing files keep
     /// their owners, but this is enough to make a volatile disk usable.
-    pub(super) async fn give(&mut self, disk: DiskId) -> Result<(), ScriptError> {
-        let at = self.place.mountpoint(&self.name, disk);
+    pub(super) async fn chown_disk(&mut self, disk: DiskId) -> Result<(), ScriptError> {
+        let at = self.paths.mountpoint(&self.name, disk);
         let instance = self.instance().await?;
         let Some(root) = instance::host_root(&instance.config) else { return Ok(()) };
         self.log.info(format_args!(
@@ -302,10 +302,10 @@ impl Job<'_, '_> {
     }
 
     /// Returns the mount points of all non-root disks, including the context disk.
-    pub(super) fn others(&self, vm: &Vm) -> Vec<(DiskId, PathBuf)> {
+    pub(super) fn non_root_mountpoints(&self, vm: &Vm) -> Vec<(DiskId, PathBuf)> {
         let disks = vm.disks.iter().filter(|d| !d.is_swap() && vm.root != Some(d.id)).map(|d| d.id);
         let all = disks.chain(vm.context.iter().map(|c| c.disk));
-        all.map(|id| (id, self.place.mountpoint(&self.name, id))).collect()
+        all.map(|id| (id, self.paths.mountpoint(&self.name, id))).collect()
     }
 
     /// Corrects the ID map that the engine assumes for the root filesystem, based on the owner of its top directory.
@@ -316,7 +316,7 @@ impl Job<'_, '_> {
         let root = self.engine.rootfs(pool, &self.name);
         let owner = std::fs::metadata(&root).at("stat", &root)?.uid();
         let instance = self.instance().await?;
-        if let Some(map) = instance::idmap_of_files(&instance.config, owner) {
+        if let Some(map) = instance::infer_idmap(&instance.config, owner) {
             self.log.info(format_args!("correcting the ID map: the root disk is owned by host UID {owner}"));
             self.engine.patch(&self.name, &Config::from([(IDMAP_KEY.to_owned(), map)])).await?;
         }
@@ -331,7 +331,7 @@ impl Job<'_, '_> {
     }
 
     /// Mounts any disks of an existing instance that are not mounted, for example after a host reboot.
-    pub(super) fn map_again(&mut self, vm: &Vm, instance: &Instance) -> Result<(), ScriptError> {
+    pub(super) fn remount_disks(&mut self, vm: &Vm, instance: &Instance) -> Result<(), ScriptError> {
         let mut mapper = self.mapper()?;
         let mounted = |path: &Path| crate::disks::is_mounted(path);
         let pool = root_pool(instance).unwrap_or("default").to_owned();
@@ -343,25 +343,25 @@ impl Job<'_, '_> {
                 }
             }
             if let Some(context) = vm.context.as_ref().filter(|_| instance.devices.contains_key("context"))
-                && !mounted(&self.place.mountpoint(&self.name, context.disk))
+                && !mounted(&self.paths.mountpoint(&self.name, context.disk))
             {
                 self.map_context(vm, context.disk, &mut mapper)?;
             }
             Ok(())
         })();
-        self.say_notes(&mut mapper);
+        self.log_warnings(&mut mapper);
         result
     }
 
     /// Rolls back a failed deploy. The instance is deleted only if this deploy `created` it. Errors are only logged, so
     /// that the script reports the original failure.
-    async fn unwind(&mut self, mapper: &mut Mapper<'_>, made: bool) {
+    async fn roll_back(&mut self, mapper: &mut Mapper<'_>, created: bool) {
         let mut errors: Vec<ScriptError> = Vec::new();
         let mut instance = None;
-        if made {
-            console::end(self.place, &self.name);
+        if created {
+            console::stop(self.paths, &self.name);
             match self.find().await {
-                Ok(found) => instance = found.filter(|i| self.engine.is_here(i)),
+                Ok(found) => instance = found.filter(|i| self.engine.is_local(i)),
                 // The instance may be running, so leave its disks mounted.
                 Err(error) => return self.log.error(stead_os::chain(&error)),
             }
@@ -383,9 +383,9 @@ impl Job<'_, '_> {
     /// Starts the console of a running instance, if the document configures one.
     pub(super) fn start_console(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         if let Some(graphics) = &vm.graphics {
-            let notes = console::start(self.context, self.place, self.rc, self.engine, &self.name, graphics)?;
-            for note in notes {
-                self.log.info(note);
+            let warnings = console::start(self.context, self.paths, self.rc, self.engine, &self.name, graphics)?;
+            for warning in warnings {
+                self.log.info(warning);
             }
         }
         Ok(())
@@ -402,7 +402,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_names_the_cause() {
+    fn cause_is_extracted_from_lxc_log_line() {
         let line = r#"lxc one-21 20261218161011.559 ERROR    start - ../src/lxc/start.c:start:2197 - No such file or directory - Failed to exec "/sbin/init""#;
         assert_eq!(cause(line), r#"No such file or directory - Failed to exec "/sbin/init""#);
         assert_eq!(cause("something else"), "something else");

@@ -33,7 +33,7 @@ pub enum ScriptError {
     Engine(#[from] EngineError),
     /// The arguments and the document refer to different VMs.
     #[error("the script was called for {called}, but its document describes {document}")]
-    OtherVm {
+    VmMismatch {
         /// The VM that the arguments name.
         called: String,
         /// The VM that the document describes.
@@ -42,7 +42,7 @@ pub enum ScriptError {
     #[error("instance {0} is already running")]
     Running(InstanceName),
     #[error("instance {0} already exists and was not created by OpenNebula")]
-    Foreign(InstanceName),
+    Unmanaged(InstanceName),
     #[error("instance {name} failed to start: {cause}")]
     NotStarted {
         name: InstanceName,
@@ -53,9 +53,9 @@ pub enum ScriptError {
     },
     /// A script called by another host timed out waiting for the VM's lock.
     #[error("instance {0} is locked by another driver script on this host")]
-    AtWork(InstanceName),
+    Locked(InstanceName),
     #[error("instance {0} not found on this host")]
-    Absent(InstanceName),
+    NotFound(InstanceName),
     /// The action requires disks that OpenNebula manages, and an imported instance has none.
     #[error(
         "{action} is not supported for imported instance {name}, because OpenNebula does not manage its disks"
@@ -92,22 +92,22 @@ pub enum ScriptError {
     #[error("cannot migrate instance {0} because it has snapshots: delete them first")]
     Snapshots(InstanceName),
     /// A script on the other host failed, or the host could not be reached.
-    #[error("migration failed on host {host}: {said}")]
-    Elsewhere {
+    #[error("migration failed on host {host}: {reason}")]
+    PeerFailed {
         host: String,
-        said: String,
+        reason: String,
     },
     /// The destination failed its pre-migration check.
-    #[error("host {host} is not ready for the migration, so the VM is still running on this host: {said}")]
+    #[error("host {host} is not ready for the migration, so the VM is still running on this host: {reason}")]
     NotReady {
         host: String,
-        said: String,
+        reason: String,
     },
     #[error(
         "instance {name} is {status} on cluster member {member}: stop it on that member before deploying \
          or terminating it on this host"
     )]
-    RunsElsewhere {
+    RunningOnOtherMember {
         name: InstanceName,
         member: String,
         /// The instance's status in lower case, such as `running`.
@@ -116,26 +116,26 @@ pub enum ScriptError {
     /// The instance is stopped on another member, and that member's host did not remove it.
     #[error(
         "instance {name} is stopped on cluster member {member}, where its disks may still be mounted, and \
-         releasing it there failed ({said}). To delete the instance and its snapshots but keep its disks, \
+         releasing it there failed ({reason}). To delete the instance and its snapshots but keep its disks, \
          run this as root on that member: {command}"
     )]
     NotReleased {
         name: InstanceName,
         member: String,
-        said: String,
+        reason: String,
         /// The command that releases the instance manually.
         command: String,
     },
     /// An earlier migration sent the VM to another host, which may be running it.
     #[error(
-        "cannot start instance {name}: it was migrated to host {host} and may be running there ({said}). \
+        "cannot start instance {name}: it was migrated to host {host} and may be running there ({reason}). \
          Try again when that host is reachable or, if you are certain that the VM is not running there, \
          remove {} first", .checkpoint.display()
     )]
-    Sent {
+    MaybeMigrated {
         name: InstanceName,
         host: String,
-        said: String,
+        reason: String,
         /// The checkpoint file that records the destination.
         checkpoint: PathBuf,
     },
@@ -145,8 +145,8 @@ pub enum ScriptError {
     Console(#[from] crate::console::ConsoleError),
 }
 
-impl From<crate::disks::place::PlaceError> for ScriptError {
-    fn from(error: crate::disks::place::PlaceError) -> Self {
+impl From<crate::disks::place::LocationError> for ScriptError {
+    fn from(error: crate::disks::place::LocationError) -> Self {
         Self::Disk(error.into())
     }
 }

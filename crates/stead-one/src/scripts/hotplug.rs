@@ -1,49 +1,49 @@
 //! Implements hotplug of disks and NICs.
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
 use crate::{
     disks::{is_mounted, program, require_idle},
     document::{Disk, Nic, Vm},
-    engine::{EngineError, kept_document},
+    engine::{EngineError, stored_document},
     ids::DiskId,
     instance::{self, DOCUMENT_KEY, Facts},
 };
 use stead_incus::{Dialect, types::Config};
 
 /// Parses the arguments of `attach_disk`, which attaches the disk marked ATTACH=YES in the document.
-pub(super) fn attach_disk(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, (), async |job, ()| {
+pub(super) fn attach_disk(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, (), async |job, ()| {
         let (vm, document) = job.document()?;
-        job.attach_disk(&vm, &document).await.map(nothing)
+        job.attach_disk(&vm, &document).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `detach_disk`, which detaches the disk marked ATTACH=YES in the document.
-pub(super) fn detach_disk(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, (), async |job, ()| {
+pub(super) fn detach_disk(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, (), async |job, ()| {
         let (vm, _) = job.document()?;
-        job.detach_disk(&vm).await.map(nothing)
+        job.detach_disk(&vm).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `attach_nic`, which attaches the NIC with the given MAC address.
-pub(super) fn attach_nic(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.text(1).to_owned(), async |job, mac| {
+pub(super) fn attach_nic(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.text(1).to_owned(), async |job, mac| {
         let (vm, document) = job.document()?;
-        job.attach_nic(&vm, &document, &mac).await.map(nothing)
+        job.attach_nic(&vm, &document, &mac).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `detach_nic`, which detaches the NIC with the given MAC address.
-pub(super) fn detach_nic(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.text(1).to_owned(), async |job, mac| {
+pub(super) fn detach_nic(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.text(1).to_owned(), async |job, mac| {
         let (vm, _) = job.document()?;
-        job.detach_nic(&vm, &mac).await.map(nothing)
+        job.detach_nic(&vm, &mac).await.map(no_output)
     })
 }
 
 impl Job<'_, '_> {
-    fn hotplugged<'v>(&self, vm: &'v Vm, action: &'static str) -> Result<&'v Disk, ScriptError> {
+    fn hotplug_disk<'v>(&self, vm: &'v Vm, action: &'static str) -> Result<&'v Disk, ScriptError> {
         if vm.is_imported() {
             return Err(ScriptError::Imported { action, name: self.name.clone() });
         }
@@ -51,13 +51,13 @@ impl Job<'_, '_> {
     }
 
     pub(super) async fn attach_disk(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
-        let disk = self.hotplugged(vm, "attaching a disk")?;
+        let disk = self.hotplug_disk(vm, "attaching a disk")?;
         if disk.is_swap() {
             self.log.info(format_args!("skipping swap disk {}: containers cannot use swap disks", disk.id));
             return Ok(());
         }
         let instance = self.instance().await?;
-        let at = self.place.mountpoint(&self.name, disk.id);
+        let at = self.paths.mountpoint(&self.name, disk.id);
         if instance.devices.contains_key(&instance::disk_name(disk.id)) && is_mounted(&at) {
             // Do not remount it. The instance would lose the disk, because the engine propagates a mount only when a
             // device is added.
@@ -69,61 +69,61 @@ impl Job<'_, '_> {
         let mapped = mapper.map(vm, disk, &at)?;
         let mut facts = Facts::default();
         facts.mountpoints.insert(disk.id, at);
-        facts.mapped(disk.id, &mapped, self.engine.shifts);
+        facts.record_mapped(disk.id, &mapped, self.engine.supports_shift);
         // LXD 5.0 cannot hotplug nested idmapped mounts, and after a failed attempt it cannot attach the disk at all.
-        let one_only = self.engine.client.dialect() == Dialect::Lxd && instance.status == "Running";
-        if one_only {
+        let top_mount_only = self.engine.client.dialect() == Dialect::Lxd && instance.status == "Running";
+        if top_mount_only {
             facts.nested.remove(&disk.id);
         }
         let mut device = instance::disk_device(disk, &facts, privileged).unwrap_or_default();
         // Update the stored document, which the next start reads to find the disks.
-        let kept = instance::encode(document);
-        if !self.engine.shifts {
-            self.give(disk.id).await?;
+        let encoded = instance::encode(document);
+        if !self.engine.supports_shift {
+            self.chown_disk(disk.id).await?;
         }
-        let mut attached = self.insert(disk.id, &device, &kept).await;
-        self.say_notes(&mut mapper);
+        let mut attached = self.add_disk_device(disk.id, &device, &encoded).await;
+        self.log_warnings(&mut mapper);
         if let Err(error) = &attached
             && error.is_shift_refused()
         {
             self.log.debug(error);
-            self.give(disk.id).await?;
+            self.chown_disk(disk.id).await?;
             device.remove("shift");
-            attached = self.insert(disk.id, &device, &kept).await;
+            attached = self.add_disk_device(disk.id, &device, &encoded).await;
         }
         if let Err(error) = attached {
             mapper.unmap(disk.id)?;
             return Err(error.into());
         }
         // The engines hotplug only the top filesystem, even with `recursive`.
-        if !mapped.inside.is_empty() {
+        if !mapped.submounts.is_empty() {
             self.log.info(format_args!(
                 "disk {}: its other partitions will appear in the instance after the next {}",
                 disk.id,
-                if one_only { "deploy" } else { "start" },
+                if top_mount_only { "deploy" } else { "start" },
             ));
         }
         Ok(())
     }
 
-    async fn insert(&self, disk: DiskId, device: &Config, kept: &str) -> Result<(), EngineError> {
+    async fn add_disk_device(&self, disk: DiskId, device: &Config, encoded: &str) -> Result<(), EngineError> {
         let name = instance::disk_name(disk);
         self.engine
             .change(&self.name, |config, devices| {
                 devices.insert(name.clone(), device.clone());
-                config.insert(DOCUMENT_KEY.to_owned(), kept.to_owned());
+                config.insert(DOCUMENT_KEY.to_owned(), encoded.to_owned());
             })
             .await
     }
 
     pub(super) async fn detach_disk(&mut self, vm: &Vm) -> Result<(), ScriptError> {
-        let disk = self.hotplugged(vm, "detaching a disk")?;
+        let disk = self.hotplug_disk(vm, "detaching a disk")?;
         let name = instance::disk_name(disk.id);
-        let at = self.place.mountpoint(&self.name, disk.id);
+        let at = self.paths.mountpoint(&self.name, disk.id);
         require_idle(&at)?;
         let instance = self.instance().await?;
-        let without = kept_document(&instance, &self.name)?
-            .and_then(|(_, text)| forget(&text, "DISK", "DISK_ID", &disk.id.to_string()));
+        let without = stored_document(&instance, &self.name)?
+            .and_then(|(_, text)| remove_device(&text, "DISK", "DISK_ID", &disk.id.to_string()));
         self.engine
             .change(&self.name, |config, devices| {
                 devices.remove(&name);
@@ -140,29 +140,29 @@ impl Job<'_, '_> {
     }
 
     pub(super) async fn attach_nic(&mut self, vm: &Vm, document: &str, mac: &str) -> Result<(), ScriptError> {
-        let nic = nic_of(vm, mac)?;
+        let nic = find_nic(vm, mac)?;
         let device = instance::nic_device(nic)?;
         if !self.instance().await?.devices.contains_key(&nic.name()) {
-            self.free_interfaces(vm, [nic]);
+            self.remove_stale_interfaces(vm, [nic]);
         }
         // Update the stored document, which determines the ports to remove when the instance stops.
-        let kept = (!vm.is_imported()).then(|| instance::encode(document));
+        let encoded = (!vm.is_imported()).then(|| instance::encode(document));
         self.engine
             .change(&self.name, |config, devices| {
                 devices.insert(nic.name(), device.clone());
-                config.extend(kept.iter().map(|kept| (DOCUMENT_KEY.to_owned(), kept.clone())));
+                config.extend(encoded.iter().map(|encoded| (DOCUMENT_KEY.to_owned(), encoded.clone())));
             })
             .await?;
         Ok(())
     }
 
     pub(super) async fn detach_nic(&mut self, vm: &Vm, mac: &str) -> Result<(), ScriptError> {
-        let mac = crate::document::hardware_address(mac)?;
-        let nic = nic_of(vm, &mac).ok();
+        let mac = crate::document::parse_mac_address(mac)?;
+        let nic = find_nic(vm, &mac).ok();
         let instance = self.instance().await?;
-        let without = kept_document(&instance, &self.name)?
+        let without = stored_document(&instance, &self.name)?
             .zip(nic)
-            .and_then(|((_, text), nic)| forget(&text, "NIC", "NIC_ID", &nic.id.to_string()));
+            .and_then(|((_, text), nic)| remove_device(&text, "NIC", "NIC_ID", &nic.id.to_string()));
         self.engine
             .change(&self.name, |config, devices| {
                 devices.retain(|_, d| {
@@ -175,13 +175,13 @@ impl Job<'_, '_> {
             })
             .await?;
         if let Some(nic) = nic {
-            self.drop_port(nic);
+            self.remove_ovs_port(nic);
         }
         Ok(())
     }
 
     /// Removes the NIC's Open vSwitch port, if any. Open vSwitch keeps the port after the interface is deleted.
-    pub(super) fn drop_port(&mut self, nic: &Nic) {
+    pub(super) fn remove_ovs_port(&mut self, nic: &Nic) {
         let (true, Some(bridge), Some(target)) = (nic.open_vswitch, &nic.bridge, &nic.target) else { return };
         if let Err(error) = program("ovs-vsctl").args(["--if-exists", "del-port", bridge, target]).run() {
             self.log.error(stead_os::chain(&error));
@@ -189,16 +189,16 @@ impl Job<'_, '_> {
     }
 }
 
-fn nic_of<'v>(vm: &'v Vm, mac: &str) -> Result<&'v Nic, ScriptError> {
+fn find_nic<'v>(vm: &'v Vm, mac: &str) -> Result<&'v Nic, ScriptError> {
     let found = vm.nics.iter().find(|n| n.mac.as_ref().is_some_and(|m| m.eq_ignore_ascii_case(mac)));
     found.ok_or_else(|| ScriptError::NoDevice(format!("NIC with MAC address {mac:.40}")))
 }
 
 /// Returns the document's XML with one device removed, or `None` if the document does not contain that device.
-fn forget(document: &str, device: &str, number: &str, id: &str) -> Option<String> {
+fn remove_device(document: &str, device: &str, number: &str, id: &str) -> Option<String> {
     let tree = roxmltree::Document::parse(document).ok()?;
-    let is_it = |c: roxmltree::Node<'_, '_>| c.has_tag_name(number) && c.text().map(str::trim) == Some(id);
-    let node = tree.descendants().find(|n| n.has_tag_name(device) && n.children().any(is_it))?;
+    let has_id = |c: roxmltree::Node<'_, '_>| c.has_tag_name(number) && c.text().map(str::trim) == Some(id);
+    let node = tree.descendants().find(|n| n.has_tag_name(device) && n.children().any(has_id))?;
     let range = node.range();
     Some(format!("{}{}", &document[..range.start], &document[range.end..]))
 }
@@ -210,13 +210,13 @@ mod tests {
     #[test]
     fn devices_are_removed_from_documents() {
         let text = "<VM><ID>7</ID><TEMPLATE><NIC><NIC_ID>1</NIC_ID></NIC><DISK><DISK_ID><![CDATA[0]]></DISK_ID></DISK><DISK><A>é</A><DISK_ID>1</DISK_ID></DISK></TEMPLATE></VM>";
-        let without = forget(text, "DISK", "DISK_ID", "1").unwrap();
+        let without = remove_device(text, "DISK", "DISK_ID", "1").unwrap();
         assert_eq!(
             without,
             "<VM><ID>7</ID><TEMPLATE><NIC><NIC_ID>1</NIC_ID></NIC><DISK><DISK_ID><![CDATA[0]]></DISK_ID></DISK></TEMPLATE></VM>"
         );
-        assert_eq!(forget(&without, "DISK", "DISK_ID", "1"), None);
-        let without = forget(&without, "NIC", "NIC_ID", "1").unwrap();
+        assert_eq!(remove_device(&without, "DISK", "DISK_ID", "1"), None);
+        let without = remove_device(&without, "NIC", "NIC_ID", "1").unwrap();
         assert!(!without.contains("NIC") && crate::document::read(&without).is_ok());
     }
 }

@@ -20,26 +20,26 @@ use stead_os::{PathContext, PathError};
 
 /// The lock directory, relative to `/run/stead-one`.
 const LOCKS: &str = "locks";
-const GLANCE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Locks an instance until the returned file is closed. Without a `timeout`, waits indefinitely.
 ///
 /// # Errors
 /// Fails if the timeout expires or the lock file cannot be created.
-pub(super) fn lock(run: &Path, name: &InstanceName, patience: Option<Duration>) -> Result<File, ScriptError> {
+pub(super) fn lock(run: &Path, name: &InstanceName, timeout: Option<Duration>) -> Result<File, ScriptError> {
     let (file, path) = open(run, name)?;
-    match patience {
+    match timeout {
         None => flock(&file, FlockOperation::LockExclusive).at("lock", &path)?,
-        Some(patience) => {
-            let deadline = Instant::now() + patience;
+        Some(timeout) => {
+            let deadline = Instant::now() + timeout;
             while let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 if error != Errno::WOULDBLOCK {
                     return Err(PathError::new("lock", &path)(error).into());
                 }
                 if Instant::now() > deadline {
-                    return Err(ScriptError::AtWork(name.clone()));
+                    return Err(ScriptError::Locked(name.clone()));
                 }
-                thread::sleep(GLANCE);
+                thread::sleep(POLL_INTERVAL);
             }
         }
     }
@@ -63,7 +63,7 @@ fn open(run: &Path, name: &InstanceName) -> Result<(File, PathBuf), PathError> {
 pub(crate) struct Locks(BTreeMap<String, (bool, Option<SystemTime>)>);
 
 impl Locks {
-    pub(crate) fn look(run: &Path) -> Self {
+    pub(crate) fn snapshot(run: &Path) -> Self {
         let files = fs::read_dir(run.join(LOCKS)).into_iter().flatten().flatten();
         let state = |entry: &fs::DirEntry| {
             let file = File::open(entry.path());
@@ -73,8 +73,8 @@ impl Locks {
         Self(files.map(|e| (e.file_name().to_string_lossy().into_owned(), state(&e))).collect())
     }
     /// Returns the instances that have been locked at any time since this snapshot.
-    pub(crate) fn at_work_since(&self, run: &Path) -> BTreeSet<String> {
-        let now = Self::look(run).0.into_iter();
+    pub(crate) fn locked_since(&self, run: &Path) -> BTreeSet<String> {
+        let now = Self::snapshot(run).0.into_iter();
         let worked = now.filter(|(name, lock)| lock.0 || self.0.get(name) != Some(lock));
         worked.map(|(name, _)| name).collect()
     }
@@ -85,30 +85,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_script_that_came_and_went_between_two_looks_is_seen() {
+    fn lock_taken_and_released_between_snapshots_is_detected() {
         let run = tempfile::tempdir().unwrap();
         let name = |id: u32| format!("one-{id}").parse::<InstanceName>().unwrap();
         let lock = |id| lock(run.path(), &name(id), None).unwrap();
         drop(lock(1));
-        let (ends, _goes_on) = (lock(2), lock(3));
-        let before = Locks::look(run.path());
-        drop(ends);
+        let (released, _held) = (lock(2), lock(3));
+        let before = Locks::snapshot(run.path());
+        drop(released);
         drop(lock(4));
-        let begins = lock(5);
-        let seen: Vec<String> = before.at_work_since(run.path()).into_iter().collect();
+        let acquired = lock(5);
+        let seen: Vec<String> = before.locked_since(run.path()).into_iter().collect();
         assert_eq!(seen, ["one-2", "one-3", "one-4", "one-5"]);
-        drop(begins);
-        let quiet = Locks::look(run.path());
-        assert_eq!(quiet.at_work_since(run.path()), ["one-3".to_owned()].into());
+        drop(acquired);
+        let quiet = Locks::snapshot(run.path());
+        assert_eq!(quiet.locked_since(run.path()), ["one-3".to_owned()].into());
     }
 
     #[test]
-    fn another_hosts_script_does_not_wait_for_ever() {
+    fn lock_times_out() {
         let run = tempfile::tempdir().unwrap();
         let name = "one-7".parse().unwrap();
         let held = lock(run.path(), &name, None).unwrap();
         let refused = lock(run.path(), &name, Some(Duration::from_millis(60))).unwrap_err();
-        assert!(matches!(refused, ScriptError::AtWork(_)), "{refused}");
+        assert!(matches!(refused, ScriptError::Locked(_)), "{refused}");
         drop(held);
         lock(run.path(), &name, Some(Duration::ZERO)).unwrap();
     }

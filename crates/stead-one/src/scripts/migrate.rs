@@ -5,8 +5,8 @@
 //! so the engine moves it instead, which works only within a cluster.
 
 use super::{
-    Call, Job, Parsed, Running, ScriptError, Words, Work, nothing, on,
-    peer::{Peer, over_there, path_word},
+    Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, no_output, local_action,
+    peer::{PeerOutcome, run_on_peer, shell_safe_path},
     save::{CHECKPOINT, Purpose},
 };
 use crate::{
@@ -22,14 +22,14 @@ use stead_incus::{
 };
 
 /// How many times to try `restore` on the destination if the SSH connection fails.
-const HAND_OVER_TRIES: u32 = 3;
-const HAND_OVER_PAUSE: Duration = Duration::from_secs(2);
+const RESTORE_ATTEMPTS: u32 = 3;
+const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Parses the arguments of `migrate`.
-pub(super) fn parse(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.read(1)?, async |job, destination| {
+pub(super) fn parse(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.parse(1)?, async |job, destination| {
         let (vm, document) = job.document()?;
-        job.migrate(&vm, &document, &destination).await.map(nothing)
+        job.migrate(&vm, &document, &destination).await.map(no_output)
     })
 }
 
@@ -41,20 +41,20 @@ struct MigrateLocal {
     from: HostName,
 }
 
-pub(super) fn parse_local(words: &Words<'_>) -> Parsed {
-    Ok(Box::new(MigrateLocal { name: words.instance(0)?, destination: words.read(1)?, from: words.read(2)? }))
+pub(super) fn parse_local(args: &ScriptArgs<'_>) -> ParseResult {
+    Ok(Box::new(MigrateLocal { name: args.instance(0)?, destination: args.parse(1)?, from: args.parse(2)? }))
 }
 
-impl Work for MigrateLocal {
-    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c> {
+impl Action for MigrateLocal {
+    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
             let vm = call.vm.map(|v| v.to_string()).unwrap_or_default();
             let (name, from) = (self.name.to_string(), self.from.to_string());
             let arguments = [name, self.destination.to_string(), from.clone(), vm, from];
-            match over_there(call.context, &self.from, "migrate", &arguments, &call.passed)? {
-                Peer::Done => Ok(String::new()),
-                Peer::Unreachable(said) | Peer::Failed(said) => {
-                    Err(ScriptError::Elsewhere { host: self.from.to_string(), said })
+            match run_on_peer(call.context, &self.from, "migrate", &arguments, &call.passthrough)? {
+                PeerOutcome::Succeeded => Ok(String::new()),
+                PeerOutcome::Unreachable(reason) | PeerOutcome::Failed(reason) => {
+                    Err(ScriptError::PeerFailed { host: self.from.to_string(), reason })
                 }
             }
         })
@@ -75,24 +75,24 @@ impl Job<'_, '_> {
         if !snapshots.map_err(EngineError::from)?.is_empty() {
             return Err(ScriptError::Snapshots(self.name.clone()));
         }
-        let checkpoint = self.place.vm(vm.id, vm.datastore)?.join(CHECKPOINT);
-        self.is_ready(destination, vm, document)?;
-        self.save(&checkpoint, Purpose::Move(destination)).await?;
-        let taken = self.hand_over(vm, document, destination, &checkpoint).await;
-        if taken.is_err() {
+        let checkpoint = self.paths.vm_dir(vm.id, vm.datastore)?.join(CHECKPOINT);
+        self.check_destination(destination, vm, document)?;
+        self.save(&checkpoint, Purpose::Migrate(destination)).await?;
+        let result = self.restore_on_destination(vm, document, destination, &checkpoint).await;
+        if result.is_err() {
             // Restart locally only if the VM is not running on the destination. Otherwise both hosts would write to its
             // disks.
-            self.require_free_of(vm.id, destination, &checkpoint)?;
+            self.require_released(vm.id, destination, &checkpoint)?;
             self.log.error(format_args!("migration to {destination} failed; restarting the VM on this host"));
             self.restore(&checkpoint, vm.clone(), document.to_owned()).await?;
         }
         let _ = std::fs::remove_file(&checkpoint);
-        taken
+        result
     }
 
     /// Runs `restore` on the destination. After a broken connection the outcome is unknown, so the call is retried.
     /// That is safe because `restore` succeeds if the VM is already running.
-    async fn hand_over(
+    async fn restore_on_destination(
         &self,
         vm: &Vm,
         document: &str,
@@ -100,16 +100,16 @@ impl Job<'_, '_> {
         checkpoint: &Path,
     ) -> Result<(), ScriptError> {
         let host = destination.to_string();
-        let words =
-            [path_word(checkpoint)?, host.clone(), self.name.to_string(), vm.id.to_string(), host.clone()];
+        let arguments =
+            [shell_safe_path(checkpoint)?, host.clone(), self.name.to_string(), vm.id.to_string(), host.clone()];
         let mut tries = 0;
         loop {
             tries += 1;
-            match over_there(self.context, destination, "restore", &words, document)? {
-                Peer::Done => return Ok(()),
-                Peer::Unreachable(_) if tries < HAND_OVER_TRIES => tokio::time::sleep(HAND_OVER_PAUSE).await,
-                Peer::Unreachable(said) | Peer::Failed(said) => {
-                    return Err(ScriptError::Elsewhere { host, said });
+            match run_on_peer(self.context, destination, "restore", &arguments, document)? {
+                PeerOutcome::Succeeded => return Ok(()),
+                PeerOutcome::Unreachable(_) if tries < RESTORE_ATTEMPTS => tokio::time::sleep(RESTORE_RETRY_DELAY).await,
+                PeerOutcome::Unreachable(reason) | PeerOutcome::Failed(reason) => {
+                    return Err(ScriptError::PeerFailed { host, reason });
                 }
             }
         }
@@ -117,26 +117,26 @@ impl Job<'_, '_> {
 
     /// Checks that the destination is reachable and has the driver, an engine and the VM's disks. This runs before the
     /// VM is stopped.
-    fn is_ready(&self, destination: &HostName, vm: &Vm, document: &str) -> Result<(), ScriptError> {
+    fn check_destination(&self, destination: &HostName, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let host = destination.to_string();
-        let words = [self.name.to_string(), host.clone(), vm.id.to_string(), host.clone()];
-        match over_there(self.context, destination, "ready", &words, document)? {
-            Peer::Done => Ok(()),
-            Peer::Failed(said) => Err(ScriptError::NotReady { host, said }),
-            Peer::Unreachable(said) => {
+        let arguments = [self.name.to_string(), host.clone(), vm.id.to_string(), host.clone()];
+        match run_on_peer(self.context, destination, "ready", &arguments, document)? {
+            PeerOutcome::Succeeded => Ok(()),
+            PeerOutcome::Failed(reason) => Err(ScriptError::NotReady { host, reason }),
+            PeerOutcome::Unreachable(reason) => {
                 let user = self.context.user.as_deref().unwrap_or("root");
-                let said = format!(
-                    "{said}; migration requires SSH access to the destination as {user}, through either \
+                let reason = format!(
+                    "{reason}; migration requires SSH access to the destination as {user}, through either \
                      the agent that OpenNebula forwards (5.12 and later) or a key"
                 );
-                Err(ScriptError::NotReady { host, said })
+                Err(ScriptError::NotReady { host, reason })
             }
         }
     }
 
     async fn move_imported(&mut self, destination: &HostName) -> Result<(), ScriptError> {
         let refused =
-            |why: &str| ScriptError::Refused(format!("cannot migrate instance {}: {why}", self.name));
+            |reason: &str| ScriptError::Refused(format!("cannot migrate instance {}: {reason}", self.name));
         if self.engine.member.is_none() {
             return Err(refused("an imported instance can only move within a cluster, and this engine is not clustered"));
         }
@@ -152,14 +152,14 @@ impl Job<'_, '_> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let running = instance.status == "Running";
-        let by_copies = running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
-        if running && !by_copies {
+        let incremental = running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
+        if running && !incremental {
             self.engine.set_state(&self.name, StateAction::Stop).await?;
         }
-        console::end(self.place, &self.name);
-        let to = Move { refresh: by_copies, ..Move::to(member) };
+        console::stop(self.paths, &self.name);
+        let to = Move { refresh: incremental, ..Move::to(member) };
         let moved = client.move_instance(PROJECT, self.name.as_str(), &to).await;
-        let started = match running && !by_copies {
+        let started = match running && !incremental {
             true => self.engine.set_state(&self.name, StateAction::Start).await,
             false => Ok(()),
         };

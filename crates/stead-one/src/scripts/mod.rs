@@ -22,7 +22,7 @@ mod stop;
 mod words;
 
 pub use error::ScriptError;
-pub use words::{CallError, Words};
+pub use words::{CallError, ScriptArgs};
 
 use crate::{
     context::Context,
@@ -31,11 +31,11 @@ use crate::{
     lxdrc,
     monitor::{self, Probe},
     payload,
-    say::{Ending, Log},
+    say::{ScriptStatus, Log},
 };
 use call::{Call, Job};
 pub(crate) use lock::Locks;
-pub(crate) use remains::clear as clear_remains;
+pub(crate) use remains::remove_terminated as clear_remains;
 use std::{
     fmt::{self, Write as _},
     io::{Read, Write},
@@ -45,7 +45,7 @@ use std::{
 
 /// The lock timeout for scripts that another host calls. The caller holds the VM's lock on its own host, so two hosts
 /// calling each other would deadlock without a timeout.
-const PEER_PATIENCE: Duration = Duration::from_secs(30);
+const PEER_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a script uses standard input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub enum Stdin {
     /// Parses the VM document from stdin.
     Document,
     /// Reads the document and forwards it to another host without parsing it.
-    Passed,
+    Passthrough,
 }
 
 /// A script in `vmm/<driver>`.
@@ -72,10 +72,10 @@ pub struct Script {
     /// True if the script runs on the frontend. Other scripts run as root on the VM's host.
     pub on_frontend: bool,
     /// True if the script is called by the driver on other hosts, not by OpenNebula.
-    pub by_hosts: bool,
-    parse: fn(&Words<'_>) -> Parsed,
+    pub peer_only: bool,
+    parse: fn(&ScriptArgs<'_>) -> ParseResult,
     /// The action to run if there are no arguments, or only `-t`.
-    all: Option<fn(bool) -> Box<dyn Work>>,
+    all: Option<fn(bool) -> Box<dyn Action>>,
 }
 
 impl Script {
@@ -84,19 +84,19 @@ impl Script {
         about: &'static str,
         arguments: &'static [&'static str],
         stdin: Stdin,
-        parse: fn(&Words<'_>) -> Parsed,
+        parse: fn(&ScriptArgs<'_>) -> ParseResult,
     ) -> Self {
-        Self { name, about, arguments, stdin, on_frontend: false, by_hosts: false, parse, all: None }
+        Self { name, about, arguments, stdin, on_frontend: false, peer_only: false, parse, all: None }
     }
     const fn on_frontend(mut self) -> Self {
         self.on_frontend = true;
         self
     }
-    const fn by_hosts(mut self) -> Self {
-        self.by_hosts = true;
+    const fn peer_only(mut self) -> Self {
+        self.peer_only = true;
         self
     }
-    const fn or_all(mut self, all: fn(bool) -> Box<dyn Work>) -> Self {
+    const fn or_all(mut self, all: fn(bool) -> Box<dyn Action>) -> Self {
         self.all = Some(all);
         self
     }
@@ -107,19 +107,19 @@ impl Script {
     }
 
     /// Parses the script's arguments, which exclude its own name.
-    fn read(&self, arguments: &[&str]) -> Result<(Option<crate::ids::VmId>, Box<dyn Work>), CallError> {
+    fn parse_arguments(&self, arguments: &[&str]) -> Result<(Option<crate::ids::VmId>, Box<dyn Action>), CallError> {
         if let Some(all) = self.all
             && matches!(arguments, [] | ["-t"])
         {
             return Ok((None, all(!arguments.is_empty())));
         }
-        let words = Words::of(self, arguments)?;
-        Ok((Some(words.vm()?), (self.parse)(&words)?))
+        let args = ScriptArgs::new(self, arguments)?;
+        Ok((Some(args.vm()?), (self.parse)(&args)?))
     }
 
     /// Validates the arguments and returns a description of the action that they select.
     pub fn describe(&self, arguments: &[&str]) -> Result<String, CallError> {
-        self.read(arguments).map(|(vm, work)| match vm {
+        self.parse_arguments(arguments).map(|(vm, work)| match vm {
             Some(vm) => format!("{} of VM {vm}: {work:?}", self.name),
             None => format!("{}: {work:?}", self.name),
         })
@@ -176,7 +176,7 @@ pub const SCRIPTS: &[Script] = &[
         "migrate_local",
         "Run migrate on the VM's host (called on the frontend)",
         &["deploy id", "destination host", "host"],
-        Stdin::Passed,
+        Stdin::Passthrough,
         migrate::parse_local,
     )
     .on_frontend(),
@@ -187,7 +187,7 @@ pub const SCRIPTS: &[Script] = &[
         Stdin::Document,
         peer::ready,
     )
-    .by_hosts(),
+    .peer_only(),
     Script::new(
         "release",
         "Remove a stopped instance so that another host can deploy it (called by that host)",
@@ -195,7 +195,7 @@ pub const SCRIPTS: &[Script] = &[
         Stdin::Ignored,
         peer::release,
     )
-    .by_hosts(),
+    .peer_only(),
     Script::new(
         "attach_disk",
         "Hotplug a disk",
@@ -229,14 +229,14 @@ pub const SCRIPTS: &[Script] = &[
         "Detach the context disk before OpenNebula replaces it",
         &["deploy id", "context target"],
         Stdin::Document,
-        context_disk::drop,
+        context_disk::prereconfigure,
     ),
     Script::new(
         "reconfigure",
         "Attach the new context disk",
         &["deploy id", "context target", "context path"],
         Stdin::Document,
-        context_disk::put,
+        context_disk::reconfigure,
     ),
     Script::new(
         "snapshot_create",
@@ -278,66 +278,66 @@ pub const SCRIPTS: &[Script] = &[
 ];
 
 /// A script's result. On success it holds the text for stdout, which is often empty.
-type Answer = Result<String, ScriptError>;
-type Running<'c> = Pin<Box<dyn Future<Output = Answer> + 'c>>;
+type ScriptResult = Result<String, ScriptError>;
+type ScriptFuture<'c> = Pin<Box<dyn Future<Output = ScriptResult> + 'c>>;
 /// The result of parsing a script's arguments.
-type Parsed = Result<Box<dyn Work>, CallError>;
+type ParseResult = Result<Box<dyn Action>, CallError>;
 
 /// A script whose arguments have been parsed. Most scripts build one with [`local_action`]. A script needs its own type
 /// only if it does not start by locking the instance named in its arguments.
-trait Work: fmt::Debug {
-    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c>;
+trait Action: fmt::Debug {
+    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c>;
 }
 
 /// An action on one instance. `args` holds the script's remaining arguments.
-struct OnInstance<A, W> {
+struct InstanceAction<A, W> {
     name: InstanceName,
-    asked: A,
+    args: A,
     work: W,
     /// True if the action also handles an instance on another cluster member.
-    wherever: bool,
+    any_member: bool,
 }
 
-impl<A: fmt::Debug, W> fmt::Debug for OnInstance<A, W> {
+impl<A: fmt::Debug, W> fmt::Debug for InstanceAction<A, W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {:?}", self.name, self.asked)
+        write!(f, "{} {:?}", self.name, self.args)
     }
 }
 
-impl<A, W> Work for OnInstance<A, W>
+impl<A, W> Action for InstanceAction<A, W>
 where
     A: fmt::Debug + 'static,
-    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> Answer + 'static,
+    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> ScriptResult + 'static,
 {
-    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c> {
+    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
-            let Self { name, asked, work, wherever } = *self;
-            let work = async |job: &mut Job<'_, '_>| work(job, asked).await;
-            if wherever { call.wherever(name, work).await } else { call.on(name, work).await }
+            let Self { name, args, work, any_member } = *self;
+            let work = async |job: &mut Job<'_, '_>| work(job, args).await;
+            if any_member { call.with_instance(name, work).await } else { call.with_local_instance(name, work).await }
         })
     }
 }
 
 /// Builds an action that requires its instance to be on this host.
-fn on<A, W>(name: InstanceName, asked: A, work: W) -> Parsed
+fn local_action<A, W>(name: InstanceName, args: A, work: W) -> ParseResult
 where
     A: fmt::Debug + 'static,
-    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> Answer + 'static,
+    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> ScriptResult + 'static,
 {
-    Ok(Box::new(OnInstance { name, asked, work, wherever: false }))
+    Ok(Box::new(InstanceAction { name, args, work, any_member: false }))
 }
 
 /// Builds an action whose instance may be on any cluster member. The action must check the location itself.
-fn wherever<A, W>(name: InstanceName, asked: A, work: W) -> Parsed
+fn cluster_action<A, W>(name: InstanceName, args: A, work: W) -> ParseResult
 where
     A: fmt::Debug + 'static,
-    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> Answer + 'static,
+    W: AsyncFnOnce(&mut Job<'_, '_>, A) -> ScriptResult + 'static,
 {
-    Ok(Box::new(OnInstance { name, asked, work, wherever: true }))
+    Ok(Box::new(InstanceAction { name, args, work, any_member: true }))
 }
 
 /// Converts `()` into the empty output of a script that prints nothing.
-fn nothing((): ()) -> String {
+fn no_output((): ()) -> String {
     String::new()
 }
 
@@ -369,21 +369,21 @@ pub fn run_named(
     stdin: impl Read,
     stdout: impl Write,
     stderr: impl Write,
-) -> Ending {
+) -> ScriptStatus {
     if let Some(probe) = Probe::find(name) {
         return run_probe(probe, probe.name(), context, stdout, stderr);
     }
     match Script::find(name) {
         Some(script) => run(script, arguments, context, stdin, stdout, stderr),
         None => {
-            let error = CallError::Script(name.chars().take(80).collect());
+            let error = CallError::UnknownScript(name.chars().take(80).collect());
             Log::new("stead one", stderr).failure(&error);
-            Ending::Failure
+            ScriptStatus::Failure
         }
     }
 }
 
-fn wait<T, E: Into<ScriptError>>(work: impl Future<Output = Result<T, E>>) -> Result<T, ScriptError> {
+fn block_on<T, E: Into<ScriptError>>(work: impl Future<Output = Result<T, E>>) -> Result<T, ScriptError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(ScriptError::Runtime)?.block_on(work).map_err(Into::into)
 }
@@ -395,19 +395,19 @@ fn run_probe(
     context: &Context,
     mut stdout: impl Write,
     stderr: impl Write,
-) -> Ending {
+) -> ScriptStatus {
     let mut log = Log::new(name, stderr);
     let result = lxdrc::load(&context.lxdrc())
         .map_err(ScriptError::from)
-        .and_then(|(rc, _)| wait(monitor::probe(probe, context, &rc, &mut log)));
+        .and_then(|(rc, _)| block_on(monitor::probe(probe, context, &rc, &mut log)));
     match result {
         Ok(text) if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_ok() => {
-            Ending::Success
+            ScriptStatus::Success
         }
-        Ok(_) => Ending::Failure,
+        Ok(_) => ScriptStatus::Failure,
         Err(error) => {
             log.error(stead_os::chain(&error));
-            Ending::Failure
+            ScriptStatus::Failure
         }
     }
 }
@@ -420,47 +420,47 @@ pub fn run(
     stdin: impl Read,
     mut stdout: impl Write,
     stderr: impl Write,
-) -> Ending {
+) -> ScriptStatus {
     let mut log = Log::new(script.name, stderr);
-    match answer(script, arguments, context, stdin, &mut log) {
-        Ok(answer) => {
-            if !answer.is_empty() && writeln!(stdout, "{answer}").and_then(|()| stdout.flush()).is_err() {
+    match execute(script, arguments, context, stdin, &mut log) {
+        Ok(output) => {
+            if !output.is_empty() && writeln!(stdout, "{output}").and_then(|()| stdout.flush()).is_err() {
                 log.error("cannot write the script's result to stdout");
-                return Ending::Failure;
+                return ScriptStatus::Failure;
             }
-            Ending::Success
+            ScriptStatus::Success
         }
         Err(error) => {
             log.failure(&error);
-            Ending::Failure
+            ScriptStatus::Failure
         }
     }
 }
 
-fn answer(
+fn execute(
     script: &Script,
     arguments: &[String],
     context: &Context,
     stdin: impl Read,
     log: &mut Log<'_>,
-) -> Answer {
+) -> ScriptResult {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let (vm, work) = script.read(&arguments)?;
-    let patience = script.by_hosts.then_some(PEER_PATIENCE);
-    let mut call = Call { context, log, vm, passed: String::new(), document: None, patience };
+    let (vm, work) = script.parse_arguments(&arguments)?;
+    let lock_timeout = script.peer_only.then_some(PEER_LOCK_TIMEOUT);
+    let mut call = Call { context, log, vm, passthrough: String::new(), document: None, lock_timeout };
     match script.stdin {
         Stdin::Ignored => {}
-        Stdin::Passed => call.passed = payload::read(stdin)?,
+        Stdin::Passthrough => call.passthrough = payload::read(stdin)?,
         Stdin::Document => {
             let read = document::read(&payload::read(stdin)?)?;
             if let Some(called) = vm.filter(|called| read.0.id != *called) {
                 let (called, document) = (format!("VM {called}"), format!("VM {}", read.0.id));
-                return Err(ScriptError::OtherVm { called, document });
+                return Err(ScriptError::VmMismatch { called, document });
             }
             call.document = Some(read);
         }
     }
-    wait(work.run(call))
+    block_on(work.run(call))
 }
 
 #[cfg(test)]
@@ -472,7 +472,7 @@ mod tests {
     fn describe(line: &str) -> Result<String, CallError> {
         let mut words: Vec<&str> = line.split(' ').map(|w| if w == "''" { "" } else { w }).collect();
         let name = words.remove(0);
-        let script = Script::find(name).ok_or_else(|| CallError::Script(name.to_owned()))?;
+        let script = Script::find(name).ok_or_else(|| CallError::UnknownScript(name.to_owned()))?;
         script.describe(&words)
     }
 
@@ -545,13 +545,13 @@ mod tests {
     }
 
     #[test]
-    fn scripts_that_5_8_sends_nothing_read_nothing() {
+    fn scripts_without_input_in_5_8_do_not_read_stdin() {
         for name in ["poll", "reboot", "reset", "snapshot_create", "snapshot_revert", "snapshot_delete"] {
             assert_eq!(Script::find(name).unwrap().stdin, Stdin::Ignored, "{name}");
         }
         assert_eq!(Script::find("deploy").unwrap().stdin, Stdin::Document);
-        let elsewhere: Vec<&str> = SCRIPTS.iter().filter(|s| s.on_frontend).map(|s| s.name).collect();
-        assert_eq!(elsewhere, ["migrate_local"]);
+        let on_frontend: Vec<&str> = SCRIPTS.iter().filter(|s| s.on_frontend).map(|s| s.name).collect();
+        assert_eq!(on_frontend, ["migrate_local"]);
     }
 
     #[test]
@@ -561,7 +561,7 @@ mod tests {
 
     /// Contributors rely on this page, so keep it in step with the code.
     #[test]
-    fn the_page_tells_where_a_script_goes() {
+    fn docs_explain_how_to_add_a_script() {
         let page = include_str!("../../../../docs/extending.md");
         let (_, part) = page.split_once("\n## A script\n").expect("docs/extending.md must have a section on scripts");
         let part = part.split("\n## ").next().unwrap_or_default();
@@ -572,7 +572,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_arguments_are_answered(which in 0..SCRIPTS.len(), arguments: Vec<String>) {
+        fn argument_parser_never_panics(which in 0..SCRIPTS.len(), arguments: Vec<String>) {
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             let _ = SCRIPTS[which].describe(&arguments);
         }

@@ -3,7 +3,7 @@
 //! Also implements `ready` and `release`, the two scripts that only other hosts call. The migration sequence is in
 //! [`super::migrate`].
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on, wherever};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action, cluster_action};
 use crate::{
     context::Context,
     disks::DiskError,
@@ -11,7 +11,7 @@ use crate::{
     ids::{HostName, VmId},
     instance,
     quoting::shell_word,
-    say::{FAILURE_BEGINS, FAILURE_ENDS},
+    say::{ERROR_BEGIN_MARKER, ERROR_END_MARKER},
 };
 use std::{
     io::Write,
@@ -32,7 +32,7 @@ const ANY_MEMBER: &str = "-";
 const TAIL_CHARS: usize = 1000;
 
 /// Checks that a path is safe to pass unquoted to the remote shell, through which ssh runs every command.
-pub(super) fn path_word(path: &Path) -> Result<String, ScriptError> {
+pub(super) fn shell_safe_path(path: &Path) -> Result<String, ScriptError> {
     let text = path.display().to_string();
     if text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
         Ok(text)
@@ -59,15 +59,15 @@ fn command_line(
     line.push("ssh".to_owned());
     line.extend(SSH_OPTIONS.iter().flat_map(|option| ["-o".to_owned(), (*option).to_owned()]));
     line.extend(["--".to_owned(), host.to_string()]);
-    line.push(path_word(&script)?);
+    line.push(shell_safe_path(&script)?);
     // ssh joins its arguments into a command line for the remote shell.
     line.extend(arguments.iter().map(|argument| shell_word(argument)));
     Ok(line)
 }
 
 /// The outcome of running a script on another host.
-pub(super) enum Peer {
-    Done,
+pub(super) enum PeerOutcome {
+    Succeeded,
     /// The SSH connection failed or was lost. The script may have run, or may still be running.
     Unreachable(String),
     /// The script failed with this message.
@@ -75,13 +75,13 @@ pub(super) enum Peer {
 }
 
 /// Runs a script on another host, with `document` on its stdin. Returns an error only if ssh could not be run.
-pub(super) fn over_there(
+pub(super) fn run_on_peer(
     context: &Context,
     host: &HostName,
     script: &str,
     arguments: &[String],
     document: &str,
-) -> Result<Peer, ScriptError> {
+) -> Result<PeerOutcome, ScriptError> {
     let line = command_line(context, host, script, arguments)?;
     let failed = |source| {
         let error = CommandError::Io { operation: "run", program: line[0].clone(), source };
@@ -107,28 +107,28 @@ pub(super) fn over_there(
     }
     let output = child.wait_with_output().map_err(failed)?;
     if output.status.success() {
-        return Ok(Peer::Done);
+        return Ok(PeerOutcome::Succeeded);
     }
-    let said = said(&String::from_utf8_lossy(&output.stderr));
+    let said = failure_message(&String::from_utf8_lossy(&output.stderr));
     Ok(match output.status.code() {
-        Some(SSH_FAILED) => Peer::Unreachable(said),
-        _ => Peer::Failed(said),
+        Some(SSH_FAILED) => PeerOutcome::Unreachable(said),
+        _ => PeerOutcome::Failed(said),
     })
 }
 
 /// Extracts the failure message from a remote script's stderr, falling back to the end of the output.
-fn said(stderr: &str) -> String {
-    let message = stderr.split_once(FAILURE_BEGINS).and_then(|(_, rest)| rest.split_once(FAILURE_ENDS));
+fn failure_message(stderr: &str) -> String {
+    let message = stderr.split_once(ERROR_BEGIN_MARKER).and_then(|(_, rest)| rest.split_once(ERROR_END_MARKER));
     let text = message.map_or(stderr, |(message, _)| message).trim();
     let skip = text.chars().count().saturating_sub(TAIL_CHARS);
     text.chars().skip(skip).collect::<String>().replace('\n', " | ")
 }
 
 /// Parses the arguments of `ready`, which checks that this host can receive a VM. It changes nothing.
-pub(super) fn ready(words: &Words<'_>) -> Parsed {
-    wherever(words.instance(0)?, (), async |job, ()| {
+pub(super) fn ready(args: &ScriptArgs<'_>) -> ParseResult {
+    cluster_action(args.instance(0)?, (), async |job, ()| {
         let (vm, document) = job.document()?;
-        job.ready(&vm, &document).await.map(nothing)
+        job.ready(&vm, &document).await.map(no_output)
     })
 }
 
@@ -137,9 +137,9 @@ pub(super) fn ready(words: &Words<'_>) -> Parsed {
 ///
 /// The caller names the cluster member that it expects. This catches a host name that resolves to the wrong host, where
 /// the release would succeed without doing anything.
-pub(super) fn release(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.text(1).to_owned(), async |job, member| {
-        job.release(&member).await.map(nothing)
+pub(super) fn release(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.text(1).to_owned(), async |job, member| {
+        job.release(&member).await.map(no_output)
     })
 }
 
@@ -147,15 +147,15 @@ impl Job<'_, '_> {
     /// Checks the document, the storage pool and the VM's disk files, without changing anything.
     pub(super) async fn check_deployable(&mut self, vm: &Vm, document: &str) -> Result<(), ScriptError> {
         let mut facts = self.engine.facts(self.rc, vm).await?;
-        let directory = self.place.vm(vm.id, vm.datastore)?;
-        facts.mountpoints = self.others(vm).into_iter().collect();
+        let directory = self.paths.vm_dir(vm.id, vm.datastore)?;
+        facts.mountpoints = self.non_root_mountpoints(vm).into_iter().collect();
         // PCI devices are checked when the instance is created.
         let without = Vm { pci: Vec::new(), ..vm.clone() };
-        instance::wanted(&without, document, &facts)?;
+        instance::build_spec(&without, document, &facts)?;
         for disk in
             vm.disks.iter().filter(|d| !d.is_swap() && matches!(d.kind, DiskKind::File | DiskKind::Block))
         {
-            self.place.source(&directory, disk)?;
+            self.paths.source(&directory, disk)?;
         }
         Ok(())
     }
@@ -179,32 +179,32 @@ impl Job<'_, '_> {
             )));
         }
         if let Some(instance) = self.find().await? {
-            return self.clear(&instance).await;
+            return self.remove_stale(&instance).await;
         }
         self.mapper()?.unmap_all()?;
         self.remove_directory();
         Ok(())
     }
 
-    fn ask_release(&self, host: &HostName, member: &str, vm: VmId) -> Result<Peer, ScriptError> {
+    fn request_release(&self, host: &HostName, member: &str, vm: VmId) -> Result<PeerOutcome, ScriptError> {
         let host_word = host.to_string();
-        let words = [self.name.to_string(), member.to_owned(), host_word.clone(), vm.to_string(), host_word];
-        over_there(self.context, host, "release", &words, "")
+        let arguments = [self.name.to_string(), member.to_owned(), host_word.clone(), vm.to_string(), host_word];
+        run_on_peer(self.context, host, "release", &arguments, "")
     }
 
     /// Confirms that the destination of a migration is not running the VM and holds none of its resources.
-    pub(super) fn require_free_of(
+    pub(super) fn require_released(
         &self,
         vm: VmId,
         host: &HostName,
         checkpoint: &Path,
     ) -> Result<(), ScriptError> {
-        match self.ask_release(host, ANY_MEMBER, vm)? {
-            Peer::Done => Ok(()),
-            Peer::Unreachable(said) | Peer::Failed(said) => Err(ScriptError::Sent {
+        match self.request_release(host, ANY_MEMBER, vm)? {
+            PeerOutcome::Succeeded => Ok(()),
+            PeerOutcome::Unreachable(said) | PeerOutcome::Failed(said) => Err(ScriptError::MaybeMigrated {
                 name: self.name.clone(),
                 host: host.to_string(),
-                said,
+                reason: said,
                 checkpoint: checkpoint.to_owned(),
             }),
         }
@@ -212,26 +212,26 @@ impl Job<'_, '_> {
 
     /// Removes a stopped instance by running `release` on its member's host. The VM's disks are mounted there, so
     /// deleting the instance through the engine would also delete the files on them.
-    pub(super) async fn release_elsewhere(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
+    pub(super) async fn release_on_member(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
         self.log.info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
         let mut said = String::new();
-        for host in self.engine.names_of(member).await? {
+        for host in self.engine.member_hosts(member).await? {
             // A member name need not be a valid host name. If it is not, try the member's address next.
             let Ok(host) = host.parse::<HostName>() else { continue };
-            match self.ask_release(&host, member, vm)? {
-                Peer::Done if self.find().await?.is_none() => return Ok(()),
-                Peer::Done => said = format!("release succeeded on {host}, but the instance still exists in the engine"),
-                Peer::Failed(why) => {
+            match self.request_release(&host, member, vm)? {
+                PeerOutcome::Succeeded if self.find().await?.is_none() => return Ok(()),
+                PeerOutcome::Succeeded => said = format!("release succeeded on {host}, but the instance still exists in the engine"),
+                PeerOutcome::Failed(why) => {
                     said = why;
                     break;
                 }
-                Peer::Unreachable(why) => said = why,
+                PeerOutcome::Unreachable(why) => said = why,
             }
         }
         let script = self.context.remotes().join("vmm").join(self.context.driver().name()).join("release");
         let (script, word) = (shell_word(&script.to_string_lossy()), shell_word(member));
         let command = format!("{script} {} {word} {word} {vm} {word}", self.name);
-        Err(ScriptError::NotReleased { name: self.name.clone(), member: member.to_owned(), said, command })
+        Err(ScriptError::NotReleased { name: self.name.clone(), member: member.to_owned(), reason: said, command })
     }
 }
 
@@ -240,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_other_hosts_shell_gets_plain_words() {
+    fn ssh_command_is_safe_for_the_remote_shell() {
         let context = Context {
             script_path: Some("/var/tmp/one/vmm/incus/migrate".into()),
             program: "/usr/bin/stead".into(),
@@ -251,10 +251,10 @@ mod tests {
         };
         let line = command_line(&context, &"host2".parse().unwrap(), "restore", &["a".into()]).unwrap();
         insta::assert_snapshot!(line.join(" "), @"runuser -u oneadmin -- ssh -o BatchMode=yes -o ConnectTimeout=15 -o ServerAliveInterval=15 -o ServerAliveCountMax=4 -- host2 /var/tmp/one/vmm/incus/restore a");
-        assert_eq!(said("INFO: restore: x\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"), "no");
-        assert_eq!(said("ssh: connect to host x: refused\n"), "ssh: connect to host x: refused");
+        assert_eq!(failure_message("INFO: restore: x\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"), "no");
+        assert_eq!(failure_message("ssh: connect to host x: refused\n"), "ssh: connect to host x: refused");
         for bad in ["/a b", "/a;b", "/$(x)", "/a'b"] {
-            assert!(path_word(Path::new(bad)).is_err(), "{bad}");
+            assert!(shell_safe_path(Path::new(bad)).is_err(), "{bad}");
         }
     }
 }

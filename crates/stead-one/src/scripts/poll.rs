@@ -1,6 +1,6 @@
 //! Implements `poll` for OpenNebula 5.8 and 5.10. It is read-only, so it takes no lock.
 
-use super::{Call, Parsed, Running, Words, Work};
+use super::{Call, ParseResult, ScriptFuture, ScriptArgs, Action};
 use crate::{ids::InstanceName, monitor};
 
 /// Reports one instance.
@@ -9,12 +9,12 @@ struct Poll {
     name: InstanceName,
 }
 
-pub(super) fn parse(words: &Words<'_>) -> Parsed {
-    Ok(Box::new(Poll { name: words.instance(0)? }))
+pub(super) fn parse(args: &ScriptArgs<'_>) -> ParseResult {
+    Ok(Box::new(Poll { name: args.instance(0)? }))
 }
 
-impl Work for Poll {
-    fn run<'c, 'l: 'c>(self: Box<Self>, mut call: Call<'c, 'l>) -> Running<'c> {
+impl Action for Poll {
+    fn run<'c, 'l: 'c>(self: Box<Self>, mut call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
             let rc = call.configuration()?;
             Ok(monitor::poll_one(call.context, &rc, &self.name).await?)
@@ -30,12 +30,12 @@ struct PollAll {
 }
 
 /// Builds the action for `poll` without an instance argument.
-pub(super) fn all(templates: bool) -> Box<dyn Work> {
+pub(super) fn all(templates: bool) -> Box<dyn Action> {
     Box::new(PollAll { templates })
 }
 
-impl Work for PollAll {
-    fn run<'c, 'l: 'c>(self: Box<Self>, mut call: Call<'c, 'l>) -> Running<'c> {
+impl Action for PollAll {
+    fn run<'c, 'l: 'c>(self: Box<Self>, mut call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
             let rc = call.configuration()?;
             Ok(monitor::poll_all(call.context, &rc, self.templates).await?)

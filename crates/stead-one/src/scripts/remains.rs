@@ -6,9 +6,9 @@
 use super::{Job, ScriptError, lock::lock};
 use crate::{
     context::Context,
-    disks::Place,
+    disks::HostPaths,
     document::Vm,
-    engine::{Engine, EngineError, PROJECT, kept_document},
+    engine::{Engine, EngineError, PROJECT, stored_document},
     ids::InstanceName,
     instance::DATASTORE_KEY,
     lxdrc::Lxdrc,
@@ -19,74 +19,74 @@ use stead_incus::types::Instance;
 
 /// The directory under `/run/stead-one` with one marker file per missing VM directory. A marker's mtime is when the
 /// directory was first found missing.
-const GONE: &str = "gone";
+const MARKER_DIR: &str = "gone";
 /// How long a VM's directory must be missing before cleanup. A restarting file server can briefly show an empty
 /// datastore.
-const CERTAIN_AFTER: Duration = Duration::from_secs(5 * 60);
+const GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 /// Removes those `instances` whose VMs have been terminated. Failures are logged and retried on the next probe run.
-pub(crate) async fn clear(
+pub(crate) async fn remove_terminated(
     context: &Context,
     rc: &Lxdrc,
     engine: &Engine,
     instances: &[Instance],
     log: &mut Log<'_>,
 ) {
-    let place = Place { run: context.run.clone(), datastores: rc.datastore_location.clone() };
-    let stopped = instances.iter().filter(|i| i.status == "Stopped" && engine.is_here(i));
-    let gone: Vec<(InstanceName, Vm)> = stopped.filter_map(|i| deleted(&place, i)).collect();
-    let marks = place.run.join(GONE);
-    forget(&marks, &gone);
-    for (name, vm) in gone.into_iter().filter(|(name, _)| is_certain(&marks, name)) {
+    let paths = HostPaths { run: context.run.clone(), datastores: rc.datastore_location.clone() };
+    let stopped = instances.iter().filter(|i| i.status == "Stopped" && engine.is_local(i));
+    let gone: Vec<(InstanceName, Vm)> = stopped.filter_map(|i| deleted_vm(&paths, i)).collect();
+    let markers = paths.run.join(MARKER_DIR);
+    prune_markers(&markers, &gone);
+    for (name, vm) in gone.into_iter().filter(|(name, _)| grace_period_expired(&markers, name)) {
         // Skip an instance that a script has locked.
-        let Ok(_lock) = lock(&place.run, &name, Some(Duration::ZERO)) else { continue };
+        let Ok(_lock) = lock(&paths.run, &name, Some(Duration::ZERO)) else { continue };
         let mut job =
-            Job { name: name.clone(), rc, place: &place, engine, context, log: &mut *log, document: None };
-        if let Err(error) = job.clear_deleted(&vm).await {
+            Job { name: name.clone(), rc, paths: &paths, engine, context, log: &mut *log, document: None };
+        if let Err(error) = job.remove_if_stateless(&vm).await {
             log.error(format_args!("{name}: {}", stead_os::chain(&error)));
         }
     }
 }
 
 /// Returns the VM of a stopped instance if OpenNebula has deleted the VM's directory.
-fn deleted(place: &Place, instance: &Instance) -> Option<(InstanceName, Vm)> {
+fn deleted_vm(paths: &HostPaths, instance: &Instance) -> Option<(InstanceName, Vm)> {
     let name: InstanceName = instance.name.parse().ok()?;
-    let (vm, _) = kept_document(instance, &name).ok()??;
+    let (vm, _) = stored_document(instance, &name).ok()??;
     let mount = Path::new(instance.config.get(DATASTORE_KEY)?);
-    (!vm.is_imported() && place.is_deleted(vm.id, vm.datastore, mount)).then_some((name, vm))
+    (!vm.is_imported() && paths.is_deleted(vm.id, vm.datastore, mount)).then_some((name, vm))
 }
 
 /// Removes the markers of VMs that are not in `gone`.
-fn forget(marks: &Path, gone: &[(InstanceName, Vm)]) {
-    for mark in fs::read_dir(marks).into_iter().flatten().flatten() {
-        if !gone.iter().any(|(name, _)| mark.file_name() == name.as_str()) {
-            let _ = fs::remove_file(mark.path());
+fn prune_markers(markers: &Path, gone: &[(InstanceName, Vm)]) {
+    for marker in fs::read_dir(markers).into_iter().flatten().flatten() {
+        if !gone.iter().any(|(name, _)| marker.file_name() == name.as_str()) {
+            let _ = fs::remove_file(marker.path());
         }
     }
 }
 
 /// Returns true if the VM's directory has been missing on every probe run for at least [`GRACE_PERIOD`]. Creates the
 /// marker on the first call.
-fn is_certain(marks: &Path, name: &InstanceName) -> bool {
-    let mark = marks.join(name.as_str());
-    match fs::metadata(&mark).and_then(|m| m.modified()) {
-        Ok(first) => first.elapsed().is_ok_and(|age| age >= CERTAIN_AFTER),
+fn grace_period_expired(markers: &Path, name: &InstanceName) -> bool {
+    let marker = markers.join(name.as_str());
+    match fs::metadata(&marker).and_then(|m| m.modified()) {
+        Ok(first) => first.elapsed().is_ok_and(|age| age >= GRACE_PERIOD),
         Err(_) => {
             // Ignore write errors. Without a marker the grace period never expires, so nothing is deleted.
-            let _ = fs::create_dir_all(marks).and_then(|()| fs::write(mark, ""));
+            let _ = fs::create_dir_all(markers).and_then(|()| fs::write(marker, ""));
             false
         }
     }
 }
 
 impl Job<'_, '_> {
-    async fn clear_deleted(&mut self, vm: &Vm) -> Result<(), ScriptError> {
+    async fn remove_if_stateless(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let Some(instance) = self.find().await? else { return Ok(()) };
         let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
         // Keep an instance that has saved state or snapshots, because its VM may have been stopped for a move.
         if instance.stateful || !snapshots.map_err(EngineError::from)?.is_empty() {
             return Ok(());
         }
-        self.put_away(Some(vm)).await
+        self.tear_down(Some(vm)).await
     }
 }

@@ -1,26 +1,26 @@
 //! Implements `resize` (CPU and memory) and `resize_disk` for a running instance.
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
 use crate::{
     document::Vm,
-    engine::{kept_document, root_pool},
+    engine::{stored_document, root_pool},
     ids::{DiskId, IdError},
     instance, raw,
 };
 use stead_incus::types::Config;
 
 /// Parses the arguments of `resize`. The new CPU, VCPU and MEMORY values are in the document.
-pub(super) fn resize(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, (), async |job, ()| {
+pub(super) fn resize(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, (), async |job, ()| {
         let (vm, _) = job.document()?;
-        job.resize(&vm).await.map(nothing)
+        job.resize(&vm).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `resize_disk`. The new size is in MiB.
-pub(super) fn resize_disk(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, (words.read(1)?, size(words.text(2))?), async |job, (disk, size_mib)| {
-        job.resize_disk(disk, size_mib).await.map(nothing)
+pub(super) fn resize_disk(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, (args.parse(1)?, size(args.text(2))?), async |job, (disk, size_mib)| {
+        job.resize_disk(disk, size_mib).await.map(no_output)
     })
 }
 
@@ -33,7 +33,7 @@ fn size(text: &str) -> Result<u64, IdError> {
 impl Job<'_, '_> {
     pub(super) async fn resize(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         let mut config = Config::new();
-        instance::limits(vm, &mut config);
+        instance::apply_limits(vm, &mut config);
         // RAW overrides the template here too, as it does at deploy time.
         if let Some(raw) = &vm.raw {
             for (key, value) in raw::parse(raw).map_err(instance::InstanceError::from)? {
@@ -48,7 +48,7 @@ impl Job<'_, '_> {
 
     pub(super) async fn resize_disk(&mut self, disk: DiskId, size_mib: u64) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
-        let Some((vm, _)) = kept_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
+        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
             return Err(ScriptError::Imported { action: "growing a disk", name: self.name.clone() });
         };
         let pool = root_pool(&instance).unwrap_or("default");

@@ -1,10 +1,10 @@
 //! Implements `reboot` and `reset`.
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
 use crate::{
     document::Vm,
-    engine::{EngineError, kept_document},
-    instance::Shown,
+    engine::{EngineError, stored_document},
+    instance::Visibility,
 };
 use std::{fs, path::PathBuf, time::Duration};
 use stead_incus::requests::instances::StateAction;
@@ -12,11 +12,11 @@ use stead_os::PathContext;
 
 /// The maximum time between the two calls of a reboot. Only the network drivers' scripts run in between, and they take
 /// seconds.
-const PAIR_PATIENCE: Duration = Duration::from_secs(120);
+const SECOND_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Parses the arguments of `reboot`, or of `reset` if `force` is set.
-pub(super) fn parse(words: &Words<'_>, force: bool) -> Parsed {
-    on(words.instance(0)?, force, async |job, force| job.restart(force).await.map(nothing))
+pub(super) fn parse(args: &ScriptArgs<'_>, force: bool) -> ParseResult {
+    local_action(args.instance(0)?, force, async |job, force| job.restart(force).await.map(no_output))
 }
 
 impl Job<'_, '_> {
@@ -28,51 +28,51 @@ impl Job<'_, '_> {
     pub(super) async fn restart(&mut self, force: bool) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "restarting")?;
-        let kept = kept_document(&instance, &self.name)?.map(|(vm, _)| vm);
-        let is_second = self.context.restarts_twice() && self.take_half_way()?;
+        let stored = stored_document(&instance, &self.name)?.map(|(vm, _)| vm);
+        let is_second = self.context.restarts_twice() && self.take_restart_marker()?;
         if !is_second {
             self.halt(&instance, force).await?;
-            for nic in kept.iter().flat_map(|vm| &vm.nics) {
-                self.drop_port(nic);
+            for nic in stored.iter().flat_map(|vm| &vm.nics) {
+                self.remove_ovs_port(nic);
             }
             if self.context.restarts_twice() {
                 // OpenNebula now runs the network drivers' scripts. The second call starts the instance.
-                self.engine.show(&self.name, Shown::Busy).await?;
-                return self.mark_half_way();
+                self.engine.set_visibility(&self.name, Visibility::Busy).await?;
+                return self.write_restart_marker();
             }
         }
-        let started = self.start_again(kept.as_ref()).await;
-        self.show_again().await;
+        let started = self.start_existing(stored.as_ref()).await;
+        self.make_visible().await;
         started
     }
 
-    pub(super) fn half_way(&self) -> PathBuf {
-        self.place.directory(&self.name).join("half-way")
+    pub(super) fn restart_marker(&self) -> PathBuf {
+        self.paths.runtime_dir(&self.name).join("half-way")
     }
-    fn mark_half_way(&self) -> Result<(), ScriptError> {
-        let path = self.half_way();
-        let made = fs::create_dir_all(self.place.directory(&self.name)).and_then(|()| fs::write(&path, ""));
-        Ok(made.at("write", path)?)
+    fn write_restart_marker(&self) -> Result<(), ScriptError> {
+        let path = self.restart_marker();
+        let marked = fs::create_dir_all(self.paths.runtime_dir(&self.name)).and_then(|()| fs::write(&path, ""));
+        Ok(marked.at("write", path)?)
     }
     /// Removes the restart marker and returns true if it is recent. An old marker is left over from an interrupted
     /// reboot.
-    fn take_half_way(&self) -> Result<bool, ScriptError> {
-        let path = self.half_way();
-        let made = match fs::metadata(&path).and_then(|m| m.modified()) {
+    fn take_restart_marker(&self) -> Result<bool, ScriptError> {
+        let path = self.restart_marker();
+        let marked = match fs::metadata(&path).and_then(|m| m.modified()) {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(false),
             other => other.at("stat", &path)?,
         };
         fs::remove_file(&path).at("remove", &path)?;
         // A marker with a future timestamp, which happens if the clock was set back, counts as old.
-        Ok(made.elapsed().is_ok_and(|age| age < PAIR_PATIENCE))
+        Ok(marked.elapsed().is_ok_and(|age| age < SECOND_CALL_TIMEOUT))
     }
 
-    pub(super) async fn start_again(&mut self, vm: Option<&Vm>) -> Result<(), ScriptError> {
+    pub(super) async fn start_existing(&mut self, vm: Option<&Vm>) -> Result<(), ScriptError> {
         if let Some(vm) = vm.filter(|vm| !vm.is_imported()) {
             let instance = self.instance().await?;
-            self.map_again(vm, &instance)?;
+            self.remount_disks(vm, &instance)?;
             if instance.status == "Stopped" {
-                self.free_interfaces(vm, &vm.nics);
+                self.remove_stale_interfaces(vm, &vm.nics);
             }
         }
         match self.engine.set_state(&self.name, StateAction::Start).await {

@@ -3,13 +3,13 @@
 //! If the host has CRIU, the engine stores the process state in the instance, and the instance is kept. Otherwise the
 //! instance is shut down and its settings are written to the checkpoint file, from which any host can recreate it.
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on, wherever};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action, cluster_action};
 use crate::{
     console,
     document::Vm,
-    engine::{EngineError, PROJECT, kept_document},
+    engine::{EngineError, PROJECT, stored_document},
     ids::HostName,
-    instance::{self, DATASTORE_KEY, DOCUMENT_KEY, IDMAP_KEY, Shown},
+    instance::{self, DATASTORE_KEY, DOCUMENT_KEY, IDMAP_KEY, Visibility},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -50,39 +50,39 @@ struct Checkpoint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose<'h> {
     /// The VM will be restored later. Process state is saved if the engine supports it.
-    Rest,
+    Suspend,
     /// The VM is migrating to this host. Process state is not saved, because it could not leave the source host.
-    Move(&'h HostName),
+    Migrate(&'h HostName),
 }
 
 /// Parses the arguments of `save`.
-pub(super) fn save(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.path(1, "checkpoint path")?, async |job, checkpoint| {
-        job.save(&checkpoint, Purpose::Rest).await.map(nothing)
+pub(super) fn save(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.path(1, "checkpoint path")?, async |job, checkpoint| {
+        job.save(&checkpoint, Purpose::Suspend).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `restore`. The instance may be on another member, if it was saved there with its state.
-pub(super) fn restore(words: &Words<'_>) -> Parsed {
-    wherever(words.instance(2)?, words.path(0, "checkpoint path")?, async |job, checkpoint| {
+pub(super) fn restore(args: &ScriptArgs<'_>) -> ParseResult {
+    cluster_action(args.instance(2)?, args.path(0, "checkpoint path")?, async |job, checkpoint| {
         let (vm, document) = job.document()?;
-        job.restore(&checkpoint, vm, document).await.map(nothing)
+        job.restore(&checkpoint, vm, document).await.map(no_output)
     })
 }
 
 impl Job<'_, '_> {
     pub(super) async fn save(&mut self, path: &Path, purpose: Purpose<'_>) -> Result<(), ScriptError> {
-        let path = self.in_datastores(path)?;
+        let path = self.resolve_in_datastores(path)?;
         let instance = self.instance().await?;
-        let Some((vm, _)) = kept_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
+        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
             return Err(ScriptError::Imported { action: "saving", name: self.name.clone() });
         };
         let stateful = self.suspend(&instance.status, purpose).await?;
-        console::end(self.place, &self.name);
-        let saved = self.put_down(&vm, &path, stateful, purpose).await;
+        console::stop(self.paths, &self.name);
+        let saved = self.finish_save(&vm, &path, stateful, purpose).await;
         if saved.is_err() {
             // The save failed, so OpenNebula expects the VM to still be running.
-            if let Err(error) = self.start_again(Some(&vm)).await {
+            if let Err(error) = self.start_existing(Some(&vm)).await {
                 self.log.error(stead_os::chain(&error));
             }
         }
@@ -90,35 +90,35 @@ impl Job<'_, '_> {
     }
 
     /// Writes the checkpoint for a stopped instance and frees its host resources.
-    async fn put_down(
+    async fn finish_save(
         &mut self,
         vm: &Vm,
         path: &Path,
         stateful: bool,
         purpose: Purpose<'_>,
     ) -> Result<(), ScriptError> {
-        let instance = self.stopped().await?;
+        let instance = self.wait_until_stopped().await?;
         let checkpoint = Checkpoint {
             version: FORMAT.version(),
             stateful,
             document: instance.config.get(DOCUMENT_KEY).cloned().unwrap_or_default(),
             idmap: instance.config.get(IDMAP_KEY).filter(|m| !m.is_empty()).cloned(),
             sent_to: match purpose {
-                Purpose::Rest => None,
-                Purpose::Move(host) => Some(host.to_string()),
+                Purpose::Suspend => None,
+                Purpose::Migrate(host) => Some(host.to_string()),
             },
         };
         write(path, &checkpoint)?;
         let snapshots = self.engine.client.snapshots(PROJECT, self.name.as_str()).await;
         let snapshots = snapshots.map_err(EngineError::from)?;
         if stateful || !snapshots.is_empty() {
-            self.keep_idmap(vm, &instance);
+            self.save_idmap(vm, &instance);
             self.mapper()?.unmap_all()?;
             self.remove_directory();
-            self.engine.show(&self.name, Shown::Saved).await?;
+            self.engine.set_visibility(&self.name, Visibility::Saved).await?;
             return Ok(());
         }
-        self.put_away(Some(vm)).await
+        self.tear_down(Some(vm)).await
     }
 
     /// Stops the instance. Returns true if its process state was saved.
@@ -126,16 +126,16 @@ impl Job<'_, '_> {
         if status == "Stopped" {
             return Ok(false);
         }
-        let why = if let Purpose::Move(_) = purpose {
+        let reason = if let Purpose::Migrate(_) = purpose {
             "the VM is moving to another host".to_owned()
         } else if stead_os::command::find("criu").is_some() {
             // Incus requires this setting for a stateful stop. It has no other effect on a container.
-            let willing = [("migration.stateful".to_owned(), "true".to_owned())].into();
-            let asked = match self.engine.patch(&self.name, &willing).await {
+            let stateful_config = [("migration.stateful".to_owned(), "true".to_owned())].into();
+            let stopped = match self.engine.patch(&self.name, &stateful_config).await {
                 Ok(()) => self.engine.set_state(&self.name, StateAction::StopStateful).await,
                 Err(error) => Err(error),
             };
-            match asked {
+            match stopped {
                 Ok(()) => return Ok(true),
                 Err(error) => error.to_string(),
             }
@@ -143,37 +143,37 @@ impl Job<'_, '_> {
             "CRIU is not installed".to_owned()
         };
         self.log.info(format_args!(
-            "cannot save the process state ({why}); shutting down the instance and keeping its disks and settings"
+            "cannot save the process state ({reason}); shutting down the instance and keeping its disks and settings"
         ));
         self.engine.set_state(&self.name, StateAction::Stop).await?;
         Ok(false)
     }
 
     pub(super) async fn restore(&mut self, path: &Path, vm: Vm, document: String) -> Result<(), ScriptError> {
-        let path = self.in_datastores(path)?;
+        let path = self.resolve_in_datastores(path)?;
         let checkpoint = read(&path)?;
         let existing = self.find().await?;
-        if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_here(i))
-            && kept_document(&instance, &self.name)?.is_some()
+        if let Some(instance) = existing.filter(|i| i.status == "Stopped" && self.engine.is_local(i))
+            && stored_document(&instance, &self.name)?.is_some()
         {
             // The instance was kept for its state or snapshots. Clear its saved status before mounting the disks.
-            self.engine.show(&self.name, Shown::Busy).await?;
-            let mapped = self.map_again(&vm, &instance);
-            let mut kept = Config::from([(DOCUMENT_KEY.to_owned(), instance::encode(&document))]);
-            let mount = self.place.mount_of(vm.datastore);
-            kept.extend(mount.map(|mount| (DATASTORE_KEY.to_owned(), mount.display().to_string())));
+            self.engine.set_visibility(&self.name, Visibility::Busy).await?;
+            let mapped = self.remount_disks(&vm, &instance);
+            let mut config = Config::from([(DOCUMENT_KEY.to_owned(), instance::encode(&document))]);
+            let mount = self.paths.datastore_mount(vm.datastore);
+            config.extend(mount.map(|mount| (DATASTORE_KEY.to_owned(), mount.display().to_string())));
             let started = async {
                 mapped?;
-                self.engine.patch(&self.name, &kept).await?;
+                self.engine.patch(&self.name, &config).await?;
                 Ok::<_, ScriptError>(self.engine.set_state(&self.name, StateAction::Start).await?)
             };
             if let Err(error) = started.await {
                 self.mapper()?.unmap_all()?;
-                self.engine.show(&self.name, Shown::Saved).await?;
+                self.engine.set_visibility(&self.name, Visibility::Saved).await?;
                 return Err(error);
             }
             self.start_console(&vm)?;
-            self.engine.show(&self.name, Shown::Yes).await?;
+            self.engine.set_visibility(&self.name, Visibility::Visible).await?;
             return Ok(());
         }
         if checkpoint.stateful {
@@ -187,7 +187,7 @@ impl Job<'_, '_> {
 
 /// Returns the destination host of an unfinished migration, and the checkpoint that records it. That host may be
 /// running the VM.
-pub(super) fn sent_to(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>, ScriptError> {
+pub(super) fn migration_destination(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>, ScriptError> {
     let path = vm_directory.join(CHECKPOINT);
     match read(&path) {
         Ok(checkpoint) => {
@@ -201,20 +201,20 @@ pub(super) fn sent_to(vm_directory: &Path) -> Result<Option<(HostName, PathBuf)>
 }
 
 fn write(path: &Path, checkpoint: &Checkpoint) -> Result<(), ScriptError> {
-    let beside = path.with_extension("stead-new");
+    let temporary = path.with_extension("stead-new");
     let bytes = serde_json::to_vec(checkpoint).unwrap_or_default();
     let written = (|| {
         // Use mode 0600 because the document contains the console password. Remove any existing file first, so that a
         // symlink is never followed.
-        let _ = fs::remove_file(&beside);
-        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&beside)?;
+        let _ = fs::remove_file(&temporary);
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         // Match the directory's owner, so that the transfer driver can move the file as oneadmin.
         let owner = fs::metadata(path.parent().unwrap_or(Path::new("/")))?;
         use std::os::unix::fs::MetadataExt;
-        std::os::unix::fs::chown(&beside, Some(owner.uid()), Some(owner.gid()))?;
-        fs::rename(&beside, path)
+        std::os::unix::fs::chown(&temporary, Some(owner.uid()), Some(owner.gid()))?;
+        fs::rename(&temporary, path)
     })();
     Ok(written.at("write", path)?)
 }

@@ -6,37 +6,37 @@
 //! Snapshots belong to the instance. They survive reboots and are deleted when the VM is powered off, as is
 //! OpenNebula's record of them (KEEP_SNAPSHOTS = "no").
 
-use super::{Job, Parsed, ScriptError, Words, nothing, on};
+use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
 use crate::{
-    engine::{EngineError, PROJECT, kept_document},
+    engine::{EngineError, PROJECT, stored_document},
     ids::{SnapshotId, SnapshotName},
-    instance::{STATUS_KEY, Shown},
+    instance::{STATUS_KEY, Visibility},
 };
 use stead_incus::types::Instance;
 
 /// Parses the arguments of `snapshot_create`, which prints the new snapshot's name.
-pub(super) fn create(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.read(1)?, async |job, id| job.snapshot_create(id).await)
+pub(super) fn create(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.parse(1)?, async |job, id| job.snapshot_create(id).await)
 }
 
 /// Parses the arguments of `snapshot_revert`, which takes the name that `snapshot_create` printed.
-pub(super) fn revert(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.read(1)?, async |job, snapshot| {
-        job.snapshot_revert(&snapshot).await.map(nothing)
+pub(super) fn revert(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.parse(1)?, async |job, snapshot| {
+        job.snapshot_revert(&snapshot).await.map(no_output)
     })
 }
 
 /// Parses the arguments of `snapshot_delete`, which takes the name that `snapshot_create` printed.
-pub(super) fn delete(words: &Words<'_>) -> Parsed {
-    on(words.instance(0)?, words.read(1)?, async |job, snapshot| {
-        job.snapshot_delete(&snapshot).await.map(nothing)
+pub(super) fn delete(args: &ScriptArgs<'_>) -> ParseResult {
+    local_action(args.instance(0)?, args.parse(1)?, async |job, snapshot| {
+        job.snapshot_delete(&snapshot).await.map(no_output)
     })
 }
 
 impl Job<'_, '_> {
     pub(super) async fn snapshot_create(&mut self, id: SnapshotId) -> Result<String, ScriptError> {
         self.instance().await?;
-        let name = SnapshotName::of(id);
+        let name = SnapshotName::for_id(id);
         let client = &self.engine.client;
         client
             .create_snapshot(PROJECT, self.name.as_str(), name.as_str(), false)
@@ -47,7 +47,7 @@ impl Job<'_, '_> {
 
     pub(super) async fn snapshot_revert(&mut self, snapshot: &SnapshotName) -> Result<(), ScriptError> {
         let before = self.instance().await?;
-        let vm = kept_document(&before, &self.name)?.map(|(vm, _)| vm);
+        let vm = stored_document(&before, &self.name)?.map(|(vm, _)| vm);
         let client = &self.engine.client;
         let snapshots = client.snapshots(PROJECT, self.name.as_str()).await.map_err(EngineError::from)?;
         if !snapshots.iter().any(|s| s.name == snapshot.as_str()) {
@@ -57,20 +57,20 @@ impl Job<'_, '_> {
         // Mount the disks first. After a host reboot, the engine would otherwise restore the files into the empty mount
         // point.
         if let Some(vm) = vm.as_ref().filter(|vm| !vm.is_imported()) {
-            self.map_again(vm, &before)?;
+            self.remount_disks(vm, &before)?;
         }
         // Force-stop the instance. Its files are about to be replaced, so a clean shutdown is unnecessary.
         self.halt(&before, true).await?;
         let reverted = self.revert(&before, snapshot).await;
-        let started = self.start_again(vm.as_ref()).await;
-        self.show_again().await;
+        let started = self.start_existing(vm.as_ref()).await;
+        self.make_visible().await;
         reverted?;
         started
     }
 
     /// Replaces a stopped instance's root filesystem with the snapshot's.
     async fn revert(&mut self, before: &Instance, snapshot: &SnapshotName) -> Result<(), ScriptError> {
-        self.engine.brace(&self.name).await?;
+        self.engine.guard_rootfs(&self.name).await?;
         let client = &self.engine.client;
         let restored = client.restore_snapshot(PROJECT, self.name.as_str(), snapshot.as_str(), false).await;
         // Put the previous settings back even if the restore failed, because it may already have replaced them.
@@ -80,9 +80,9 @@ impl Job<'_, '_> {
             .change(&self.name, |config, devices| {
                 // Keep the snapshot's volatile keys. They describe its files, in particular their ID map.
                 config.retain(|key, _| is_volatile(key));
-                let own = before.config.iter().filter(|(key, _)| !is_volatile(key));
-                config.extend(own.map(|(key, value)| (key.clone(), value.clone())));
-                config.insert(STATUS_KEY.to_owned(), Shown::Busy.value().to_owned());
+                let previous = before.config.iter().filter(|(key, _)| !is_volatile(key));
+                config.extend(previous.map(|(key, value)| (key.clone(), value.clone())));
+                config.insert(STATUS_KEY.to_owned(), Visibility::Busy.value().to_owned());
                 devices.clone_from(&before.devices);
             })
             .await;

@@ -1,13 +1,13 @@
 //! Implements `shutdown` and `cancel`.
 
-use super::{Call, Job, Parsed, Running, ScriptError, Words, Work, nothing};
+use super::{Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, no_output};
 use crate::{
     console,
     disks::idmap,
     document::Vm,
-    engine::{PROJECT, kept_document},
+    engine::{PROJECT, stored_document},
     ids::InstanceName,
-    instance::{IDMAP_KEY, Shown},
+    instance::{IDMAP_KEY, Visibility},
 };
 use std::{
     fs,
@@ -16,8 +16,8 @@ use std::{
 use stead_incus::{requests::instances::StateAction, types::Instance};
 
 /// How long to wait for the engine to report an instance as stopped after its guest powers off.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
-const GLANCE: Duration = Duration::from_millis(200);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The `shutdown` action, or `cancel` if `force` is set.
 #[derive(Debug)]
@@ -26,18 +26,18 @@ struct Stop {
     force: bool,
 }
 
-pub(super) fn parse(words: &Words<'_>, force: bool) -> Parsed {
-    Ok(Box::new(Stop { name: words.instance(0)?, force }))
+pub(super) fn parse(args: &ScriptArgs<'_>, force: bool) -> ParseResult {
+    Ok(Box::new(Stop { name: args.instance(0)?, force }))
 }
 
-impl Work for Stop {
-    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> Running<'c> {
+impl Action for Stop {
+    fn run<'c, 'l: 'c>(self: Box<Self>, call: Call<'c, 'l>) -> ScriptFuture<'c> {
         Box::pin(async move {
             if self.force {
-                call.kill_at_once(&self.name).await;
+                call.kill_without_lock(&self.name).await;
             }
             let force = self.force;
-            call.wherever(self.name.clone(), async |job| job.stop(force).await.map(nothing)).await
+            call.with_instance(self.name.clone(), async |job| job.stop(force).await.map(no_output)).await
         })
     }
 }
@@ -47,18 +47,18 @@ impl Job<'_, '_> {
     pub(super) async fn stop(&mut self, force: bool) -> Result<(), ScriptError> {
         let Some(instance) = self.find().await? else {
             self.log.info(format_args!("instance {} not found; unmounting any remaining disks", self.name));
-            console::end(self.place, &self.name);
+            console::stop(self.paths, &self.name);
             self.mapper()?.unmap_all()?;
             self.remove_directory();
             return Ok(());
         };
-        if !self.engine.is_here(&instance) {
-            return self.stop_elsewhere(&instance).await;
+        if !self.engine.is_local(&instance) {
+            return self.stop_on_other_member(&instance).await;
         }
-        let kept = kept_document(&instance, &self.name);
+        let stored = stored_document(&instance, &self.name);
         self.halt(&instance, force).await?;
-        console::end(self.place, &self.name);
-        let vm = match kept {
+        console::stop(self.paths, &self.name);
+        let vm = match stored {
             Ok(None) => return Ok(()),
             Ok(Some((vm, _))) if vm.is_imported() => return Ok(()),
             Ok(Some((vm, _))) => Some(vm),
@@ -68,20 +68,20 @@ impl Job<'_, '_> {
                 None
             }
         };
-        self.put_away(vm.as_ref()).await
+        self.tear_down(vm.as_ref()).await
     }
 
     /// Handles `shutdown` or `cancel` for an instance on another cluster member.
     ///
     /// Fails if the instance is running, because after a success OpenNebula assumes that the VM is stopped and may
     /// delete its disks. OpenNebula's CLEANUP action, which cancels on every candidate host, ignores the failure.
-    async fn stop_elsewhere(&mut self, instance: &Instance) -> Result<(), ScriptError> {
-        console::end(self.place, &self.name);
+    async fn stop_on_other_member(&mut self, instance: &Instance) -> Result<(), ScriptError> {
+        console::stop(self.paths, &self.name);
         self.mapper()?.unmap_all()?;
         self.remove_directory();
-        self.stopped().await?;
-        match kept_document(instance, &self.name)? {
-            Some((vm, _)) if !vm.is_imported() => self.release_elsewhere(vm.id, &instance.location).await,
+        self.wait_until_stopped().await?;
+        match stored_document(instance, &self.name)? {
+            Some((vm, _)) if !vm.is_imported() => self.release_on_member(vm.id, &instance.location).await,
             _ => Ok(()),
         }
     }
@@ -116,8 +116,8 @@ impl Job<'_, '_> {
         }
     }
 
-    pub(super) async fn show_again(&mut self) {
-        if let Err(error) = self.engine.show(&self.name, Shown::Yes).await {
+    pub(super) async fn make_visible(&mut self) {
+        if let Err(error) = self.engine.set_visibility(&self.name, Visibility::Visible).await {
             self.log.error(stead_os::chain(&error));
         }
     }
@@ -126,35 +126,35 @@ impl Job<'_, '_> {
     /// after the guest powers off.
     ///
     /// Fails if it keeps running, because the caller is about to unmount its disks.
-    pub(super) async fn stopped(&self) -> Result<Instance, ScriptError> {
-        let deadline = Instant::now() + STOP_PATIENCE;
+    pub(super) async fn wait_until_stopped(&self) -> Result<Instance, ScriptError> {
+        let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             let instance = self.instance().await?;
             if instance.status == "Stopped" {
                 return Ok(instance);
             }
             if Instant::now() > deadline {
-                return Err(match self.engine.is_here(&instance) {
+                return Err(match self.engine.is_local(&instance) {
                     true => ScriptError::Running(self.name.clone()),
-                    false => ScriptError::RunsElsewhere {
+                    false => ScriptError::RunningOnOtherMember {
                         name: self.name.clone(),
                         member: instance.location,
                         status: instance.status.to_lowercase(),
                     },
                 });
             }
-            tokio::time::sleep(GLANCE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Unmounts the disks of a stopped instance and deletes the instance.
-    pub(super) async fn put_away(&mut self, vm: Option<&Vm>) -> Result<(), ScriptError> {
-        console::end(self.place, &self.name);
-        let instance = self.stopped().await?;
+    pub(super) async fn tear_down(&mut self, vm: Option<&Vm>) -> Result<(), ScriptError> {
+        console::stop(self.paths, &self.name);
+        let instance = self.wait_until_stopped().await?;
         if let Some(vm) = vm {
-            self.keep_idmap(vm, &instance);
+            self.save_idmap(vm, &instance);
             for nic in &vm.nics {
-                self.drop_port(nic);
+                self.remove_ovs_port(nic);
             }
         }
         self.mapper()?.unmap_all()?;
@@ -169,9 +169,9 @@ impl Job<'_, '_> {
 
     /// Saves the ID map in the VM's directory, unless that directory has been deleted. A failure is only logged:
     /// without the map, the next start is slower but still correct.
-    pub(super) fn keep_idmap(&mut self, vm: &Vm, instance: &Instance) {
+    pub(super) fn save_idmap(&mut self, vm: &Vm, instance: &Instance) {
         let Some(map) = instance.config.get(IDMAP_KEY).filter(|m| !m.is_empty()) else { return };
-        let directory = self.place.vm(vm.id, vm.datastore);
+        let directory = self.paths.vm_dir(vm.id, vm.datastore);
         if directory.as_ref().is_ok_and(|d| !d.exists()) {
             return;
         }
@@ -181,8 +181,8 @@ impl Job<'_, '_> {
     }
 
     pub(super) fn remove_directory(&self) {
-        let _ = fs::remove_file(self.half_way());
+        let _ = fs::remove_file(self.restart_marker());
         // This fails if the journal still has entries that could not be undone, which is intended.
-        let _ = fs::remove_dir(self.place.directory(&self.name));
+        let _ = fs::remove_dir(self.paths.runtime_dir(&self.name));
     }
 }

@@ -11,7 +11,7 @@ use std::{path::PathBuf, str::FromStr};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("unknown script {0:?}")]
-    Script(String),
+    UnknownScript(String),
     #[error("{script} expects {} arguments ({}, vm id, host), but got {found}", .expected.len() + 2, .expected.join(", "))]
     Count {
         script: &'static str,
@@ -26,38 +26,38 @@ pub enum CallError {
 /// A script's arguments, whose count has been validated. Scripts parse only the arguments they need, since values such
 /// as the bridge, model and index are also in the document.
 #[derive(Debug, Clone, Copy)]
-pub struct Words<'w> {
-    words: &'w [&'w str],
-    own: usize,
+pub struct ScriptArgs<'w> {
+    values: &'w [&'w str],
+    vm_id_index: usize,
 }
 
-impl<'w> Words<'w> {
-    pub(super) fn of(script: &Script, words: &'w [&'w str]) -> Result<Self, CallError> {
+impl<'w> ScriptArgs<'w> {
+    pub(super) fn new(script: &Script, words: &'w [&'w str]) -> Result<Self, CallError> {
         let own = script.arguments.len();
         if words.len() == own + 2 {
-            Ok(Self { words, own })
+            Ok(Self { values: words, vm_id_index: own })
         } else {
             Err(CallError::Count { script: script.name, expected: script.arguments, found: words.len() })
         }
     }
     /// Parses the VM ID, which follows the script's own arguments.
     pub(super) fn vm(&self) -> Result<VmId, CallError> {
-        self.read(self.own)
+        self.parse(self.vm_id_index)
     }
     /// Returns the argument at index `at` without parsing it.
     pub(super) fn text(&self, at: usize) -> &'w str {
-        self.words[at]
+        self.values[at]
     }
     /// Parses the argument at index `at` as an ID or name.
-    pub(super) fn read<T: FromStr<Err = IdError>>(&self, at: usize) -> Result<T, CallError> {
-        Ok(self.words[at].parse()?)
+    pub(super) fn parse<T: FromStr<Err = IdError>>(&self, at: usize) -> Result<T, CallError> {
+        Ok(self.values[at].parse()?)
     }
     /// Parses the argument at index `at` as an instance name.
     pub(super) fn instance(&self, at: usize) -> Result<InstanceName, CallError> {
-        self.read(at)
+        self.parse(at)
     }
     /// Parses the argument at index `at` as an absolute path.
     pub(super) fn path(&self, at: usize, what: &'static str) -> Result<PathBuf, CallError> {
-        Ok(path(what, self.words[at])?)
+        Ok(path(what, self.values[at])?)
     }
 }

@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 use stead_one::{
-    disks::{Mapper, Place, is_mounted, journal::Journal},
+    disks::{Mapper, HostPaths, is_mounted, journal::Journal},
     document::{self, Vm},
 };
 use stead_testkit::{
@@ -18,14 +18,14 @@ use stead_testkit::{
     wait::eventually,
 };
 
-fn wait<T>(what: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(what)
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
 /// A temporary datastore and runtime directory.
 struct Datastores {
     dir: Scratch,
-    place: Place,
+    paths: HostPaths,
 }
 
 impl Datastores {
@@ -36,8 +36,8 @@ impl Datastores {
         let dir = Scratch::new("stead-one");
         fs::create_dir_all(dir.join("ds/0/7")).unwrap();
         fs::create_dir_all(dir.join("ds/1")).unwrap();
-        let place = Place { run: dir.join("run"), datastores: dir.join("ds") };
-        Self { dir, place }
+        let paths = HostPaths { run: dir.join("run"), datastores: dir.join("ds") };
+        Self { dir, paths }
     }
     fn disk(&self, id: u32) -> PathBuf {
         self.dir.join(format!("ds/0/7/disk.{id}"))
@@ -46,17 +46,17 @@ impl Datastores {
         self.dir.join(format!("run/one-7/disk.{id}"))
     }
     fn mapper(&self, vm: &Vm) -> Mapper<'_> {
-        Mapper::open(&self.place, &vm.name, "ext4").unwrap()
+        Mapper::open(&self.paths, &vm.name, "ext4").unwrap()
     }
     /// Asserts that no mount, loop device or process still refers to the temporary directory.
     #[track_caller]
-    fn clean(&self) {
+    fn assert_clean(&self) {
         assert_no_traces(self.dir.to_str().unwrap());
     }
 }
 impl Drop for Datastores {
     fn drop(&mut self) {
-        if let Ok(mut mapper) = Mapper::open(&self.place, &"one-7".parse().unwrap(), "ext4") {
+        if let Ok(mut mapper) = Mapper::open(&self.paths, &"one-7".parse().unwrap(), "ext4") {
             let _ = mapper.unmap_all();
         }
     }
@@ -70,7 +70,7 @@ fn vm(disks: &str) -> Vm {
 }
 
 /// Returns true if this process has CAP_SYS_RESOURCE, which online ext4 resizing requires.
-fn may_exceed_limits() -> bool {
+fn has_cap_sys_resource() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|l| l.strip_prefix("CapEff:")).unwrap();
     u64::from_str_radix(line.trim(), 16).unwrap() & (1 << 24) != 0
@@ -95,7 +95,7 @@ fn uuid(path: &Path) -> String {
 }
 
 #[stead_test(host)]
-fn whole_filesystems_get_their_own_identity_and_grow() {
+fn filesystems_get_a_new_uuid_and_grow() {
     // ext4 is last, because the host may not allow it to grow while it is mounted.
     for filesystem in ["xfs", "btrfs", "ext4"] {
         let w = Datastores::new(&[&format!("mkfs.{filesystem}"), "partx"]);
@@ -117,19 +117,19 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
             "{filesystem} did not grow: its size is {} MiB",
             (space.f_blocks * space.f_frsize) >> 20
         );
-        if filesystem == "ext4" && !may_exceed_limits() {
-            let error = wait(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap_err().to_string();
+        if filesystem == "ext4" && !has_cap_sys_resource() {
+            let error = block_on(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap_err().to_string();
             assert!(error.contains("CAP_SYS_RESOURCE"), "{error}");
             mapper.unmap_all().unwrap();
-            w.clean();
+            w.assert_clean();
             skip(Skip::NoCapSysResource);
         }
         // Grow it again while mounted. In this case the transfer driver does not extend the file.
-        wait(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap();
+        block_on(mapper.grow(&vm.disks[0], &w.at(0), 480)).unwrap();
         let space = rustix::fs::statvfs(w.at(0)).unwrap();
         assert!(space.f_blocks * space.f_frsize > (large << 20), "{filesystem} did not grow while mounted");
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
         assert_ne!(uuid(&w.disk(0)), before, "{filesystem} kept its UUID");
         assert!(!w.at(0).exists());
     }
@@ -137,7 +137,7 @@ fn whole_filesystems_get_their_own_identity_and_grow() {
 
 /// Mounting a file twice corrupts it, and a lazily unmounted filesystem keeps writing to its file.
 #[stead_test(host)]
-fn a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice() {
+fn busy_disk_is_neither_unmounted_nor_mounted_twice() {
     let w = Datastores::new(&["mkfs.ext4", "unshare"]);
     image(&w, &w.disk(0), "ext4", 32);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><SIZE>32</SIZE><DRIVER>raw</DRIVER></DISK>");
@@ -166,7 +166,7 @@ fn a_disk_that_is_in_use_is_neither_given_up_nor_mounted_twice() {
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
     assert_eq!(fs::read_to_string(w.at(0).join("inside")).unwrap(), "kept");
     mapper.unmap_all().unwrap();
-    w.clean();
+    w.assert_clean();
 }
 
 #[stead_test(host)]
@@ -183,7 +183,7 @@ fn two_clones_are_mounted_side_by_side() {
         fs::write(w.at(0).join("only-on-0"), "").unwrap();
         assert!(!w.at(1).join("only-on-0").exists(), "{filesystem}: both mounts show the same filesystem");
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
     }
 }
 
@@ -206,12 +206,12 @@ fn volatile_disks_are_formatted_once() {
         }
         fs::write(&file, round.to_string()).unwrap();
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
     }
 }
 
 #[stead_test(host)]
-fn what_is_not_blank_is_never_formatted() {
+fn non_blank_disk_is_never_formatted() {
     let w = Datastores::new(&["blkid"]);
     let mut bytes = vec![0; 32 << 20];
     bytes[5000] = 1;
@@ -223,7 +223,7 @@ fn what_is_not_blank_is_never_formatted() {
         mapper.map(&vm, disk, &w.at(disk.id.0)).unwrap_err();
     }
     assert_eq!(fs::read(w.disk(1)).unwrap(), bytes);
-    w.clean();
+    w.assert_clean();
 }
 
 #[stead_test(host)]
@@ -239,7 +239,7 @@ fn read_only_disks_are_not_written() {
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
     assert!(fs::write(w.at(0).join("new"), "").is_err());
     mapper.unmap_all().unwrap();
-    w.clean();
+    w.assert_clean();
     assert!(before == fs::read(w.disk(0)).unwrap(), "the read-only image was modified");
 }
 
@@ -300,7 +300,7 @@ fn partitioned(w: &Datastores, path: &Path, table: &str) {
 }
 
 #[stead_test(host)]
-fn partitions_are_mounted_as_their_fstab_says() {
+fn partitions_are_mounted_according_to_fstab() {
     for table in ["dos", "gpt"] {
         let w = Datastores::new(&["sfdisk", "mkfs.ext4"]);
         partitioned(&w, &w.disk(0), table);
@@ -313,11 +313,11 @@ fn partitions_are_mounted_as_their_fstab_says() {
         fs::write(w.at(0).join("written"), "").unwrap();
         fs::write(w.at(0).join("var/log/written"), "").unwrap();
         assert!(w.at(0).join("srv/data/written").exists(), "{table}: a partition that is listed twice must be one filesystem");
-        assert_eq!(mapper.notes.len(), 1, "{:?}", mapper.notes);
-        let refused = wait(mapper.grow(&vm.disks[0], &w.at(0), 500)).unwrap_err();
+        assert_eq!(mapper.warnings.len(), 1, "{:?}", mapper.warnings);
+        let refused = block_on(mapper.grow(&vm.disks[0], &w.at(0), 500)).unwrap_err();
         assert!(refused.to_string().contains("partitioned"), "{refused}");
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
     }
 }
 
@@ -343,7 +343,7 @@ fn qcow2_images_with_backing_files() {
         assert_eq!(w.at(0).join("written").exists(), round == 1);
         fs::write(w.at(0).join("written"), "").unwrap();
         if round == 1 {
-            wait(mapper.grow(&vm.disks[0], &w.at(0), 400)).unwrap();
+            block_on(mapper.grow(&vm.disks[0], &w.at(0), 400)).unwrap();
             let space = rustix::fs::statvfs(w.at(0)).unwrap();
             assert!(space.f_blocks * space.f_frsize > (330 << 20), "the image did not grow while mounted");
             let exported =
@@ -351,11 +351,11 @@ fn qcow2_images_with_backing_files() {
             let size =
                 || fs::read_dir(w.at(0).parent().unwrap()).unwrap().flatten().filter_map(exported).max();
             assert_eq!(size(), Some(400 << 20));
-            wait(mapper.grow(&vm.disks[0], &w.at(0), 64)).unwrap();
+            block_on(mapper.grow(&vm.disks[0], &w.at(0), 64)).unwrap();
             assert_eq!(size(), Some(400 << 20), "the image was shrunk");
         }
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
     }
     assert!(backing == fs::read(&base).unwrap(), "the backing file was modified");
     // Backing files that do not belong to the VM are rejected: a host file, and another image in the datastore.
@@ -367,7 +367,7 @@ fn qcow2_images_with_backing_files() {
         let mut mapper = w.mapper(&vm);
         let error = mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap_err();
         assert!(error.to_string().contains("does not belong to the VM or its image"), "{error}");
-        w.clean();
+        w.assert_clean();
     }
     // Reproduce the layout that OpenNebula's qcow2 driver uses for a clone with a snapshot. The snapshot directory
     // contains a symlink to itself, through which each image refers to the previous one.
@@ -387,18 +387,18 @@ fn qcow2_images_with_backing_files() {
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
     assert_eq!(fs::read_to_string(w.at(0).join("inside")).unwrap(), "kept");
     mapper.unmap_all().unwrap();
-    w.clean();
+    w.assert_clean();
 }
 
 #[stead_test(host)]
-fn a_disk_that_a_guest_made_look_like_qcow2_stays_raw() {
+fn raw_disk_with_qcow2_header_stays_raw() {
     let w = Datastores::new(&["qemu-img"]);
     let disk = w.disk(0);
     run("qemu-img", &["create", "-q", "-f", "qcow2", disk.to_str().unwrap(), "16M"]);
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><DRIVER>raw</DRIVER></DISK>");
     let error = w.mapper(&vm).map(&vm, &vm.disks[0], &w.at(0)).unwrap_err();
     assert!(error.to_string().contains("cannot be mounted"), "{error}");
-    w.clean();
+    w.assert_clean();
 }
 
 /// The LVM transfer driver creates a symlink to the block device in the VM's directory.
@@ -408,7 +408,7 @@ fn block_devices_behind_a_link() {
     let file = w.dir.join("volume");
     image(&w, &file, "ext4", 32);
     // The loop device simulates an LVM volume, which the driver must not remove.
-    let volume = LoopDisk::of(&file);
+    let volume = LoopDisk::attach(&file);
     symlink(&volume.device, w.disk(0)).unwrap();
     let vm = vm("<DISK><DISK_ID>0</DISK_ID><DISK_TYPE>BLOCK</DISK_TYPE><DRIVER>raw</DRIVER></DISK>");
     let mut mapper = w.mapper(&vm);
@@ -436,7 +436,7 @@ fn a_crash_before_any_step_leaves_nothing() {
         // A panic simulates the crash. Unwinding only closes file descriptors, as the kernel would on exit.
         let mut done = 0;
         let crashed = catch_unwind(AssertUnwindSafe(|| {
-            let mut mapper = w.mapper(&vm).observed(|_, _| {
+            let mut mapper = w.mapper(&vm).with_observer(|_, _| {
                 assert!(done < crash_at, "crash");
                 done += 1;
             });
@@ -447,7 +447,7 @@ fn a_crash_before_any_step_leaves_nothing() {
         .is_err();
         let mut mapper = w.mapper(&vm);
         mapper.unmap_all().unwrap();
-        w.clean();
+        w.assert_clean();
         assert!(Journal::open(&w.dir.join("run/one-7")).unwrap().entries().is_empty());
         if !crashed {
             steps = done;
@@ -459,7 +459,7 @@ fn a_crash_before_any_step_leaves_nothing() {
 }
 
 #[stead_test(host)]
-fn a_failed_disk_is_undone_at_once() {
+fn failed_mapping_is_rolled_back() {
     let w = Datastores::new(&["mkfs.ext4"]);
     image(&w, &w.disk(0), "ext4", 32);
     // Make the mount fail by putting a regular file at the mount point.
@@ -469,5 +469,5 @@ fn a_failed_disk_is_undone_at_once() {
     let mut mapper = w.mapper(&vm);
     mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap_err();
     assert!(mapper.is_empty());
-    w.clean();
+    w.assert_clean();
 }

@@ -12,7 +12,7 @@ fn facts(vm: &document::Vm) -> Facts {
     let pci = |class: &str, graphics, characters: &[&str]| HostPci {
         class: class.into(),
         graphics,
-        characters: characters.iter().map(Into::into).collect(),
+        char_devices: characters.iter().map(Into::into).collect(),
     };
     let others = vm.disks.iter().map(|d| d.id).chain(vm.context.iter().map(|c| c.disk));
     let mountpoints: BTreeMap<_, _> =
@@ -40,16 +40,16 @@ fn documents_become_instances_or_errors() {
     assert!(paths.len() >= 40, "{} documents", paths.len());
     for path in paths {
         let text = fs::read_to_string(&path).unwrap();
-        let answer = match document::read(&text) {
+        let result = match document::read(&text) {
             Err(error) => json!({ "refused": stead_os::chain(&error) }),
-            Ok((vm, kept)) => match instance::wanted(&vm, &kept, &facts(&vm)) {
+            Ok((vm, stored)) => match instance::build_spec(&vm, &stored, &facts(&vm)) {
                 Err(error) => json!({ "vm": vm, "refused": stead_os::chain(&error) }),
-                Ok((mut wanted, notes)) => {
+                Ok((mut spec, notes)) => {
                     // Check the encoded document separately to keep it out of the snapshot.
-                    assert_eq!(wanted.config.remove(DOCUMENT_KEY), Some(instance::encode(&kept)));
+                    assert_eq!(spec.config.remove(DOCUMENT_KEY), Some(instance::encode(&stored)));
                     json!({
-                        "request": format!("POST /1.0/instances {}", wanted.name),
-                        "instance": wanted,
+                        "request": format!("POST /1.0/instances {}", spec.name),
+                        "instance": spec,
                         "notes": notes,
                         "root": vm.root,
                         "disks": vm.disks.iter().map(|d| json!({"id": d.id, "kind": d.kind, "role": d.role})).collect::<Vec<_>>(),
@@ -60,16 +60,16 @@ fn documents_become_instances_or_errors() {
         };
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         if name.starts_with("hostile-") && name != "hostile-shell" {
-            assert!(answer.get("refused").is_some(), "{name} was accepted: {answer:#}");
+            assert!(result.get("refused").is_some(), "{name} was accepted: {result:#}");
         }
         insta::with_settings!({ prepend_module_to_snapshot => false, omit_expression => true }, {
-            insta::assert_json_snapshot!(name, answer);
+            insta::assert_json_snapshot!(name, result);
         });
     }
 }
 
 #[test]
-fn a_large_document_is_refused_before_its_end() {
+fn oversized_documents_are_rejected() {
     use std::io::Read;
     let large = (&b"<VM><ID>7</ID><NAME>"[..]).chain(std::io::repeat(b'x'));
     let error = stead_one::payload::read(large).unwrap_err();

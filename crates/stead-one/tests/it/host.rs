@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_incus::{Dialect, Endpoint};
-use stead_one::{Context, say::Ending, scripts};
+use stead_one::{Context, say::ScriptStatus, scripts};
 use stead_testkit::{
     fake::{Fake, FakeBuilder},
     host::{Scratch, run},
@@ -35,8 +35,8 @@ pub struct Host {
     neighbour: Vec<u8>,
 }
 
-pub struct Answer {
-    pub ending: Ending,
+pub struct ScriptOutput {
+    pub status: ScriptStatus,
     pub stdout: String,
     pub stderr: String,
 }
@@ -47,15 +47,15 @@ impl Host {
     }
     pub fn with(engine: fn() -> FakeBuilder) -> Self {
         // Scripts block the test thread, so run the fake engine on its own thread for the rest of the test.
-        let (give, take) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                give.send(engine().pool_driver("dir").start()).unwrap();
+                sender.send(engine().pool_driver("dir").start()).unwrap();
                 std::future::pending::<()>().await;
             });
         });
-        let fake = take.recv().unwrap();
+        let fake = receiver.recv().unwrap();
         let Endpoint::Unix(socket) = fake.endpoint() else {
             unreachable!("the fake listens on a unix socket")
         };
@@ -100,10 +100,10 @@ impl Host {
     }
     /// Runs a script and asserts that it ran no shell command, forged no log line and touched no other VM's files.
     #[track_caller]
-    pub fn run(&self, script: &str, arguments: &[&str], stdin: impl Read) -> Answer {
+    pub fn run(&self, script: &str, arguments: &[&str], stdin: impl Read) -> ScriptOutput {
         let arguments: Vec<String> = arguments.iter().map(|a| (*a).to_owned()).collect();
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-        let ending = scripts::run_named(script, &arguments, &self.context, stdin, &mut stdout, &mut stderr);
+        let status = scripts::run_named(script, &arguments, &self.context, stdin, &mut stdout, &mut stderr);
         let (stdout, stderr) = (String::from_utf8(stdout).unwrap(), String::from_utf8(stderr).unwrap());
         let shown: Vec<String> = arguments.iter().map(|a| a.chars().take(80).collect()).collect();
         let case = format!("{script} {shown:?}:\n{stdout}\n{stderr}");
@@ -116,26 +116,26 @@ impl Host {
                 assert_eq!(lines.next(), Some("ERROR MESSAGE ------>8--"), "{case}");
                 continue;
             }
-            let ours =
+            let is_log_line =
                 ["INFO", "ERROR", "DEBUG"].iter().any(|l| line.starts_with(&format!("{l}: {script}: ")));
             failed |= line.starts_with(&format!("ERROR: {script}: "));
-            assert!(ours || (line.is_empty() && lines.peek().is_none()), "forged log line {line:?} in {case}");
+            assert!(is_log_line || (line.is_empty() && lines.peek().is_none()), "forged log line {line:?} in {case}");
             assert!(!line.chars().any(char::is_control), "{case}");
             assert!(line.len() < 20_000, "{case}");
         }
-        match ending {
-            Ending::Failure => {
+        match status {
+            ScriptStatus::Failure => {
                 assert!(failed && stderr.contains("ERROR MESSAGE --8<------\n"), "the script failed without an error message: {case}");
                 assert_eq!(stdout, "", "{case}");
             }
-            Ending::Success => {}
+            ScriptStatus::Success => {}
         }
-        self.only_its_own(&case);
-        Answer { ending, stdout, stderr }
+        self.assert_only_own_files_used(&case);
+        ScriptOutput { status, stdout, stderr }
     }
     /// Asserts that only this VM's files are attached to loop devices, and that the other VM's disk is unchanged.
     #[track_caller]
-    fn only_its_own(&self, case: &str) {
+    fn assert_only_own_files_used(&self, case: &str) {
         for entry in fs::read_dir("/sys/block").unwrap().flatten() {
             if let Ok(file) = fs::read_to_string(entry.path().join("loop/backing_file"))
                 && Path::new(file.trim()).starts_with(&*self.dir)
@@ -148,9 +148,9 @@ impl Host {
         }
         assert!(fs::read(self.dir.join("ds/0/8/disk.0")).unwrap() == self.neighbour, "another VM's disk was modified: {case}");
     }
-    pub fn put_away(&self) {
+    pub fn cancel_vm(&self) {
         let cancelled = self.run("cancel", &["one-7", "host", "7", "host"], io::empty());
-        assert_eq!(cancelled.ending, Ending::Success, "{}", cancelled.stderr);
+        assert_eq!(cancelled.status, ScriptStatus::Success, "{}", cancelled.stderr);
     }
 }
 impl Drop for Host {

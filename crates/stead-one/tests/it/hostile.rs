@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 use stead_one::{
-    say::Ending,
+    say::ScriptStatus,
     scripts::{SCRIPTS, Stdin},
 };
 use stead_testkit::{skip::require_device, stead_test};
@@ -23,29 +23,29 @@ fn no_field_of_a_document_reaches_a_shell_or_another_vm() {
     require_device("/dev/loop-control");
     let w = Host::new();
     let deploy = ["/ds/0/7/deployment.0", "host", "7", "host"];
-    let answer = w.run("deploy", &deploy, VM.as_bytes());
-    assert_eq!(answer.stdout, "one-7\n", "{}", answer.stderr);
-    w.put_away();
-    let (mut taken, mut refused) = (0, 0);
+    let output = w.run("deploy", &deploy, VM.as_bytes());
+    assert_eq!(output.stdout, "one-7\n", "{}", output.stderr);
+    w.cancel_vm();
+    let (mut accepted, mut refused) = (0, 0);
     for text in texts(VM) {
         for payload in w.payloads() {
             let escaped = payload.replace('&', "&amp;").replace('<', "&lt;").replace('\r', "&#13;");
             // XML cannot represent the ESC character.
             let escaped = escaped.replace('\u{1b}', "");
             let document = format!("{}{escaped}{}", &VM[..text.start], &VM[text.end..]);
-            let answer = w.run("deploy", &deploy, document.as_bytes());
-            match answer.ending {
-                Ending::Success => {
-                    assert_eq!(answer.stdout, "one-7\n", "{document}");
-                    w.put_away();
-                    taken += 1;
+            let output = w.run("deploy", &deploy, document.as_bytes());
+            match output.status {
+                ScriptStatus::Success => {
+                    assert_eq!(output.stdout, "one-7\n", "{document}");
+                    w.cancel_vm();
+                    accepted += 1;
                 }
-                Ending::Failure => refused += 1,
+                ScriptStatus::Failure => refused += 1,
             }
         }
     }
-    println!("{taken} documents accepted, {refused} rejected");
-    assert!(taken > 50 && refused > 100, "{taken} documents accepted, {refused} rejected");
+    println!("{accepted} documents accepted, {refused} rejected");
+    assert!(accepted > 50 && refused > 100, "{accepted} documents accepted, {refused} rejected");
 }
 
 #[stead_test(host, programs("mkfs.ext4"))]
@@ -77,9 +77,9 @@ fn no_argument_reaches_a_shell_or_another_vm() {
                     (_, Stdin::Ignored) => Box::new(io::empty()),
                     _ => Box::new(action.as_bytes()),
                 };
-                let answer = w.run(script.name, &hostile, stdin);
-                if answer.ending == Ending::Success && script.name == "deploy" {
-                    w.put_away();
+                let output = w.run(script.name, &hostile, stdin);
+                if output.status == ScriptStatus::Success && script.name == "deploy" {
+                    w.cancel_vm();
                 }
             }
         }
@@ -88,7 +88,7 @@ fn no_argument_reaches_a_shell_or_another_vm() {
 
 /// Input that is not a VM document is rejected quickly, regardless of its size.
 #[stead_test(host, programs("mkfs.ext4"))]
-fn what_is_no_document_is_refused_in_time() {
+fn invalid_input_is_rejected_quickly() {
     require_device("/dev/loop-control");
     let w = Host::new();
     let bomb = "<!DOCTYPE v [<!ENTITY a \"aaaaaaaaaa\"><!ENTITY b \"&a;&a;&a;&a;&a;&a;&a;&a;\"><!ENTITY c \"&b;&b;&b;&b;&b;&b;&b;&b;\">]><VM><ID>&c;</ID></VM>";
@@ -117,12 +117,12 @@ fn what_is_no_document_is_refused_in_time() {
     ];
     for (what, stdin) in cases {
         let began = Instant::now();
-        let answer = w.run("deploy", &["/x", "host", "7", "host"], stdin);
+        let output = w.run("deploy", &["/x", "host", "7", "host"], stdin);
         println!(
             "{what}: {} ms: {}",
             began.elapsed().as_millis(),
-            answer.stderr.lines().next().unwrap_or_default()
+            output.stderr.lines().next().unwrap_or_default()
         );
-        assert_eq!(answer.ending, Ending::Failure, "{what}");
+        assert_eq!(output.status, ScriptStatus::Failure, "{what}");
     }
 }

@@ -52,7 +52,7 @@ pub(super) struct Info {
 
 impl Info {
     /// Builds a request. The kernel fills in the remaining fields.
-    pub(super) fn wanted(offset: u64, size_limit: u64, flags: u32, name: &[u8]) -> Self {
+    pub(super) fn request(offset: u64, size_limit: u64, flags: u32, name: &[u8]) -> Self {
         let mut file_name = [0; 64];
         // Keep the terminating NUL.
         let shown = name.len().min(63);

@@ -29,7 +29,7 @@ const LOOP_MAJOR: u32 = 7;
 /// safety bound and needs no tuning.
 const MAX_TRIES: u32 = 1000;
 /// Delay before retrying while the kernel flushes the device's cache.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Options for attaching a file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -75,7 +75,7 @@ pub struct LoopDevice {
 
 /// The ioctl sequence that attaches a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Way {
+enum AttachMethod {
     /// `LOOP_CONFIGURE`, which never exposes data outside the requested range.
     OneStep,
     /// `LOOP_SET_FD` followed by `LOOP_SET_STATUS64`, for kernels before 5.8.
@@ -85,35 +85,35 @@ enum Way {
 impl LoopDevice {
     /// Attaches `file` to a free loop device.
     pub fn attach(file: &Path, options: &Options) -> Result<Self, PathError> {
-        Self::attach_by(file, options, Way::OneStep)
+        Self::attach_by(file, options, AttachMethod::OneStep)
     }
 
-    fn attach_by(file: &Path, options: &Options, mut way: Way) -> Result<Self, PathError> {
+    fn attach_by(file: &Path, options: &Options, mut method: AttachMethod) -> Result<Self, PathError> {
         let open = |path: &Path| File::options().read(true).write(!options.read_only).open(path);
         let backing = open(file).at("open", file)?;
         let control = File::options().read(true).write(true).open(CONTROL).at("open", CONTROL)?;
         let name = file.as_os_str().as_encoded_bytes();
-        let info = Info::wanted(options.offset_bytes, options.limit_bytes, options.flags(), name);
+        let info = Info::request(options.offset_bytes, options.limit_bytes, options.flags(), name);
         for _ in 0..MAX_TRIES {
             let number = ioctl::free_number(&control).at("get a free loop device from", CONTROL)?;
             let path = PathBuf::from(format!("/dev/loop{number}"));
             let device = match open(&path) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                    make_node(&path, number).at("create device node", &path)?;
+                    create_node(&path, number).at("create device node", &path)?;
                     open(&path)
                 }
                 other => other,
             };
             let device = device.at("open", &path)?;
-            let done = match way {
-                Way::OneStep => ioctl::configure(&device, backing.as_fd(), &info),
-                Way::TwoSteps => attach_in_two_steps(&device, backing.as_fd(), &info),
+            let done = match method {
+                AttachMethod::OneStep => ioctl::configure(&device, backing.as_fd(), &info),
+                AttachMethod::TwoSteps => attach_in_two_steps(&device, backing.as_fd(), &info),
             };
             match done {
                 Ok(()) => return Ok(Self { path, device }),
                 // Another process took this device first.
                 Err(Errno::BUSY) => {}
-                Err(Errno::INVAL | Errno::NOTTY) if way == Way::OneStep => way = Way::TwoSteps,
+                Err(Errno::INVAL | Errno::NOTTY) if method == AttachMethod::OneStep => method = AttachMethod::TwoSteps,
                 Err(e) => return Err(e).at("attach a loop device to", file),
             }
         }
@@ -151,7 +151,7 @@ fn attach_in_two_steps(
         match ioctl::set_status(device, info) {
             Err(Errno::AGAIN) if tries < MAX_TRIES => {
                 tries += 1;
-                thread::sleep(RETRY_PAUSE);
+                thread::sleep(RETRY_DELAY);
             }
             other => break other,
         }
@@ -167,11 +167,11 @@ fn attach_in_two_steps(
     Ok(())
 }
 
-fn make_node(path: &Path, number: u32) -> rustix::io::Result<()> {
+fn create_node(path: &Path, number: u32) -> rustix::io::Result<()> {
     let device = rustix::fs::makedev(LOOP_MAJOR, number);
-    let made =
+    let result =
         rustix::fs::mknodat(rustix::fs::CWD, path, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, device);
-    match made {
+    match result {
         Err(Errno::EXIST) => Ok(()),
         other => other,
     }
@@ -250,7 +250,7 @@ pub fn find(file: &Path) -> Result<Vec<Attached>, PathError> {
     let attached = numbers.into_iter().filter_map(|number| {
         let path = PathBuf::from(format!("/dev/loop{number}"));
         if !path.exists() {
-            make_node(&path, number).ok()?;
+            create_node(&path, number).ok()?;
         }
         // Skip a device that was detached concurrently.
         let info = ioctl::status(&File::open(&path).ok()?).ok()?;
@@ -336,8 +336,8 @@ mod tests {
     }
 
     #[test]
-    fn a_long_name_is_cut_and_stays_a_string() {
-        let info = Info::wanted(1, 2, 3, &[b'x'; 200]);
+    fn long_name_is_truncated_and_nul_terminated() {
+        let info = Info::request(1, 2, 3, &[b'x'; 200]);
         assert_eq!((info.offset, info.size_limit, info.flags), (1, 2, 3));
         assert!(info.file_name[..63].iter().all(|b| *b == b'x') && info.file_name[63] == 0);
     }
@@ -356,9 +356,9 @@ mod tests {
             autoclear: true,
             ..Default::default()
         };
-        let [one, two] = [Way::OneStep, Way::TwoSteps].map(|way| {
-            let device = LoopDevice::attach_by(&file, &options, way).unwrap();
-            assert_eq!(fs::read(device.path()).unwrap(), vec![7; 1024], "{way:?}");
+        let [one, two] = [AttachMethod::OneStep, AttachMethod::TwoSteps].map(|method| {
+            let device = LoopDevice::attach_by(&file, &options, method).unwrap();
+            assert_eq!(fs::read(device.path()).unwrap(), vec![7; 1024], "{method:?}");
             Attached { device: PathBuf::new(), ..device.attached().unwrap() }
         });
         assert_eq!(one, two);

@@ -36,22 +36,22 @@ fn mounts_of_any_name_are_found() {
     let dir = tempfile::tempdir().unwrap();
     let top = dir.path().canonicalize().unwrap();
     let names: [&[u8]; 5] = [b"a b", b"c\td\ne", b"back\\slash\\040", b"#hash", b"\xff\xfe - "];
-    let mut made = Vec::new();
+    let mut mounted = Vec::new();
     for name in names {
         let at = top.join(OsStr::from_bytes(name));
         fs::create_dir(&at).unwrap();
         mount(OsStr::from_bytes(name), &at, "tmpfs", MountFlags::NODEV | MountFlags::RDONLY, c"size=64k")
             .unwrap();
-        made.push(Mounted(at));
+        mounted.push(Mounted(at));
     }
     let mounts = mountinfo::read().unwrap();
-    for at in made.iter().map(|m| &m.0) {
+    for at in mounted.iter().map(|m| &m.0) {
         let found =
             mounts.iter().find(|m| m.at == *at).unwrap_or_else(|| panic!("{at:?} is not in the table"));
         assert_eq!(found.source.as_os_str(), at.file_name().unwrap());
         assert!(found.filesystem == "tmpfs" && found.is_read_only(), "{found:?}");
         assert!(found.options.iter().any(|o| o == "nodev") && found.root == Path::new("/"), "{found:?}");
-        assert_eq!(mountinfo::holding(&mounts, &at.join("x/y")), Some(found));
+        assert_eq!(mountinfo::containing(&mounts, &at.join("x/y")), Some(found));
     }
 }
 
@@ -185,17 +185,17 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
     for group in &groups.0 {
         fs::create_dir(group).unwrap();
     }
-    let entrance = cgroup::Entrance::open(&groups.0).unwrap();
+    let handles = cgroup::CgroupHandles::open(&groups.0).unwrap();
     // A child of the program prints its cgroups.
     let shell = Program::new("sh").args(["-c", "(cat /proc/self/cgroup)"]);
-    let out = shell.run_with(|command| entrance.before_exec(command)).unwrap().text();
+    let out = shell.run_with(|command| handles.before_exec(command)).unwrap().text();
     let inside = out.lines().filter(|l| l.ends_with(&format!("/{name}"))).count();
     assert_eq!(inside, groups.0.len(), "{out}");
 
     // All processes in a cgroup can be listed and killed.
-    let entrance = cgroup::Entrance::open(&groups.0).unwrap();
+    let handles = cgroup::CgroupHandles::open(&groups.0).unwrap();
     let shell = Program::new("sh").args(["-c", "sleep 1000 & sleep 1000 & echo started"]);
-    shell.run_with(|command| entrance.before_exec(command)).unwrap();
+    shell.run_with(|command| handles.before_exec(command)).unwrap();
     for group in &groups.0 {
         assert_eq!(cgroup::processes_below(group).len(), 2, "{}", group.display());
     }
@@ -206,7 +206,7 @@ fn a_program_and_its_children_are_in_their_group_from_the_start() {
 
     // A missing cgroup is reported before the child starts.
     let gone = groups.0.iter().map(|g| g.join("gone"));
-    assert_eq!(cgroup::Entrance::open(gone).unwrap_err().kind(), io::ErrorKind::NotFound);
+    assert_eq!(cgroup::CgroupHandles::open(gone).unwrap_err().kind(), io::ErrorKind::NotFound);
 }
 
 #[cfg(feature = "qmp")]
@@ -230,11 +230,11 @@ async fn a_real_daemon_grows_an_image() {
     let grow = |node: &str| BlockResize { node_name: node.into(), size: 2 << 20 };
     qmp.execute(&grow("disk"), PATIENCE).await.unwrap();
     let refused = qmp.execute(&grow("none"), PATIENCE).await.unwrap_err();
-    assert!(matches!(&refused, QmpError::Refused { refusal, .. } if !refusal.desc.is_empty()), "{refused:?}");
+    assert!(matches!(&refused, QmpError::Rejected { refusal, .. } if !refusal.desc.is_empty()), "{refused:?}");
     // A storage daemon has no power button.
     let unknown = qmp.execute(&SystemPowerdown {}, PATIENCE).await.unwrap_err();
     assert!(
-        matches!(&unknown, QmpError::Refused { refusal, .. } if refusal.class == "CommandNotFound"),
+        matches!(&unknown, QmpError::Rejected { refusal, .. } if refusal.class == "CommandNotFound"),
         "{unknown:?}"
     );
     daemon.kill().await.unwrap();

@@ -34,7 +34,7 @@ impl Even {
         let receiving: Vec<usize> = (0..count).filter(receives).collect();
         // An instance with only one possible member counts as fixed load there. Otherwise, all its possible members
         // join one balancing set.
-        let mut basin: Vec<usize> = (0..count).collect();
+        let mut set_of: Vec<usize> = (0..count).collect();
         let mut held: Vec<Loads> = vec![vec![0; width]; count];
         let mut free: Vec<(usize, usize)> = Vec::new();
         let mut kinds: Vec<(Vec<usize>, bool)> = Vec::new();
@@ -59,9 +59,9 @@ impl Even {
                     free.push((i, *first));
                     if !std::mem::replace(joined, true) {
                         for other in others {
-                            let (a, b) = (basin[*first], basin[*other]);
+                            let (a, b) = (set_of[*first], set_of[*other]);
                             if a != b {
-                                basin.iter_mut().filter(|of| **of == b).for_each(|of| *of = a);
+                                set_of.iter_mut().filter(|of| **of == b).for_each(|of| *of = a);
                             }
                         }
                     }
@@ -71,10 +71,10 @@ impl Even {
         }
         let mut members: BTreeMap<usize, (Vec<usize>, Loads)> = BTreeMap::new();
         for m in &receiving {
-            members.entry(basin[*m]).or_insert_with(|| (Vec::new(), vec![0; width])).0.push(*m);
+            members.entry(set_of[*m]).or_insert_with(|| (Vec::new(), vec![0; width])).0.push(*m);
         }
         for (n, (i, m)) in held_on.iter().chain(&free).enumerate() {
-            let mut total = members.get_mut(&basin[*m]);
+            let mut total = members.get_mut(&set_of[*m]);
             for r in 0..width {
                 let demand = u128::from(world.demand(*i, r));
                 total.iter_mut().for_each(|(_, total)| total[r] += demand);
@@ -98,12 +98,12 @@ impl Even {
         let Some((scale, row)) = self.shares[m].as_ref().filter(|(scale, _)| *scale > 0) else {
             return MILLION as u64;
         };
-        let overhang = row.iter().enumerate().filter_map(|(r, share)| {
+        let excess = row.iter().enumerate().filter_map(|(r, share)| {
             let share = (*share)?;
             let level = u128::from(world.promised(m, r)) * MILLION / u128::from(world.usable(m, r)?);
             Some(u128::from(weight(world, r)) * level.saturating_sub(share) / 100)
         });
-        let most = overhang.max().unwrap_or(0);
+        let most = excess.max().unwrap_or(0);
         u64::try_from(MILLION + most * MILLION / scale).unwrap_or(u64::MAX)
     }
 }
@@ -132,29 +132,29 @@ fn column(
             Some((u128::from(usable), held[*m][r]))
         })
         .collect();
-    let room: u128 = counted.iter().flatten().map(|(usable, _)| usable).sum();
-    if room == 0 {
+    let capacity: u128 = counted.iter().flatten().map(|(usable, _)| usable).sum();
+    if capacity == 0 {
         return (0, vec![None; members.len()]);
     }
     let rows: Vec<(u128, u128)> = counted.iter().flatten().copied().collect();
-    let level = water(&rows, total);
+    let level = water_level(&rows, total);
     let share =
         counted.into_iter().map(|c| c.map(|(usable, fixed)| level.max(fixed * MILLION / usable))).collect();
-    (u128::from(weight(world, r)) * (total * MILLION / room) / 100, share)
+    (u128::from(weight(world, r)) * (total * MILLION / capacity) / 100, share)
 }
 
 /// Computes the water-filling level: the lowest integer utilisation at which the members hold `total`, given that none
 /// can go below its fixed load. Each round drops the members whose fixed load is above the current level.
-fn water(rows: &[(u128, u128)], total: u128) -> u128 {
+fn water_level(rows: &[(u128, u128)], total: u128) -> u128 {
     let mut under: Vec<(u128, u128)> = rows.to_vec();
     let mut rest = total;
     loop {
-        let room: u128 = under.iter().map(|(usable, _)| usable).sum();
-        if room == 0 {
+        let capacity: u128 = under.iter().map(|(usable, _)| usable).sum();
+        if capacity == 0 {
             // All load is fixed, so there is nothing to distribute.
             return 0;
         }
-        let level = (rest * MILLION).div_ceil(room);
+        let level = (rest * MILLION).div_ceil(capacity);
         let (stay, out): (Vec<_>, Vec<_>) =
             under.iter().copied().partition(|(usable, fixed)| fixed * MILLION <= level * usable);
         if out.is_empty() {

@@ -45,26 +45,26 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
         return Err(vec![Fault { at: None, what: error.to_string() }]);
     }
     let mut world = World::new(snapshot, policy);
-    let even = even::Even::new(&world);
-    let begin = Begin { violations: world.violations(), pairs: pairs(&world) };
-    let mut peak = Peak::new(&world, &even);
+    let shares = even::Even::new(&world);
+    let begin = Initial { violations: world.violations(), pairs: pairs(&world) };
+    let mut peak = Peak::new(&world, &shares);
     let begin_ppm = peak.ppm();
-    let mut earlier = Earlier::new(&world);
+    let mut earlier = MoveHistory::new(&world);
     for (n, step) in plan.moves.iter().enumerate() {
-        let mut wrong = |what: String| faults.push(Fault { at: Some(n), what });
-        let Some((i, to)) = ready(&world, step, &mut wrong) else { return Err(faults) };
+        let mut report_fault = |what: String| faults.push(Fault { at: Some(n), what });
+        let Some((i, to)) = check_move(&world, step, &mut report_fault) else { return Err(faults) };
         let from = world.place[i];
-        earlier.check(step, (i, from, to), &mut wrong);
-        let reasons = reasons(&mut world, (i, from, to), &even);
+        earlier.check(step, (i, from, to), &mut report_fault);
+        let reasons = reasons(&mut world, (i, from, to), &shares);
         if step.reasons != reasons {
-            wrong(format!("expected the reasons {reasons:?}, found {:?}", step.reasons));
+            report_fault(format!("expected the reasons {reasons:?}, found {:?}", step.reasons));
         }
         let (before_ppm, before) = (peak.ppm(), (world.level_ppm(from), world.level_ppm(to)));
         world.carry(i, to);
         let after = (world.level_ppm(from), world.level_ppm(to));
-        peak.update(&world, &even, [from, to]);
+        peak.update(&world, &shares, [from, to]);
         if (step.imbalance_before_ppm, step.imbalance_after_ppm) != (before_ppm, peak.ppm()) {
-            wrong(format!(
+            report_fault(format!(
                 "expected the imbalance to change from {before_ppm} to {}, but the plan reports {} to {}",
                 peak.ppm(),
                 step.imbalance_before_ppm,
@@ -72,12 +72,12 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
             ));
         }
         if (step.from_level_ppm, step.to_level_ppm) != ((before.0, after.0), (before.1, after.1)) {
-            wrong("the reported member utilisation is wrong".to_owned());
+            report_fault("the reported member utilisation is wrong".to_owned());
         }
     }
     // Recompute all totals, so that the final checks do not depend on the incremental updates.
     world.sum_up();
-    let end_ppm = Peak::new(&world, &even).ppm();
+    let end_ppm = Peak::new(&world, &shares).ppm();
     report(&world, plan, &begin, (begin_ppm, end_ppm), &mut |what| faults.push(Fault { at: None, what }));
     if faults.is_empty() { Ok(()) } else { Err(faults) }
 }
@@ -90,8 +90,8 @@ struct Peak {
 }
 
 impl Peak {
-    fn new(world: &World<'_>, even: &even::Even) -> Self {
-        let of: Vec<u64> = (0..world.members.len()).map(|m| even.member_ppm(world, m)).collect();
+    fn new(world: &World<'_>, shares: &even::Even) -> Self {
+        let of: Vec<u64> = (0..world.members.len()).map(|m| shares.member_ppm(world, m)).collect();
         let mut count = BTreeMap::new();
         of.iter().for_each(|ppm| *count.entry(*ppm).or_default() += 1);
         Self { of, count }
@@ -101,9 +101,9 @@ impl Peak {
         self.count.last_key_value().map_or(even::MILLION as u64, |(ppm, _)| *ppm)
     }
 
-    fn update(&mut self, world: &World<'_>, even: &even::Even, members: [usize; 2]) {
+    fn update(&mut self, world: &World<'_>, shares: &even::Even, members: [usize; 2]) {
         for m in members {
-            let now = even.member_ppm(world, m);
+            let now = shares.member_ppm(world, m);
             let before = std::mem::replace(&mut self.of[m], now);
             if let Some(count) = self.count.get_mut(&before) {
                 *count -= 1;
@@ -118,36 +118,36 @@ impl Peak {
 
 /// Checks that a move is valid in the current placement. Returns its instance and target, or `None` if the replay
 /// cannot continue.
-fn ready(world: &World<'_>, step: &Move, wrong: &mut impl FnMut(String)) -> Option<(usize, usize)> {
+fn check_move(world: &World<'_>, step: &Move, report_fault: &mut impl FnMut(String)) -> Option<(usize, usize)> {
     let (Some(i), Some(to)) = (world.instance(&step.instance), world.member(&step.to.0)) else {
-        wrong(format!("instance {} or member {} does not exist", step.instance, step.to));
+        report_fault(format!("instance {} or member {} does not exist", step.instance, step.to));
         return None;
     };
     let (id, instance, from) = (&step.instance, world.instances[i], world.place[i]);
     if world.member(&step.from.0) != Some(from) || from == to {
         let on = &world.members[from].name;
-        wrong(format!("the plan moves {id} from {} to {}, but {id} is on {on}", step.from, step.to));
+        report_fault(format!("the plan moves {id} from {} to {}, but {id} is on {on}", step.from, step.to));
         return None;
     }
     if !world.movable(i) {
-        wrong(format!("{id} must not be moved"));
+        report_fault(format!("{id} must not be moved"));
     }
     if !world.enters(i, to) {
-        wrong(format!("{} is not eligible for {id}", step.to));
+        report_fault(format!("{} is not eligible for {id}", step.to));
     }
     if (step.downtime, step.size_mib, step.at_least_mib)
         != (world.downtime(i), instance.size_mib, instance.at_least_mib)
     {
-        wrong(format!("the reported downtime or size of {id} is wrong"));
+        report_fault(format!("the reported downtime or size of {id} is wrong"));
     }
     for (r, resource) in world.resources.iter().enumerate() {
-        let (asked, promised) = (world.demand(i, r), world.promised(to, r));
+        let (demand, committed) = (world.demand(i, r), world.promised(to, r));
         if let Some(usable) = world.usable(to, r)
-            && asked > 0
-            && promised + asked > usable
+            && demand > 0
+            && committed + demand > usable
         {
-            wrong(format!(
-                "{} lacks {resource}: its capacity is {usable}, {promised} is committed, and {id} needs {asked}",
+            report_fault(format!(
+                "{} lacks {resource}: its capacity is {usable}, {committed} is committed, and {id} needs {demand}",
                 step.to
             ));
         }
@@ -155,17 +155,17 @@ fn ready(world: &World<'_>, step: &Move, wrong: &mut impl FnMut(String)) -> Opti
     if let Some(rule) = world.rule(i).filter(|rule| rule.mode == GroupMode::Spread) {
         let (on, near) = world.mates(i, to);
         if rule.strength == GroupStrength::Strict && on > 0 {
-            wrong(format!("{} already has an instance of the strictly spread group {}", step.to, rule.id));
+            report_fault(format!("{} already has an instance of the strictly spread group {}", step.to, rule.id));
         }
         if rule.domains == GroupStrength::Strict && near > 0 {
-            wrong(format!("the failure domain of {} already has an instance of group {}", step.to, rule.id));
+            report_fault(format!("the failure domain of {} already has an instance of group {}", step.to, rule.id));
         }
     }
     Some((i, to))
 }
 
 /// The moves checked so far, indexed for verifying the dependencies of later moves.
-struct Earlier {
+struct MoveHistory {
     /// The moves that left each member.
     left: Vec<Vec<usize>>,
     /// The latest move of each instance.
@@ -173,22 +173,22 @@ struct Earlier {
     count: usize,
 }
 
-impl Earlier {
+impl MoveHistory {
     fn new(world: &World<'_>) -> Self {
         Self { left: vec![Vec::new(); world.members.len()], last: HashMap::new(), count: 0 }
     }
 
     /// Checks that a move's `after` list contains all of its dependencies.
-    fn check(&mut self, step: &Move, (i, from, to): (usize, usize, usize), wrong: &mut impl FnMut(String)) {
+    fn check(&mut self, step: &Move, (i, from, to): (usize, usize, usize), report_fault: &mut impl FnMut(String)) {
         let after: HashSet<usize> = step.after.iter().copied().collect();
         for n in self.left[to].iter().filter(|n| !after.contains(n)) {
-            wrong(format!("missing dependency on move {}, which frees capacity on {}", n + 1, step.to));
+            report_fault(format!("missing dependency on move {}, which frees capacity on {}", n + 1, step.to));
         }
         if self.last.get(&i).is_some_and(|n| !after.contains(n)) {
-            wrong(format!("missing dependency on an earlier move of {}", step.instance));
+            report_fault(format!("missing dependency on an earlier move of {}", step.instance));
         }
         if after.iter().any(|n| *n >= self.count) {
-            wrong("the move depends on a later move".to_owned());
+            report_fault("the move depends on a later move".to_owned());
         }
         self.left[from].push(self.count);
         self.last.insert(i, self.count);
@@ -197,7 +197,7 @@ impl Earlier {
 }
 
 /// Computes the reasons that the plan should give for a move.
-fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), even: &even::Even) -> Vec<Reason> {
+fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), shares: &even::Even) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if world.must_leave(i) && world.start[i] == from {
         reasons.push(Reason::Misplaced);
@@ -210,7 +210,7 @@ fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), even: &e
     }
     let group = world.rule(i).map(|rule| rule.id.clone());
     let pairs = |world: &World<'_>| world.rule(i).map_or((0, 0), |rule| rule.pairs());
-    let level = |world: &World<'_>| even.member_ppm(world, from).max(even.member_ppm(world, to));
+    let level = |world: &World<'_>| shares.member_ppm(world, from).max(shares.member_ppm(world, to));
     let (pairs_before, level_before) = (pairs(world), level(world));
     world.carry(i, to);
     let (pairs_after, level_after) = (pairs(world), level(world));
@@ -232,7 +232,7 @@ fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), even: &e
 }
 
 /// The violations in the initial placement.
-struct Begin {
+struct Initial {
     violations: Vec<Violation>,
     pairs: Vec<Pairs>,
 }
@@ -245,27 +245,27 @@ fn pairs(world: &World<'_>) -> Vec<Pairs> {
 fn report(
     world: &World<'_>,
     plan: &Plan,
-    begin: &Begin,
+    begin: &Initial,
     (begin_ppm, end_ppm): (u64, u64),
-    wrong: &mut impl FnMut(String),
+    report_fault: &mut impl FnMut(String),
 ) {
     let (report, end, pairs_end) = (&plan.report, world.violations(), pairs(world));
     if world.policy.max_moves.is_some_and(|most| plan.moves.len() > most) {
-        wrong(format!("the plan has {} moves, which exceeds max_moves", plan.moves.len()));
+        report_fault(format!("the plan has {} moves, which exceeds max_moves", plan.moves.len()));
     }
     if report.violations != begin.violations {
         let begin = &begin.violations;
-        wrong(format!("expected the initial violations {begin:?}, found {:?}", report.violations));
+        report_fault(format!("expected the initial violations {begin:?}, found {:?}", report.violations));
     }
     let reported: Vec<&Violation> = report.refusals.iter().map(|r| &r.violation).collect();
     if !reported.iter().copied().eq(&end) {
-        wrong(format!("expected the remaining violations {end:?}, found {reported:?}"));
+        report_fault(format!("expected the remaining violations {end:?}, found {reported:?}"));
     }
     let before: HashMap<Violation, u64> = begin.violations.iter().map(measured).collect();
     for v in &end {
         let (what, amount) = measured(v);
         if before.get(&what).is_none_or(|before| amount > *before) {
-            wrong(format!("the plan causes or worsens a violation: {v}"));
+            report_fault(format!("the plan causes or worsens a violation: {v}"));
         }
     }
     let groups: Vec<GroupReport> = world
@@ -284,13 +284,13 @@ fn report(
         .filter(|g| g.pairs_before + g.pairs_after + g.domain_pairs_before + g.domain_pairs_after > 0)
         .collect();
     if report.groups != groups {
-        wrong(format!("expected the group reports {groups:?}, found {:?}", report.groups));
+        report_fault(format!("expected the group reports {groups:?}, found {:?}", report.groups));
     }
     if (report.imbalance.before_ppm, report.imbalance.after_ppm) != (begin_ppm, end_ppm) {
-        wrong(format!("the imbalance changes from {begin_ppm} to {end_ppm}, which does not match the report"));
+        report_fault(format!("the imbalance changes from {begin_ppm} to {end_ppm}, which does not match the report"));
     }
     if report.imbalance.bound_ppm > begin_ppm.min(end_ppm) {
-        wrong(format!(
+        report_fault(format!(
             "the lower bound {} exceeds the actual imbalance, which changes from {begin_ppm} to {end_ppm}",
             report.imbalance.bound_ppm
         ));
@@ -299,10 +299,10 @@ fn report(
     let (total_begin, total_end) = (total(&begin.pairs), total(&pairs_end));
     let repaired = end != begin.violations;
     if !repaired && total_end > total_begin {
-        wrong("the plan makes group placement worse without repairing any violation".to_owned());
+        report_fault("the plan makes group placement worse without repairing any violation".to_owned());
     }
     if !repaired && total_end == total_begin && end_ppm > begin_ppm {
-        wrong("the plan increases the imbalance without repairing any violation".to_owned());
+        report_fault("the plan increases the imbalance without repairing any violation".to_owned());
     }
 }
 

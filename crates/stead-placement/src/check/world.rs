@@ -32,7 +32,7 @@ pub struct World<'a> {
     instance: HashMap<&'a InstanceId, usize>,
     /// `demand`, `committed` and `usable` have one row per instance or member, and one column per resource.
     demand: Vec<u64>,
-    promised: Vec<u64>,
+    committed: Vec<u64>,
     usable: Vec<Option<u64>>,
     rule_of: Vec<Option<usize>>,
     leaves: Vec<bool>,
@@ -65,7 +65,7 @@ impl Rule {
         }
     }
 
-    fn part(&mut self, member: usize, domain: usize) {
+    fn leave(&mut self, member: usize, domain: usize) {
         for (count, key, pairs) in
             [(&mut self.on, member, &mut self.together), (&mut self.within, domain, &mut self.near)]
         {
@@ -111,7 +111,7 @@ impl<'a> World<'a> {
             member,
             instance,
             demand: Vec::new(),
-            promised: Vec::new(),
+            committed: Vec::new(),
             usable: Vec::new(),
             rule_of: Vec::new(),
             leaves: Vec::new(),
@@ -127,7 +127,7 @@ impl<'a> World<'a> {
     /// Recomputes all totals from the current placement.
     pub fn sum_up(&mut self) {
         let width = self.resources.len();
-        self.promised = vec![0; self.members.len() * width];
+        self.committed = vec![0; self.members.len() * width];
         for rule in &mut self.rules {
             (rule.together, rule.near) = (0, 0);
             rule.on.clear();
@@ -135,7 +135,7 @@ impl<'a> World<'a> {
         }
         for (i, m) in self.place.iter().enumerate() {
             for r in 0..width {
-                self.promised[m * width + r] += self.demand[i * width + r];
+                self.committed[m * width + r] += self.demand[i * width + r];
             }
             if let Some(g) = self.rule_of[i] {
                 self.rules[g].join(*m, self.domain[*m]);
@@ -148,11 +148,11 @@ impl<'a> World<'a> {
         let (from, width) = (std::mem::replace(&mut self.place[i], to), self.resources.len());
         for r in 0..width {
             let demand = self.demand[i * width + r];
-            self.promised[from * width + r] -= demand;
-            self.promised[to * width + r] += demand;
+            self.committed[from * width + r] -= demand;
+            self.committed[to * width + r] += demand;
         }
         if let Some(g) = self.rule_of[i] {
-            self.rules[g].part(from, self.domain[from]);
+            self.rules[g].leave(from, self.domain[from]);
             self.rules[g].join(to, self.domain[to]);
         }
     }
@@ -172,7 +172,7 @@ impl<'a> World<'a> {
 
     /// Returns the amount of resource `r` committed on member `m`.
     pub fn promised(&self, m: usize, r: usize) -> u64 {
-        self.promised[m * self.resources.len() + r]
+        self.committed[m * self.resources.len() + r]
     }
 
     /// Returns member `m`'s capacity for resource `r`, or `None` if the resource is not tracked there.
@@ -200,20 +200,20 @@ impl<'a> World<'a> {
 
     fn demand_of(&self, i: usize) -> Vec<u64> {
         let i = self.instances[i];
-        let asked = self.asked(i);
+        let commitment = self.commitment(i);
         let counts = i.running || i.resumes || self.policy.stopped == Stopped::Count;
         let of = |r: &Resource| match r {
             Resource::Disk(pool) => i.workload.disk_mib.get(pool).copied().unwrap_or(0),
             _ if !counts => 0,
-            Resource::Memory => asked.memory_mib,
-            Resource::Cpu => asked.cpu_milli,
+            Resource::Memory => commitment.memory_mib,
+            Resource::Cpu => commitment.cpu_milli,
         };
         self.resources.iter().map(of).collect()
     }
 
     /// Returns an instance's commitment: its limit if set, otherwise its measured usage if the policy uses that,
     /// otherwise the policy's default.
-    fn asked(&self, i: &Instance) -> Commitment {
+    fn commitment(&self, i: &Instance) -> Commitment {
         let measured =
             self.policy.unlimited == Unlimited::Measured && i.workload.kind == InstanceKind::Container;
         let default = match i.workload.kind {
@@ -267,45 +267,45 @@ impl<'a> World<'a> {
     /// Returns the reasons that member `m` is unsuitable for instance `i`.
     pub fn hindrances(&self, i: usize, m: usize) -> Vec<Hindrance> {
         let (w, member) = (&self.instances[i].workload, self.members[m]);
-        let mut why = Vec::new();
+        let mut reasons = Vec::new();
         if !member.architectures.contains(&w.architecture) {
-            why.push(Hindrance::Architecture(w.architecture.clone()));
+            reasons.push(Hindrance::Architecture(w.architecture.clone()));
         }
         if w.kind == InstanceKind::VirtualMachine && !member.virtual_machines {
-            why.push(Hindrance::VirtualMachines);
+            reasons.push(Hindrance::VirtualMachines);
         }
         if let Some(group) = &w.cluster_group
             && !member.cluster_groups.contains(group)
         {
-            why.push(Hindrance::ClusterGroup(group.clone()));
+            reasons.push(Hindrance::ClusterGroup(group.clone()));
         }
         for role in self.roles(i) {
             if !member.roles.contains(role) {
-                why.push(Hindrance::RoleMissing(role.to_owned()));
+                reasons.push(Hindrance::RoleMissing(role.to_owned()));
             }
         }
         for role in &self.policy.avoid_roles {
             if member.roles.contains(role) {
-                why.push(Hindrance::RoleAvoided(role.clone()));
+                reasons.push(Hindrance::RoleAvoided(role.clone()));
             }
         }
         for pool in w.disk_mib.keys() {
             if !member.pools_mib.contains_key(pool) {
-                why.push(Hindrance::Pool(pool.clone()));
+                reasons.push(Hindrance::Pool(pool.clone()));
             }
         }
         for network in &w.networks {
             if !member.networks.contains(network) {
-                why.push(Hindrance::Network(network.clone()));
+                reasons.push(Hindrance::Network(network.clone()));
             }
         }
         if self.drained(m) {
-            why.push(Hindrance::Drained);
+            reasons.push(Hindrance::Drained);
         }
         if let Some(bar) = w.barred.get(&member.name) {
-            why.push(Hindrance::Barred(bar.clone()));
+            reasons.push(Hindrance::Barred(bar.clone()));
         }
-        why
+        reasons
     }
 
     /// Returns true if member `m` is eligible for instance `i`, ignoring capacity and groups.
@@ -322,8 +322,8 @@ impl<'a> World<'a> {
     fn has_to_leave(&self, i: usize) -> bool {
         let m = self.start[i];
         let member = self.members[m];
-        let ours = member.state == MemberState::Online && member.schedulable != Schedulable::Manual;
-        self.drained(m) || (ours && !self.hindrances(i, m).is_empty())
+        let is_scheduled = member.state == MemberState::Online && member.schedulable != Schedulable::Manual;
+        self.drained(m) || (is_scheduled && !self.hindrances(i, m).is_empty())
     }
 
     pub fn downtime(&self, i: usize) -> Downtime {
@@ -369,16 +369,16 @@ impl<'a> World<'a> {
         }
         let default = self.policy.group;
         for ((project, name), instances) in groups {
-            let says = |key: &str, value: &str| {
+            let any_sets = |key: &str, value: &str| {
                 let settings = |i: &usize| &self.instances[*i].workload.settings;
-                instances.iter().any(|i| settings(i).get(key).is_some_and(|said| said == value))
+                instances.iter().any(|i| settings(i).get(key).is_some_and(|actual| actual == value))
             };
-            let strength = |key: &str, default| match (says(key, "strict"), says(key, "preferred")) {
+            let strength = |key: &str, default| match (any_sets(key, "strict"), any_sets(key, "preferred")) {
                 (true, _) => GroupStrength::Strict,
                 (false, true) => GroupStrength::Preferred,
                 (false, false) => default,
             };
-            let mode = match (says(settings::GROUP_MODE, "spread"), says(settings::GROUP_MODE, "compact")) {
+            let mode = match (any_sets(settings::GROUP_MODE, "spread"), any_sets(settings::GROUP_MODE, "compact")) {
                 (true, _) => GroupMode::Spread,
                 (false, true) => GroupMode::Compact,
                 (false, false) => default.mode,

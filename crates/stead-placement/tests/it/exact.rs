@@ -20,7 +20,7 @@ impl Random {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((z ^ (z >> 31)) % n as u64) as usize
     }
-    fn of<T: Copy>(&mut self, these: &[T]) -> T {
+    fn choose<T: Copy>(&mut self, these: &[T]) -> T {
         these[self.below(these.len())]
     }
 }
@@ -34,7 +34,7 @@ fn cluster(seed: u64) -> Snapshot {
     let mut s = Snapshot {
         members: (0..members)
             .map(|n| {
-                let gib = if alike { 32 } else { random.of(&[24, 32, 48]) };
+                let gib = if alike { 32 } else { random.choose(&[24, 32, 48]) };
                 member(n, gib << 10, gib * 250)
             })
             .collect(),
@@ -47,7 +47,7 @@ fn cluster(seed: u64) -> Snapshot {
     let on = 1 + random.below(members);
     for n in 0..5 + random.below(6) {
         let (mib, milli) =
-            random.of(&[(512, 500), (1024, 500), (1024, 1000), (2048, 1000), (4096, 2000), (6144, 1000)]);
+            random.choose(&[(512, 500), (1024, 500), (1024, 1000), (2048, 1000), (4096, 2000), (6144, 1000)]);
         let mut i = instance(n, random.below(on), mib, milli);
         i.workload.disk_mib.clear();
         if seed.is_multiple_of(3) && n > 0 && random.below(2) == 0 {
@@ -151,28 +151,28 @@ impl Exact {
 }
 
 /// Returns the given percentile of the values.
-fn at(percent: usize, all: &mut [f64]) -> f64 {
+fn percentile(percent: usize, all: &mut [f64]) -> f64 {
     all.sort_by(f64::total_cmp);
     all[(all.len() - 1) * percent / 100]
 }
 
 #[test]
-fn an_exact_solver_is_hardly_better() {
+fn plans_are_close_to_optimal() {
     let p = Policy { tolerance_percent: 0, least_gain_percent: 0, ..Policy::default() };
     let (mut peaks, mut moves, mut sums) = (Vec::new(), Vec::new(), (0, 0));
     for seed in 0..CLUSTERS {
         let s = cluster(seed);
-        let made = plan(&s, &p).expect("the snapshot is valid");
-        check(&s, &p, &made).expect("the plan passes the checker");
+        let result = plan(&s, &p).expect("the snapshot is valid");
+        check(&s, &p, &result).expect("the plan passes the checker");
         let exact = Exact::new(&s, &p);
-        let peak = made.report.imbalance.after_ppm as f64 / 1e6;
+        let peak = result.report.imbalance.after_ppm as f64 / 1e6;
         peaks.push(peak / exact.peak());
         let fewest = exact.fewest(peak);
-        assert!(made.moves.len() >= fewest, "seed {seed}: the plan uses fewer moves than the solver's minimum");
-        moves.push(made.moves.len() as f64 / fewest.max(1) as f64);
-        sums = (sums.0 + made.moves.len(), sums.1 + fewest);
+        assert!(result.moves.len() >= fewest, "seed {seed}: the plan uses fewer moves than the solver's minimum");
+        moves.push(result.moves.len() as f64 / fewest.max(1) as f64);
+        sums = (sums.0 + result.moves.len(), sums.1 + fewest);
     }
-    let of = |all: &mut [f64]| [50, 90, 95, 99, 100].map(|percent| at(percent, all));
+    let of = |all: &mut [f64]| [50, 90, 95, 99, 100].map(|percent| percentile(percent, all));
     let (peaks, moves) = (of(&mut peaks), of(&mut moves));
     println!("percentiles 50, 90, 95, 99, 100: peak ratio {peaks:.3?}, move ratio {moves:.2?}; {} moves in total, optimum {}", sums.0, sums.1);
     assert!(peaks[4] <= 1.02, "the worst peak is {} times the optimum", peaks[4]);

@@ -12,7 +12,7 @@ use stead_placement::{
 };
 
 /// Adds the batch to the cluster's first member, so that the oracle can index it.
-fn with(s: &Snapshot, batch: &[Workload]) -> Snapshot {
+fn with_batch(s: &Snapshot, batch: &[Workload]) -> Snapshot {
     let mut all = s.clone();
     all.instances.extend(batch.iter().map(|w| Instance {
         workload: w.clone(),
@@ -46,7 +46,7 @@ fn allowed(oracle: &Oracle<'_>, at: &[usize], old: usize, chosen: &[usize]) -> b
     chosen.iter().all(|i| {
         let (m, d) = (at[*i], oracle.demand(*i));
         let (used, usable) = (used(m), oracle.usable(m));
-        oracle.enters(*i, m)
+        oracle.is_eligible(*i, m)
             && (0..3).all(|r| d[r] == 0 || used[r] <= usable[r])
             && oracle.groups.iter().filter(|(.., of)| of.contains(i)).all(|(_, mode, strength, of)| {
                 let mates = || of.iter().filter(|mate| there(**mate) && *mate != i);
@@ -58,17 +58,17 @@ fn allowed(oracle: &Oracle<'_>, at: &[usize], old: usize, chosen: &[usize]) -> b
             })
             && oracle.groups.iter().enumerate().filter(|(_, (.., of))| of.contains(i)).all(|(g, (.., of))| {
                 let mut mates = of.iter().filter(|mate| there(**mate) && *mate != i);
-                !oracle.strictly_across(g) || mates.all(|mate| !oracle.near(at[*mate], m))
+                !oracle.strictly_across(g) || mates.all(|mate| !oracle.same_domain(at[*mate], m))
             })
     })
 }
 
 /// Returns true if there is any valid placement of the `chosen` instances.
-fn any_way(oracle: &Oracle<'_>, old: usize, chosen: &[usize]) -> bool {
+fn can_place(oracle: &Oracle<'_>, old: usize, chosen: &[usize]) -> bool {
     let members = oracle.members.len();
-    (0..members.pow(chosen.len() as u32)).any(|way| {
+    (0..members.pow(chosen.len() as u32)).any(|combination| {
         let mut at = oracle.start().to_vec();
-        let mut rest = way;
+        let mut rest = combination;
         for i in chosen {
             at[*i] = rest % members;
             rest /= members;
@@ -85,19 +85,19 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn agrees_with_trying_everything(s in snapshot(1..=4, 0..=6), batch in workloads(1..=5, 100), p in policy()) {
-        let made = placed(&s, &p, &batch);
-        prop_assert_eq!(made.placed.len() + made.refused.len(), batch.len());
-        let (all, old) = (with(&s, &batch), s.instances.len());
+    fn matches_exhaustive_search(s in snapshot(1..=4, 0..=6), batch in workloads(1..=5, 100), p in policy()) {
+        let result = placed(&s, &p, &batch);
+        prop_assert_eq!(result.placed.len() + result.refused.len(), batch.len());
+        let (all, old) = (with_batch(&s, &batch), s.instances.len());
         let oracle = Oracle::new(&all, &p);
         let number = |id| old + batch.iter().position(|w| w.id == id).unwrap();
         // Every placed instance must be on an eligible member.
         let mut at = oracle.start().to_vec();
-        let chosen: Vec<usize> = made.placed.iter().map(|x| number(x.instance.clone())).collect();
-        for (x, i) in made.placed.iter().zip(&chosen) {
+        let chosen: Vec<usize> = result.placed.iter().map(|x| number(x.instance.clone())).collect();
+        for (x, i) in result.placed.iter().zip(&chosen) {
             at[*i] = all.members.iter().position(|m| m.name == x.member).unwrap();
         }
-        prop_assert!(allowed(&oracle, &at, old, &chosen), "{made:#?}");
+        prop_assert!(allowed(&oracle, &at, old, &chosen), "{result:#?}");
         // A strictly compact group is placed as one unit.
         let lot = |i: usize| -> Vec<usize> {
             let strict = oracle.groups.iter().find(|(_, mode, strength, of)| {
@@ -107,25 +107,25 @@ proptest! {
         };
         let everything: Vec<usize> = (old..all.instances.len()).collect();
         let placeable: Vec<usize> =
-            everything.iter().copied().filter(|i| any_way(&oracle, old, &lot(*i))).collect();
-        let reported: BTreeSet<usize> = made
+            everything.iter().copied().filter(|i| can_place(&oracle, old, &lot(*i))).collect();
+        let reported: BTreeSet<usize> = result
             .refused
             .iter()
             .filter(|r| r.verdict == Verdict::Impossible)
             .map(|r| number(r.instance.clone()))
             .collect();
         let impossible: BTreeSet<usize> = everything.iter().copied().filter(|i| !placeable.contains(i)).collect();
-        prop_assert_eq!(reported, impossible, "{:#?}", made);
+        prop_assert_eq!(reported, impossible, "{:#?}", result);
         // The remaining instances must all be placed if they fit together. Otherwise the verdict must report the
         // conflict.
-        let together = any_way(&oracle, old, &placeable);
-        let left: Vec<_> = made.refused.iter().filter(|r| r.verdict != Verdict::Impossible).collect();
-        prop_assert_eq!(left.is_empty(), together, "{:#?}", made);
+        let together = can_place(&oracle, old, &placeable);
+        let left: Vec<_> = result.refused.iter().filter(|r| r.verdict != Verdict::Impossible).collect();
+        prop_assert_eq!(left.is_empty(), together, "{:#?}", result);
         prop_assert!(left.iter().all(|r| r.verdict == Verdict::AtOdds));
     }
 
     #[test]
-    fn the_order_of_a_batch_changes_nothing(
+    fn batch_order_does_not_affect_the_result(
         s in snapshot(1..=6, 0..=12),
         (batch, mixed) in workloads(0..=12, 100).prop_flat_map(|b| (Just(b.clone()), Just(b).prop_shuffle())),
         p in policy(),
@@ -135,15 +135,15 @@ proptest! {
 }
 
 #[test]
-fn a_refusal_says_why_with_numbers() {
+fn refusal_includes_the_amounts() {
     let mut s = Snapshot {
         members: (0..4).map(|n| crate::common::member(n, 16 << 10, 8000)).collect(),
         instances: (0..3).map(|n| crate::common::instance(n, n, (10 + n as u64) << 10, 1000)).collect(),
     };
     s.members[3].networks.clear();
     let batch = [crate::common::workload(50, 12 << 10, 1000), crate::common::workload(51, 4 << 10, 1000)];
-    let made = placed(&s, &Policy::default(), &batch);
-    insta::assert_json_snapshot!(made, @r#"
+    let result = placed(&s, &Policy::default(), &batch);
+    insta::assert_json_snapshot!(result, @r#"
     {
       "placed": [
         {

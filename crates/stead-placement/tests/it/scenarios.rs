@@ -9,26 +9,26 @@ use stead_placement::{
 };
 
 fn planned(s: &Snapshot, p: &Policy) -> Plan {
-    let made = plan(s, p).expect("the snapshot is valid");
-    check(s, p, &made).expect("the plan passes the checker");
-    made
+    let result = plan(s, p).expect("the snapshot is valid");
+    check(s, p, &result).expect("the plan passes the checker");
+    result
 }
 
 /// Formats a plan as text: moves with their reasons, refusals, findings and the imbalance.
-fn lines(made: &Plan) -> String {
+fn lines(result: &Plan) -> String {
     let mut out = String::new();
-    for m in &made.moves {
-        let why: Vec<String> = m.reasons.iter().map(ToString::to_string).collect();
+    for m in &result.moves {
+        let reasons: Vec<String> = m.reasons.iter().map(ToString::to_string).collect();
         let after = if m.after.is_empty() { String::new() } else { format!(" after {:?}", m.after) };
-        out += &format!("{}: {} -> {} ({}){after}\n", m.instance, m.from, m.to, why.join(", "));
+        out += &format!("{}: {} -> {} ({}){after}\n", m.instance, m.from, m.to, reasons.join(", "));
     }
-    for refusal in &made.report.refusals {
+    for refusal in &result.report.refusals {
         out += &format!("refused: {refusal}\n");
     }
-    for finding in &made.report.findings {
+    for finding in &result.report.findings {
         out += &format!("note: {finding}\n");
     }
-    let i = made.report.imbalance;
+    let i = result.report.imbalance;
     let percent = |ppm: u64| ppm as f64 / 1e6;
     out + &format!(
         "imbalance {:.2} -> {:.2}, bound {:.2}\n",
@@ -76,7 +76,7 @@ fn ten_instances_piled_on_one_member() {
 
 /// Two full members swap instances through a third member that has spare capacity.
 #[test]
-fn an_exchange_goes_by_a_third_member() {
+fn swap_uses_a_third_member() {
     let mut s = cluster(&[8, 8, 8], &[(0, 8), (1, 8), (2, 1)]);
     s.members[0].roles.insert("red".to_owned());
     s.members[1].roles.insert("blue".to_owned());
@@ -99,7 +99,7 @@ fn an_exchange_goes_by_a_third_member() {
 }
 
 #[test]
-fn a_member_is_drained_as_far_as_there_is_room() {
+fn drain_moves_as_much_as_fits() {
     let mut s = cluster(&[16, 16, 8], &[(0, 12), (0, 2), (1, 6), (2, 2)]);
     s.instances[1].pinned = true;
     let p = Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() };
@@ -136,7 +136,7 @@ fn groups_are_repaired_before_balance() {
 }
 
 #[test]
-fn what_cannot_be_moved_counts_against_nobody() {
+fn immovable_load_does_not_count_as_imbalance() {
     let mut s = cluster(&[16, 16, 16], &[(0, 12), (1, 3), (1, 3), (2, 3), (2, 3)]);
     s.instances[0].workload.settings.insert(settings::PIN.to_owned(), "true".to_owned());
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @"imbalance 1.01 -> 1.01, bound 1.01");
@@ -145,10 +145,10 @@ fn what_cannot_be_moved_counts_against_nobody() {
 /// The overload on n1 could be repaired with the capacity that draining n0 uses, so it must not be reported as
 /// impossible.
 #[test]
-fn what_only_a_choice_leaves_is_not_called_impossible() {
+fn competing_repairs_are_not_reported_as_impossible() {
     let s = cluster(&[8, 8, 12], &[(0, 9), (1, 7), (1, 7), (0, 9), (0, 9)]);
-    let made = planned(&s, &Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() });
-    insta::assert_snapshot!(lines(&made), @r"
+    let result = planned(&s, &Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() });
+    insta::assert_snapshot!(lines(&result), @r"
     i0: n0 -> n2 (must leave its member, too much memory promised)
     refused: i3 should not be on n0, which is being drained: not possible together with the rest: no member has 9 GiB of memory free: the most is 3 GiB, on n2
     refused: other/i4 should not be on n0, which is being drained: not possible together with the rest: no member has 9 GiB of memory free: the most is 3 GiB, on n2
@@ -195,7 +195,7 @@ fn ephemeral_instances_are_moved_only_live() {
 /// When an evacuated member is drained, instances that the evacuation stopped count as running and are moved. Instances
 /// with `cluster.evacuate=stop` stay.
 #[test]
-fn what_an_evacuation_stopped_leaves_and_what_is_to_stay_stays() {
+fn drain_respects_evacuation_settings() {
     let mut s = cluster(&[16, 16, 16], &[(0, 4), (0, 4), (0, 4), (1, 4)]);
     s.members[0].state = MemberState::Evacuated;
     for i in &mut s.instances[..3] {
@@ -228,7 +228,7 @@ fn what_an_evacuation_stopped_leaves_and_what_is_to_stay_stays() {
 
 /// The planner avoids a member on which the engine would reject the instance.
 #[test]
-fn a_member_that_is_barred_to_an_instance_is_gone_round() {
+fn excluded_member_is_avoided() {
     let mut s = cluster(&[16, 16, 16], &[(0, 8), (0, 8), (2, 2)]);
     let n1 = s.members[1].name.clone();
     for i in &mut s.instances[..2] {
@@ -255,7 +255,7 @@ fn a_member_that_is_barred_to_an_instance_is_gone_round() {
 
 /// An offline member is reported as a finding, and the remaining members are still balanced.
 #[test]
-fn an_offline_member_is_named_and_the_others_are_planned_for() {
+fn offline_member_is_reported_and_skipped() {
     let mut s = cluster(&[16, 16, 0], &[(0, 4), (0, 4), (2, 4), (2, 4)]);
     s.members[2].state = MemberState::Offline;
     (s.members[2].cpu_milli, s.members[2].pools_mib) = (0, Default::default());
@@ -322,14 +322,14 @@ fn no_pair_is_left_in_one_rack() {
         group(&mut i, &format!("pair{}", n / 2), "spread", "strict");
         s.instances.push(i);
     }
-    let made = planned(&s, &Policy::default());
-    assert_eq!(made.report.refusals, []);
-    assert!(made.report.groups.iter().all(|g| (g.pairs_after, g.domain_pairs_after) == (0, 0)), "{made:#?}");
+    let result = planned(&s, &Policy::default());
+    assert_eq!(result.report.refusals, []);
+    assert!(result.report.groups.iter().all(|g| (g.pairs_after, g.domain_pairs_after) == (0, 0)), "{result:#?}");
 }
 
 /// If the other rack is full, the planner swaps instances.
 #[test]
-fn full_members_exchange_instances_for_the_sake_of_groups() {
+fn full_members_swap_instances_to_spread_a_group() {
     let mut s = cluster(&[16; 4], &[(0, 4), (1, 4), (2, 2), (3, 2)]);
     for (n, m) in s.members.iter_mut().enumerate() {
         m.domain = Some(format!("rack{}", n / 2));
@@ -351,7 +351,7 @@ fn full_members_exchange_instances_for_the_sake_of_groups() {
 
 /// A container without limits is sized by its measured usage, and a virtual machine by the engine's default size.
 #[test]
-fn what_containers_use_counts() {
+fn containers_without_limits_use_measured_usage() {
     let mut s = cluster(&[16, 16], &[(0, 0), (0, 0), (0, 0), (0, 0)]);
     for (i, used_mib) in s.instances.iter_mut().zip([6000, 100, 100, 100]) {
         i.workload.limits = Amounts::default();

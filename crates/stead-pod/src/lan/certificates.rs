@@ -56,18 +56,18 @@ impl Certificates {
         let name = ServerName::IpAddress(tcp.peer_addr()?.ip().into());
         let tcp = BufReader::with_capacity(BUFFER_BYTES, tcp);
         let stream = self.connector.connect_with(name, tcp, |tls| tls.set_buffer_limit(Some(BUFFER_BYTES)));
-        speaks_protocol(stream.await?.into())
+        check_alpn(stream.await?.into())
     }
 
     /// Performs the TLS handshake on an incoming connection.
     pub async fn accept(&self, tcp: TcpStream) -> io::Result<Stream> {
         let tcp = BufReader::with_capacity(BUFFER_BYTES, tcp);
         let stream = self.acceptor.accept_with(tcp, |tls| tls.set_buffer_limit(Some(BUFFER_BYTES)));
-        speaks_protocol(stream.await?.into())
+        check_alpn(stream.await?.into())
     }
 }
 
-fn speaks_protocol(stream: Stream) -> io::Result<Stream> {
+fn check_alpn(stream: Stream) -> io::Result<Stream> {
     match stream.get_ref().1.alpn_protocol() {
         Some(PROTOCOL) => Ok(stream),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer did not negotiate the LAN protocol")),
@@ -75,7 +75,7 @@ fn speaks_protocol(stream: Stream) -> io::Result<Stream> {
 }
 
 /// Returns the node name in the peer's certificate.
-pub fn node_of(stream: &Stream) -> Option<NodeName> {
+pub fn peer_name(stream: &Stream) -> Option<NodeName> {
     node(stream.get_ref().1.peer_certificates()?.first()?)
 }
 

@@ -15,39 +15,39 @@ pub enum Event {
         address: SocketAddr,
     },
     /// A tunnel was closed.
-    Gone {
+    Disconnected {
         peer: NodeName,
-        why: End,
+        reason: DisconnectReason,
     },
     /// A connection attempt failed. It is retried, and reported again only if the reason changes.
     Refused {
         /// The address that was dialled, or the source of an incoming connection.
         address: SocketAddr,
-        why: Refusal,
+        reason: ConnectError,
     },
     /// accept(2) failed.
-    NotAccepted(io::Error),
+    AcceptFailed(io::Error),
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Connected { peer, address } => write!(f, "{peer} is connected ({address})"),
-            Self::Gone { peer, why } => write!(f, "{peer} is disconnected: {}", chain(why)),
-            Self::Refused { address, why } => write!(f, "cannot establish a tunnel with {address}: {}", chain(why)),
-            Self::NotAccepted(e) => write!(f, "cannot accept connections from other pods: {e}"),
+            Self::Disconnected { peer, reason } => write!(f, "{peer} is disconnected: {}", chain(reason)),
+            Self::Refused { address, reason } => write!(f, "cannot establish a tunnel with {address}: {}", chain(reason)),
+            Self::AcceptFailed(e) => write!(f, "cannot accept connections from other pods: {e}"),
         }
     }
 }
 
 /// The reason that a tunnel was closed.
 #[derive(Debug, thiserror::Error)]
-pub enum End {
+pub enum DisconnectReason {
     #[error("the peer closed the tunnel")]
     Closed,
     /// The keepalive timed out, because the peer, its node or the network failed.
     #[error("no data received for {} s", .0.as_secs_f64())]
-    Silent(Duration),
+    TimedOut(Duration),
     #[error("the peer was removed from the peer list")]
     Unlisted,
     #[error("the connection failed")]
@@ -60,20 +60,20 @@ pub enum End {
 
 /// The reason that a tunnel could not be established.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum ConnectError {
     #[error("cannot connect")]
     Unreachable(#[source] io::Error),
     /// A certificate is expired or not issued by the cluster CA, or the other end is not a pod.
     #[error("the TLS handshake failed")]
     Handshake(#[source] io::Error),
     #[error("the peer's certificate does not contain a node name")]
-    Nameless,
+    MissingName,
     #[error("the peer has the same name as this pod ({0}); pod names must be unique")]
-    Namesake(NodeName),
+    DuplicateName(NodeName),
     #[error(
         "another pod named {name} is already connected from {other}; pod names must be unique"
     )]
-    Taken {
+    NameInUse {
         name: NodeName,
         /// The address of the pod that is already connected.
         other: SocketAddr,

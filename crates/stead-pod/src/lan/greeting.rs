@@ -6,68 +6,68 @@
 //!          ── verdict ──────────────▶   frames follow if both verdicts are Accepted
 //! ```
 
-use super::book::Answer;
+use super::book::Verdict;
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// A random ID for each run of a pod. It distinguishes one pod reachable at several addresses from two pods with the
 /// same name.
-pub type Run = [u8; 16];
+pub type SessionId = [u8; 16];
 
 /// The dialler's handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Greeting {
-    pub run: Run,
-    pub answer: Answer,
+pub struct Hello {
+    pub session: SessionId,
+    pub verdict: Verdict,
 }
 
 /// The index of a verdict is its wire encoding.
-const ANSWERS: [Answer; 7] = [
-    Answer::Welcome,
-    Answer::Itself,
-    Answer::OtherDials,
-    Answer::Known,
-    Answer::Namesake,
-    Answer::Taken,
-    Answer::Unlisted,
+const VERDICTS: [Verdict; 7] = [
+    Verdict::Accepted,
+    Verdict::SelfConnection,
+    Verdict::WrongDirection,
+    Verdict::AlreadyConnected,
+    Verdict::DuplicateName,
+    Verdict::NameInUse,
+    Verdict::Unlisted,
 ];
 
-pub fn random_run() -> io::Result<Run> {
-    let mut run = Run::default();
-    getrandom(&mut run, GetRandomFlags::empty())?;
-    Ok(run)
+pub fn random_session_id() -> io::Result<SessionId> {
+    let mut session = SessionId::default();
+    getrandom(&mut session, GetRandomFlags::empty())?;
+    Ok(session)
 }
 
-pub async fn write_run(mut to: impl AsyncWrite + Unpin, run: Run) -> io::Result<()> {
-    to.write_all(&run).await?;
+pub async fn write_session_id(mut to: impl AsyncWrite + Unpin, session: SessionId) -> io::Result<()> {
+    to.write_all(&session).await?;
     to.flush().await
 }
 
-pub async fn read_run(mut from: impl AsyncRead + Unpin) -> io::Result<Run> {
-    let mut run = Run::default();
-    from.read_exact(&mut run).await?;
-    Ok(run)
+pub async fn read_session_id(mut from: impl AsyncRead + Unpin) -> io::Result<SessionId> {
+    let mut session = SessionId::default();
+    from.read_exact(&mut session).await?;
+    Ok(session)
 }
 
-pub async fn write_answer(mut to: impl AsyncWrite + Unpin, answer: Answer) -> io::Result<()> {
-    let number = ANSWERS.iter().position(|a| *a == answer).unwrap_or_default();
+pub async fn write_verdict(mut to: impl AsyncWrite + Unpin, verdict: Verdict) -> io::Result<()> {
+    let number = VERDICTS.iter().position(|a| *a == verdict).unwrap_or_default();
     to.write_all(&[number as u8]).await?;
     to.flush().await
 }
 
-pub async fn read_answer(mut from: impl AsyncRead + Unpin) -> io::Result<Answer> {
+pub async fn read_verdict(mut from: impl AsyncRead + Unpin) -> io::Result<Verdict> {
     let number = from.read_u8().await?;
-    ANSWERS.get(usize::from(number)).copied().ok_or_else(|| io::ErrorKind::InvalidData.into())
+    VERDICTS.get(usize::from(number)).copied().ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-impl Greeting {
+impl Hello {
     pub async fn write(self, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        write_run(&mut to, self.run).await?;
-        write_answer(to, self.answer).await
+        write_session_id(&mut to, self.session).await?;
+        write_verdict(to, self.verdict).await
     }
 
     pub async fn read(mut from: impl AsyncRead + Unpin) -> io::Result<Self> {
-        Ok(Self { run: read_run(&mut from).await?, answer: read_answer(from).await? })
+        Ok(Self { session: read_session_id(&mut from).await?, verdict: read_verdict(from).await? })
     }
 }

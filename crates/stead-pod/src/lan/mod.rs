@@ -19,11 +19,11 @@ mod greeting;
 mod tests;
 mod tunnel;
 
-pub use event::{End, Event, LanError, Refusal};
+pub use event::{DisconnectReason, Event, LanError, ConnectError};
 
-use book::{Answer, Book, Peer};
+use book::{Verdict, PeerTable, Peer};
 use certificates::{Certificates, Stream};
-use greeting::{Greeting, Run};
+use greeting::{Hello, SessionId};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,18 +44,18 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tunnel::Patience;
+use tunnel::Keepalive;
 
 /// Initial delay before redialling. It doubles up to [`MAX_BACKOFF`].
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(4);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
 /// An address whose pod already has a tunnel is still redialled at this interval, in case another pod has taken the
 /// address.
-const LOOK_AGAIN: Duration = Duration::from_secs(30);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Timeout for connecting, and for each step of the handshake.
-const ANSWER_IN: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on unauthenticated connections. All peers may connect at the same time when a pod starts.
-const MAX_NEWCOMERS: usize = 512;
+const MAX_PENDING_HANDSHAKES: usize = 512;
 
 /// The LAN configuration of one pod.
 #[derive(Debug, Clone)]
@@ -81,27 +81,27 @@ pub struct Options {
 pub async fn run(
     options: Options,
     peers: watch::Receiver<BTreeSet<SocketAddr>>,
-    say: impl Fn(Event) + Send + Sync + 'static,
+    on_event: impl Fn(Event) + Send + Sync + 'static,
 ) -> Result<(), LanError> {
     let address = options.listen;
     let listener = TcpListener::bind(address).await.map_err(|source| LanError::Listen { address, source })?;
-    Arc::new(Lan::new(options, peers, say)?).run(listener).await;
+    Arc::new(Lan::new(options, peers, on_event)?).run(listener).await;
     Ok(())
 }
 
 /// State shared by the dialling and accepting tasks.
 struct Lan {
-    run: Run,
+    session: SessionId,
     switch: PathBuf,
     certificates: Certificates,
-    patience: Patience,
+    keepalive: Keepalive,
     peers: watch::Receiver<BTreeSet<SocketAddr>>,
-    book: Mutex<Book>,
-    say: Box<dyn Fn(Event) + Send + Sync>,
+    table: Mutex<PeerTable>,
+    on_event: Box<dyn Fn(Event) + Send + Sync>,
 }
 
 /// The outcome of dialling an address.
-enum Found {
+enum DialOutcome {
     /// The address belongs to this pod.
     Itself,
     /// The peer already has a tunnel, or is the side that should dial.
@@ -118,7 +118,7 @@ struct Claim<'l> {
 
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
-        self.lan.book().release(&self.peer.name);
+        self.lan.table().release(&self.peer.name);
     }
 }
 
@@ -126,30 +126,30 @@ impl Lan {
     fn new(
         options: Options,
         peers: watch::Receiver<BTreeSet<SocketAddr>>,
-        say: impl Fn(Event) + Send + Sync + 'static,
+        on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Self, LanError> {
         let certificates = Certificates::new(&options.name, &options.server, &options.client)?;
-        let run = greeting::random_run()?;
-        let book = Mutex::new(Book::new(options.name, run));
-        let (switch, patience) = (options.switch, tunnel::PATIENCE);
-        Ok(Self { run, switch, certificates, patience, peers, book, say: Box::new(say) })
+        let session = greeting::random_session_id()?;
+        let table = Mutex::new(PeerTable::new(options.name, session));
+        let (switch, keepalive) = (options.switch, tunnel::KEEPALIVE);
+        Ok(Self { session, switch, certificates, keepalive, peers, table, on_event: Box::new(on_event) })
     }
 
     async fn run(self: Arc<Self>, listener: TcpListener) {
-        let mut newcomers = HandshakeLimiter::new(MAX_NEWCOMERS);
+        let mut handshakes = HandshakeLimiter::new(MAX_PENDING_HANDSHAKES);
         let mut peers = self.peers.clone();
         let mut tasks = JoinSet::new();
         let mut dialled = BTreeMap::new();
         loop {
             dialled.retain(|_, task: &mut tokio::task::AbortHandle| !task.is_finished());
             for address in peers.borrow_and_update().iter().copied() {
-                dialled.entry(address).or_insert_with(|| tasks.spawn(self.clone().keep(address)));
+                dialled.entry(address).or_insert_with(|| tasks.spawn(self.clone().dial_loop(address)));
             }
             tokio::select! {
                 Ok(()) = peers.changed() => {}
                 Some(_) = tasks.join_next() => {}
                 (tcp, from) = self.accept(&listener) => {
-                    tasks.spawn(self.clone().admit(tcp, from, newcomers.admit(from.ip())));
+                    tasks.spawn(self.clone().serve_incoming(tcp, from, handshakes.admit(from.ip())));
                 }
             }
         }
@@ -160,158 +160,158 @@ impl Lan {
             match listener.accept().await {
                 Ok(accepted) => return accepted,
                 Err(e) => {
-                    (self.say)(Event::NotAccepted(e));
-                    sleep(LONGEST_PAUSE).await;
+                    (self.on_event)(Event::AcceptFailed(e));
+                    sleep(MAX_BACKOFF).await;
                 }
             }
         }
     }
 
     /// Dials `address` repeatedly for as long as it is in the peer set.
-    async fn keep(self: Arc<Self>, address: SocketAddr) {
-        let mut pause = FIRST_PAUSE;
+    async fn dial_loop(self: Arc<Self>, address: SocketAddr) {
+        let mut backoff = INITIAL_BACKOFF;
         while self.peers.borrow().contains(&address) {
-            let began = Instant::now();
+            let started = Instant::now();
             match self.dial(address).await {
-                Ok(Found::Itself) => return self.left(address).await,
-                Ok(Found::Busy(name)) if self.book().has_tunnel(&name) => pause = LOOK_AGAIN,
+                Ok(DialOutcome::Itself) => return self.address_removed(address).await,
+                Ok(DialOutcome::Busy(name)) if self.table().has_tunnel(&name) => backoff = RECHECK_INTERVAL,
                 // Reset the backoff only after a tunnel that lasted, so that one that closes immediately is not retried
                 // in a tight loop.
-                Ok(Found::Tunnel) if began.elapsed() > LONGEST_PAUSE => pause = FIRST_PAUSE,
-                Ok(Found::Busy(_) | Found::Tunnel) => {}
-                Err(why) => self.refuse(address, address, why),
+                Ok(DialOutcome::Tunnel) if started.elapsed() > MAX_BACKOFF => backoff = INITIAL_BACKOFF,
+                Ok(DialOutcome::Busy(_) | DialOutcome::Tunnel) => {}
+                Err(reason) => self.report_failure(address, address, reason),
             }
             tokio::select! {
-                () = sleep(pause) => pause = (2 * pause).min(LONGEST_PAUSE),
-                () = self.left(address) => {}
+                () = sleep(backoff) => backoff = (2 * backoff).min(MAX_BACKOFF),
+                () = self.address_removed(address) => {}
             }
         }
     }
 
-    async fn dial(&self, address: SocketAddr) -> Result<Found, Refusal> {
-        let (peer, mut stream) = self.reach(address).await?;
+    async fn dial(&self, address: SocketAddr) -> Result<DialOutcome, ConnectError> {
+        let (peer, mut stream) = self.connect(address).await?;
         let name = peer.name.clone();
-        self.book().answered(address, &name, &self.peers.borrow());
-        let (answer, claim) = self.claim(&peer, true);
-        let greeting = Greeting { run: self.run, answer };
-        in_time(greeting.write(&mut stream)).await.map_err(Refusal::Handshake)?;
+        self.table().record_address(address, &name, &self.peers.borrow());
+        let (verdict, claim) = self.claim(&peer, true);
+        let greeting = Hello { session: self.session, verdict };
+        with_timeout(greeting.write(&mut stream)).await.map_err(ConnectError::Handshake)?;
         let Some(claim) = claim else {
-            return match answer {
-                Answer::Itself => Ok(Found::Itself),
-                Answer::Namesake | Answer::Taken => Err(self.conflict(name)),
-                Answer::Welcome | Answer::Known | Answer::OtherDials | Answer::Unlisted => {
-                    Ok(Found::Busy(name))
+            return match verdict {
+                Verdict::SelfConnection => Ok(DialOutcome::Itself),
+                Verdict::DuplicateName | Verdict::NameInUse => Err(self.conflict(name)),
+                Verdict::Accepted | Verdict::AlreadyConnected | Verdict::WrongDirection | Verdict::Unlisted => {
+                    Ok(DialOutcome::Busy(name))
                 }
             };
         };
-        match in_time(greeting::read_answer(&mut stream)).await.map_err(Refusal::Handshake)? {
-            Answer::Welcome => self.carry(claim, stream).await.map(|()| Found::Tunnel),
-            Answer::Unlisted => Err(Refusal::Unlisted(name)),
-            Answer::Namesake | Answer::Taken => Err(Refusal::Denied(name)),
+        match with_timeout(greeting::read_verdict(&mut stream)).await.map_err(ConnectError::Handshake)? {
+            Verdict::Accepted => self.forward(claim, stream).await.map(|()| DialOutcome::Tunnel),
+            Verdict::Unlisted => Err(ConnectError::Unlisted(name)),
+            Verdict::DuplicateName | Verdict::NameInUse => Err(ConnectError::Denied(name)),
             // The peer has not noticed yet that the previous tunnel closed.
-            Answer::Itself | Answer::Known | Answer::OtherDials => Ok(Found::Busy(name)),
+            Verdict::SelfConnection | Verdict::AlreadyConnected | Verdict::WrongDirection => Ok(DialOutcome::Busy(name)),
         }
     }
 
     /// Connects to `address` and identifies the pod there.
-    async fn reach(&self, address: SocketAddr) -> Result<(Peer, Stream), Refusal> {
-        let tcp = in_time(TcpStream::connect(address)).await.map_err(Refusal::Unreachable)?;
-        let meet = async {
-            let mut stream = self.certificates.dial(prepared(tcp)?).await?;
-            Ok((greeting::read_run(&mut stream).await?, stream))
+    async fn connect(&self, address: SocketAddr) -> Result<(Peer, Stream), ConnectError> {
+        let tcp = with_timeout(TcpStream::connect(address)).await.map_err(ConnectError::Unreachable)?;
+        let handshake = async {
+            let mut stream = self.certificates.dial(configure_socket(tcp)?).await?;
+            Ok((greeting::read_session_id(&mut stream).await?, stream))
         };
-        let (run, stream) = in_time(meet).await.map_err(Refusal::Handshake)?;
-        let name = certificates::node_of(&stream).ok_or(Refusal::Nameless)?;
+        let (run, stream) = with_timeout(handshake).await.map_err(ConnectError::Handshake)?;
+        let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
         Ok((Peer { name, run, address }, stream))
     }
 
     /// Serves an incoming connection, which is not yet authenticated.
-    async fn admit(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, seat: Permit) {
-        let greeted = in_time(async { Ok(self.greet(tcp, from).await) });
-        let Some(greeted) = seat.run(greeted).await else { return };
-        let admitted = greeted.unwrap_or_else(|e| Err(Refusal::Handshake(e)));
+    async fn serve_incoming(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, permit: Permit) {
+        let greeted = with_timeout(async { Ok(self.handshake(tcp, from).await) });
+        let Some(greeted) = permit.run(greeted).await else { return };
+        let admitted = greeted.unwrap_or_else(|e| Err(ConnectError::Handshake(e)));
         let ended = match admitted {
-            Ok(Some((claim, stream))) => self.carry(claim, stream).await,
+            Ok(Some((claim, stream))) => self.forward(claim, stream).await,
             Ok(None) => Ok(()),
-            Err(why) => Err(why),
+            Err(reason) => Err(reason),
         };
-        if let Err(why) = ended {
+        if let Err(reason) = ended {
             // Ignore the source port, which differs for each attempt.
-            self.refuse(from, SocketAddr::new(from.ip(), 0), why);
+            self.report_failure(from, SocketAddr::new(from.ip(), 0), reason);
         }
     }
 
     /// Performs the listener's side of the handshake. Returns `None` if the connection should be closed without an
     /// error.
-    async fn greet(&self, tcp: TcpStream, from: SocketAddr) -> Result<Option<(Claim<'_>, Stream)>, Refusal> {
-        let mut stream = match self.certificates.accept(prepared(tcp).map_err(Refusal::Handshake)?).await {
+    async fn handshake(&self, tcp: TcpStream, from: SocketAddr) -> Result<Option<(Claim<'_>, Stream)>, ConnectError> {
+        let mut stream = match self.certificates.accept(configure_socket(tcp).map_err(ConnectError::Handshake)?).await {
             Ok(stream) => stream,
             // A port check, such as a Kubernetes TCP probe.
             Err(e) if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
                 return Ok(None);
             }
-            Err(e) => return Err(Refusal::Handshake(e)),
+            Err(e) => return Err(ConnectError::Handshake(e)),
         };
-        let name = certificates::node_of(&stream).ok_or(Refusal::Nameless)?;
-        greeting::write_run(&mut stream, self.run).await.map_err(Refusal::Handshake)?;
-        let Greeting { run, answer } = Greeting::read(&mut stream).await.map_err(Refusal::Handshake)?;
-        match answer {
-            Answer::Welcome => {}
-            Answer::Namesake => return Err(Refusal::Namesake(name)),
-            Answer::Taken => return Err(Refusal::Denied(name)),
-            Answer::Itself | Answer::Known | Answer::OtherDials | Answer::Unlisted => return Ok(None),
+        let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
+        greeting::write_session_id(&mut stream, self.session).await.map_err(ConnectError::Handshake)?;
+        let Hello { session: run, verdict } = Hello::read(&mut stream).await.map_err(ConnectError::Handshake)?;
+        match verdict {
+            Verdict::Accepted => {}
+            Verdict::DuplicateName => return Err(ConnectError::DuplicateName(name)),
+            Verdict::NameInUse => return Err(ConnectError::Denied(name)),
+            Verdict::SelfConnection | Verdict::AlreadyConnected | Verdict::WrongDirection | Verdict::Unlisted => return Ok(None),
         }
         let peer = Peer { name, run, address: from };
-        let (answer, claim) = self.claim(&peer, false);
-        greeting::write_answer(&mut stream, answer).await.map_err(Refusal::Handshake)?;
-        match answer {
-            Answer::Namesake | Answer::Taken => Err(self.conflict(peer.name)),
+        let (verdict, claim) = self.claim(&peer, false);
+        greeting::write_verdict(&mut stream, verdict).await.map_err(ConnectError::Handshake)?;
+        match verdict {
+            Verdict::DuplicateName | Verdict::NameInUse => Err(self.conflict(peer.name)),
             _ => Ok(claim.map(|claim| (claim, stream))),
         }
     }
 
     /// Decides whether to accept a tunnel with `peer`, and reserves it if so.
-    fn claim(&self, peer: &Peer, has_dialled: bool) -> (Answer, Option<Claim<'_>>) {
-        let answer = self.book().claim(peer, has_dialled, &self.peers.borrow());
-        let claim = (answer == Answer::Welcome).then(|| Claim { lan: self, peer: peer.clone() });
-        (answer, claim)
+    fn claim(&self, peer: &Peer, has_dialled: bool) -> (Verdict, Option<Claim<'_>>) {
+        let verdict = self.table().claim(peer, has_dialled, &self.peers.borrow());
+        let claim = (verdict == Verdict::Accepted).then(|| Claim { lan: self, peer: peer.clone() });
+        (verdict, claim)
     }
 
     /// Forwards frames between the tunnel and the switch until either closes or the peer is removed.
-    async fn carry(&self, claim: Claim<'_>, stream: Stream) -> Result<(), Refusal> {
+    async fn forward(&self, claim: Claim<'_>, stream: Stream) -> Result<(), ConnectError> {
         let Peer { name, address, .. } = &claim.peer;
         let switch = stead_switch::connect_trunk(&self.switch, name.as_str())
             .and_then(tokio::net::UnixStream::from_std)
-            .map_err(|source| Refusal::Switch { path: self.switch.clone(), source })?;
-        self.book().forget_refusals(*address);
-        (self.say)(Event::Connected { peer: name.clone(), address: *address });
-        let why = tokio::select! {
-            end = tunnel::carry(stream, switch, self.patience) => end,
-            () = self.unlisted(name) => End::Unlisted,
+            .map_err(|source| ConnectError::Switch { path: self.switch.clone(), source })?;
+        self.table().forget_refusals(*address);
+        (self.on_event)(Event::Connected { peer: name.clone(), address: *address });
+        let reason = tokio::select! {
+            end = tunnel::forward(stream, switch, self.keepalive) => end,
+            () = self.peer_removed(name) => DisconnectReason::Unlisted,
         };
         let peer = name.clone();
         drop(claim);
-        (self.say)(Event::Gone { peer, why });
+        (self.on_event)(Event::Disconnected { peer, reason });
         Ok(())
     }
 
     /// Returns the error for a peer whose name is already used by this pod or by another peer.
-    fn conflict(&self, name: NodeName) -> Refusal {
-        match self.book().tunnel_address(&name) {
-            Some(other) => Refusal::Taken { name, other },
-            None => Refusal::Namesake(name),
+    fn conflict(&self, name: NodeName) -> ConnectError {
+        match self.table().tunnel_address(&name) {
+            Some(other) => ConnectError::NameInUse { name, other },
+            None => ConnectError::DuplicateName(name),
         }
     }
 
     /// Reports a failed attempt, unless the previous attempt for the same address failed for the same reason.
-    fn refuse(&self, address: SocketAddr, place: SocketAddr, why: Refusal) {
-        if self.book().is_news(place, chain(&why)) {
-            (self.say)(Event::Refused { address, why });
+    fn report_failure(&self, address: SocketAddr, key: SocketAddr, reason: ConnectError) {
+        if self.table().record_refusal(key, chain(&reason)) {
+            (self.on_event)(Event::Refused { address, reason });
         }
     }
 
     /// Waits until `address` is removed from the peer set.
-    async fn left(&self, address: SocketAddr) {
+    async fn address_removed(&self, address: SocketAddr) {
         if self.peers.clone().wait_for(|all| !all.contains(&address)).await.is_err() {
             // The sender was dropped, so the set can no longer change.
             pending().await
@@ -319,27 +319,27 @@ impl Lan {
     }
 
     /// Waits until all addresses of a peer are removed from the peer set.
-    async fn unlisted(&self, name: &NodeName) {
+    async fn peer_removed(&self, name: &NodeName) {
         let mut peers = self.peers.clone();
-        while !self.book().has_left(name, &peers.borrow_and_update()) {
+        while !self.table().has_left(name, &peers.borrow_and_update()) {
             if peers.changed().await.is_err() {
                 pending().await
             }
         }
     }
 
-    fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
+    fn table(&self) -> MutexGuard<'_, PeerTable> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Disables Nagle's algorithm, and closes the connection if sent data stays unacknowledged.
-fn prepared(tcp: TcpStream) -> io::Result<TcpStream> {
+fn configure_socket(tcp: TcpStream) -> io::Result<TcpStream> {
     tcp.set_nodelay(true)?;
-    set_tcp_user_timeout(&tcp, tunnel::PATIENCE.silence.as_millis() as u32)?;
+    set_tcp_user_timeout(&tcp, tunnel::KEEPALIVE.timeout.as_millis() as u32)?;
     Ok(tcp)
 }
 
-async fn in_time<T>(what: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_IN, what).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+async fn with_timeout<T>(future: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(HANDSHAKE_TIMEOUT, future).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

@@ -3,7 +3,7 @@
 use super::*;
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
 use stead_model::ClusterName;
-use stead_switch::{Server, Stopper, frame::announced};
+use stead_switch::{Server, Stopper, frame::length_prefix};
 use stead_testkit::stead_test;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -16,7 +16,7 @@ use tokio::{
 };
 
 /// Far longer than any step takes on an idle host.
-const SOON: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The CA and the peer set that the pods share.
 struct Cluster {
@@ -66,7 +66,7 @@ impl Pod {
         name: &str,
         address: Option<SocketAddr>,
         peers: watch::Receiver<BTreeSet<SocketAddr>>,
-        patience: Option<Patience>,
+        keepalive: Option<Keepalive>,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let switch = dir.path().join("lan");
@@ -82,26 +82,26 @@ impl Pod {
         let options = options(ca, name, name, switch, address);
         let (sender, events) = unbounded_channel();
         let mut lan = Lan::new(options, peers, move |event| drop(sender.send(event))).unwrap();
-        if let Some(patience) = patience {
-            lan.patience = patience;
+        if let Some(keepalive) = keepalive {
+            lan.keepalive = keepalive;
         }
         Self { address, lan: tokio::spawn(Arc::new(lan).run(listener)), events, switch: stopper, dir }
     }
 
     /// Waits for an event whose text contains `what`, and returns that text.
-    async fn says(&mut self, what: &str) -> String {
-        let mut said = Vec::new();
+    async fn expect_event(&mut self, what: &str) -> String {
+        let mut seen = Vec::new();
         let wait = async {
             while let Some(event) = self.events.recv().await {
-                said.push(event.to_string());
-                if said.last().is_some_and(|text| text.contains(what)) {
-                    return said.pop();
+                seen.push(event.to_string());
+                if seen.last().is_some_and(|text| text.contains(what)) {
+                    return seen.pop();
                 }
             }
             None
         };
-        let found = timeout(SOON, wait).await.ok().flatten();
-        found.unwrap_or_else(|| panic!("no event contained {what}; got {said:?}"))
+        let found = timeout(TIMEOUT, wait).await.ok().flatten();
+        found.unwrap_or_else(|| panic!("no event contained {what}; got {seen:?}"))
     }
 
     fn machine(&self) -> Machine {
@@ -113,17 +113,17 @@ impl Pod {
 struct Machine(UnixStream);
 
 impl Machine {
-    async fn sends(&mut self, frame: &[u8]) {
-        self.0.write_all(&[&announced(frame)[..], frame].concat()).await.unwrap();
+    async fn send(&mut self, frame: &[u8]) {
+        self.0.write_all(&[&length_prefix(frame)[..], frame].concat()).await.unwrap();
     }
 
-    async fn gets(&mut self) -> Vec<u8> {
+    async fn receive(&mut self) -> Vec<u8> {
         let read = async {
             let mut frame = vec![0; self.0.read_u32().await.unwrap() as usize];
             self.0.read_exact(&mut frame).await.unwrap();
             frame
         };
-        timeout(SOON, read).await.unwrap()
+        timeout(TIMEOUT, read).await.unwrap()
     }
 }
 
@@ -141,23 +141,23 @@ async fn pods_form_one_lan() {
         pods.push(cluster.pod(name, None).await);
     }
     for (pod, peers) in pods.iter_mut().zip([["n2", "n3"], ["n1", "n3"], ["n1", "n2"]]) {
-        let both = [pod.says("is connected").await, pod.says("is connected").await].concat();
+        let both = [pod.expect_event("is connected").await, pod.expect_event("is connected").await].concat();
         assert!(peers.iter().all(|peer| both.contains(peer)), "{both}");
     }
     let mut machines: Vec<Machine> = pods.iter().map(Pod::machine).collect();
     for from in 1..=3 {
         // A duplicate broadcast would be read in place of the next frame and fail the test.
         let all = frame(from, 0, b"to all");
-        machines[from - 1].sends(&all).await;
+        machines[from - 1].send(&all).await;
         for to in (1..=3).filter(|to| *to != from) {
-            assert_eq!(machines[to - 1].gets().await, all);
+            assert_eq!(machines[to - 1].receive().await, all);
         }
     }
     for from in 1..=3 {
         for to in (1..=3).filter(|to| *to != from) {
             let long = frame(from, to, &vec![to as u8; 60_000]);
-            machines[from - 1].sends(&long).await;
-            assert!(machines[to - 1].gets().await == long, "{from} to {to}");
+            machines[from - 1].send(&long).await;
+            assert!(machines[to - 1].receive().await == long, "{from} to {to}");
         }
     }
     let status = stead_switch::control::status(&pods[0].dir.path().join("lan")).unwrap();
@@ -168,7 +168,7 @@ async fn pods_form_one_lan() {
 #[stead_test(files, long)]
 async fn a_pod_has_more_than_255_peers() {
     // Opens thousands of file descriptors.
-    stead_os::origin::allow_files();
+    stead_os::origin::raise_open_file_limit();
     let cluster = Cluster::new();
     let mut first = cluster.pod("a", None).await;
     let (_set, only_first) = watch::channel(BTreeSet::from([first.address]));
@@ -176,29 +176,29 @@ async fn a_pod_has_more_than_255_peers() {
     for number in 0..300 {
         let pod = Pod::start(&cluster.ca, &format!("n{number}"), None, only_first.clone(), None).await;
         cluster.peers.send_modify(|peers| peers.extend([pod.address]));
-        first.says(&format!("n{number} is connected")).await;
+        first.expect_event(&format!("n{number} is connected")).await;
         others.push(pod);
     }
     let mut machines: Vec<Machine> = others.iter().map(Pod::machine).collect();
     let mut own = first.machine();
     for machine in &mut machines {
-        machine.sends(&frame(2, 0, b"here")).await;
-        assert_eq!(own.gets().await, frame(2, 0, b"here"));
+        machine.send(&frame(2, 0, b"here")).await;
+        assert_eq!(own.receive().await, frame(2, 0, b"here"));
     }
-    own.sends(&frame(1, 0, b"to all")).await;
+    own.send(&frame(1, 0, b"to all")).await;
     for machine in &mut machines {
-        assert_eq!(machine.gets().await, frame(1, 0, b"to all"));
+        assert_eq!(machine.receive().await, frame(1, 0, b"to all"));
     }
 }
 
 #[tokio::test]
-async fn strangers_are_refused() {
+async fn pods_with_another_ca_are_rejected() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let mut pod = cluster.pod("n1", None).await;
     // Cover both the dialling and the listening side.
     let mut stranger = other.pod("n2", None).await;
     cluster.peers.send_modify(|peers| peers.extend([stranger.address]));
-    for text in [pod.says("cannot establish a tunnel").await, stranger.says("cannot establish a tunnel").await] {
+    for text in [pod.expect_event("cannot establish a tunnel").await, stranger.expect_event("cannot establish a tunnel").await] {
         assert!(text.contains("TLS handshake failed"), "{text}");
     }
     // A pod does not start with a certificate issued to another name.
@@ -208,58 +208,58 @@ async fn strangers_are_refused() {
 }
 
 #[tokio::test]
-async fn a_pod_that_is_killed_and_comes_back_is_connected_again() {
+async fn killed_pod_reconnects_after_restart() {
     let cluster = Cluster::new();
     let mut pods = [cluster.pod("n1", None).await, cluster.pod("n2", None).await];
     let names = ["n1", "n2"];
     for pod in [0, 1] {
-        pods[pod].says(&format!("{} is connected", names[1 - pod])).await;
+        pods[pod].expect_event(&format!("{} is connected", names[1 - pod])).await;
     }
     // Kill the dialling side, then the listening side.
     for killed in [0, 1] {
         let other = 1 - killed;
         let address = pods[killed].address;
         pods[killed].lan.abort();
-        pods[other].says(&format!("{} is disconnected", names[killed])).await;
+        pods[other].expect_event(&format!("{} is disconnected", names[killed])).await;
         pods[killed] = cluster.pod(names[killed], Some(address)).await;
-        pods[killed].says(&format!("{} is connected", names[other])).await;
-        pods[other].says(&format!("{} is connected", names[killed])).await;
+        pods[killed].expect_event(&format!("{} is connected", names[other])).await;
+        pods[other].expect_event(&format!("{} is connected", names[killed])).await;
     }
 }
 
 #[tokio::test]
-async fn of_two_pods_with_one_name_the_first_stays() {
+async fn first_pod_keeps_a_duplicate_name() {
     let cluster = Cluster::new();
     let (mut other, mut first) = (cluster.pod("n1", None).await, cluster.pod("n2", None).await);
-    other.says("n2 is connected").await;
-    first.says("n1 is connected").await;
+    other.expect_event("n2 is connected").await;
+    first.expect_event("n1 is connected").await;
     let mut second = cluster.pod("n2", None).await;
-    let text = other.says("cannot establish a tunnel").await;
+    let text = other.expect_event("cannot establish a tunnel").await;
     assert!(text.contains(&format!("named n2 is already connected from {}", first.address)), "{text}");
-    first.says("same name as this pod (n2)").await;
-    second.says("n1 is already connected to another pod with this pod's name").await;
+    first.expect_event("same name as this pod (n2)").await;
+    second.expect_event("n1 is already connected to another pod with this pod's name").await;
     // Once the first pod is gone, the second one takes over.
     drop(first);
-    second.says("n1 is connected (").await;
-    other.says("n2 is connected").await;
+    second.expect_event("n1 is connected (").await;
+    other.expect_event("n2 is connected").await;
 }
 
 #[tokio::test]
 async fn peers_that_leave_the_set_lose_their_tunnel() {
     let cluster = Cluster::new();
     let (mut a, mut b) = (cluster.pod("n1", None).await, cluster.pod("n2", None).await);
-    a.says("n2 is connected").await;
-    b.says("n1 is connected").await;
+    a.expect_event("n2 is connected").await;
+    b.expect_event("n1 is connected").await;
     let all = cluster.peers.send_replace(BTreeSet::new());
-    let texts = [a.says("is disconnected").await, b.says("is disconnected").await];
+    let texts = [a.expect_event("is disconnected").await, b.expect_event("is disconnected").await];
     assert!(texts.iter().any(|text| text.contains("removed from the peer list")), "{texts:?}");
     cluster.peers.send_replace(all);
-    a.says("n2 is connected").await;
-    b.says("n1 is connected").await;
+    a.expect_event("n2 is connected").await;
+    b.expect_event("n1 is connected").await;
 }
 
 /// Starts a TCP proxy to `to`. After each `cut`, the current connection stays open but drops all data.
-async fn network(to: SocketAddr, cut: Arc<Notify>) -> SocketAddr {
+async fn flaky_proxy(to: SocketAddr, cut: Arc<Notify>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -276,18 +276,18 @@ async fn network(to: SocketAddr, cut: Arc<Notify>) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_network_that_fails_without_a_word_is_noticed() {
+async fn silent_network_failure_is_detected() {
     let (cluster, cut) = (Cluster::new(), Arc::new(Notify::new()));
-    let patience = Some(Patience { pause: Duration::from_millis(50), silence: Duration::from_secs(3) });
-    let mut dialled = Pod::start(&cluster.ca, "n2", None, cluster.peers.subscribe(), patience).await;
-    let (_set, peers) = watch::channel(BTreeSet::from([network(dialled.address, cut.clone()).await]));
-    let mut dials = Pod::start(&cluster.ca, "n1", None, peers, patience).await;
+    let keepalive = Some(Keepalive { interval: Duration::from_millis(50), timeout: Duration::from_secs(3) });
+    let mut dialled = Pod::start(&cluster.ca, "n2", None, cluster.peers.subscribe(), keepalive).await;
+    let (_set, peers) = watch::channel(BTreeSet::from([flaky_proxy(dialled.address, cut.clone()).await]));
+    let mut dials = Pod::start(&cluster.ca, "n1", None, peers, keepalive).await;
     for pod in [&mut dials, &mut dialled] {
-        pod.says("is connected").await;
+        pod.expect_event("is connected").await;
     }
     cut.notify_one();
     for pod in [&mut dials, &mut dialled] {
-        pod.says("no data received").await;
-        pod.says("is connected").await;
+        pod.expect_event("no data received").await;
+        pod.expect_event("is connected").await;
     }
 }

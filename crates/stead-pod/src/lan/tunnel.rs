@@ -4,9 +4,9 @@
 //! slow, the switch drops frames for this tunnel only. An idle tunnel sends empty frames as keepalives, which switches
 //! ignore.
 
-use super::End;
+use super::DisconnectReason;
 use std::{convert::Infallible, future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
-use stead_switch::frame::{FrameWatch, announced};
+use stead_switch::frame::{FrameTracker, length_prefix};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
     time::timeout,
@@ -16,27 +16,27 @@ use tokio::{
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct Keepalive {
     /// Idle time after which an empty frame is sent.
-    pub pause: Duration,
+    pub interval: Duration,
     /// Time without received data after which the tunnel is closed.
-    pub silence: Duration,
+    pub timeout: Duration,
 }
 
 /// Tolerates two late keepalives.
-pub const PATIENCE: Patience = Patience { pause: Duration::from_secs(5), silence: Duration::from_secs(15) };
+pub const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(15) };
 
 /// Copies frames in both directions until either side closes.
-pub async fn carry(
+pub async fn forward(
     pod: impl AsyncRead + AsyncWrite + Unpin,
     switch: impl AsyncRead + AsyncWrite + Unpin,
-    patience: Patience,
-) -> End {
+    keepalive: Keepalive,
+) -> DisconnectReason {
     let (from_pod, to_pod) = tokio::io::split(pod);
     let (from_switch, to_switch) = tokio::io::split(switch);
     let ended = tokio::select! {
-        ended = receive(from_pod, to_switch, patience.silence) => ended,
-        ended = send(from_switch, to_pod, patience.pause) => ended,
+        ended = receive(from_pod, to_switch, keepalive.timeout) => ended,
+        ended = send(from_switch, to_pod, keepalive.interval) => ended,
     };
     match ended {
         Err(end) => end,
@@ -46,46 +46,46 @@ pub async fn carry(
 async fn receive(
     mut pod: impl AsyncRead + Unpin,
     mut switch: impl AsyncWrite + Unpin,
-    silence: Duration,
-) -> Result<Infallible, End> {
-    let (mut buffer, mut watch) = (vec![0; BUFFER_BYTES], FrameWatch::default());
+    idle_timeout: Duration,
+) -> Result<Infallible, DisconnectReason> {
+    let (mut buffer, mut watch) = (vec![0; BUFFER_BYTES], FrameTracker::default());
     loop {
         let read =
-            timeout(silence, read_much(&mut pod, &mut buffer)).await.map_err(|_| End::Silent(silence))?;
+            timeout(idle_timeout, read_available(&mut pod, &mut buffer)).await.map_err(|_| DisconnectReason::TimedOut(idle_timeout))?;
         let piece = match read {
-            Ok(0) => return Err(End::Closed),
+            Ok(0) => return Err(DisconnectReason::Closed),
             Ok(n) => &buffer[..n],
-            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Err(End::Closed),
-            Err(e) => return Err(End::Connection(e)),
+            Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Err(DisconnectReason::Closed),
+            Err(e) => return Err(DisconnectReason::Connection(e)),
         };
-        watch.pass(piece)?;
-        switch.write_all(piece).await.map_err(|_| End::Switch)?;
+        watch.advance(piece)?;
+        switch.write_all(piece).await.map_err(|_| DisconnectReason::Switch)?;
     }
 }
 
 async fn send(
     mut switch: impl AsyncRead + Unpin,
     mut pod: impl AsyncWrite + Unpin,
-    pause: Duration,
-) -> Result<Infallible, End> {
-    let (mut buffer, mut watch) = (vec![0; BUFFER_BYTES], FrameWatch::default());
-    let empty = announced(&[]);
+    interval: Duration,
+) -> Result<Infallible, DisconnectReason> {
+    let (mut buffer, mut watch) = (vec![0; BUFFER_BYTES], FrameTracker::default());
+    let empty = length_prefix(&[]);
     loop {
-        let piece = match timeout(pause, switch.read(&mut buffer)).await {
+        let piece = match timeout(interval, switch.read(&mut buffer)).await {
             Ok(Ok(n @ 1..)) => &buffer[..n],
-            Ok(_) => return Err(End::Switch),
-            Err(_) if watch.is_between() => &empty,
+            Ok(_) => return Err(DisconnectReason::Switch),
+            Err(_) if watch.is_at_boundary() => &empty,
             // The switch is in the middle of a frame.
             Err(_) => continue,
         };
-        watch.pass(piece)?;
-        pod.write_all(piece).await.map_err(End::Connection)?;
-        pod.flush().await.map_err(End::Connection)?;
+        watch.advance(piece)?;
+        pod.write_all(piece).await.map_err(DisconnectReason::Connection)?;
+        pod.flush().await.map_err(DisconnectReason::Connection)?;
     }
 }
 
 /// Waits for data and then reads everything available. A single TLS read returns only one record, at most 16 KiB.
-async fn read_much(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io::Result<usize> {
+async fn read_available(from: &mut (impl AsyncRead + Unpin), buffer: &mut [u8]) -> io::Result<usize> {
     let mut buffer = ReadBuf::new(buffer);
     poll_fn(|cx| {
         loop {
@@ -114,20 +114,20 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     /// Starts a tunnel over in-memory pipes, and returns the peer's end and the switch's end.
-    fn tunnel(patience: Patience) -> (DuplexStream, DuplexStream, tokio::task::JoinHandle<End>) {
+    fn tunnel(keepalive: Keepalive) -> (DuplexStream, DuplexStream, tokio::task::JoinHandle<DisconnectReason>) {
         let ((pod, far), (switch, near)) = (duplex(1000), duplex(1000));
-        (far, near, tokio::spawn(carry(pod, switch, patience)))
+        (far, near, tokio::spawn(forward(pod, switch, keepalive)))
     }
 
     #[tokio::test]
-    async fn a_pause_is_filled_with_empty_frames_but_no_frame_is_cut() {
-        let pause = Duration::from_millis(5);
-        let (mut far, mut near, _tunnel) = tunnel(Patience { pause, silence: HOUR });
+    async fn keepalives_are_sent_only_between_frames() {
+        let interval = Duration::from_millis(5);
+        let (mut far, mut near, _tunnel) = tunnel(Keepalive { interval, timeout: HOUR });
         let mut got = [9; 4];
         far.read_exact(&mut got).await.unwrap();
         assert_eq!(got, [0; 4]);
         near.write_all(&[0, 0, 0, 3, 7]).await.unwrap();
-        tokio::time::sleep(4 * pause).await;
+        tokio::time::sleep(4 * interval).await;
         near.write_all(&[8, 9]).await.unwrap();
         // Skip the keepalives, which are all zeros.
         let mut byte = 0;
@@ -140,18 +140,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tunnel_ends_with_either_side_or_in_silence() {
-        let patience = Patience { pause: HOUR, silence: HOUR };
-        let (far, _near, ended) = tunnel(patience);
+    async fn tunnel_closes_on_eof_bad_frame_or_timeout() {
+        let keepalive = Keepalive { interval: HOUR, timeout: HOUR };
+        let (far, _near, ended) = tunnel(keepalive);
         drop(far);
-        assert!(matches!(ended.await.unwrap(), End::Closed));
-        let (_far, near, ended) = tunnel(patience);
+        assert!(matches!(ended.await.unwrap(), DisconnectReason::Closed));
+        let (_far, near, ended) = tunnel(keepalive);
         drop(near);
-        assert!(matches!(ended.await.unwrap(), End::Switch));
-        let (mut far, _near, ended) = tunnel(patience);
+        assert!(matches!(ended.await.unwrap(), DisconnectReason::Switch));
+        let (mut far, _near, ended) = tunnel(keepalive);
         far.write_all(&[0xff; 4]).await.unwrap();
-        assert!(matches!(ended.await.unwrap(), End::Frame(TooLong(_))));
-        let (_far, _near, ended) = tunnel(Patience { silence: Duration::from_millis(20), ..patience });
-        assert!(matches!(ended.await.unwrap(), End::Silent(_)));
+        assert!(matches!(ended.await.unwrap(), DisconnectReason::Frame(TooLong(_))));
+        let (_far, _near, ended) = tunnel(Keepalive { timeout: Duration::from_millis(20), ..keepalive });
+        assert!(matches!(ended.await.unwrap(), DisconnectReason::TimedOut(_)));
     }
 }

@@ -1,7 +1,7 @@
 //! The non-blocking vhost-user socket. It buffers partial messages until they are complete.
 
 use super::{
-    Fault,
+    VhostError,
     message::{HEADER_BYTES, Header, MAX_REGIONS, Request},
 };
 use rustix::net::{
@@ -35,15 +35,15 @@ impl Channel {
     }
 
     /// Returns the next request, or `None` if it has not fully arrived.
-    pub fn next(&mut self) -> Result<Option<Message>, Fault> {
+    pub fn next(&mut self) -> Result<Option<Message>, VhostError> {
         loop {
             let header = match self.bytes.first_chunk() {
-                Some(bytes) => Some(Header::read(bytes).ok_or(Fault::Request)?),
+                Some(bytes) => Some(Header::parse(bytes).ok_or(VhostError::InvalidRequest)?),
                 None => None,
             };
-            let whole = HEADER_BYTES + header.map_or(0, |header| header.body_bytes);
+            let whole = HEADER_BYTES + header.map_or(0, |header| header.size);
             if let Some(header) = header.filter(|_| self.bytes.len() == whole) {
-                let request = Request::read(&header, &self.bytes[HEADER_BYTES..]).ok_or(Fault::Request)?;
+                let request = Request::parse(&header, &self.bytes[HEADER_BYTES..]).ok_or(VhostError::InvalidRequest)?;
                 self.bytes.clear();
                 return Ok(Some(Message { header, request, files: mem::take(&mut self.files) }));
             }
@@ -55,11 +55,11 @@ impl Channel {
 
     /// Reads at most `limit` bytes, so that file descriptors stay with their message. Returns `false` if no data is
     /// available.
-    fn read(&mut self, most: usize) -> Result<bool, Fault> {
+    fn read(&mut self, limit: usize) -> Result<bool, VhostError> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_REGIONS))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let old = self.bytes.len();
-        self.bytes.resize(old + most, 0);
+        self.bytes.resize(old + limit, 0);
         let mut parts = [IoSliceMut::new(&mut self.bytes[old..])];
         let read =
             recvmsg(&self.stream, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT);
@@ -71,9 +71,9 @@ impl Channel {
         }
         match read {
             Ok(read) if read.flags.contains(ReturnFlags::CTRUNC) || self.files.len() > MAX_REGIONS => {
-                Err(Fault::Descriptors)
+                Err(VhostError::FileDescriptors)
             }
-            Ok(read) if read.bytes == 0 => Err(Fault::Closed),
+            Ok(read) if read.bytes == 0 => Err(VhostError::Closed),
             Ok(_) => Ok(true),
             Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => Ok(false),
             Err(e) => Err(io::Error::from(e).into()),
@@ -81,11 +81,11 @@ impl Channel {
     }
 
     /// Sends a reply. The socket has space for it unless the front-end has stopped reading.
-    pub fn answer(&self, header: &Header, body: &[u8]) -> Result<(), Fault> {
-        let answer = header.answer(body);
-        match send(&self.stream, &answer, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
-            Ok(sent) if sent == answer.len() => Ok(()),
-            Ok(_) | Err(rustix::io::Errno::AGAIN) => Err(Fault::Deaf),
+    pub fn reply(&self, header: &Header, body: &[u8]) -> Result<(), VhostError> {
+        let reply = header.reply(body);
+        match send(&self.stream, &reply, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
+            Ok(sent) if sent == reply.len() => Ok(()),
+            Ok(_) | Err(rustix::io::Errno::AGAIN) => Err(VhostError::ReplyBlocked),
             Err(e) => Err(io::Error::from(e).into()),
         }
     }

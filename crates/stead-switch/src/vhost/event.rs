@@ -1,6 +1,6 @@
 //! The kick and call eventfds, which notify the switch and the guest driver of new virtqueue entries.
 
-use super::Fault;
+use super::VhostError;
 use rustix::{
     event::epoll,
     io::{ioctl_fionbio, write},
@@ -12,20 +12,20 @@ use std::{
 };
 
 #[derive(Debug)]
-pub struct Event(OwnedFd);
+pub struct EventFd(OwnedFd);
 
-impl Event {
+impl EventFd {
     /// Wraps `file` after checking that it is an eventfd. Writes to any other kind of file could block.
-    pub fn new(file: OwnedFd) -> Result<Self, Fault> {
+    pub fn new(file: OwnedFd) -> Result<Self, VhostError> {
         let what = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         if what.as_os_str() != "anon_inode:[eventfd]" {
-            return Err(Fault::Event);
+            return Err(VhostError::NotEventFd);
         }
         ioctl_fionbio(&file, true).map_err(io::Error::from)?;
         Ok(Self(file))
     }
 
-    pub fn tell(&self) {
+    pub fn signal(&self) {
         // The write fails only if the counter is full, in which case the reader is already notified.
         let _ = write(&self.0, &1u64.to_ne_bytes());
     }
@@ -33,25 +33,25 @@ impl Event {
 
 /// An eventfd registered with epoll until it is dropped. It is edge-triggered, so it never needs to be read.
 #[derive(Debug)]
-pub struct Watched {
-    event: Event,
+pub struct WatchedEventFd {
+    event: EventFd,
     epoll: Arc<OwnedFd>,
 }
 
-impl Watched {
-    pub fn new(event: Event, epoll: &Arc<OwnedFd>, data: u64) -> io::Result<Self> {
+impl WatchedEventFd {
+    pub fn new(event: EventFd, epoll: &Arc<OwnedFd>, data: u64) -> io::Result<Self> {
         let flags = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(epoll, event.0.as_fd(), epoll::EventData::new_u64(data), flags)?;
         Ok(Self { event, epoll: Arc::clone(epoll) })
     }
 
     /// Makes epoll report this eventfd again.
-    pub fn again(&self) {
-        self.event.tell();
+    pub fn retrigger(&self) {
+        self.event.signal();
     }
 }
 
-impl Drop for Watched {
+impl Drop for WatchedEventFd {
     /// Closing the descriptor does not deregister it, because QEMU also has it open.
     fn drop(&mut self) {
         let _ = epoll::delete(&self.epoll, self.event.0.as_fd());

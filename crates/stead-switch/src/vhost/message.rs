@@ -6,46 +6,46 @@
 /// Size of the message header: `request`, `flags` and `size`.
 pub const HEADER_BYTES: usize = 12;
 /// The largest payload of any supported request.
-const MAX_BODY_BYTES: usize = 8 + MAX_REGIONS * REGION_BYTES;
+const MAX_PAYLOAD_BYTES: usize = 8 + MAX_REGIONS * REGION_BYTES;
 /// Maximum number of regions in VHOST_USER_SET_MEM_TABLE. Each has a file descriptor.
 pub const MAX_REGIONS: usize = 8;
 const REGION_BYTES: usize = 32;
 
 /// Bits of the header's `flags` field.
-const VERSION: u32 = 1;
-const IS_ANSWER: u32 = 1 << 2;
-const WANTS_ANSWER: u32 = 1 << 3;
+const VHOST_USER_VERSION: u32 = 1;
+const VHOST_USER_REPLY_MASK: u32 = 1 << 2;
+const VHOST_USER_NEED_REPLY_MASK: u32 = 1 << 3;
 /// Set in the payload of SET_VRING_KICK, SET_VRING_CALL and SET_VRING_ERR if no file descriptor is attached.
-const NO_DESCRIPTOR: u64 = 1 << 8;
+const VHOST_USER_VRING_NOFD_MASK: u64 = 1 << 8;
 /// Flag in SET_VRING_ADDR: writes to the used ring must be logged.
-const LOGS_USED: u32 = 1;
+const VHOST_VRING_F_LOG: u32 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    code: u32,
+    request: u32,
     /// The front-end expects a reply even if the request defines none.
-    pub wants_answer: bool,
+    pub need_reply: bool,
     /// The payload size in bytes.
-    pub body_bytes: usize,
+    pub size: usize,
 }
 
 /// A memory region description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Region {
-    pub guest: u64,
+    pub guest_address: u64,
     pub size: u64,
     /// The address in the front-end process. Vring addresses use this address space.
-    pub user: u64,
+    pub user_address: u64,
     /// The offset of the region in its file.
-    pub offset: u64,
+    pub mmap_offset: u64,
 }
 
 /// A vring address description, in the front-end's address space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Addresses {
-    pub descriptors: u64,
-    pub available: u64,
-    pub used: u64,
+pub struct VringAddr {
+    pub desc_table: u64,
+    pub avail_ring: u64,
+    pub used_ring: u64,
     /// The guest address of the used ring, if writes to it must be logged.
     pub log: Option<u64>,
 }
@@ -53,105 +53,105 @@ pub struct Addresses {
 /// A front-end request. Vring 0 is the guest's receive queue, and vring 1 its transmit queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
-    Features,
+    GetFeatures,
     /// The virtio features that the guest driver accepted.
     SetFeatures(u64),
-    ProtocolFeatures,
+    GetProtocolFeatures,
     SetProtocolFeatures(u64),
     /// SET_OWNER or RESET_OWNER. Both are ignored.
-    Owner,
+    SetOwner,
     /// One file descriptor is attached for each region.
-    Memory(Vec<Region>),
+    SetMemTable(Vec<Region>),
     /// The dirty page log. Its file descriptor is attached.
-    Log {
+    SetLogBase {
         size: u64,
         offset: u64,
     },
     /// Sets the queue size.
-    Size(usize, u32),
-    Addresses(usize, Addresses),
+    SetVringNum(usize, u32),
+    SetVringAddr(usize, VringAddr),
     /// Sets the next index in the available ring.
-    Base(usize, u32),
+    SetVringBase(usize, u32),
     /// Stops the vring and returns its next available index.
-    Stop(usize),
+    GetVringBase(usize),
     /// Sets the eventfd that signals new available buffers, and starts the vring.
-    Kick(usize),
+    SetVringKick(usize),
     /// Sets the eventfd that signals used buffers. The flag is false if none is attached because the driver polls.
-    Call(usize, bool),
+    SetVringCall(usize, bool),
     /// Ignored: the switch reports errors by closing the connection.
-    Error,
-    Enable(usize, bool),
+    SetVringErr,
+    SetVringEnable(usize, bool),
 }
 
 impl Header {
     /// Returns `None` if the header is not a valid request header.
-    pub fn read(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
+    pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let mut fields = Fields(bytes);
         let (code, flags, body_bytes) = (fields.u32()?, fields.u32()?, fields.u32()? as usize);
-        let is_request = flags & 3 == VERSION && flags & IS_ANSWER == 0;
-        let wants_answer = flags & WANTS_ANSWER != 0;
-        (is_request && body_bytes <= MAX_BODY_BYTES).then_some(Self { code, wants_answer, body_bytes })
+        let is_request = flags & 3 == VHOST_USER_VERSION && flags & VHOST_USER_REPLY_MASK == 0;
+        let need_reply = flags & VHOST_USER_NEED_REPLY_MASK != 0;
+        (is_request && body_bytes <= MAX_PAYLOAD_BYTES).then_some(Self { request: code, need_reply, size: body_bytes })
     }
 
     /// Encodes a reply to this request.
-    pub fn answer(&self, body: &[u8]) -> Vec<u8> {
-        let words = [self.code, VERSION | IS_ANSWER, body.len() as u32].map(u32::to_le_bytes);
-        [words.as_flattened(), body].concat()
+    pub fn reply(&self, payload: &[u8]) -> Vec<u8> {
+        let words = [self.request, VHOST_USER_VERSION | VHOST_USER_REPLY_MASK, payload.len() as u32].map(u32::to_le_bytes);
+        [words.as_flattened(), payload].concat()
     }
 }
 
 impl Request {
     /// Parses the payload. Returns `None` if the request is malformed or unsupported.
-    pub fn read(header: &Header, body: &[u8]) -> Option<Self> {
-        let mut body = Fields(body);
-        let request = match header.code {
-            1 => Self::Features,
-            2 => Self::SetFeatures(body.u64()?),
-            3 | 4 => Self::Owner,
+    pub fn parse(header: &Header, payload: &[u8]) -> Option<Self> {
+        let mut payload = Fields(payload);
+        let request = match header.request {
+            1 => Self::GetFeatures,
+            2 => Self::SetFeatures(payload.u64()?),
+            3 | 4 => Self::SetOwner,
             5 => {
-                let count = body.u32()? as usize;
-                body.u32()?;
+                let count = payload.u32()? as usize;
+                payload.u32()?;
                 let region = |_| {
                     Some(Region {
-                        guest: body.u64()?,
-                        size: body.u64()?,
-                        user: body.u64()?,
-                        offset: body.u64()?,
+                        guest_address: payload.u64()?,
+                        size: payload.u64()?,
+                        user_address: payload.u64()?,
+                        mmap_offset: payload.u64()?,
                     })
                 };
-                Self::Memory((0..count.min(MAX_REGIONS + 1)).map(region).collect::<Option<_>>()?)
+                Self::SetMemTable((0..count.min(MAX_REGIONS + 1)).map(region).collect::<Option<_>>()?)
             }
-            6 => Self::Log { size: body.u64()?, offset: body.u64()? },
-            8 => Self::Size(body.ring()?, body.u32()?),
+            6 => Self::SetLogBase { size: payload.u64()?, offset: payload.u64()? },
+            8 => Self::SetVringNum(payload.vring_index()?, payload.u32()?),
             9 => {
-                let (ring, flags) = (body.ring()?, body.u32()?);
-                let (descriptors, used, available) = (body.u64()?, body.u64()?, body.u64()?);
-                let log = Some(body.u64()?).filter(|_| flags & LOGS_USED != 0);
-                Self::Addresses(ring, Addresses { descriptors, available, used, log })
+                let (ring, flags) = (payload.vring_index()?, payload.u32()?);
+                let (descriptors, used, available) = (payload.u64()?, payload.u64()?, payload.u64()?);
+                let log = Some(payload.u64()?).filter(|_| flags & VHOST_VRING_F_LOG != 0);
+                Self::SetVringAddr(ring, VringAddr { desc_table: descriptors, avail_ring: available, used_ring: used, log })
             }
-            10 => Self::Base(body.ring()?, body.u32()?),
+            10 => Self::SetVringBase(payload.vring_index()?, payload.u32()?),
             11 => {
-                let ring = body.ring()?;
-                body.u32()?;
-                Self::Stop(ring)
+                let ring = payload.vring_index()?;
+                payload.u32()?;
+                Self::GetVringBase(ring)
             }
             code @ 12..=14 => {
-                let word = body.u64()?;
+                let word = payload.u64()?;
                 let ring = Some((word & 0xff) as usize).filter(|ring| *ring < 2)?;
-                match (code, word & NO_DESCRIPTOR == 0) {
-                    (12, true) => Self::Kick(ring),
+                match (code, word & VHOST_USER_VRING_NOFD_MASK == 0) {
+                    (12, true) => Self::SetVringKick(ring),
                     // Polling a vring instead of waiting for kicks is not supported.
                     (12, false) => return None,
-                    (13, has_descriptor) => Self::Call(ring, has_descriptor),
-                    _ => Self::Error,
+                    (13, has_descriptor) => Self::SetVringCall(ring, has_descriptor),
+                    _ => Self::SetVringErr,
                 }
             }
-            15 => Self::ProtocolFeatures,
-            16 => Self::SetProtocolFeatures(body.u64()?),
-            18 => Self::Enable(body.ring()?, body.u32()? != 0),
+            15 => Self::GetProtocolFeatures,
+            16 => Self::SetProtocolFeatures(payload.u64()?),
+            18 => Self::SetVringEnable(payload.vring_index()?, payload.u32()? != 0),
             _ => return None,
         };
-        body.0.is_empty().then_some(request)
+        payload.0.is_empty().then_some(request)
     }
 }
 
@@ -173,7 +173,7 @@ impl Fields<'_> {
         self.take().map(u64::from_le_bytes)
     }
 
-    fn ring(&mut self) -> Option<usize> {
+    fn vring_index(&mut self) -> Option<usize> {
         self.u32().map(|ring| ring as usize).filter(|ring| *ring < 2)
     }
 }

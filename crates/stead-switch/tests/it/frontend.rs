@@ -40,7 +40,7 @@ enum Message {
 pub struct Region<'f> {
     /// The guest physical address.
     pub guest: u64,
-    pub ours: u64,
+    pub user: u64,
     pub bytes: u64,
     pub file: BorrowedFd<'f>,
 }
@@ -59,41 +59,41 @@ impl Frontend {
     /// Negotiates `features` and the REPLY_ACK and LOG_SHMFD protocol features.
     pub fn negotiate(&self, features: u64) {
         self.send(Message::SetOwner, 0, &[], None).unwrap();
-        assert_eq!(self.ask(Message::GetFeatures, &[]).unwrap() & features, features);
-        let protocol = self.ask(Message::GetProtocolFeatures, &[]).unwrap();
+        assert_eq!(self.query(Message::GetFeatures, &[]).unwrap() & features, features);
+        let protocol = self.query(Message::GetProtocolFeatures, &[]).unwrap();
         assert_eq!(protocol & (LOG_SHMFD | REPLY_ACK), LOG_SHMFD | REPLY_ACK);
         self.send(Message::SetProtocolFeatures, 0, &protocol.to_le_bytes(), None).unwrap();
         self.set_features(features).unwrap();
     }
 
     pub fn set_features(&self, features: u64) -> io::Result<()> {
-        self.tell(Message::SetFeatures, &features.to_le_bytes(), None)
+        self.send_with_ack(Message::SetFeatures, &features.to_le_bytes(), None)
     }
 
     pub fn set_memory(&self, region: &Region<'_>) -> io::Result<()> {
         let mut body = words(&[1, 0]);
-        for word in [region.guest, region.bytes, region.ours, 0] {
+        for word in [region.guest, region.bytes, region.user, 0] {
             body.extend(word.to_le_bytes());
         }
-        self.tell(Message::SetMemTable, &body, Some(region.file))
+        self.send_with_ack(Message::SetMemTable, &body, Some(region.file))
     }
 
     pub fn set_log(&self, bytes: u64, file: BorrowedFd<'_>) -> io::Result<()> {
         let body = [bytes, 0].map(u64::to_le_bytes).concat();
-        self.tell(Message::SetLogBase, &body, Some(file))
+        self.send_with_ack(Message::SetLogBase, &body, Some(file))
     }
 
     pub fn set_ring_size(&self, ring: u32, size: u32) -> io::Result<()> {
-        self.tell(Message::SetVringNum, &words(&[ring, size]), None)
+        self.send_with_ack(Message::SetVringNum, &words(&[ring, size]), None)
     }
 
     pub fn set_ring_base(&self, ring: u32, next: u32) -> io::Result<()> {
-        self.tell(Message::SetVringBase, &words(&[ring, next]), None)
+        self.send_with_ack(Message::SetVringBase, &words(&[ring, next]), None)
     }
 
     /// Stops a vring and returns its next available index.
     pub fn ring_base(&self, ring: u32) -> io::Result<u64> {
-        Ok(self.ask(Message::GetVringBase, &words(&[ring, 0]))? >> 32)
+        Ok(self.query(Message::GetVringBase, &words(&[ring, 0]))? >> 32)
     }
 
     pub fn set_ring_addresses(&self, ring: u32, at: &Addresses) -> io::Result<()> {
@@ -101,32 +101,32 @@ impl Frontend {
         for word in [at.descriptors, at.used, at.available, at.log.unwrap_or(0)] {
             body.extend(word.to_le_bytes());
         }
-        self.tell(Message::SetVringAddr, &body, None)
+        self.send_with_ack(Message::SetVringAddr, &body, None)
     }
 
     pub fn set_ring_kick(&self, ring: u64, event: impl AsFd) -> io::Result<()> {
-        self.tell(Message::SetVringKick, &ring.to_le_bytes(), Some(event.as_fd()))
+        self.send_with_ack(Message::SetVringKick, &ring.to_le_bytes(), Some(event.as_fd()))
     }
 
     pub fn set_ring_call(&self, ring: u64, event: impl AsFd) -> io::Result<()> {
-        self.tell(Message::SetVringCall, &ring.to_le_bytes(), Some(event.as_fd()))
+        self.send_with_ack(Message::SetVringCall, &ring.to_le_bytes(), Some(event.as_fd()))
     }
 
     pub fn enable_ring(&self, ring: u32) -> io::Result<()> {
-        self.tell(Message::SetVringEnable, &words(&[ring, 1]), None)
+        self.send_with_ack(Message::SetVringEnable, &words(&[ring, 1]), None)
     }
 
-    fn tell(&self, message: Message, body: &[u8], file: Option<BorrowedFd<'_>>) -> io::Result<()> {
+    fn send_with_ack(&self, message: Message, body: &[u8], file: Option<BorrowedFd<'_>>) -> io::Result<()> {
         self.send(message, NEEDS_REPLY, body, file)?;
-        match self.answer()? {
+        match self.read_reply()? {
             0 => Ok(()),
             code => Err(io::Error::other(format!("{message:?} failed with code {code}"))),
         }
     }
 
-    fn ask(&self, message: Message, body: &[u8]) -> io::Result<u64> {
+    fn query(&self, message: Message, body: &[u8]) -> io::Result<u64> {
         self.send(message, 0, body, None)?;
-        self.answer()
+        self.read_reply()
     }
 
     fn send(
@@ -148,7 +148,7 @@ impl Frontend {
         Ok(())
     }
 
-    fn answer(&self) -> io::Result<u64> {
+    fn read_reply(&self) -> io::Result<u64> {
         let (mut header, mut body) = ([0; 12], [0; 8]);
         (&self.0).read_exact(&mut header)?;
         assert_eq!(header[8..], 8u32.to_le_bytes(), "expected an 8-byte reply payload");

@@ -19,9 +19,9 @@ use std::{
 use stead_model::Failure;
 use stead_switch::{
     Options, Server, Stopper, SwitchError,
-    control::{self, Status, socket_of},
+    control::{self, Status, control_path},
     fault::Change,
-    frame::{MAX_FRAME_BYTES, announced},
+    frame::{MAX_FRAME_BYTES, length_prefix},
     server::Event,
     switch::Direction,
 };
@@ -77,12 +77,12 @@ impl Drop for Running {
 struct Machine(UnixStream);
 
 impl Machine {
-    fn sends(&mut self, frame: &[u8]) {
-        self.0.write_all(&[&announced(frame)[..], frame].concat()).unwrap();
+    fn send(&mut self, frame: &[u8]) {
+        self.0.write_all(&[&length_prefix(frame)[..], frame].concat()).unwrap();
     }
 
     #[track_caller]
-    fn gets(&mut self) -> Vec<u8> {
+    fn receive(&mut self) -> Vec<u8> {
         let mut length = [0; 4];
         self.0.read_exact(&mut length).unwrap();
         let mut frame = vec![0; u32::from_be_bytes(length) as usize];
@@ -98,24 +98,24 @@ fn frame(from: u8, to: u8, content: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn frames_of_all_sizes_find_their_way() {
+fn frames_of_all_sizes_are_forwarded() {
     let switch = Running::new(4);
     let [mut a, mut b, mut c] = [(); 3].map(|()| switch.machine());
     let hello = frame(1, 0, b"hello");
-    a.sends(&hello);
-    assert_eq!([b.gets(), c.gets()], [hello.clone(), hello]);
+    a.send(&hello);
+    assert_eq!([b.receive(), c.receive()], [hello.clone(), hello]);
     // Send a maximum-size frame in arbitrary chunks.
     let long = frame(2, 1, &vec![7; MAX_FRAME_BYTES - 14]);
-    let stream = [&announced(&long)[..], &long].concat();
+    let stream = [&length_prefix(&long)[..], &long].concat();
     for piece in stream.chunks(9973) {
         b.0.write_all(piece).unwrap();
     }
-    assert_eq!(a.gets(), long);
+    assert_eq!(a.receive(), long);
     // The third machine did not get the unicast frame, so this is its next one.
     let tagged =
         [&[0xff; 6][..], &[2, 0, 0, 0, 0, 1], &[0x81, 0x00, 0x00, 0x2a, 0x08, 0x00], b"in VLAN 42"].concat();
-    a.sends(&tagged);
-    assert_eq!([b.gets(), c.gets()], [tagged.clone(), tagged]);
+    a.send(&tagged);
+    assert_eq!([b.receive(), c.receive()], [tagged.clone(), tagged]);
     let status = switch.status();
     assert_eq!((status.seed, status.size, status.ports.len()), (7, 4, 3));
     assert_eq!((status.ports[0].from.frames, status.ports[0].to.frames), (2, 1));
@@ -127,57 +127,57 @@ fn frames_of_all_sizes_find_their_way() {
 }
 
 #[test]
-fn a_machine_that_talks_nonsense_harms_only_itself() {
+fn malformed_stream_disconnects_only_its_sender() {
     let switch = Running::new(3);
     let [mut a, mut b, mut bad] = [(); 3].map(|()| switch.machine());
     // Frames before the malformed data are still delivered.
-    bad.sends(&frame(3, 0, b"last words"));
+    bad.send(&frame(3, 0, b"last words"));
     bad.0.write_all(&[0xff; 8]).unwrap();
-    assert_eq!(a.gets(), frame(3, 0, b"last words"));
+    assert_eq!(a.receive(), frame(3, 0, b"last words"));
     assert_eq!(bad.0.read(&mut [0]).unwrap_or(0), 0);
     let event = switch.events.recv_timeout(SOON).unwrap();
     assert!(
         event.to_string().starts_with("port 3: disconnected: frame length 4294967295"),
         "{event}"
     );
-    a.sends(&frame(1, 0, b"still here"));
-    assert_eq!([b.gets(), b.gets()], [frame(3, 0, b"last words"), frame(1, 0, b"still here")]);
+    a.send(&frame(1, 0, b"still here"));
+    assert_eq!([b.receive(), b.receive()], [frame(3, 0, b"last words"), frame(1, 0, b"still here")]);
     // The port is free again. After that the switch is full.
     let _third = switch.machine();
     let mut fourth = UnixStream::connect(switch.socket()).unwrap();
-    assert!(matches!(switch.events.recv_timeout(SOON).unwrap(), Event::NoPort(_)));
+    assert!(matches!(switch.events.recv_timeout(SOON).unwrap(), Event::NoFreePort(_)));
     assert_eq!(fourth.read(&mut [0]).unwrap(), 0);
 }
 
 #[test]
-fn a_machine_that_does_not_read_holds_nobody_up() {
+fn stalled_reader_does_not_block_other_ports() {
     let switch = Running::new(3);
-    let [mut a, mut b, mut deaf] = [(); 3].map(|()| switch.machine());
+    let [mut a, mut b, mut stalled] = [(); 3].map(|()| switch.machine());
     let content = [0; 1486];
     for _ in 0..3000 {
-        a.sends(&frame(1, 0, &content));
-        b.gets();
+        a.send(&frame(1, 0, &content));
+        b.receive();
     }
     let to = &switch.status().ports[2].to;
     assert!(to.dropped > 0 && to.frames + to.dropped == 3000, "{to:?}");
     // The queued frames are intact.
     for _ in 0..to.frames {
-        assert_eq!(deaf.gets().len(), 1500);
+        assert_eq!(stalled.receive().len(), 1500);
     }
-    a.sends(&frame(1, 0, b"now"));
-    assert_eq!(deaf.gets(), frame(1, 0, b"now"));
+    a.send(&frame(1, 0, b"now"));
+    assert_eq!(stalled.receive(), frame(1, 0, b"now"));
 }
 
 #[test]
-fn faults_begin_and_end_while_machines_talk() {
+fn faults_can_change_during_traffic() {
     let switch = Running::new(2);
     let [mut a, mut b] = [(); 2].map(|()| switch.machine());
     let mut round_trip = || {
         let began = Instant::now();
-        a.sends(&frame(1, 0, b"ping"));
-        b.gets();
-        b.sends(&frame(2, 0, b"pong"));
-        a.gets();
+        a.send(&frame(1, 0, b"ping"));
+        b.receive();
+        b.send(&frame(2, 0, b"pong"));
+        a.receive();
         began.elapsed()
     };
     round_trip();
@@ -191,11 +191,11 @@ fn faults_begin_and_end_while_machines_talk() {
     assert_eq!((ports[0].from.faults.delay_us, ports[0].to.faults.delay_us), (30_000, 0));
     // Taking a link down does not disconnect the machine.
     switch.fault(1, &[], Change { clear: true, down: Some(true), ..Change::default() });
-    a.sends(&frame(1, 0, b"lost"));
+    a.send(&frame(1, 0, b"lost"));
     eventually("the frame is lost", || switch.status().ports[0].from.lost == 1);
     switch.fault(1, &[], Change { clear: true, ..Change::default() });
-    a.sends(&frame(1, 0, b"arrives"));
-    assert_eq!(b.gets(), frame(1, 0, b"arrives"));
+    a.send(&frame(1, 0, b"arrives"));
+    assert_eq!(b.receive(), frame(1, 0, b"arrives"));
 }
 
 #[test]
@@ -204,9 +204,9 @@ fn the_same_seed_loses_the_same_frames() {
         let switch = Running::new(2);
         let [mut a, mut b] = [(); 2].map(|()| switch.machine());
         switch.fault(2, &[Direction::To], Change { loss_percent: Some(50.0), ..Change::default() });
-        (0..100).for_each(|n| a.sends(&frame(1, 0, &[n])));
+        (0..100).for_each(|n| a.send(&frame(1, 0, &[n])));
         eventually("all frames are received", || switch.status().ports[0].from.frames == 100);
-        (0..switch.status().ports[1].to.frames).map(|_| b.gets()[14]).collect::<Vec<u8>>()
+        (0..switch.status().ports[1].to.frames).map(|_| b.receive()[14]).collect::<Vec<u8>>()
     };
     let first = survivors();
     assert!((25..75).contains(&first.len()), "{first:?}");
@@ -214,28 +214,28 @@ fn the_same_seed_loses_the_same_frames() {
 }
 
 #[test]
-fn only_what_is_dead_is_replaced() {
+fn only_stale_sockets_are_replaced() {
     let switch = Running::new(2);
     let bind = |path: &Path| Server::bind(path, Options { size: 2, seed: None }).map(|_| ()).unwrap_err();
-    for path in [switch.socket(), socket_of(&switch.socket())] {
+    for path in [switch.socket(), control_path(&switch.socket())] {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
     let error = bind(&switch.socket());
-    assert!(matches!(error, SwitchError::Runs(_)) && error.is_bad_input(), "{error:?}");
+    assert!(matches!(error, SwitchError::AlreadyRunning(_)) && error.is_bad_input(), "{error:?}");
     switch.status();
     // A killed switch leaves sockets without a listener and an unlocked lock file.
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lan");
-    drop((UnixListener::bind(&path).unwrap(), UnixListener::bind(socket_of(&path)).unwrap()));
+    drop((UnixListener::bind(&path).unwrap(), UnixListener::bind(control_path(&path)).unwrap()));
     fs::write(dir.path().join("lan.lock"), "").unwrap();
     drop(Server::bind(&path, Options { size: 2, seed: None }).unwrap());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     // Another process's socket and a regular file are left alone.
     let other = UnixListener::bind(&path).unwrap();
-    assert!(matches!(bind(&path), SwitchError::Taken(_)));
+    assert!(matches!(bind(&path), SwitchError::PathExists(_)));
     let file = dir.path().join("file");
     fs::write(&file, "text").unwrap();
-    assert!(matches!(bind(&file), SwitchError::Taken(_)));
+    assert!(matches!(bind(&file), SwitchError::PathExists(_)));
     assert_eq!(fs::read(&file).unwrap(), b"text");
     drop(other);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
@@ -245,12 +245,12 @@ fn only_what_is_dead_is_replaced() {
 }
 
 #[test]
-fn requests_have_a_bound_and_nobody_has_to_read_answers() {
+fn oversized_requests_and_unread_responses_do_not_block_the_switch() {
     let switch = Running::new(2);
-    let mut endless = UnixStream::connect(socket_of(&switch.socket())).unwrap();
+    let mut endless = UnixStream::connect(control_path(&switch.socket())).unwrap();
     let _ = endless.write_all(&[b'x'; 10_000]);
     assert_eq!(endless.read(&mut [0]).unwrap_or(0), 0);
-    let mut many = UnixStream::connect(socket_of(&switch.socket())).unwrap();
+    let mut many = UnixStream::connect(control_path(&switch.socket())).unwrap();
     many.write_all(&b"{\"status\":{}}\n".repeat(1000)).unwrap();
     switch.status();
     many.shutdown(Shutdown::Write).unwrap();

@@ -30,7 +30,7 @@ const MEMORY_BYTES: usize = 16 << 20;
 const BASE: u64 = 1 << 20;
 const SIZE: u16 = 64;
 /// Size of each receive buffer.
-const ROOM_BYTES: u32 = 2048;
+const RX_BUFFER_BYTES: u32 = 2048;
 const HEADER_BYTES: usize = 12;
 /// Feature bits: checksum offload and TSO in both directions.
 const OFFLOADS: u64 = 1 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 11 | 1 << 12;
@@ -53,10 +53,10 @@ struct Guest {
     kicks: [File; 2],
     calls: [File; 2],
     /// The next available index of the receive and transmit queues.
-    offered: [u16; 2],
-    taken: u16,
+    next_avail: [u16; 2],
+    next_used: u16,
     /// The control connection, which the switch closes when it disconnects this machine.
-    asker: UnixStream,
+    control: UnixStream,
 }
 
 /// Returns the addresses of a virtqueue's descriptor table, available ring and used ring.
@@ -73,8 +73,8 @@ impl Guest {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("machine");
         let listener = UnixListener::bind(&socket).unwrap();
-        assert!(control::knows(&switch.socket(), Transport::VhostUser));
-        let asker = control::plug(&switch.socket(), &socket, Transport::VhostUser).unwrap();
+        assert!(control::supports(&switch.socket(), Transport::VhostUser));
+        let control_connection = control::plug(&switch.socket(), &socket, Transport::VhostUser).unwrap();
         let (stream, _) = listener.accept().unwrap();
         let event = switch.events.recv_timeout(SOON).unwrap();
         assert!(matches!(event, Event::Connected { .. }), "{event:?}");
@@ -88,9 +88,9 @@ impl Guest {
             features: offloads | DEVICE | PROTOCOL,
             kicks: [new(), new()],
             calls: [new(), new()],
-            offered: [0; 2],
-            taken: 0,
-            asker,
+            next_avail: [0; 2],
+            next_used: 0,
+            control: control_connection,
         };
         guest.frontend.negotiate(guest.features);
         guest
@@ -100,7 +100,7 @@ impl Guest {
         let region = self.memory.iter().next().unwrap();
         self.frontend.set_memory(&Region {
             guest: BASE,
-            ours: self.memory.get_host_address(GuestAddress(BASE)).unwrap() as u64,
+            user: self.memory.get_host_address(GuestAddress(BASE)).unwrap() as u64,
             bytes: MEMORY_BYTES as u64,
             file: region.file_offset().unwrap().file().as_fd(),
         })
@@ -117,7 +117,7 @@ impl Guest {
             self.frontend.set_ring_kick(number.into(), &self.kicks[number as usize]).unwrap();
             self.frontend.enable_ring(number).unwrap();
         }
-        (0..SIZE).for_each(|n| self.offer_room(n));
+        (0..SIZE).for_each(|n| self.add_rx_buffer(n));
         self.kick(0);
     }
 
@@ -144,25 +144,25 @@ impl Guest {
         self.memory.write_slice(&bytes, at).unwrap();
     }
 
-    fn offer(&mut self, number: usize, head: u16) {
+    fn add_available(&mut self, number: usize, head: u16) {
         let [_, available, _] = ring(number);
-        let entry = u64::from(self.offered[number] % SIZE);
+        let entry = u64::from(self.next_avail[number] % SIZE);
         self.memory.write_obj(head, GuestAddress(available.0 + 4 + 2 * entry)).unwrap();
-        self.offered[number] = self.offered[number].wrapping_add(1);
-        self.memory.store(self.offered[number], GuestAddress(available.0 + 2), Ordering::Release).unwrap();
+        self.next_avail[number] = self.next_avail[number].wrapping_add(1);
+        self.memory.store(self.next_avail[number], GuestAddress(available.0 + 2), Ordering::Release).unwrap();
     }
 
-    fn room(head: u16) -> u64 {
-        BASE + (1 << 20) + u64::from(head) * u64::from(ROOM_BYTES)
+    fn rx_buffer_address(head: u16) -> u64 {
+        BASE + (1 << 20) + u64::from(head) * u64::from(RX_BUFFER_BYTES)
     }
 
-    fn offer_room(&mut self, head: u16) {
-        self.describe(GuestAddress(ring(0)[0].0 + 16 * u64::from(head)), Self::room(head), ROOM_BYTES, 2, 0);
-        self.offer(0, head);
+    fn add_rx_buffer(&mut self, head: u16) {
+        self.describe(GuestAddress(ring(0)[0].0 + 16 * u64::from(head)), Self::rx_buffer_address(head), RX_BUFFER_BYTES, 2, 0);
+        self.add_available(0, head);
     }
 
     /// Sends a frame in three buffers through an indirect descriptor table.
-    fn sends(&mut self, header: &[u8; HEADER_BYTES], frame: &[u8]) {
+    fn send(&mut self, header: &[u8; HEADER_BYTES], frame: &[u8]) {
         let (table, data) = (GuestAddress(BASE + (4 << 20)), BASE + (5 << 20));
         self.memory.write_slice(&[header, frame].concat(), GuestAddress(data)).unwrap();
         let cut = (HEADER_BYTES + frame.len() / 2) as u64;
@@ -182,10 +182,10 @@ impl Guest {
             );
         }
         self.describe(ring(1)[0], table.0, 48, 4, 0);
-        self.offer(1, 0);
+        self.add_available(1, 0);
         self.kick(1);
         let used = GuestAddress(ring(1)[2].0 + 2);
-        let offered = self.offered[1];
+        let offered = self.next_avail[1];
         eventually("the switch consumes the frame", || {
             self.memory.load::<u16>(used, Ordering::Acquire).unwrap() == offered
         });
@@ -193,30 +193,30 @@ impl Guest {
 
     /// Receives the next frame and its header, reassembled from `num_buffers` buffers.
     #[track_caller]
-    fn gets(&mut self) -> ([u8; HEADER_BYTES], Vec<u8>) {
+    fn receive(&mut self) -> ([u8; HEADER_BYTES], Vec<u8>) {
         let (mut bytes, mut buffers, mut left) = (Vec::new(), 0, 1);
         while left > 0 {
             let used = ring(0)[2];
             let until = Instant::now() + SOON;
-            while self.memory.load::<u16>(GuestAddress(used.0 + 2), Ordering::Acquire).unwrap() == self.taken
+            while self.memory.load::<u16>(GuestAddress(used.0 + 2), Ordering::Acquire).unwrap() == self.next_used
             {
                 // All buffers of a frame must be published together.
                 assert!(buffers == 0 && Instant::now() < until, "no complete frame arrived");
                 std::thread::sleep(Duration::from_micros(100));
             }
-            let entry = GuestAddress(used.0 + 4 + 8 * u64::from(self.taken % SIZE));
+            let entry = GuestAddress(used.0 + 4 + 8 * u64::from(self.next_used % SIZE));
             let [head, length]: [u32; 2] = self.memory.read_obj(entry).unwrap();
             let mut part = vec![0; length as usize];
-            self.memory.read_slice(&mut part, GuestAddress(Self::room(head as u16))).unwrap();
+            self.memory.read_slice(&mut part, GuestAddress(Self::rx_buffer_address(head as u16))).unwrap();
             bytes.extend(part);
             if buffers == 0 {
                 left = u16::from_le_bytes([bytes[10], bytes[11]]);
             }
-            (buffers, left, self.taken) = (buffers + 1, left - 1, self.taken.wrapping_add(1));
-            self.offer_room(head as u16);
+            (buffers, left, self.next_used) = (buffers + 1, left - 1, self.next_used.wrapping_add(1));
+            self.add_rx_buffer(head as u16);
         }
         // Set `used_event` to request a notification for the next frame.
-        self.memory.write_obj(self.taken, GuestAddress(ring(0)[1].0 + 4 + 2 * u64::from(SIZE))).unwrap();
+        self.memory.write_obj(self.next_used, GuestAddress(ring(0)[1].0 + 4 + 2 * u64::from(SIZE))).unwrap();
         self.kick(0);
         let frame = bytes.split_off(HEADER_BYTES);
         (bytes.try_into().unwrap(), frame)
@@ -224,7 +224,7 @@ impl Guest {
 }
 
 /// Builds an IPv4 TSO frame with `data` bytes of payload.
-fn large(from: u8, to: u8, data: usize) -> ([u8; HEADER_BYTES], Vec<u8>) {
+fn tso_frame(from: u8, to: u8, data: usize) -> ([u8; HEADER_BYTES], Vec<u8>) {
     let length = (40 + data) as u16;
     let [high, low] = length.to_be_bytes();
     let ip = [0x45, 0, high, low, 0, 1, 0, 0, 64, 6, 0, 0, 10, 0, 0, from, 10, 0, 0, to];
@@ -243,14 +243,14 @@ fn a_driver_gets_an_interrupt_when_its_rings_are_taken_over() {
     let switch = Running::new(4);
     let mut guest = Guest::new(&switch, OFFLOADS);
     guest.start();
-    let is_told = |mut call: &File| call.read(&mut [0; 8]).is_ok();
-    assert!(is_told(&guest.calls[0]) && !is_told(&guest.calls[0]));
+    let is_notified = |mut call: &File| call.read(&mut [0; 8]).is_ok();
+    assert!(is_notified(&guest.calls[0]) && !is_notified(&guest.calls[0]));
     guest.frontend.set_ring_call(0, &guest.calls[0]).unwrap();
-    assert!(is_told(&guest.calls[0]));
+    assert!(is_notified(&guest.calls[0]));
 }
 
 #[test]
-fn much_data_stay_whole_between_machines_that_can_take_them() {
+fn tso_frames_pass_unsegmented_between_capable_machines() {
     let switch = Running::new(4);
     let mut a = Guest::new(&switch, OFFLOADS);
     let mut b = Guest::new(&switch, OFFLOADS);
@@ -258,62 +258,62 @@ fn much_data_stay_whole_between_machines_that_can_take_them() {
     a.start();
     b.start();
     // Let the switch learn the address of machine 2.
-    b.sends(&[0; HEADER_BYTES], &frame(2, 0, b"here"));
-    assert_eq!((a.gets().1, old.gets()), (frame(2, 0, b"here"), frame(2, 0, b"here")));
-    let (header, sent) = large(1, 2, 60_000);
+    b.send(&[0; HEADER_BYTES], &frame(2, 0, b"here"));
+    assert_eq!((a.receive().1, old.receive()), (frame(2, 0, b"here"), frame(2, 0, b"here")));
+    let (header, sent) = tso_frame(1, 2, 60_000);
     for _ in 0..5 {
-        a.sends(&header, &sent);
-        let (got_header, got) = b.gets();
+        a.send(&header, &sent);
+        let (got_header, got) = b.receive();
         assert_eq!((&got_header[..10], got == sent), (&header[..10], true));
-        assert_eq!(usize::from(got_header[10]), (HEADER_BYTES + sent.len()).div_ceil(ROOM_BYTES as usize));
+        assert_eq!(usize::from(got_header[10]), (HEADER_BYTES + sent.len()).div_ceil(RX_BUFFER_BYTES as usize));
     }
     // Counters count segments, and machines without offloads receive segments.
     let packets = 60_000_usize.div_ceil(1460);
     let count = switch.status().ports[1].to.frames;
     assert_eq!(count, 5 * packets as u64);
-    let (header, sent) = large(1, 3, 60_000);
-    a.sends(&header, &sent);
+    let (header, sent) = tso_frame(1, 3, 60_000);
+    a.send(&header, &sent);
     let mut data: Vec<u8> = Vec::new();
     for _ in 0..packets {
-        let packet = old.gets();
+        let packet = old.receive();
         assert!(packet.len() <= 1514);
         data.extend(&packet[54..]);
     }
     assert_eq!(data, sent[54..]);
     // A link with faults also segments frames.
-    b.gets();
+    b.receive();
     let slow = Change { delay_us: Some(1000), ..Change::default() };
     switch.fault(2, &[Direction::To], slow);
-    let (header, sent) = large(1, 2, 4000);
-    a.sends(&header, &sent);
-    let got: Vec<usize> = (0..3).map(|_| b.gets().1.len() - 54).collect();
+    let (header, sent) = tso_frame(1, 2, 4000);
+    a.send(&header, &sent);
+    let got: Vec<usize> = (0..3).map(|_| b.receive().1.len() - 54).collect();
     assert_eq!(got, [1460, 1460, 1080]);
 }
 
 #[test]
-fn a_machine_without_offloads_gets_finished_packets() {
+fn machine_without_offloads_receives_segmented_packets() {
     let switch = Running::new(2);
     let mut a = Guest::new(&switch, OFFLOADS);
     let mut b = Guest::new(&switch, 0);
     a.start();
     b.start();
-    let (header, sent) = large(1, 2, 3000);
-    a.sends(&header, &sent);
+    let (header, sent) = tso_frame(1, 2, 3000);
+    a.send(&header, &sent);
     for size in [1460, 1460, 80] {
-        let (header, packet) = b.gets();
+        let (header, packet) = b.receive();
         assert_eq!((header[..10].iter().max(), packet.len()), (Some(&0), 54 + size));
     }
 }
 
 #[test]
-fn what_is_written_to_is_logged() {
+fn writes_are_recorded_in_the_dirty_log() {
     let switch = Running::new(2);
     let mut a = Guest::new(&switch, 0);
     let mut b = Guest::new(&switch, 0);
     a.start();
     b.start();
-    a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"before"));
-    b.gets();
+    a.send(&[0; HEADER_BYTES], &frame(1, 0, b"before"));
+    b.receive();
     let log = shared(((BASE as usize + MEMORY_BYTES) >> 12) / 8, SealFlags::SHRINK);
     b.frontend.set_log(log.metadata().unwrap().len(), log.as_fd()).unwrap();
     b.frontend.set_features(b.features | LOGS).unwrap();
@@ -324,37 +324,37 @@ fn what_is_written_to_is_logged() {
         let is_set = |page: &u64| bits[*page as usize / 8] >> (page % 8) & 1 == 1;
         (0..bits.len() as u64 * 8).filter(is_set).collect::<Vec<u64>>()
     };
-    a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"logged"));
-    b.gets();
+    a.send(&[0; HEADER_BYTES], &frame(1, 0, b"logged"));
+    b.receive();
     // Pages are logged after they are written. A status request returns only once the switch has finished the frame.
     switch.status();
     // Expect the second buffer and both used rings, where the switch also writes `avail_event`.
-    let mut expected = vec![Guest::room(1) >> 12, ring(0)[2].0 >> 12, ring(1)[2].0 >> 12];
+    let mut expected = vec![Guest::rx_buffer_address(1) >> 12, ring(0)[2].0 >> 12, ring(1)[2].0 >> 12];
     expected.sort_unstable();
     assert_eq!(pages(), expected);
     // A stopped vring resumes at its saved index, as after a suspend.
     assert_eq!(b.frontend.ring_base(0).unwrap(), 2);
-    a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"missed"));
+    a.send(&[0; HEADER_BYTES], &frame(1, 0, b"missed"));
     b.frontend.set_ring_base(0, 2).unwrap();
     b.frontend.set_ring_kick(0, &b.kicks[0]).unwrap();
-    a.sends(&[0; HEADER_BYTES], &frame(1, 0, b"after"));
-    assert_eq!(b.gets().1, frame(1, 0, b"after"));
+    a.send(&[0; HEADER_BYTES], &frame(1, 0, b"after"));
+    assert_eq!(b.receive().1, frame(1, 0, b"after"));
 }
 
 #[test]
-fn a_guest_that_writes_nonsense_harms_only_itself() {
+fn invalid_virtqueue_disconnects_only_its_guest() {
     let switch = Running::new(4);
     let [mut a, mut b] = [(); 2].map(|()| switch.machine());
-    let mut disconnected = |guest: Guest, why: &str| {
+    let mut disconnected = |guest: Guest, expected: &str| {
         let event = switch.events.recv_timeout(SOON).unwrap();
-        assert!(event.to_string().contains(why), "{event}");
+        assert!(event.to_string().contains(expected), "{event}");
         // The client that requested the plug sees the disconnect.
-        guest.asker.set_read_timeout(Some(SOON)).unwrap();
-        assert_eq!((&guest.asker).read(&mut [0]).unwrap(), 0);
-        a.sends(&frame(1, 0, b"still here"));
-        assert_eq!(b.gets(), frame(1, 0, b"still here"));
+        guest.control.set_read_timeout(Some(SOON)).unwrap();
+        assert_eq!((&guest.control).read(&mut [0]).unwrap(), 0);
+        a.send(&frame(1, 0, b"still here"));
+        assert_eq!(b.receive(), frame(1, 0, b"still here"));
     };
-    let nonsense = [
+    let invalid = [
         // A descriptor loop, an address outside guest memory, and a nested indirect table.
         (BASE, 10, 1, "too many descriptors"),
         (7, 10, 0, "outside guest memory"),
@@ -362,18 +362,18 @@ fn a_guest_that_writes_nonsense_harms_only_itself() {
         (BASE, 10, 2, "device-writable"),
         (BASE, 11, 0, "shorter than the virtio-net header"),
     ];
-    for (address, length, flags, why) in nonsense {
+    for (address, length, flags, expected) in invalid {
         let mut guest = Guest::new(&switch, 0);
         guest.start();
         guest.describe(ring(1)[0], address, length, flags, 0);
-        guest.offer(1, 0);
+        guest.add_available(1, 0);
         guest.kick(1);
-        disconnected(guest, why);
+        disconnected(guest, expected);
     }
     let mut guest = Guest::new(&switch, 0);
     guest.start();
-    guest.offered[1] = 1000;
-    guest.offer(1, 0);
+    guest.next_avail[1] = 1000;
+    guest.add_available(1, 0);
     guest.kick(1);
     disconnected(guest, "available index exceeds the queue size");
     // Memory that can shrink could crash the switch.
@@ -383,7 +383,7 @@ fn a_guest_that_writes_nonsense_harms_only_itself() {
 }
 
 #[test]
-fn half_a_message_holds_nobody_up() {
+fn partial_vhost_message_does_not_block_the_switch() {
     let switch = Running::new(3);
     let [mut a, mut b] = [(); 2].map(|()| switch.machine());
     let dir = tempfile::tempdir().unwrap();
@@ -397,8 +397,8 @@ fn half_a_message_holds_nobody_up() {
     assert!(refused.to_string().contains("no free port"), "{refused}");
     let request = [1u32, 1, 0].map(u32::to_le_bytes).concat();
     qemu.write_all(&request[..5]).unwrap();
-    a.sends(&frame(1, 0, b"hello"));
-    assert_eq!(b.gets(), frame(1, 0, b"hello"));
+    a.send(&frame(1, 0, b"hello"));
+    assert_eq!(b.receive(), frame(1, 0, b"hello"));
     qemu.write_all(&request[5..]).unwrap();
     let mut answer = [0; 20];
     qemu.set_read_timeout(Some(SOON)).unwrap();

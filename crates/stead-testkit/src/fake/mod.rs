@@ -63,7 +63,7 @@ pub(crate) struct Shared {
     faults: faults::Faults,
     events: broadcast::Sender<Value>,
     /// Incremented on each halt, which closes the existing connections.
-    life: watch::Sender<u64>,
+    generation: watch::Sender<u64>,
     requests: Mutex<Vec<String>>,
 }
 
@@ -137,7 +137,7 @@ impl FakeBuilder {
             inner: Mutex::new(Inner { world: self.world, operations: BTreeMap::new() }),
             faults: faults::Faults::default(),
             events: broadcast::channel(BACKLOG).0,
-            life: watch::channel(0).0,
+            generation: watch::channel(0).0,
             requests: Mutex::new(Vec::new()),
         });
         let fake = Fake { shared, dialect, socket, _directory: directory, listener: Mutex::new(None) };
@@ -150,13 +150,13 @@ impl Shared {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    fn tell_operation(&self, project: &str, operation: &Value) {
-        self.tell("operation", project, operation.clone());
+    fn emit_operation(&self, project: &str, operation: &Value) {
+        self.emit("operation", project, operation.clone());
     }
-    fn tell_lifecycle(&self, project: &str, action: &str, source: &str) {
-        self.tell("lifecycle", project, json!({ "action": action, "source": source, "context": {} }));
+    fn emit_lifecycle(&self, project: &str, action: &str, source: &str) {
+        self.emit("lifecycle", project, json!({ "action": action, "source": source, "context": {} }));
     }
-    fn tell(&self, kind: &str, project: &str, metadata: Value) {
+    fn emit(&self, kind: &str, project: &str, metadata: Value) {
         let timestamp = &metadata["updated_at"];
         // Sending fails if there are no subscribers.
         let _ = self.events.send(json!({
@@ -221,7 +221,7 @@ impl Fake {
                 task.abort();
             }
         }
-        self.shared.life.send_modify(|life| *life += 1);
+        self.shared.generation.send_modify(|life| *life += 1);
     }
     /// Restarts the server, keeping its database but not its operations. Instances with `boot.autostart` are started.
     pub fn resume(&self) {
@@ -318,7 +318,7 @@ impl Fake {
         inner.world.projects.get(project).into_iter().flat_map(|p| p.instances.keys().cloned()).collect()
     }
     /// Returns an instance's member and status, without using the API.
-    pub fn whereabouts(&self, project: &str, instance: &str) -> Option<(String, String)> {
+    pub fn location_and_status(&self, project: &str, instance: &str) -> Option<(String, String)> {
         let inner = self.shared.lock();
         let i = inner.world.projects.get(project)?.instances.get(instance)?;
         Some((i.location.clone(), i.status.to_owned()))

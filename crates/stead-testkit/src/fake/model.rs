@@ -293,10 +293,10 @@ impl World {
         self.instances().map(|(_, _, i)| i).filter(move |i| i.location == member)
     }
     /// Returns the member with the fewest instances, which is how the servers place an instance without a scriptlet.
-    pub fn emptiest(&self, group: Option<&str>, but: Option<&str>) -> Option<String> {
+    pub fn emptiest(&self, group: Option<&str>, except: Option<&str>) -> Option<String> {
         self.members
             .iter()
-            .filter(|(name, m)| m.status == "Online" && but != Some(name.as_str()))
+            .filter(|(name, m)| m.status == "Online" && except != Some(name.as_str()))
             .filter(|(name, m)| match (group, m.config.get("scheduler.instance").map(String::as_str)) {
                 (Some(group), _) => self.groups.get(group).is_some_and(|g| g.members.contains(*name)),
                 (None, Some("manual" | "group")) => false,

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// How long a finished operation stays listed, as on a real server.
-pub(super) const REMEMBERED: Duration = Duration::from_secs(5);
+pub(super) const RETENTION: Duration = Duration::from_secs(5);
 
 /// The change that an operation applies when it finishes. An error fails the operation.
 pub(super) type Effect = Box<dyn FnOnce(&mut World) -> Result<Value, String> + Send>;
@@ -23,7 +23,7 @@ pub(super) struct Work {
     pub may_cancel: bool,
     pub effect: Effect,
     /// The lifecycle events to emit on success, as (action, object path).
-    pub tells: Vec<(&'static str, String)>,
+    pub events: Vec<(&'static str, String)>,
 }
 
 pub(super) struct Running {
@@ -74,7 +74,7 @@ pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
             task: None,
         },
     );
-    shared.tell_operation(&work.project, &operation);
+    shared.emit_operation(&work.project, &operation);
     let task = {
         let (shared, id) = (Arc::clone(shared), id.clone());
         tokio::spawn(async move {
@@ -111,12 +111,12 @@ pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
             });
             let end = state.borrow().clone();
             if succeeded {
-                for (action, source) in &work.tells {
-                    shared.tell_lifecycle(&work.project, action, source);
+                for (action, source) in &work.events {
+                    shared.emit_lifecycle(&work.project, action, source);
                 }
             }
-            shared.tell_operation(&work.project, &end);
-            tokio::time::sleep(REMEMBERED).await;
+            shared.emit_operation(&work.project, &end);
+            tokio::time::sleep(RETENTION).await;
             shared.lock().operations.remove(&id);
         })
     };
@@ -135,5 +135,5 @@ fn progress(shared: &Shared, project: &str, state: &watch::Sender<Value>) {
         });
     });
     let now = state.borrow().clone();
-    shared.tell_operation(project, &now);
+    shared.emit_operation(project, &now);
 }

@@ -3,7 +3,7 @@
 use super::{
     Fault, Shared,
     operations::ended,
-    routes::{self, Asked, Reply},
+    routes::{self, ParsedRequest, Reply},
 };
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
@@ -20,42 +20,42 @@ use tokio_tungstenite::{
 };
 
 pub(super) async fn listen(listener: UnixListener, shared: Arc<Shared>) {
-    let mut life = shared.life.subscribe();
-    let born = *life.borrow_and_update();
+    let mut generation = shared.generation.subscribe();
+    let started_at = *generation.borrow_and_update();
     loop {
         tokio::select! {
             accepted = listener.accept() => {
                 let Ok((stream, _)) = accepted else { return };
-                tokio::spawn(serve(stream, Arc::clone(&shared), born));
+                tokio::spawn(serve(stream, Arc::clone(&shared), started_at));
             }
-            () = over(&mut life, born) => return,
+            () = halted(&mut generation, started_at) => return,
         }
     }
 }
 
 /// Completes when the server is halted.
-async fn over(life: &mut tokio::sync::watch::Receiver<u64>, born: u64) {
-    let _ = life.wait_for(|now| *now != born).await;
+async fn halted(generation: &mut tokio::sync::watch::Receiver<u64>, started_at: u64) {
+    let _ = generation.wait_for(|now| *now != started_at).await;
 }
 
-async fn serve(stream: UnixStream, shared: Arc<Shared>, born: u64) {
-    let mut life = shared.life.subscribe();
-    let service = service_fn(|request| answer(request, Arc::clone(&shared), born));
+async fn serve(stream: UnixStream, shared: Arc<Shared>, started_at: u64) {
+    let mut generation = shared.generation.subscribe();
+    let service = service_fn(|request| handle(request, Arc::clone(&shared), started_at));
     // If the service returns an error, the connection is closed without a response.
     let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades();
     tokio::select! {
         _ = connection => {}
-        () = over(&mut life, born) => {}
+        () = halted(&mut generation, started_at) => {}
     }
 }
 
-type Answer = http::Response<Full<Bytes>>;
+type Response = http::Response<Full<Bytes>>;
 
-async fn answer(
+async fn handle(
     request: http::Request<Incoming>,
     shared: Arc<Shared>,
-    born: u64,
-) -> Result<Answer, io::Error> {
+    started_at: u64,
+) -> Result<Response, io::Error> {
     let dropped = || io::Error::other("dropped by an injected fault");
     let target = request.uri().path_and_query().map_or("", |p| p.as_str()).to_owned();
     let line = format!("{} {target}", request.method());
@@ -70,8 +70,8 @@ async fn answer(
     let (mut parts, body) = request.into_parts();
     let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    let asked = Asked::new(&parts, body);
-    let reply = routes::answer(&shared, &asked);
+    let parsed = ParsedRequest::new(&parts, body);
+    let reply = routes::handle(&shared, &parsed);
     if drop_after {
         return Err(dropped());
     }
@@ -86,7 +86,7 @@ async fn answer(
             (Some(upgrade), Some(key)) => {
                 let accept = derive_accept_key(key.as_bytes());
                 let listener = shared.events.subscribe();
-                tokio::spawn(tell(upgrade, listener, kinds, project, shared, born));
+                tokio::spawn(stream_events(upgrade, listener, kinds, project, shared, started_at));
                 http::Response::builder()
                     .status(101)
                     .header("connection", "Upgrade")
@@ -100,7 +100,7 @@ async fn answer(
     })
 }
 
-fn with_body(status: u16, kind: &str, body: Bytes) -> Answer {
+fn with_body(status: u16, kind: &str, body: Bytes) -> Response {
     let mut response = http::Response::new(Full::new(body));
     *response.status_mut() = http::StatusCode::from_u16(status).unwrap_or_default();
     if let Ok(kind) = kind.parse() {
@@ -108,11 +108,11 @@ fn with_body(status: u16, kind: &str, body: Bytes) -> Answer {
     }
     response
 }
-fn json_body(status: u16, body: &Value) -> Answer {
+fn json_body(status: u16, body: &Value) -> Response {
     with_body(status, "application/json", Bytes::from(body.to_string() + "\n"))
 }
-fn envelope(metadata: Value, etag: Option<String>) -> Answer {
-    let mut answer = json_body(
+fn envelope(metadata: Value, etag: Option<String>) -> Response {
+    let mut response = json_body(
         200,
         &json!({
             "type": "sync", "status": "Success", "status_code": 200, "operation": "", "error_code": 0,
@@ -120,11 +120,11 @@ fn envelope(metadata: Value, etag: Option<String>) -> Answer {
         }),
     );
     if let Some(etag) = etag.and_then(|e| e.parse().ok()) {
-        answer.headers_mut().insert(http::header::ETAG, etag);
+        response.headers_mut().insert(http::header::ETAG, etag);
     }
-    answer
+    response
 }
-fn begun(operation: &Value) -> Answer {
+fn begun(operation: &Value) -> Response {
     let path = format!("/1.0/operations/{}", operation["id"].as_str().unwrap_or_default());
     json_body(
         202,
@@ -134,7 +134,7 @@ fn begun(operation: &Value) -> Answer {
         }),
     )
 }
-fn refusal(code: u16, message: &str, status: u16) -> Answer {
+fn refusal(code: u16, message: &str, status: u16) -> Response {
     json_body(
         status,
         &json!({
@@ -146,7 +146,7 @@ fn refusal(code: u16, message: &str, status: u16) -> Answer {
 
 /// Waits for an operation. Incus 6.0.4 sends the HTTP status immediately, followed by an error if the operation fails
 /// or the wait times out. LXD 5.0 returns the operation in its current state.
-async fn wait(shared: &Shared, id: &str, timeout: Option<Duration>) -> Answer {
+async fn wait(shared: &Shared, id: &str, timeout: Option<Duration>) -> Response {
     let (dialect, state) = {
         let inner = shared.lock();
         (inner.world.dialect, inner.operations.get(id).map(|o| o.state.subscribe()))
@@ -167,25 +167,25 @@ async fn wait(shared: &Shared, id: &str, timeout: Option<Duration>) -> Answer {
     }
 }
 
-async fn tell(
+async fn stream_events(
     upgrade: hyper::upgrade::OnUpgrade,
     mut listener: tokio::sync::broadcast::Receiver<Value>,
     kinds: Vec<String>,
     project: Option<String>,
     shared: Arc<Shared>,
-    born: u64,
+    started_at: u64,
 ) -> Result<(), Infallible> {
     let Ok(upgraded) = upgrade.await else { return Ok(()) };
     let mut socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
-    let mut life = shared.life.subscribe();
+    let mut generation = shared.generation.subscribe();
     loop {
         tokio::select! {
             event = listener.recv() => {
                 let Ok(event) = event else { return Ok(()) };
                 let kind = event["type"].as_str().unwrap_or_default();
-                let wanted = kinds.is_empty() || kinds.iter().any(|k| k == kind);
-                let here = project.as_deref().is_none_or(|p| event["project"] == p);
-                if wanted && here && socket.send(Message::text(event.to_string())).await.is_err() {
+                let kind_matches = kinds.is_empty() || kinds.iter().any(|k| k == kind);
+                let project_matches = project.as_deref().is_none_or(|p| event["project"] == p);
+                if kind_matches && project_matches && socket.send(Message::text(event.to_string())).await.is_err() {
                     return Ok(());
                 }
             }
@@ -194,7 +194,7 @@ async fn tell(
                     return Ok(());
                 }
             }
-            () = over(&mut life, born) => return Ok(()),
+            () = halted(&mut generation, started_at) => return Ok(()),
         }
     }
 }

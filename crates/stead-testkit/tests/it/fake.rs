@@ -28,19 +28,19 @@ fn env(fake: &Fake, directory: &tempfile::TempDir) -> Env {
 }
 
 #[tokio::test]
-async fn the_body_passes_on_a_fake_incus() {
+async fn fake_incus_passes_conformance() {
     let (fake, directory) = (Fake::cluster(Dialect::Incus, 3).start(), tempfile::tempdir().unwrap());
     body::all(&env(&fake, &directory)).await;
 }
 
 #[tokio::test]
-async fn the_body_passes_on_a_fake_lxd() {
+async fn fake_lxd_passes_conformance() {
     let (fake, directory) = (Fake::cluster(Dialect::Lxd, 2).start(), tempfile::tempdir().unwrap());
     body::all(&env(&fake, &directory)).await;
 }
 
 #[tokio::test]
-async fn the_body_passes_on_a_fake_incus_of_tomorrow() {
+async fn fake_incus_with_refresh_migration_passes_conformance() {
     let fake = Fake::cluster(Dialect::Incus, 2).with(Feature::RefreshMigration).start();
     let directory = tempfile::tempdir().unwrap();
     body::all(&env(&fake, &directory)).await;
@@ -57,7 +57,7 @@ async fn refresh_moves_a_running_instance() {
     running(&fake, "c1");
     let to = Move { refresh: true, ..Move::to("node2") };
     assert_eq!(fake.client().move_instance("default", "c1", &to).await.unwrap(), Moved::Done);
-    assert_eq!(fake.whereabouts("default", "c1").unwrap(), ("node2".into(), "Running".into()));
+    assert_eq!(fake.location_and_status("default", "c1").unwrap(), ("node2".into(), "Running".into()));
 }
 
 #[tokio::test]
@@ -71,11 +71,11 @@ async fn members_are_evacuated_and_restored() {
     c.set_member_state("node1", mode).await.unwrap();
     assert_eq!(c.member("node1").await.unwrap().value.status, "Evacuated");
     let places: Vec<String> =
-        ["a", "b", "c"].iter().map(|n| fake.whereabouts("default", n).unwrap().0).collect();
+        ["a", "b", "c"].iter().map(|n| fake.location_and_status("default", n).unwrap().0).collect();
     assert_eq!(places, ["node2", "node3", "node2"]);
     assert!(c.set_member_state("node1", mode).await.is_err());
     c.set_member_state("node1", MemberAction::Restore).await.unwrap();
-    assert_eq!(fake.whereabouts("default", "b").unwrap(), ("node1".into(), "Running".into()));
+    assert_eq!(fake.location_and_status("default", "b").unwrap(), ("node1".into(), "Running".into()));
     let live = MemberAction::EvacuateAs(Some(EvacuationMode::RefreshMigrate));
     assert!(matches!(c.set_member_state("node1", live).await, Err(Error::Extension { .. })));
 }
@@ -89,12 +89,12 @@ async fn new_instances_go_to_the_emptiest_member() {
         let new = NewInstance { name: name.into(), ..NewInstance::default() };
         c.create_instance("default", None, &new).await.unwrap();
     }
-    assert_eq!(fake.whereabouts("default", "b").unwrap().0, "node2");
-    assert_eq!(fake.whereabouts("default", "c").unwrap().0, "node3");
+    assert_eq!(fake.location_and_status("default", "b").unwrap().0, "node2");
+    assert_eq!(fake.location_and_status("default", "c").unwrap().0, "node3");
 }
 
 #[tokio::test]
-async fn an_operation_fails_when_told_to() {
+async fn injected_failure_fails_an_operation() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     running(&fake, "c1");
     fake.inject(Fault::Fail { operation: "c1".into(), message: "no space left on device".into() }, 1);
@@ -103,7 +103,7 @@ async fn an_operation_fails_when_told_to() {
         Error::Operation { message, .. } => assert_eq!(message, "no space left on device"),
         other => panic!("{other}"),
     }
-    assert_eq!(fake.whereabouts("default", "c1").unwrap().1, "Running");
+    assert_eq!(fake.location_and_status("default", "c1").unwrap().1, "Running");
     c.set_instance_state("default", "c1", StateAction::Stop, SOON).await.unwrap();
 }
 
@@ -120,11 +120,11 @@ async fn progress_is_reported_while_an_operation_runs() {
     // The instance is busy while the operation runs.
     let busy = c.set_instance_state("default", "c1", StateAction::Kill, SOON).await.unwrap_err();
     assert!(busy.to_string().contains("busy"), "{busy}");
-    let mut told = Vec::new();
-    c.watch(&operation, SOON, Duration::from_secs(1), |o| told.push(o.progress().unwrap().percent))
+    let mut reports = Vec::new();
+    c.watch(&operation, SOON, Duration::from_secs(1), |o| reports.push(o.progress().unwrap().percent))
         .await
         .unwrap();
-    assert!((2..=7).contains(&told.len()) && told.iter().all(|percent| *percent == Some(50)), "{told:?}");
+    assert!((2..=7).contains(&reports.len()) && reports.iter().all(|percent| *percent == Some(50)), "{reports:?}");
 }
 
 #[tokio::test]
@@ -140,13 +140,13 @@ async fn waiting_has_a_time_limit() {
 }
 
 #[tokio::test]
-async fn waiting_goes_on_when_the_connection_breaks() {
+async fn waiting_resumes_after_a_broken_connection() {
     let fake = Fake::cluster(Dialect::Lxd, 2).start();
     running(&fake, "c1");
     fake.inject(Fault::Delay { operation: "c1".into(), by: Duration::from_millis(500) }, 1);
     fake.inject(Fault::Drop { request: "/wait".into(), after_acting: false }, 2);
     fake.client().set_instance_state("default", "c1", StateAction::Stop, SOON).await.unwrap();
-    assert_eq!(fake.whereabouts("default", "c1").unwrap().1, "Stopped");
+    assert_eq!(fake.location_and_status("default", "c1").unwrap().1, "Stopped");
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ async fn a_restart_in_the_middle_leaves_the_outcome_unknown() {
         Error::OutcomeUnknown { interrupted, .. } => assert!(interrupted),
         other => panic!("{other}"),
     }
-    assert_eq!(fake.whereabouts("default", "c1").unwrap().1, "Running");
+    assert_eq!(fake.location_and_status("default", "c1").unwrap().1, "Running");
 }
 
 #[tokio::test]
@@ -186,7 +186,7 @@ async fn events_report_a_possible_gap() {
 }
 
 #[tokio::test]
-async fn events_give_up_after_their_patience() {
+async fn events_give_up_after_their_timeout() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     let filter = EventFilter { patience: Duration::from_millis(300), ..EventFilter::lifecycle() };
     let mut events = fake.client().events(filter).await.unwrap();
@@ -200,21 +200,21 @@ async fn events_give_up_after_their_patience() {
 async fn api_extensions_are_read_once_and_again_after_a_restart() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     let c = fake.client();
-    let asked = || fake.requests().iter().filter(|r| *r == "GET /1.0").count();
+    let info_requests = || fake.requests().iter().filter(|r| *r == "GET /1.0").count();
     for _ in 0..3 {
         c.member_state("node1").await.unwrap();
     }
-    assert_eq!(asked(), 1);
+    assert_eq!(info_requests(), 1);
     fake.halt();
     fake.resume();
     c.member_state("node1").await.unwrap();
     c.member_state("node1").await.unwrap();
-    assert!((2..=3).contains(&asked()), "sent {} requests", asked());
+    assert!((2..=3).contains(&info_requests()), "sent {} requests", info_requests());
 }
 
 /// If the server acts but its response is lost, the client does not repeat the change.
 #[tokio::test]
-async fn a_change_is_never_repeated_by_itself() {
+async fn changes_are_never_retried_automatically() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     let c = fake.client();
     c.members().await.unwrap();
@@ -230,7 +230,7 @@ async fn a_change_is_never_repeated_by_itself() {
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_is_quoted() {
+async fn server_error_message_is_quoted() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     let message = "not authorized".to_owned();
     fake.inject(Fault::Refuse { request: "cluster/members".into(), code: 403, message }, 1);
@@ -239,7 +239,7 @@ async fn a_server_that_refuses_is_quoted() {
 }
 
 #[tokio::test]
-async fn answers_have_a_limit() {
+async fn responses_have_a_size_limit() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
     let request = stead_incus::requests::server::get().at_most(100);
     let e = fake.client().send(&request).await.unwrap_err();
@@ -249,7 +249,7 @@ async fn answers_have_a_limit() {
 /// Two fakes that receive the same requests return identical responses.
 #[tokio::test]
 async fn the_fake_is_deterministic() {
-    let told = async || {
+    let responses = async || {
         let fake = Fake::server(Dialect::Incus)
             .member("big", MemberSize { cpus: 64, memory_mib: 256 * 1024, disk_gib: 1000 })
             .member("small", MemberSize::default())
@@ -262,22 +262,22 @@ async fn the_fake_is_deterministic() {
         let list: serde_json::Value = c.fetch(&instances::list_all()).await.unwrap();
         format!("{list} {:?} {:?}", c.members().await.unwrap(), c.warnings().await.unwrap())
     };
-    assert_eq!(told().await, told().await);
+    assert_eq!(responses().await, responses().await);
 }
 
 #[test]
-fn programs_without_their_own_runtime() {
-    let (tell, told) = std::sync::mpsc::channel();
+fn blocking_client_works_without_a_runtime() {
+    let (sender, receiver) = std::sync::mpsc::channel();
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let server = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let fake = Fake::cluster(Dialect::Lxd, 2).start();
-            tell.send(fake.endpoint()).unwrap();
+            sender.send(fake.endpoint()).unwrap();
             let _ = stopped.await;
         });
     });
-    let client = stead_incus::blocking::Client::discover(told.recv().unwrap()).unwrap();
+    let client = stead_incus::blocking::Client::discover(receiver.recv().unwrap()).unwrap();
     assert_eq!(client.block(async |c| c.dialect()), Dialect::Lxd);
     assert_eq!(client.block(async |c| c.members().await).unwrap().len(), 2);
     let members: serde_json::Value = client.fetch(&stead_incus::requests::cluster::members()).unwrap();

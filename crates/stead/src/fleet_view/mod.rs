@@ -11,29 +11,29 @@ use stead_fleet::{
 use stead_placement::{Resource, load::Load};
 
 /// Width of a usage bar, in characters.
-const BAR: usize = 10;
+const BAR_WIDTH: usize = 10;
 /// Shown for a value that is unknown or absent.
-const NOTHING: &str = "-";
+const PLACEHOLDER: &str = "-";
 
 /// Renders the members as a table, followed by the quorum, problems and balance.
-pub fn text(found: &Overview) -> String {
-    let rows: Vec<Vec<String>> = found.members.iter().map(row).collect();
+pub fn text(overview: &Overview) -> String {
+    let rows: Vec<Vec<String>> = overview.members.iter().map(row).collect();
     let mut text = match rows.is_empty() {
         true => String::new(),
         false => output::table(&["MEMBER", "STATE", "DOMAIN", "INSTANCES", "MEMORY", "CPU"], &rows) + "\n",
     };
-    for line in remarks(found) {
+    for line in remarks(overview) {
         text += &format!("{}\n", stead_model::text::one_line(line));
     }
     text
 }
 
 fn row(member: &MemberView) -> Vec<String> {
-    let shown = |resource| load(member, &resource).map_or(NOTHING.to_owned(), bar_and_share);
+    let shown = |resource| load(member, &resource).map_or(PLACEHOLDER.to_owned(), bar_and_share);
     vec![
         member.name.to_string(),
         member.state.clone(),
-        member.domain.clone().unwrap_or_else(|| NOTHING.to_owned()),
+        member.domain.clone().unwrap_or_else(|| PLACEHOLDER.to_owned()),
         member.instances.len().to_string(),
         shown(Resource::Memory),
         shown(Resource::Cpu),
@@ -41,10 +41,10 @@ fn row(member: &MemberView) -> Vec<String> {
 }
 
 /// Returns the lines below the table.
-fn remarks(found: &Overview) -> Vec<String> {
-    let problems = found.health.problems.iter().map(ToString::to_string);
-    let plan = found.plan.iter().flat_map(|plan| plan.remarks.iter().cloned().chain([balance(plan)]));
-    [quorum(found.health.quorum)].into_iter().flatten().chain(problems).chain(plan).collect()
+fn remarks(overview: &Overview) -> Vec<String> {
+    let problems = overview.health.problems.iter().map(ToString::to_string);
+    let plan = overview.plan.iter().flat_map(|plan| plan.remarks.iter().cloned().chain([balance(plan)]));
+    [quorum(overview.health.quorum)].into_iter().flatten().chain(problems).chain(plan).collect()
 }
 
 fn quorum(q: Quorum) -> Option<String> {
@@ -72,11 +72,11 @@ fn load<'a>(member: &'a MemberView, resource: &Resource) -> Option<&'a Load> {
 }
 
 /// Returns usage as a percentage. Any usage of a resource with no capacity counts as 100.
-fn share(promised: u64, usable: u64) -> u64 {
-    match (promised, usable) {
+fn share(used: u64, usable: u64) -> u64 {
+    match (used, usable) {
         (0, 0) => 0,
         (_, 0) => 100,
-        _ => (promised as f64 / usable as f64 * 100.0).round() as u64,
+        _ => (used as f64 / usable as f64 * 100.0).round() as u64,
     }
 }
 
@@ -98,15 +98,15 @@ fn share_text(load: &Load) -> String {
 }
 
 fn bar_and_share(load: &Load) -> String {
-    format!("{} {}", bar(shares(load).0, BAR), share_text(load))
+    format!("{} {}", bar(shares(load).0, BAR_WIDTH), share_text(load))
 }
 
 /// Returns an overview that exercises every element of the views.
 #[cfg(test)]
 fn example() -> Overview {
     use stead_fleet::{
-        health::{Api, Health, Level, MemberHealth, Problem, Role},
-        plan::Planned,
+        health::{ApiState, Health, Level, MemberHealth, Problem, Role},
+        plan::ClusterPlan,
     };
     use stead_placement::{Policy, Snapshot, plan};
     let member = |name: &str, domain: &str| {
@@ -127,7 +127,7 @@ fn example() -> Overview {
     let health = |name: &str, api, role| MemberHealth {
         name: name.into(),
         api: Some(api),
-        state: Some(if api == Api::Ready { "online" } else { "offline" }.into()),
+        state: Some(if api == ApiState::Ready { "online" } else { "offline" }.into()),
         role: Some(role),
         heartbeat_age_ms: None,
         clock_ahead_s: None,
@@ -137,14 +137,14 @@ fn example() -> Overview {
     };
     let health = Health {
         level: Level::Critical,
-        quorum: Quorum::of(3, 3, Some(true)),
+        quorum: Quorum::new(3, 3, Some(true)),
         leader: Some("node1".into()),
         certificate_expires: None,
         members: vec![
-            health("node1", Api::Ready, Role::Leader),
-            health("node2", Api::Ready, Role::Voter),
-            health("node3", Api::Ready, Role::Voter),
-            health("node4", Api::Silent, Role::StandBy),
+            health("node1", ApiState::Ready, Role::Leader),
+            health("node2", ApiState::Ready, Role::Voter),
+            health("node3", ApiState::Ready, Role::Voter),
+            health("node4", ApiState::Silent, Role::StandBy),
         ],
         problems: vec![Problem {
             level: Level::Critical,
@@ -152,8 +152,8 @@ fn example() -> Overview {
             text: "is unreachable".into(),
         }],
     };
-    let planned = Planned { fingerprint: String::new(), snapshot, plan };
-    Overview::of("lab".into(), "2026-03-01T12:00:00Z".parse().unwrap(), health, Some((&planned, &policy)))
+    let planned = ClusterPlan { fingerprint: String::new(), snapshot, plan };
+    Overview::new("lab".into(), "2026-03-01T12:00:00Z".parse().unwrap(), health, Some((&planned, &policy)))
 }
 
 #[cfg(test)]
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_glance() {
+    fn renders_the_table() {
         insta::assert_snapshot!(text(&example()));
         assert_eq!([share(0, 0), share(5, 0), share(1, 3), share(9, 3)], [0, 100, 33, 300]);
         assert_eq!([bar(0, 4), bar(49, 4), bar(300, 4)], ["░░░░", "██░░", "████"]);

@@ -12,10 +12,10 @@ use stead_placement::load::Load;
 
 const STYLE: &str = include_str!("page.css");
 
-pub fn text(found: &Overview) -> String {
-    let health = &found.health;
+pub fn text(overview: &Overview) -> String {
+    let health = &overview.health;
     let mut domains: BTreeMap<Option<&str>, Vec<&MemberView>> = BTreeMap::new();
-    for member in &found.members {
+    for member in &overview.members {
         domains.entry(member.domain.as_deref()).or_default().push(member);
     }
     let page = html! {
@@ -24,14 +24,14 @@ pub fn text(found: &Overview) -> String {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (found.name) ": " (health.level) }
+                title { (overview.name) ": " (health.level) }
                 style { (PreEscaped(STYLE)) }
             }
             body {
                 header {
-                    h1 { (found.name) " " span class=(class(health.level)) { (health.level) } }
+                    h1 { (overview.name) " " span class=(class(health.level)) { (health.level) } }
                     p {
-                        (found.at.strftime("%F %T UTC"))
+                        (overview.at.strftime("%F %T UTC"))
                         @if let Some(quorum) = quorum(health.quorum) { " · " (quorum) }
                     }
                 }
@@ -42,11 +42,11 @@ pub fn text(found: &Overview) -> String {
                     @for (domain, members) in &domains {
                         section {
                             @if let Some(domain) = domain { h2 { (domain) } }
-                            div.members { @for member in members { (card(found, member)) } }
+                            div.members { @for member in members { (card(overview, member)) } }
                         }
                     }
                 }
-                @if let Some(plan) = &found.plan { (moves(plan)) }
+                @if let Some(plan) = &overview.plan { (moves(plan)) }
             }
         }
     };
@@ -55,14 +55,14 @@ pub fn text(found: &Overview) -> String {
 
 fn class(level: Level) -> &'static str {
     match level {
-        Level::Well => "well",
+        Level::Healthy => "well",
         Level::Unknown | Level::Warning => "warning",
         Level::Critical => "critical",
     }
 }
 
-fn card(found: &Overview, member: &MemberView) -> Markup {
-    let worst = found.problems_of(&member.name).map(|p| p.level).max().unwrap_or(Level::Well);
+fn card(overview: &Overview, member: &MemberView) -> Markup {
+    let worst = overview.problems_of(&member.name).map(|p| p.level).max().unwrap_or(Level::Healthy);
     html! {
         article {
             h3 { (member.name.0) " " span class=(class(worst)) { (member.state) } }
@@ -90,12 +90,12 @@ fn bars(load: &Load) -> Markup {
 }
 
 fn chip(instance: &InstanceView) -> Markup {
-    let class = [("runs", instance.runs), ("vm", instance.is_vm), ("goes", instance.goes_to.is_some())];
+    let class = [("runs", instance.is_running), ("vm", instance.is_vm), ("goes", instance.target.is_some())];
     let class: Vec<&str> = class.into_iter().filter(|(_, is_so)| *is_so).map(|(class, _)| class).collect();
-    let title = if instance.runs { "running" } else { "stopped" };
+    let title = if instance.is_running { "running" } else { "stopped" };
     html! {
         li class=(class.join(" ")) title=(title) {
-            (instance.id) @if let Some(to) = &instance.goes_to { " → " (to.0) }
+            (instance.id) @if let Some(to) = &instance.target { " → " (to.0) }
         }
     }
 }

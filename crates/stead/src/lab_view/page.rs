@@ -23,7 +23,7 @@ const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5re
 
 /// The current state of a lab, keyed by link and node name.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Seen {
+pub struct LabState {
     /// Bytes per second on each link, in both directions combined.
     pub rates: BTreeMap<String, u64>,
     /// The active faults of each link.
@@ -34,7 +34,7 @@ pub struct Seen {
 
 /// The text and CSS class of an element.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Shown(String, String);
+pub struct Element(String, String);
 
 /// Renders the page.
 pub fn text(name: &str, picture: &Picture<'_>) -> String {
@@ -59,7 +59,7 @@ pub fn text(name: &str, picture: &Picture<'_>) -> String {
 }
 
 /// Returns the text and CSS class of each element, by ID.
-pub fn elements(picture: &Picture<'_>, seen: &Seen) -> BTreeMap<String, Shown> {
+pub fn elements(picture: &Picture<'_>, seen: &LabState) -> BTreeMap<String, Element> {
     let mut shown = BTreeMap::new();
     for (at, wire) in picture.wires.iter().enumerate() {
         let names: Vec<String> = picture.names(*wire).collect();
@@ -71,24 +71,24 @@ pub fn elements(picture: &Picture<'_>, seen: &Seen) -> BTreeMap<String, Shown> {
             [one] => (one.clone(), "wire bad"),
             _ => (format!("{} with faults", faults.len()), "wire bad"),
         };
-        shown.insert(format!("w{at}"), Shown(text, class.to_owned()));
+        shown.insert(format!("w{at}"), Element(text, class.to_owned()));
     }
-    let (mut all, mut well) = (0, 0);
+    let (mut all, mut total_running) = (0, 0);
     for (at, group) in picture.groups.iter().enumerate() {
         let running =
-            group.places.iter().filter(|place| seen.running.iter().any(|r| r == place.name.as_str()));
-        let (running, nodes) = (running.count(), group.places.len());
-        (all, well) = (all + nodes, well + running);
-        let kind = if group.places[0].forwards { "nodes forwards" } else { "nodes" };
+            group.nodes.iter().filter(|place| seen.running.iter().any(|r| r == place.name.as_str()));
+        let (running, nodes) = (running.count(), group.nodes.len());
+        (all, total_running) = (all + nodes, total_running + running);
+        let kind = if group.nodes[0].forwards { "nodes forwards" } else { "nodes" };
         let state = if running < nodes { " unwell" } else { "" };
         let text = match (running, nodes) {
-            (running, nodes) if running == nodes => group.places[0].role.to_string(),
+            (running, nodes) if running == nodes => group.nodes[0].role.to_string(),
             (_, 1) => "not running".to_owned(),
             (running, nodes) => format!("{running} of {nodes} running"),
         };
-        shown.insert(format!("g{at}"), Shown(text, format!("{kind}{state}")));
+        shown.insert(format!("g{at}"), Element(text, format!("{kind}{state}")));
     }
-    shown.insert("state".to_owned(), Shown(format!("{well} of {all} nodes running"), String::new()));
+    shown.insert("state".to_owned(), Element(format!("{total_running} of {all} nodes running"), String::new()));
     shown
 }
 
@@ -103,12 +103,12 @@ mod tests {
     const LAB: &str = include_str!("../../../../examples/labs/diamond.yaml");
 
     #[stead_test(files)]
-    fn a_browser_shows_what_happens() {
-        let topology = Topology::of(&ClusterSpec::from_yaml("lab", LAB).unwrap()).unwrap();
-        let picture = Picture::of(&topology);
-        let mut seen = Seen {
+    fn browser_applies_events() {
+        let topology = Topology::from_spec(&ClusterSpec::from_yaml("lab", LAB).unwrap()).unwrap();
+        let picture = Picture::new(&topology);
+        let mut seen = LabState {
             running: topology.nodes.iter().map(|place| place.name.to_string()).collect(),
-            ..Seen::default()
+            ..LabState::default()
         };
         seen.running.retain(|name| name != "router4");
         seen.faults.insert("router1:eth2".to_owned(), "delay 20ms <b>".to_owned());

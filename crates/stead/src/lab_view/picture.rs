@@ -21,7 +21,7 @@ const ROUNDS: usize = 8;
 
 /// A box or an ellipse, identified by its index among the groups or networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Thing {
+enum Shape {
     Nodes(usize),
     Network(usize),
 }
@@ -32,18 +32,18 @@ pub struct Picture<'a> {
     pub groups: Vec<Group<'a>>,
     networks: Vec<&'a Segment>,
     /// Column and row of each shape. Rows are counted in half steps.
-    places: BTreeMap<Thing, (usize, usize)>,
+    places: BTreeMap<Shape, (usize, usize)>,
     /// The lines, as pairs of group and network index.
     pub wires: Vec<(usize, usize)>,
 }
 
 impl<'a> Picture<'a> {
     /// Lays out a topology. The management network is omitted if there are others, because every node is on it.
-    pub fn of(topology: &'a Topology) -> Self {
+    pub fn new(topology: &'a Topology) -> Self {
         let skipped = usize::from(topology.networks.len() > 1);
         let networks: Vec<&Segment> = topology.networks.iter().skip(skipped).collect();
         let groups = topology.groups();
-        let is_on = |group: &Group<'_>, network: &Segment| group.places[0].on(&network.name).is_some();
+        let is_on = |group: &Group<'_>, network: &Segment| group.nodes[0].nic_on(&network.name).is_some();
         let wires: Vec<(usize, usize)> = groups
             .iter()
             .enumerate()
@@ -57,14 +57,14 @@ impl<'a> Picture<'a> {
     }
 
     /// Returns the centre of a shape.
-    fn at(&self, thing: Thing) -> (usize, usize) {
-        let (column, row) = self.places.get(&thing).copied().unwrap_or_default();
+    fn at(&self, shape: Shape) -> (usize, usize) {
+        let (column, row) = self.places.get(&shape).copied().unwrap_or_default();
         (MARGIN + WIDTH / 2 + column * COLUMN, MARGIN + HEIGHT / 2 + row * ROW / 2)
     }
 
     /// Renders the SVG. Boxes have the IDs `g0`, `g1`, …, and lines `w0`, `w1`, …
     pub fn svg(&self) -> Markup {
-        let all = || self.places.keys().map(|thing| self.at(*thing));
+        let all = || self.places.keys().map(|shape| self.at(*shape));
         let width = all().map(|(x, _)| x).max().unwrap_or(0) + WIDTH / 2 + MARGIN;
         let height = all().map(|(_, y)| y).max().unwrap_or(0) + HEIGHT / 2 + MARGIN;
         html! {
@@ -78,9 +78,9 @@ impl<'a> Picture<'a> {
     }
 
     fn wire(&self, at: usize, (group, network): (usize, usize)) -> Markup {
-        let ((x1, y1), (x2, y2)) = (self.at(Thing::Nodes(group)), self.at(Thing::Network(network)));
+        let ((x1, y1), (x2, y2)) = (self.at(Shape::Nodes(group)), self.at(Shape::Network(network)));
         let (x, y) = ((x1 + x2) / 2, (y1 + y2) / 2);
-        let nic = self.groups[group].places[0].on(&self.networks[network].name);
+        let nic = self.groups[group].nodes[0].nic_on(&self.networks[network].name);
         html! {
             g.wire id={ "w" (at) } {
                 title { (self.groups[group].name()) " " (nic.map(|nic| nic.name.as_str()).unwrap_or_default()) }
@@ -91,7 +91,7 @@ impl<'a> Picture<'a> {
     }
 
     fn network(&self, at: usize, network: &Segment) -> Markup {
-        let (x, y) = self.at(Thing::Network(at));
+        let (x, y) = self.at(Shape::Network(at));
         let prefix = network.prefixes.first().map(ToString::to_string).unwrap_or_default();
         html! {
             g.network {
@@ -103,8 +103,8 @@ impl<'a> Picture<'a> {
     }
 
     fn nodes(&self, at: usize, group: &Group<'_>) -> Markup {
-        let (x, y) = self.at(Thing::Nodes(at));
-        let first = group.places[0];
+        let (x, y) = self.at(Shape::Nodes(at));
+        let first = group.nodes[0];
         let class = if first.forwards { "nodes forwards" } else { "nodes" };
         html! {
             g class=(class) id={ "g" (at) } {
@@ -118,8 +118,8 @@ impl<'a> Picture<'a> {
     /// Returns the names of the links between a group and a network.
     pub fn names(&self, (group, network): (usize, usize)) -> impl Iterator<Item = String> {
         let network = &self.networks[network].name;
-        let ends = self.groups[group].places.iter();
-        ends.filter_map(move |place| Some(format!("{}:{}", place.name, place.on(network)?.name)))
+        let ends = self.groups[group].nodes.iter();
+        ends.filter_map(move |place| Some(format!("{}:{}", place.name, place.nic_on(network)?.name)))
     }
 
     /// Returns the topology as text.
@@ -129,35 +129,35 @@ impl<'a> Picture<'a> {
 }
 
 /// Assigns shapes to columns by their distance from the first group, and to rows close to their neighbours.
-fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap<Thing, (usize, usize)> {
-    let neighbours = |thing: Thing| -> Vec<Thing> {
-        let other = |&(group, network): &(usize, usize)| match thing {
-            Thing::Nodes(own) => (own == group).then_some(Thing::Network(network)),
-            Thing::Network(own) => (own == network).then_some(Thing::Nodes(group)),
+fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap<Shape, (usize, usize)> {
+    let neighbours = |shape: Shape| -> Vec<Shape> {
+        let other = |&(group, network): &(usize, usize)| match shape {
+            Shape::Nodes(own) => (own == group).then_some(Shape::Network(network)),
+            Shape::Network(own) => (own == network).then_some(Shape::Nodes(group)),
         };
         wires.iter().filter_map(other).collect()
     };
-    let all = || (0..groups).map(Thing::Nodes).chain((0..networks).map(Thing::Network));
-    let mut columns: BTreeMap<Thing, usize> = BTreeMap::new();
+    let all = || (0..groups).map(Shape::Nodes).chain((0..networks).map(Shape::Network));
+    let mut columns: BTreeMap<Shape, usize> = BTreeMap::new();
     for first in all() {
         let mut next = VecDeque::from([(first, 0)]);
-        while let Some((thing, column)) = next.pop_front() {
-            if columns.contains_key(&thing) {
+        while let Some((shape, column)) = next.pop_front() {
+            if columns.contains_key(&shape) {
                 continue;
             }
-            columns.insert(thing, column);
-            next.extend(neighbours(thing).into_iter().map(|thing| (thing, column + 1)));
+            columns.insert(shape, column);
+            next.extend(neighbours(shape).into_iter().map(|shape| (shape, column + 1)));
         }
     }
     let widest = columns.values().max().map_or(0, |last| last + 1);
-    let mut rows: Vec<Vec<Thing>> = vec![Vec::new(); widest];
-    all().for_each(|thing| rows[columns[&thing]].push(thing));
+    let mut rows: Vec<Vec<Shape>> = vec![Vec::new(); widest];
+    all().for_each(|shape| rows[columns[&shape]].push(shape));
     let highest = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let place = |rows: &[Vec<Thing>]| -> BTreeMap<Thing, (usize, usize)> {
-        let column = |(x, things): (usize, &Vec<Thing>)| {
+    let place = |rows: &[Vec<Shape>]| -> BTreeMap<Shape, (usize, usize)> {
+        let column = |(x, shapes): (usize, &Vec<Shape>)| {
             // Centre the column vertically.
-            let top = highest - things.len();
-            things.iter().enumerate().map(move |(y, thing)| (*thing, (x, top + 2 * y))).collect::<Vec<_>>()
+            let top = highest - shapes.len();
+            shapes.iter().enumerate().map(move |(y, shape)| (*shape, (x, top + 2 * y))).collect::<Vec<_>>()
         };
         rows.iter().enumerate().flat_map(column).collect()
     };
@@ -165,8 +165,8 @@ fn arrange(groups: usize, networks: usize, wires: &[(usize, usize)]) -> BTreeMap
         let places = place(&rows);
         for column in &mut rows {
             // Sort by the neighbours' mean row, scaled by 1000.
-            column.sort_by_cached_key(|thing| {
-                let near: Vec<usize> = neighbours(*thing).iter().map(|other| places[other].1).collect();
+            column.sort_by_cached_key(|shape| {
+                let near: Vec<usize> = neighbours(*shape).iter().map(|other| places[other].1).collect();
                 near.iter().sum::<usize>() * 1000 / near.len().max(1)
             });
         }
@@ -180,20 +180,20 @@ mod tests {
     use stead_model::ClusterSpec;
 
     fn lab(yaml: &str) -> Topology {
-        Topology::of(&ClusterSpec::from_yaml("lab.yaml", yaml).unwrap()).unwrap()
+        Topology::from_spec(&ClusterSpec::from_yaml("lab.yaml", yaml).unwrap()).unwrap()
     }
 
     #[test]
-    fn everything_has_a_place_of_its_own() {
+    fn shapes_do_not_overlap() {
         let labs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs");
         for file in std::fs::read_dir(labs).unwrap() {
             let topology = lab(&std::fs::read_to_string(file.unwrap().path()).unwrap());
-            let picture = Picture::of(&topology);
+            let picture = Picture::new(&topology);
             let mut places: Vec<(usize, usize)> = picture.places.values().copied().collect();
-            let things = places.len();
+            let shapes = places.len();
             places.sort_unstable();
             places.dedup();
-            assert_eq!((places.len(), things), (things, picture.groups.len() + picture.networks.len()));
+            assert_eq!((places.len(), shapes), (shapes, picture.groups.len() + picture.networks.len()));
             let svg = picture.svg().into_string();
             assert_eq!(svg.matches("<line").count(), picture.wires.len());
             assert!(picture.wires.iter().all(|wire| picture.names(*wire).next().is_some()), "{svg}");
@@ -205,7 +205,7 @@ mod tests {
         let many =
             lab("name: many\nimage: x\nnodes: {node: 500, router: 20}\nroles: {router: {first: 1001}}\n\
              networks:\n- {name: lan}\n- {name: inside}\naddresses: ['10.9{net}.0.{index}/16']\n");
-        let picture = Picture::of(&many);
+        let picture = Picture::new(&many);
         assert_eq!((picture.groups.len(), picture.wires.len()), (2, 2));
         assert_eq!(picture.names(picture.wires[0]).count(), 500);
         assert!(picture.svg().into_string().contains("node1 … node500"));

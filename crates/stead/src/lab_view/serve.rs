@@ -1,6 +1,6 @@
 //! Serves one page and its server-sent events on loopback. The URL contains a secret token.
 
-use crate::error::{Doing, Error, Result};
+use crate::error::{ResultExt, Error, Result};
 use futures_util::stream;
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
@@ -31,7 +31,7 @@ impl Server {
         getrandom(&mut secret, GetRandomFlags::empty()).map_err(io::Error::from)?;
         let token = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await;
-        let listener = listener.named_by_user(format!("cannot listen on port {port}"))?;
+        let listener = listener.input_context(format!("cannot listen on port {port}"))?;
         Ok(Self { listener, token })
     }
 
@@ -51,7 +51,7 @@ impl Server {
             let (page, token, events) = (Arc::clone(&page), Arc::clone(&token), events.clone());
             tokio::spawn(async move {
                 let answer = service_fn(move |request: Request<Incoming>| {
-                    let answer = answer(&request, &page, &token, &events);
+                    let answer = respond(&request, &page, &token, &events);
                     async move { Ok::<_, Infallible>(answer) }
                 });
                 // An error only affects this connection.
@@ -61,18 +61,18 @@ impl Server {
     }
 }
 
-fn answer(
+fn respond(
     request: &Request<Incoming>,
     page: &str,
     token: &str,
     events: &watch::Receiver<String>,
 ) -> Response<Body> {
     let path = request.uri().path().strip_prefix('/').and_then(|path| path.split_once('/'));
-    let asked = path.filter(|(given, _)| request.method() == Method::GET && is_same(given, token));
-    let (status, kind, body) = match asked {
-        Some((_, "")) => (StatusCode::OK, "text/html; charset=utf-8", whole(page.to_owned())),
+    let route = path.filter(|(given, _)| request.method() == Method::GET && is_same(given, token));
+    let (status, kind, body) = match route {
+        Some((_, "")) => (StatusCode::OK, "text/html; charset=utf-8", full_body(page.to_owned())),
         Some((_, "events")) => (StatusCode::OK, "text/event-stream", follow(events.clone())),
-        _ => (StatusCode::NOT_FOUND, "text/plain", whole("not found\n".to_owned())),
+        _ => (StatusCode::NOT_FOUND, "text/plain", full_body("not found\n".to_owned())),
     };
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -89,7 +89,7 @@ fn is_same(given: &str, token: &str) -> bool {
     given.len() == token.len() && given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| all | (a ^ b)) == 0
 }
 
-fn whole(text: String) -> Body {
+fn full_body(text: String) -> Body {
     Full::new(Bytes::from(text)).boxed_unsync()
 }
 
@@ -112,7 +112,7 @@ mod tests {
         net::TcpStream,
     };
 
-    async fn ask(address: &str, path: &str) -> TcpStream {
+    async fn get(address: &str, path: &str) -> TcpStream {
         let mut socket = TcpStream::connect(address).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).await.unwrap();
@@ -133,13 +133,13 @@ mod tests {
             ("/events".to_owned(), "404", "not found"),
         ] {
             let mut answer = String::new();
-            ask(address, &path).await.read_to_string(&mut answer).await.unwrap();
+            get(address, &path).await.read_to_string(&mut answer).await.unwrap();
             assert!(
                 answer.starts_with(&format!("HTTP/1.1 {status}")) && answer.contains(text),
                 "{path}: {answer}"
             );
         }
-        let mut socket = ask(address, &format!("/{path}events")).await;
+        let mut socket = get(address, &format!("/{path}events")).await;
         let mut got = Vec::new();
         for event in ["data: 1\n\n", "data: 2\n\n"] {
             while !String::from_utf8_lossy(&got).contains(event) {

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     output::Stream,
     progress::interrupted,
 };
@@ -51,9 +51,9 @@ impl Run for Capture {
         let filter = watch::filter(&self.words[wires.len()..])?;
         let to_stdout = self.write.as_os_str() == "-";
         if to_stdout && app.context.terminals.stdout {
-            let why = "cannot write a binary capture to a terminal";
+            let message = "cannot write a binary capture to a terminal";
             return Err(Error::bad_input_hint(
-                why,
+                message,
                 "write it to a file with `-w FILE`, or pipe it to Wireshark",
             ));
         }
@@ -62,34 +62,34 @@ impl Run for Capture {
         } else {
             let path = app.context.absolute(&self.write);
             Out::File(BufWriter::new(
-                File::create(&path).named_by_user(format!("cannot write {}", self.write.display()))?,
+                File::create(&path).input_context(format!("cannot write {}", self.write.display()))?,
             ))
         };
         let stop = Arc::new(eventfd(0, EventfdFlags::CLOEXEC).map_err(io::Error::from)?);
         let names: Vec<&str> = wires.iter().map(|wire| wire.name.as_str()).collect();
-        app.output.note(format_args!("capturing on {}; press Ctrl-C to stop", names.join(", ")));
-        let (netns, count, bell) = (lab.netns().to_owned(), self.count, Arc::clone(&stop));
-        let taken = app.wait(async {
+        app.output.print_err(format_args!("capturing on {}; press Ctrl-C to stop", names.join(", ")));
+        let (netns, count, stop_fd) = (lab.netns().to_owned(), self.count, Arc::clone(&stop));
+        let captured = app.block_on(async {
             let signal = tokio::spawn(interrupted());
             yield_now().await;
-            let mut taken = spawn_blocking(move || {
-                watch::capture(&netns, &wires, &filter, count, bell.as_fd(), &mut out)
+            let mut captured = spawn_blocking(move || {
+                watch::capture(&netns, &wires, &filter, count, stop_fd.as_fd(), &mut out)
             });
-            let taken = tokio::select! {
-                taken = &mut taken => taken,
+            let captured = tokio::select! {
+                captured = &mut captured => captured,
                 _ = signal => {
                     let _ = rustix::io::write(&*stop, &1_u64.to_ne_bytes());
-                    taken.await
+                    captured.await
                 }
             };
-            match taken.map_err(io::Error::from).context("the capture failed")? {
-                Err(watch::WatchError::Write(e)) if e.kind() == io::ErrorKind::BrokenPipe => {
-                    Err(Error::ReaderGone)
+            match captured.map_err(io::Error::from).context("the capture failed")? {
+                Err(watch::CaptureError::Write(e)) if e.kind() == io::ErrorKind::BrokenPipe => {
+                    Err(Error::BrokenPipe)
                 }
-                taken => Ok(taken?),
+                captured => Ok(captured?),
             }
         })?;
-        app.output.note(format_args!("{taken} frames captured"));
+        app.output.print_err(format_args!("{captured} frames captured"));
         Ok(Exit::SUCCESS)
     }
 }

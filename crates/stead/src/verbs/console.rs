@@ -16,9 +16,9 @@ use stead_machine::console;
 use stead_model::ClusterName;
 
 /// How often `--follow` checks for new output.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const LINES: u32 = 100;
+const DEFAULT_LINES: u32 = 100;
 
 /// Show a node's console output (kernel and init messages).
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub struct Part {
     #[arg(long, short)]
     follow: bool,
     /// Show the last N lines.
-    #[arg(long, short = 'n', value_name = "N", default_value_t = LINES)]
+    #[arg(long, short = 'n', value_name = "N", default_value_t = DEFAULT_LINES)]
     tail: u32,
 }
 
@@ -51,7 +51,7 @@ impl Run for Console {
 
 impl Part {
     pub fn new(follow: bool, tail: Option<u32>) -> Self {
-        Self { follow, tail: tail.unwrap_or(LINES) }
+        Self { follow, tail: tail.unwrap_or(DEFAULT_LINES) }
     }
 
     /// Prints the selected part of the console log at `path`.
@@ -64,10 +64,10 @@ impl Part {
             return Ok(Exit::SUCCESS);
         }
         let mut at = fs::metadata(path).map_or(0, |m| m.len());
-        app.wait(async {
+        app.block_on(async {
             loop {
                 tokio::select! {
-                    () = tokio::time::sleep(LOOK_EVERY) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                     _ = tokio::signal::ctrl_c() => return Ok(Exit::SUCCESS),
                 }
                 let Ok(mut file) = File::open(path) else { continue };

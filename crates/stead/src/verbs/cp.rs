@@ -5,7 +5,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
 };
 use clap::Args;
 use std::{
@@ -41,57 +41,57 @@ pub struct Cp {
 
 impl Run for Cp {
     fn run(self, app: &App) -> Result<Exit> {
-        if let Some((cluster, path)) = of_all(&self.destination) {
+        if let Some((cluster, path)) = split_all_nodes(&self.destination) {
             if self.source.iter().any(|source| source == "-") {
                 return Err(Error::bad_input(
                     "cannot copy standard input to several nodes",
                 ));
             }
             for node in Record::require(&app.host.layout(&cluster.parse()?))?.spec.node_names() {
-                copy(app, &self.source, &format!("{cluster}/{node}:{path}"), &OF_CLUSTERS)?;
+                copy(app, &self.source, &format!("{cluster}/{node}:{path}"), &CLUSTER_SYNTAX)?;
             }
             return Ok(Exit::SUCCESS);
         }
-        let Some((cluster, _)) = self.source.iter().find_map(|source| of_all(source)) else {
-            return copy(app, &self.source, &self.destination, &OF_CLUSTERS);
+        let Some((cluster, _)) = self.source.iter().find_map(|source| split_all_nodes(source)) else {
+            return copy(app, &self.source, &self.destination, &CLUSTER_SYNTAX);
         };
         for node in Record::require(&app.host.layout(&cluster.parse()?))?.spec.node_names() {
-            let own = |source: &String| match of_all(source) {
+            let own = |source: &String| match split_all_nodes(source) {
                 Some((cluster, path)) => format!("{cluster}/{node}:{path}"),
                 None => source.clone(),
             };
             let sources: Vec<String> = self.source.iter().map(own).collect();
             let into = Path::new(&self.destination).join(node.as_str());
             let shown = format!("cannot create {}", into.display());
-            fs::create_dir_all(app.context.absolute(&into)).named_by_user(shown)?;
-            copy(app, &sources, &format!("{}/", into.display()), &OF_CLUSTERS)?;
+            fs::create_dir_all(app.context.absolute(&into)).input_context(shown)?;
+            copy(app, &sources, &format!("{}/", into.display()), &CLUSTER_SYNTAX)?;
         }
         Ok(Exit::SUCCESS)
     }
 }
 
 /// Splits `CLUSTER/:PATH`.
-fn of_all(text: &str) -> Option<(&str, &str)> {
+fn split_all_nodes(text: &str) -> Option<(&str, &str)> {
     text.split_once("/:").filter(|(cluster, _)| !cluster.contains('/') && !cluster.starts_with('.'))
 }
 
 /// The syntax for the remote side of a copy.
-pub struct Places<'a> {
+pub struct RemoteSyntax<'a> {
     /// The part before the colon as shown in errors, such as `CLUSTER/NODE`.
     pub form: &'static str,
     /// Resolves that part to a node. Returns `None` if the text has a different form.
     pub find: &'a dyn Fn(&str) -> Result<Option<Node>>,
 }
 
-const OF_CLUSTERS: Places<'_> = Places { form: "CLUSTER/NODE", find: &of_cluster };
+const CLUSTER_SYNTAX: RemoteSyntax<'_> = RemoteSyntax { form: "CLUSTER/NODE", find: &parse_cluster_node };
 
-fn of_cluster(text: &str) -> Result<Option<Node>> {
+fn parse_cluster_node(text: &str) -> Result<Option<Node>> {
     let Some((cluster, node)) = text.split_once('/') else { return Ok(None) };
-    Ok(Some(Node::OfCluster(cluster.parse::<ClusterName>().context(text)?, node.to_owned())))
+    Ok(Some(Node::InCluster(cluster.parse::<ClusterName>().context(text)?, node.to_owned())))
 }
 
 /// Copies `sources` to `destination`, as given on the command line.
-pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_>) -> Result<Exit> {
+pub fn copy(app: &App, sources: &[String], destination: &str, places: &RemoteSyntax<'_>) -> Result<Exit> {
     let sources = sources.iter().map(|s| place(s, places)).collect::<Result<Vec<_>>>()?;
     match place(destination, places)? {
         Place::Node(to) => {
@@ -101,18 +101,18 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_
                     "copy to this host first, or pipe one `stead cp … -` into another",
                 ));
             }
-            app.wait_and_leave(to_node(app, &sources, &to))?;
+            app.block_on_detached(to_node(app, &sources, &to))?;
         }
         to => {
             let mut from = Vec::new();
             for source in sources {
                 let Place::Node(source) = source else {
-                    let why = format!("either the source or the destination must be on a node ({}:PATH)", places.form);
-                    return Err(Error::bad_input(why));
+                    let reason = format!("either the source or the destination must be on a node ({}:PATH)", places.form);
+                    return Err(Error::bad_input(reason));
                 };
                 from.push(source);
             }
-            app.wait(from_nodes(app, &from, &to))?;
+            app.block_on(from_nodes(app, &from, &to))?;
         }
     }
     Ok(Exit::SUCCESS)
@@ -120,14 +120,14 @@ pub fn copy(app: &App, sources: &[String], destination: &str, places: &Places<'_
 
 /// A cluster node or a standalone machine.
 pub enum Node {
-    OfCluster(ClusterName, String),
+    InCluster(ClusterName, String),
     Machine(Detached),
 }
 
 impl Node {
     fn connect(&self, app: &App) -> Result<Client> {
         Ok(match self {
-            Self::OfCluster(cluster, node) => remote::connect(&app.host, cluster, node)?,
+            Self::InCluster(cluster, node) => remote::connect(&app.host, cluster, node)?,
             Self::Machine(machine) => machine.agent()?,
         })
     }
@@ -144,7 +144,7 @@ struct OnNode {
     path: String,
 }
 
-fn place(text: &str, places: &Places<'_>) -> Result<Place> {
+fn place(text: &str, places: &RemoteSyntax<'_>) -> Result<Place> {
     if text == "-" {
         return Ok(Place::Stream);
     }
@@ -162,7 +162,7 @@ fn place(text: &str, places: &Places<'_>) -> Result<Place> {
 }
 
 /// Returns the last component of a source path, or `None` for `.`, `..` and `/`, which mean the directory's contents.
-fn own_name(path: &Path) -> Option<OsString> {
+fn base_name(path: &Path) -> Option<OsString> {
     let bytes = path.as_os_str().as_bytes();
     let bare = bytes.iter().rposition(|b| *b != b'/').map_or(&b""[..], |end| &bytes[..=end]);
     match bare.rsplit(|b| *b == b'/').next().unwrap_or_default() {
@@ -173,7 +173,7 @@ fn own_name(path: &Path) -> Option<OsString> {
 
 /// Where a source is copied to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Goes {
+enum Destination {
     /// Into this directory, under this name.
     Under(PathBuf, OsString),
     /// The source's contents go into this directory.
@@ -185,18 +185,18 @@ type Refusal = &'static str;
 
 /// Applies the rules of cp(1). `name` and `is_dir` describe the source, and `to_dir` is whether the destination is a
 /// directory.
-fn goes(name: Option<&OsStr>, is_dir: bool, to: &Path, to_dir: bool, several: bool) -> Result<Goes, Refusal> {
+fn resolve_destination(name: Option<&OsStr>, is_dir: bool, to: &Path, to_dir: bool, several: bool) -> Result<Destination, Refusal> {
     if to_dir {
         return Ok(match name {
-            Some(name) => Goes::Under(to.to_owned(), name.to_owned()),
-            None => Goes::Into(to.to_owned()),
+            Some(name) => Destination::Under(to.to_owned(), name.to_owned()),
+            None => Destination::Into(to.to_owned()),
         });
     }
     if several || (to.as_os_str().as_bytes().ends_with(b"/") && !is_dir) {
         return Err("is not a directory");
     }
-    match (to.parent(), own_name(to)) {
-        (Some(parent), Some(name)) => Ok(Goes::Under(parent.to_owned(), name)),
+    match (to.parent(), base_name(to)) {
+        (Some(parent), Some(name)) => Ok(Destination::Under(parent.to_owned(), name)),
         _ => Err("is not a directory"),
     }
 }
@@ -204,7 +204,7 @@ fn goes(name: Option<&OsStr>, is_dir: bool, to: &Path, to_dir: bool, several: bo
 /// Converts a client error. A broken pipe on our side is not reported as a node failure.
 fn failed(e: ClientError) -> Error {
     match &e {
-        ClientError::Local { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Error::ReaderGone,
+        ClientError::Local { source, .. } if source.kind() == io::ErrorKind::BrokenPipe => Error::BrokenPipe,
         _ => e.into(),
     }
 }
@@ -219,7 +219,7 @@ async fn from_nodes(app: &App, from: &[OnNode], to: &Place) -> Result<()> {
         return client.get_files(&one.path, stream).await.map(drop).map_err(failed);
     };
     let local = app.context.absolute(to);
-    let mut left_out = Ok(());
+    let mut skipped = Ok(());
     for source in from {
         let client = source.node.connect(app)?;
         // Spool to a file first, so that a broken connection leaves no partial copy.
@@ -228,11 +228,11 @@ async fn from_nodes(app: &App, from: &[OnNode], to: &Place) -> Result<()> {
         let mut spool = spool.into_std().await;
         spool.seek(SeekFrom::Start(0))?;
         let done = unpack(spool, Path::new(&source.path), to, &local, from.len() > 1);
-        if left_out.is_ok() {
-            left_out = done?;
+        if skipped.is_ok() {
+            skipped = done?;
         }
     }
-    left_out
+    skipped
 }
 
 fn spool(app: &App) -> Result<File> {
@@ -249,26 +249,26 @@ fn spool(app: &App) -> Result<File> {
 
 /// Unpacks the archive of `source` at `to`, whose absolute path is `local`. The inner error reports skipped entries.
 fn unpack(mut tar: File, source: &Path, to: &Path, local: &Path, several: bool) -> Result<Result<()>> {
-    let refuse = |why: &str| Error::bad_input(format!("{} {why}", to.display()));
+    let refuse = |reason: &str| Error::bad_input(format!("{} {reason}", to.display()));
     if local.metadata().is_ok_and(|m| !m.is_file() && !m.is_dir()) {
         return Err(refuse("is not a regular file or directory; use `-` to write a tar archive to stdout"));
     }
     let slash = to.as_os_str().as_bytes().ends_with(b"/");
     // `absolute` strips a trailing slash, so restore it.
     let shaped = if slash { local.join("") } else { local.to_owned() };
-    let goes = goes(
-        own_name(source).as_deref(),
+    let goes = resolve_destination(
+        base_name(source).as_deref(),
         is_tree(&mut &tar).context("the node did not send a tar archive")?,
         &shaped,
         local.is_dir(),
         several,
     );
-    let (dir, top) = match goes.as_ref().map_err(|why| refuse(why))? {
-        Goes::Under(dir, name) => (dir, Top::Renamed(name)),
-        Goes::Into(dir) => (dir, Top::Removed),
+    let (dir, top) = match goes.as_ref().map_err(|reason| refuse(reason))? {
+        Destination::Under(dir, name) => (dir, Top::Renamed(name)),
+        Destination::Into(dir) => (dir, Top::Removed),
     };
     tar.seek(SeekFrom::Start(0))?;
-    let unpacked = Target::open(dir.clone()).and_then(|target| target.without_rights().unpack(&mut tar, top));
+    let unpacked = Target::open(dir.clone()).and_then(|target| target.without_setuid().unpack(&mut tar, top));
     match unpacked {
         Ok(()) => Ok(Ok(())),
         Err(e @ UnpackError::Target { .. }) => Err(Error::bad_input(stead_os::chain(&e))),
@@ -294,9 +294,9 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
         // `absolute` strips the trailing `/` or `.` that makes the kernel follow a symlink.
         let local = app.context.absolute(path);
         let local = if follows(path) { local.join(".") } else { local };
-        let source = Source::find(local).named_by_user(format!("cannot read {shown}"))?;
-        let goes = goes(own_name(path).as_deref(), source.is_dir(), Path::new(&to.path), to_dir, several)
-            .map_err(|why| Error::bad_input(format!("{} {why} on {}", to.path, client.node())))?;
+        let source = Source::find(local).input_context(format!("cannot read {shown}"))?;
+        let goes = resolve_destination(base_name(path).as_deref(), source.is_dir(), Path::new(&to.path), to_dir, several)
+            .map_err(|reason| Error::bad_input(format!("{} {reason} on {}", to.path, client.node())))?;
         copies.push((shown, source, goes));
     }
     // One archive is enough, because multiple sources always go into the same directory.
@@ -305,11 +305,11 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
     let mut dir = PathBuf::from(&to.path);
     for (shown, source, goes) in &copies {
         let name = match goes {
-            Goes::Under(parent, name) => {
+            Destination::Under(parent, name) => {
                 dir.clone_from(parent);
                 name.as_os_str()
             }
-            Goes::Into(_) => OsStr::new("."),
+            Destination::Into(_) => OsStr::new("."),
         };
         packer.add(source, name).context(format!("cannot read {shown}"))?;
     }
@@ -326,7 +326,7 @@ async fn put(client: &Client, dir: &Path, spool: File) -> Result<()> {
 
 /// Returns whether a trailing symlink in the path is followed, which is the case if it ends in `/`, `.` or `..`.
 fn follows(path: &Path) -> bool {
-    path.as_os_str().as_bytes().ends_with(b"/") || own_name(path).is_none()
+    path.as_os_str().as_bytes().ends_with(b"/") || base_name(path).is_none()
 }
 
 #[cfg(test)]
@@ -334,20 +334,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_told_apart() {
-        let place = |text| place(text, &OF_CLUSTERS);
+    fn local_and_remote_paths_are_distinguished() {
+        let place = |text| place(text, &CLUSTER_SYNTAX);
         assert!(matches!(place("demo/node1:/etc/x").unwrap(), Place::Node(_)));
         assert!(matches!(place("./demo/node1:/etc/x").unwrap(), Place::Local(_)));
         assert!(matches!(place("/a:b").unwrap(), Place::Local(_)));
         assert!(matches!(place("-").unwrap(), Place::Stream));
         assert!(place("demo/node1:etc").is_err());
-        assert_eq!(of_all("demo/:/etc/x"), Some(("demo", "/etc/x")));
-        assert_eq!([of_all("./demo/:/x"), of_all("a/b/:/x"), of_all("demo/n:/x")], [None; 3]);
+        assert_eq!(split_all_nodes("demo/:/etc/x"), Some(("demo", "/etc/x")));
+        assert_eq!([split_all_nodes("./demo/:/x"), split_all_nodes("a/b/:/x"), split_all_nodes("demo/n:/x")], [None; 3]);
     }
 
     /// The behaviour of cp(1). `-` marks a rejected combination.
     #[test]
-    fn arguments_mean_what_they_mean_to_cp() {
+    fn destinations_match_cp() {
         for (source, is_dir, to, to_dir, several, want) in [
             ("/a/f", false, "/d", true, false, "/d f"),
             ("/a/f", false, "/d/", true, false, "/d/ f"),
@@ -369,9 +369,9 @@ mod tests {
             ("/a/f", false, "/new", false, false, "/ new"),
         ] {
             let got =
-                match goes(own_name(Path::new(source)).as_deref(), is_dir, Path::new(to), to_dir, several) {
-                    Ok(Goes::Under(dir, name)) => format!("{} {}", dir.display(), name.display()),
-                    Ok(Goes::Into(dir)) => format!("{} *", dir.display()),
+                match resolve_destination(base_name(Path::new(source)).as_deref(), is_dir, Path::new(to), to_dir, several) {
+                    Ok(Destination::Under(dir, name)) => format!("{} {}", dir.display(), name.display()),
+                    Ok(Destination::Into(dir)) => format!("{} *", dir.display()),
                     Err(_) => "-".to_owned(),
                 };
             assert_eq!(got, want, "{source} to {to}");

@@ -37,12 +37,12 @@ impl Run for Down {
         let Some(cluster) = &self.cluster else { return all(app) };
         let began = Instant::now();
         let mode = if self.keep_disks { DownMode::KeepDisks } else { DownMode::Delete };
-        let down = app.wait(async {
+        let down = app.block_on(async {
             if self.keep_disks {
                 super::stop::warn_of_losses(app, cluster, &[], true).await;
             } else {
-                for line in Deletion::by_node(&losses::of_down(&app.host, cluster).await) {
-                    app.output.note(format_args!("deleting {line}"));
+                for line in Deletion::by_node(&losses::down_deletions(&app.host, cluster).await) {
+                    app.output.print_err(format_args!("deleting {line}"));
                 }
             }
             let (events, display) = progress::start(app);
@@ -66,8 +66,8 @@ impl Run for Down {
 /// Stops every running cluster, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
-    for cluster in super::up::wanted(app)? {
-        let stopped = app.wait(async {
+    for cluster in super::up::autostart_clusters(app)? {
+        let stopped = app.block_on(async {
             super::stop::warn_of_losses(app, &cluster, &[], true).await;
             let (events, display) = progress::start(app);
             let result = down::down(&app.host, &cluster, DownMode::UntilBoot, &events).await;
@@ -77,7 +77,7 @@ fn all(app: &App) -> Result<Exit> {
         match stopped {
             Ok(()) => app.output.print(format!("cluster {cluster} is down\n"))?,
             Err(e) => {
-                app.output.note(format_args!("cluster {cluster}: {}", e.message()));
+                app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
                 failed = Some(e);
             }
         }

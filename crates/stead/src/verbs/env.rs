@@ -30,7 +30,7 @@ impl Run for Env {
             }
             return Ok(Exit::SUCCESS);
         }
-        let env = app.wait(async { Ok(client_env::client_env(host, &self.cluster).await?) })?;
+        let env = app.block_on(async { Ok(client_env::client_env(host, &self.cluster).await?) })?;
         for (variable, value) in &env.environment {
             app.output.print_raw(format!("export {variable}={}\n", quoted(value)))?;
         }

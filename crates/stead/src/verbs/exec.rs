@@ -3,7 +3,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     output::Stream,
 };
 use clap::Args;
@@ -21,7 +21,7 @@ use stead_agent::{Client, Event, ExecInput};
 use stead_cluster::{Record, remote};
 use stead_model::{
     ClusterName, NodeName,
-    agent::{ExecRequest, Size},
+    agent::{ExecRequest, TerminalSize},
 };
 use tokio::{
     io::AsyncReadExt,
@@ -31,11 +31,11 @@ use tokio::{
 };
 
 /// 128 + SIGPIPE: the reader of our stdout has exited.
-const READER_GONE: i32 = 141;
+const BROKEN_PIPE: i32 = 141;
 /// The connection closed without an exit code.
 const NO_EXIT_CODE: i32 = 255;
 /// Maximum number of nodes that `--all` runs on concurrently.
-const AT_ONCE: usize = 50;
+const MAX_CONCURRENT: usize = 50;
 
 /// Run a command on a node and return its exit code
 ///
@@ -57,7 +57,7 @@ pub struct Exec {
     #[arg(long, conflicts_with = "tty")]
     all: bool,
     #[command(flatten)]
-    how: How,
+    how: ExecOptions,
     /// The command and its arguments.
     #[arg(required_unless_present = "all", trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
@@ -67,7 +67,7 @@ pub struct Exec {
 #[derive(Debug, Args)]
 pub struct Command {
     #[command(flatten)]
-    how: How,
+    how: ExecOptions,
     /// The command and its arguments.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
@@ -75,7 +75,7 @@ pub struct Command {
 
 /// Options for running a command.
 #[derive(Debug, Args)]
-pub struct How {
+pub struct ExecOptions {
     /// Allocate a terminal (the default if stdin and stdout are terminals).
     #[arg(long, short, overrides_with = "no_tty")]
     tty: bool,
@@ -83,7 +83,7 @@ pub struct How {
     #[arg(long, short = 'T', overrides_with = "tty")]
     no_tty: bool,
     /// Set an environment variable; can be repeated.
-    #[arg(long = "env", short = 'e', value_name = "NAME=VALUE", value_parser = super::pair)]
+    #[arg(long = "env", short = 'e', value_name = "NAME=VALUE", value_parser = super::parse_key_value)]
     environment: Vec<(String, String)>,
     /// Working directory on the node.
     #[arg(long, value_name = "DIR")]
@@ -91,7 +91,7 @@ pub struct How {
 }
 
 /// Runs a command on a node and returns its stdout, ignoring its exit code.
-pub async fn printed(agent: &Client, command: &[&str]) -> Result<Vec<u8>> {
+pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>> {
     let command = command.iter().map(|word| (*word).to_owned()).collect();
     let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
     let (_input, mut output) = agent.exec(&request).await?.split();
@@ -111,10 +111,10 @@ impl Run for Exec {
         if self.all {
             let command = [vec![self.node], self.command].concat();
             let request = ExecRequest { tty: None, ..self.how.request(app, command) };
-            return app.wait(on_all(app, &self.cluster, &request));
+            return app.block_on(on_all(app, &self.cluster, &request));
         }
         let agent = remote::connect(&app.host, &self.cluster, &self.node)?;
-        to_end(app, &agent, &self.how.request(app, self.command))
+        run_to_exit(app, &agent, &self.how.request(app, self.command))
     }
 }
 
@@ -125,7 +125,7 @@ impl Command {
     }
 }
 
-impl How {
+impl ExecOptions {
     /// Builds the agent request for a command with these options.
     fn request(self, app: &App, command: Vec<String>) -> ExecRequest {
         let tty = self.tty || (!self.no_tty && is_interactive(app));
@@ -140,17 +140,17 @@ impl How {
 
 /// Runs a command on every node of a cluster.
 async fn on_all(app: &App, cluster: &ClusterName, request: &ExecRequest) -> Result<Exit> {
-    stead_os::origin::allow_files();
+    stead_os::origin::raise_open_file_limit();
     let nodes = Record::require(&app.host.layout(cluster))?.spec.node_names();
     let width = nodes.iter().map(|node| node.as_str().len()).max().unwrap_or(0);
     let runs = nodes.iter().map(|node| async move {
         let ended = on_one(app, cluster, node, width, request).await;
         ended.unwrap_or_else(|e| {
-            app.output.note(format_args!("{node:width$}  error: {}", e.message()));
+            app.output.print_err(format_args!("{node:width$}  error: {}", e.message()));
             NO_EXIT_CODE
         })
     });
-    let codes: Vec<i32> = stream::iter(runs).buffered(AT_ONCE).collect().await;
+    let codes: Vec<i32> = stream::iter(runs).buffered(MAX_CONCURRENT).collect().await;
     let failed = codes.into_iter().find(|code| *code != 0).unwrap_or(0);
     Ok(Exit((failed & 0xff) as u8))
 }
@@ -178,8 +178,8 @@ async fn on_one(
             Some(Event::Stdout(bytes)) => (0, bytes),
             Some(Event::Stderr(bytes)) => (1, bytes),
             Some(Event::Exit(exit)) => {
-                if let Some(why) = exit.error {
-                    app.output.note(format_args!("{node:width$}  {why}"));
+                if let Some(reason) = exit.error {
+                    app.output.print_err(format_args!("{node:width$}  {reason}"));
                 }
                 break exit.code;
             }
@@ -198,7 +198,7 @@ async fn on_one(
 }
 
 /// Builds the request for an interactive command, with a terminal if this process has one.
-pub fn request(app: &App, command: Vec<String>) -> ExecRequest {
+pub fn interactive_request(app: &App, command: Vec<String>) -> ExecRequest {
     let terminal_type = app.context.terminal_type.clone();
     ExecRequest {
         command,
@@ -214,22 +214,22 @@ pub fn is_interactive(app: &App) -> bool {
 }
 
 /// Returns the terminal's size, or 80x24 if it is unknown.
-pub fn terminal_size() -> Size {
+pub fn terminal_size() -> TerminalSize {
     tcgetwinsize(stdout())
-        .map_or(Size { rows: 24, columns: 80 }, |w| Size { rows: w.ws_row, columns: w.ws_col })
+        .map_or(TerminalSize { rows: 24, columns: 80 }, |w| TerminalSize { rows: w.ws_row, columns: w.ws_col })
 }
 
 /// Runs a command on a node and returns its exit code.
-pub fn to_end(app: &App, agent: &Client, request: &ExecRequest) -> Result<Exit> {
-    let code = app.wait_and_leave(session(app, agent, request))?;
+pub fn run_to_exit(app: &App, agent: &Client, request: &ExecRequest) -> Result<Exit> {
+    let code = app.block_on_detached(session(app, agent, request))?;
     // Keep the low 8 bits, as wait(2) does.
     Ok(Exit((code & 0xff) as u8))
 }
 
 /// Puts the terminal in raw mode, and restores it on drop.
-pub struct Raw(Termios);
+pub struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     pub fn enter() -> Result<Self> {
         let before =
             tcgetattr(stdin()).map_err(io::Error::from).context("cannot read the terminal settings")?;
@@ -241,29 +241,29 @@ impl Raw {
         Ok(Self(before))
     }
 }
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
     }
 }
 
 /// After this many signals, exit without waiting for the remote command.
-const PATIENCE: u32 = 3;
+const MAX_SIGNALS: u32 = 3;
 /// How long to wait for the command to exit after SIGTERM or SIGHUP. It does not apply to SIGINT, which the command may
 /// handle without exiting.
 const GRACE: Duration = Duration::from_secs(30);
 const INTERRUPT: u8 = 2;
 /// Signals that are forwarded to a command without a terminal.
-const PASSED_ON: [(SignalKind, u8); 3] =
+const FORWARDED: [(SignalKind, u8); 3] =
     [(SignalKind::interrupt(), INTERRUPT), (SignalKind::terminate(), 15), (SignalKind::hangup(), 1)];
 
 async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32> {
     let tty = request.tty.is_some();
     let session = agent.exec(request).await?;
     let (input, mut events) = session.split();
-    let _raw = if tty && app.context.terminals.stdin { Some(Raw::enter()?) } else { None };
-    let (impatient, mut given_up) = mpsc::channel(1);
-    let speaker = tokio::spawn(speak(input, tty, impatient));
+    let _raw = if tty && app.context.terminals.stdin { Some(RawMode::enter()?) } else { None };
+    let (give_up, mut given_up) = mpsc::channel(1);
+    let forwarder = tokio::spawn(forward_input(input, tty, give_up));
     let write = |mut to: Stream, bytes: &[u8]| to.write_all(bytes).and_then(|()| to.flush());
     let code = loop {
         let event = tokio::select! {
@@ -275,7 +275,7 @@ async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32
                 // Dropping the session kills the remote command.
                 match write(app.output.out(), &bytes) {
                     Ok(()) => {}
-                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => break READER_GONE,
+                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => break BROKEN_PIPE,
                     Err(e) => return Err(e).context("cannot write the command's output"),
                 }
             }
@@ -283,19 +283,19 @@ async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32
                 let _ = write(app.output.err(), &bytes);
             }
             Some(Event::Exit(exit)) => {
-                if let Some(why) = exit.error {
-                    app.output.note(format_args!("stead: {why}"));
+                if let Some(reason) = exit.error {
+                    app.output.print_err(format_args!("stead: {reason}"));
                 }
                 break exit.code;
             }
             None => break NO_EXIT_CODE,
         }
     };
-    speaker.abort();
+    forwarder.abort();
     Ok(code)
 }
 
-enum Spoken {
+enum Input {
     Data(Vec<u8>),
     End,
     Resize,
@@ -303,18 +303,18 @@ enum Spoken {
 }
 
 /// Forwards stdin, terminal resizes and signals to the remote command.
-async fn speak(mut input: ExecInput, tty: bool, impatient: mpsc::Sender<u8>) {
-    let (sender, mut spoken) = mpsc::channel::<Spoken>(4);
+async fn forward_input(mut input: ExecInput, tty: bool, give_up: mpsc::Sender<u8>) {
+    let (sender, mut inputs) = mpsc::channel::<Input>(4);
     let typed = sender.clone();
     tokio::spawn(async move {
         let mut stdin = tokio::io::stdin();
         let mut buffer = vec![0; 32 << 10];
         loop {
             let message = match stdin.read(&mut buffer).await {
-                Ok(n) if n > 0 => Spoken::Data(buffer[..n].to_vec()),
-                _ => Spoken::End,
+                Ok(n) if n > 0 => Input::Data(buffer[..n].to_vec()),
+                _ => Input::End,
             };
-            let end = matches!(message, Spoken::End);
+            let end = matches!(message, Input::End);
             if typed.send(message).await.is_err() || end {
                 break;
             }
@@ -323,23 +323,23 @@ async fn speak(mut input: ExecInput, tty: bool, impatient: mpsc::Sender<u8>) {
     if tty && let Ok(mut resized) = signal(SignalKind::window_change()) {
         let sender = sender.clone();
         tokio::spawn(async move {
-            while resized.recv().await.is_some() && sender.send(Spoken::Resize).await.is_ok() {}
+            while resized.recv().await.is_some() && sender.send(Input::Resize).await.is_ok() {}
         });
     }
     let times = Arc::new(AtomicU32::new(0));
-    for (kind, number) in PASSED_ON {
+    for (kind, number) in FORWARDED {
         if let Ok(mut signals) = signal(kind) {
-            let (sender, impatient, times) = (sender.clone(), impatient.clone(), Arc::clone(&times));
+            let (sender, give_up, times) = (sender.clone(), give_up.clone(), Arc::clone(&times));
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {
                     // Do not block: the signal must be counted even if the node has stopped reading.
-                    let _ = sender.try_send(Spoken::Signal(number));
-                    let is_last = times.fetch_add(1, Ordering::Relaxed) + 1 >= PATIENCE;
+                    let _ = sender.try_send(Input::Signal(number));
+                    let is_last = times.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_SIGNALS;
                     // An interactive shell ignores SIGTERM and SIGHUP, but the sender wants this session to end.
                     if is_last || tty && number != INTERRUPT {
-                        let _ = impatient.send(number).await;
+                        let _ = give_up.send(number).await;
                     } else if number != INTERRUPT {
-                        let late = impatient.clone();
+                        let late = give_up.clone();
                         tokio::spawn(async move {
                             sleep(GRACE).await;
                             let _ = late.send(number).await;
@@ -349,12 +349,12 @@ async fn speak(mut input: ExecInput, tty: bool, impatient: mpsc::Sender<u8>) {
             });
         }
     }
-    while let Some(message) = spoken.recv().await {
+    while let Some(message) = inputs.recv().await {
         let sent = match message {
-            Spoken::Data(bytes) => input.stdin(bytes).await,
-            Spoken::End => input.close_stdin().await,
-            Spoken::Resize => input.resize(terminal_size()).await,
-            Spoken::Signal(number) => input.signal(number).await,
+            Input::Data(bytes) => input.stdin(bytes).await,
+            Input::End => input.close_stdin().await,
+            Input::Resize => input.resize(terminal_size()).await,
+            Input::Signal(number) => input.signal(number).await,
         };
         if sent.is_err() {
             return;

@@ -2,9 +2,9 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     lab_view::{
-        page::{self, Seen},
+        page::{self, LabState},
         picture::Picture,
         serve::Server,
     },
@@ -24,7 +24,7 @@ use stead_model::{ClusterName, Topology};
 use tokio::sync::watch;
 
 /// How often the live page is updated.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bytes sent and received on each link.
 type Traffic = BTreeMap<String, (u64, u64)>;
@@ -65,13 +65,13 @@ impl Run for Graph {
             None => {
                 let (name, text) = super::read_text(app, Path::new(&self.what))?;
                 let spec = crate::input::cluster_file(app, &name, &text)?;
-                Topology::of(&spec).map_err(|(key, why)| Error::bad_input(format!("{name}: {key}: {why}")))?
+                Topology::from_spec(&spec).map_err(|(key, reason)| Error::bad_input(format!("{name}: {key}: {reason}")))?
             }
         };
         if self.serve.is_some() && lab.is_none() {
             return Err(Error::bad_input("--serve requires the name of a cluster, not a cluster file"));
         }
-        let picture = Picture::of(&topology);
+        let picture = Picture::new(&topology);
         if let Some(file) = &self.svg {
             let path = app.context.absolute(file);
             let source = app.context.absolute(Path::new(&self.what)).canonicalize().ok();
@@ -83,10 +83,10 @@ impl Run for Graph {
             }
             let svg = picture.svg().into_string();
             stead_files::write(&path, svg.as_bytes(), Durability::Volatile)
-                .named_by_user(format!("cannot write {}", file.display()))?;
+                .input_context(format!("cannot write {}", file.display()))?;
         }
         if let Some((port, lab)) = self.serve.zip(lab) {
-            return app.wait_and_leave(serve(app, &lab, &self.what, &picture, port));
+            return app.block_on_detached(serve(app, &lab, &self.what, &picture, port));
         }
         match self.json {
             true => app.output.json(&topology)?,
@@ -100,10 +100,10 @@ impl Run for Graph {
 async fn serve(app: &App, lab: &Lab, name: &str, picture: &Picture<'_>, port: u16) -> Result<Exit> {
     let server = Server::bind(port).await?;
     app.output.print(format!("{}\n", server.address()?))?;
-    let (tell, told) = watch::channel("{}".to_owned());
+    let (sender, receiver) = watch::channel("{}".to_owned());
     tokio::select! {
-        ended = server.run(page::text(name, picture), told) => ended?,
-        ended = follow(app, lab, name, picture, &tell) => ended?,
+        result = server.run(page::text(name, picture), receiver) => result?,
+        result = follow(app, lab, name, picture, &sender) => result?,
         stopped = interrupted() => stopped?,
     }
     Ok(Exit::SUCCESS)
@@ -115,24 +115,24 @@ async fn follow(
     lab: &Lab,
     name: &str,
     picture: &Picture<'_>,
-    tell: &watch::Sender<String>,
+    sender: &watch::Sender<String>,
 ) -> Result<()> {
     let mut last: Option<(Instant, Traffic)> = None;
     loop {
-        let (seen, traffic) = look(app, lab, name, last.as_ref())?;
+        let (seen, traffic) = sample(app, lab, name, last.as_ref())?;
         last = Some((Instant::now(), traffic));
         let event = serde_json::to_string(&page::elements(picture, &seen))?;
-        tell.send_if_modified(|old| {
+        sender.send_if_modified(|old| {
             let is_new = *old != event;
             *old = event;
             is_new
         });
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }
 
 /// Collects the lab's current state. Rates are averaged since `last`.
-fn look(app: &App, lab: &Lab, name: &str, last: Option<&(Instant, Traffic)>) -> Result<(Seen, Traffic)> {
+fn sample(app: &App, lab: &Lab, name: &str, last: Option<&(Instant, Traffic)>) -> Result<(LabState, Traffic)> {
     // The cluster may be temporarily down.
     let traffic = lab::traffic(lab).unwrap_or_default();
     let rate = |wire: &String, now: u64| {
@@ -148,7 +148,7 @@ fn look(app: &App, lab: &Lab, name: &str, last: Option<&(Instant, Traffic)>) -> 
     let bad = lab.faults().wires.into_iter().map(|bad| (bad.wire.name.clone(), faults(&bad.faults)));
     let layout = app.host.layout(&name.parse::<ClusterName>()?);
     let runs =
-        |place: &&stead_model::topology::Place| supervise::observe(&layout.node(&place.name)).is_some();
+        |place: &&stead_model::topology::TopologyNode| supervise::observe(&layout.node(&place.name)).is_some();
     let running = lab.topology().nodes.iter().filter(runs).map(|place| place.name.to_string()).collect();
-    Ok((Seen { rates, faults: bad.collect(), running }, traffic))
+    Ok((LabState { rates, faults: bad.collect(), running }, traffic))
 }

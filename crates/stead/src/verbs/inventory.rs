@@ -8,7 +8,7 @@ use crate::{
 use clap::Args;
 use serde_json::{Map, Value, json};
 use std::{collections::BTreeMap, path::Path};
-use stead_cluster::status::{self, ClusterStatus, Part};
+use stead_cluster::status::{self, ClusterStatus, KubernetesRole};
 use stead_incus::Dialect;
 use stead_model::ClusterName;
 
@@ -38,10 +38,10 @@ impl Run for Inventory {
             Some(cluster) => vec![cluster],
             None => app.host.clusters()?,
         };
-        let ssh = ssh_link::make(app)?;
+        let ssh = ssh_link::ensure_link(app)?;
         let mut all = Hosts::default();
         for cluster in &clusters {
-            all.add(&app.wait(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
+            all.add(&app.block_on(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
         }
         match self.host {
             None => app.output.json(&all.document())?,
@@ -64,8 +64,8 @@ impl Hosts {
         let engine = status.nodes.first().map(|node| node.engine.kind).unwrap_or_default();
         for node in &status.nodes {
             let part = node.engine.part.map(|part| match part {
-                Part::ControlPlane => "control_plane",
-                Part::Worker => "worker",
+                KubernetesRole::ControlPlane => "control_plane",
+                KubernetesRole::Worker => "worker",
             });
             let name = format!("{}.{cluster}", node.name);
             let more = json!({ "stead_node": node.name, "stead_addresses": node.addresses });
@@ -172,7 +172,7 @@ mod tests {
 
     #[stead_test(files)]
     fn ansible_does_not_evaluate_names() {
-        let Some(ansible) = stead_os::command::find_own("ansible") else {
+        let Some(ansible) = stead_os::command::find_preferring_user_path("ansible") else {
             skip(Skip::MissingProgram("ansible".into()));
         };
         let mut hosts = Hosts::default();

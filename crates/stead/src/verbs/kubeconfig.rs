@@ -34,13 +34,13 @@ impl Run for Kubeconfig {
                 Some(app.context.absolute(&home.join(".kube/config")))
             }
         };
-        let config = app.wait(async { Ok(client_env::kubeconfig(&app.host, &self.cluster).await?) })?;
+        let config = app.block_on(async { Ok(client_env::kubeconfig(&app.host, &self.cluster).await?) })?;
         match file {
             None => app.output.print(kubeconfig::to_yaml(&config)?)?,
             Some(file) => {
                 kubeconfig::merge(&config, &file)?;
                 let context = kubeconfig::context_name(&self.cluster);
-                app.output.note(format_args!("{}: switched to context {context}", file.display()));
+                app.output.print_err(format_args!("{}: switched to context {context}", file.display()));
             }
         }
         Ok(Exit::SUCCESS)

@@ -45,7 +45,7 @@ impl Run for Logs {
 impl Part {
     /// Prints the selected log lines.
     pub fn show(&self, app: &App, agent: &Client) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let tail = Some(u64::from(self.tail));
             let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
             loop {
@@ -54,7 +54,7 @@ impl Part {
                     Ok(None) => break,
                     // With --follow, losing the node is the normal end of the stream.
                     Err(e) if self.follow && e.is_unreachable() => {
-                        app.output.note(format!("node {} has stopped or is rebooting", agent.node()));
+                        app.output.print_err(format!("node {} has stopped or is rebooting", agent.node()));
                         break;
                     }
                     Err(e) => return Err(e.into()),

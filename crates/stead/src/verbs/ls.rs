@@ -30,13 +30,13 @@ impl Run for Ls {
                 Err(e) if NewerFormat::find(&e).is_some() => {
                     rows.push(vec![name.to_string(), "?".into(), "unknown".into(), "-".into()]);
                     list.push(serde_json::json!({ "name": name, "newer": true }));
-                    app.output.note(format!("warning: cluster {name}: {}", stead_cluster::error::chain(&e)));
+                    app.output.print_err(format!("warning: cluster {name}: {}", stead_cluster::error::chain(&e)));
                     continue;
                 }
                 Ok(None) | Err(_) => {
                     rows.push(vec![name.to_string(), "?".into(), "damaged".into(), "-".into()]);
                     list.push(serde_json::json!({ "name": name, "damaged": true }));
-                    app.output.note(format!(
+                    app.output.print_err(format!(
                         "warning: the record of cluster {name} is damaged or missing; repair or restore {}",
                         layout.record().display()
                     ));
@@ -44,7 +44,7 @@ impl Run for Ls {
                 }
             };
             let (observed, _) =
-                app.wait(async { Ok(observe::observe(&layout, None, observe::Agents::new()).await?) })?;
+                app.block_on(async { Ok(observe::observe(&layout, None, observe::Agents::new()).await?) })?;
             let running = observed.nodes.values().filter(|n| n.running.is_some()).count();
             let total = record.spec.node_names().len() + record.remaining(&layout).len();
             rows.push(vec![

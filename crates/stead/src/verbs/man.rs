@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Cli, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
 };
 use clap::{Args, CommandFactory, ValueHint};
 use std::{fs, path::PathBuf};
@@ -18,7 +18,7 @@ pub struct Man {
 impl Run for Man {
     fn run(self, app: &App) -> Result<Exit> {
         let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());
-        fs::create_dir_all(&dir).named_by_user(format!("cannot create directory {name}"))?;
+        fs::create_dir_all(&dir).input_context(format!("cannot create directory {name}"))?;
         clap_mangen::generate_to(Cli::command(), &dir).context(format!("cannot write to {name}"))?;
         Ok(Exit::SUCCESS)
     }

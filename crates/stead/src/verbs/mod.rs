@@ -43,7 +43,7 @@ pub mod up;
 use crate::input::{read_spec, read_text};
 
 /// Parses a `KEY=VALUE` argument.
-fn pair(text: &str) -> Result<(String, String), String> {
+fn parse_key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err("expected KEY=VALUE".to_owned()),

@@ -12,11 +12,11 @@ use std::path::PathBuf;
 #[command(hide = true)]
 pub struct Network {
     #[command(subcommand)]
-    verb: Verb,
+    verb: NetworkCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum NetworkCommand {
     /// Run the network supervisor in the foreground.
     Run {
         /// Path to the network's spec file.
@@ -26,9 +26,9 @@ enum Verb {
 
 impl Run for Network {
     fn run(self, app: &App) -> Result<Exit> {
-        let Verb::Run { file } = self.verb;
-        stead_os::origin::become_known();
-        stead_os::origin::allow_files();
+        let NetworkCommand::Run { file } = self.verb;
+        stead_os::origin::reset();
+        stead_os::origin::raise_open_file_limit();
         stead_machine::network::run(super::read_spec(app, &file)?)?;
         Ok(Exit::SUCCESS)
     }

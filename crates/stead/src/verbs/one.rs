@@ -3,7 +3,7 @@
 use crate::{
     Context, Output,
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result, report},
+    error::{ResultExt, Error, Result, report},
     output,
 };
 use clap::{Args, Subcommand, ValueEnum, ValueHint};
@@ -30,11 +30,11 @@ const RUN: &str = "/run/stead-one";
 #[command(after_help = scripts::help())]
 pub struct One {
     #[command(subcommand)]
-    verb: Verb,
+    verb: OneCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum OneCommand {
     /// Install the driver's scripts and probes into OpenNebula's remotes directory. It is safe to run again.
     ///
     /// Example: stead one install --remotes /var/lib/one/remotes --program /usr/local/bin/stead
@@ -147,8 +147,8 @@ impl Run for One {
     fn run(self, app: &App) -> Result<Exit> {
         let context = &app.context;
         match self.verb {
-            Verb::Run(call) => run_script(context, &app.output, call),
-            Verb::Named(words) => {
+            OneCommand::Run(call) => run_script(context, &app.output, call),
+            OneCommand::Named(words) => {
                 let mut words = words.into_iter();
                 let name = words.next().unwrap_or_default().to_string_lossy().into_owned();
                 if !scripts::is_known(&name) {
@@ -160,11 +160,11 @@ impl Run for One {
                 let call = Call { script: None, ssh_agent: None, name, arguments: words.collect() };
                 run_script(context, &app.output, call)
             }
-            Verb::Console { directory } => {
+            OneCommand::Console { directory } => {
                 console::serve(&context.absolute(&directory)).context("cannot run the console")?;
                 Ok(Exit::SUCCESS)
             }
-            Verb::Install(args) => {
+            OneCommand::Install(args) => {
                 let remotes = remotes(context, &args.remotes)?;
                 let program = args.program.unwrap_or_else(|| context.exe.clone());
                 if program
@@ -177,38 +177,38 @@ impl Run for One {
                     )));
                 }
                 let found = match args.old {
-                    true => install::look_as(&remotes, install::Layout::Flat),
-                    false => install::look(&remotes)?,
+                    true => install::inspect_with_layout(&remotes, install::Layout::Flat),
+                    false => install::inspect(&remotes)?,
                 };
-                found.warnings.iter().for_each(|warning| app.output.note(format_args!("warning: {warning}")));
+                found.warnings.iter().for_each(|warning| app.output.print_err(format_args!("warning: {warning}")));
                 let steps = install::plan(&program, &found);
                 let changed = install::install(&remotes, &steps)?;
                 let lines = changed.iter().map(|change| match change {
                     Change::Installed(path) => format!("installed {}\n", path.display()),
-                    Change::SetAside { from, to } => {
+                    Change::BackedUp { from, to } => {
                         format!("backed up {} to {}\n", from.display(), to.display())
                     }
                 });
-                list(app, lines.collect(), "the driver is already installed and up to date")
+                print_changes(app, lines.collect(), "the driver is already installed and up to date")
             }
-            Verb::Uninstall(args) => {
+            OneCommand::Uninstall(args) => {
                 if args.old || args.program.is_some() {
                     app.output
-                        .note("warning: --old and --program are deprecated and ignored; all installed driver \
+                        .print_err("warning: --old and --program are deprecated and ignored; all installed driver \
                          files are removed");
                 }
                 let removed = install::uninstall(&remotes(context, &args.remotes)?)?;
                 let lines = removed.iter().map(|path| format!("removed {}\n", path.display()));
-                list(app, lines.collect(), "the driver is not installed")
+                print_changes(app, lines.collect(), "the driver is not installed")
             }
-            Verb::Check(args) => check_host(app, &args),
+            OneCommand::Check(args) => check_host(app, &args),
         }
     }
 }
 
-fn list(app: &App, mut text: String, nothing: &str) -> Result<Exit> {
+fn print_changes(app: &App, mut text: String, fallback: &str) -> Result<Exit> {
     if text.is_empty() {
-        text = format!("{nothing}\n");
+        text = format!("{fallback}\n");
     }
     app.output.print(text)?;
     Ok(Exit::SUCCESS)
@@ -241,19 +241,19 @@ fn run_script(context: &Context, output: &Output, call: Call) -> Result<Exit> {
     let script = Script::find(&call.name);
     let needs_root = !script.is_some_and(|s| s.on_frontend);
     if needs_root && !context.is_root {
-        let error = Command::new("sudo").args(by_sudo(&caller, &call.name, &call.arguments)).exec();
+        let error = Command::new("sudo").args(sudo_arguments(&caller, &call.name, &call.arguments)).exec();
         // Report the failure in OpenNebula's log format, like any other script error.
         Log::new(script.map_or("stead one", |s| s.name), output.err()).failure(&NoSudo(error));
         return Ok(Exit::FAILURE);
     }
     // A lossy conversion is safe: no valid argument contains invalid UTF-8, so the script rejects it.
     let arguments: Vec<String> = call.arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
-    let ending = scripts::run_named(&call.name, &arguments, &caller, io::stdin(), output.out(), output.err());
-    Ok(Exit(ending.code()))
+    let status = scripts::run_named(&call.name, &arguments, &caller, io::stdin(), output.out(), output.err());
+    Ok(Exit(status.code()))
 }
 
 /// Builds the sudo arguments that rerun this call as root. Environment values that sudo drops are passed as options.
-fn by_sudo(caller: &Caller, name: &str, arguments: &[OsString]) -> Vec<OsString> {
+fn sudo_arguments(caller: &Caller, name: &str, arguments: &[OsString]) -> Vec<OsString> {
     let mut words: Vec<OsString> = vec!["-n".into(), "--".into(), caller.program.clone().into()];
     words.extend(["one", "run"].map(OsString::from));
     for (option, path) in [("--script", &caller.script_path), ("--ssh-agent", &caller.ssh_agent)] {
@@ -275,9 +275,9 @@ fn check_host(app: &App, args: &Check) -> Result<Exit> {
     let caller = caller(&app.context, Some(script));
     let (rc, unknown) = lxdrc::load(&caller.lxdrc())?;
     for key in unknown {
-        app.output.note(format_args!("note: {}: ignoring unknown key {key}", caller.lxdrc().display()));
+        app.output.print_err(format_args!("note: {}: ignoring unknown key {key}", caller.lxdrc().display()));
     }
-    let found = app.wait(async { Ok(check::check(&caller, &rc).await) })?;
+    let found = app.block_on(async { Ok(check::check(&caller, &rc).await) })?;
     if args.json {
         app.output.json(&found)?;
     } else {
@@ -285,16 +285,16 @@ fn check_host(app: &App, args: &Check) -> Result<Exit> {
             .iter()
             .map(|f| {
                 let verdict = match f.verdict {
-                    check::Verdict::Good => "good",
-                    check::Verdict::Limited => "limited",
-                    check::Verdict::Bad => "bad",
+                    check::CheckStatus::Good => "good",
+                    check::CheckStatus::Limited => "limited",
+                    check::CheckStatus::Bad => "bad",
                 };
                 vec![f.name.to_owned(), verdict.to_owned(), f.text.clone()]
             })
             .collect();
         app.output.print(output::table(&["CHECK", "STATUS", "DETAILS"], &rows))?;
     }
-    Ok(Exit::success_if(found.iter().all(|f| f.verdict != check::Verdict::Bad)))
+    Ok(Exit::success_if(found.iter().all(|f| f.verdict != check::CheckStatus::Bad)))
 }
 
 #[cfg(test)]
@@ -302,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_ssh_agent_gets_through_sudo() {
+    fn ssh_agent_is_passed_through_sudo() {
         let caller = Caller {
             script_path: Some("/var/tmp/one/vmm/incus/migrate".into()),
             program: "/usr/local/bin/stead".into(),
@@ -311,7 +311,7 @@ mod tests {
             user: None,
             ssh_agent: Some("/tmp/ssh-x/agent.7".into()),
         };
-        let words = by_sudo(&caller, "migrate", &["one-7".into(), "host2".into()]);
+        let words = sudo_arguments(&caller, "migrate", &["one-7".into(), "host2".into()]);
         insta::assert_snapshot!(
             words.join(" ".as_ref()).to_string_lossy(),
             @"-n -- /usr/local/bin/stead one run --script /var/tmp/one/vmm/incus/migrate --ssh-agent /tmp/ssh-x/agent.7 migrate one-7 host2"

@@ -1,7 +1,7 @@
 //! `stead provision`.
 
 use super::{
-    fleet::{Described, PolicyFile, Target, directory, event_text},
+    fleet::{LaunchArgs, PolicyFile, Target, directory, event_text},
     read_text,
 };
 use crate::{
@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_fleet::provision::{Script, Step, Task, Wanted};
+use stead_fleet::provision::{Script, Step, Task, ProvisionOptions};
 use stead_incus::Printed;
 use stead_model::instance::GROUP;
 use stead_placement::snapshot::InstanceId;
@@ -47,7 +47,7 @@ pub struct Provision {
     #[arg(long, value_name = "IMAGE")]
     create: Option<String>,
     #[command(flatten)]
-    described: Described,
+    described: LaunchArgs,
     /// Do not move the instance. By default, an instance that was never provisioned is moved to the best member.
     #[arg(long)]
     stay: bool,
@@ -92,33 +92,33 @@ impl Run for Provision {
     fn run(self, app: &App) -> Result<Exit> {
         // Validate all inputs before changing anything.
         let key = self.ssh_key.as_deref().map(|file| Key::read(app, file)).transpose()?;
-        let wanted = self.wanted(app, key.as_ref())?;
+        let options = self.options(app, key.as_ref())?;
         let policy = self.policy.read(app)?;
-        let asked = self.described.asked()?;
-        let files = wanted.image.as_deref().and_then(|image| files_of(app, image));
-        let id = InstanceId { project: asked.project.clone(), name: self.instance };
-        app.wait(async {
+        let placement = self.described.into_options()?;
+        let files = options.image.as_deref().and_then(|image| local_image_files(app, image));
+        let id = InstanceId { project: placement.project.clone(), name: self.instance };
+        app.block_on(async {
             let client = self.target.client(app).await?;
-            let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
+            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
             let task = Task {
                 client: &client,
                 instance: &id,
-                wanted: &wanted,
-                asked: &asked,
+                options: &options,
+                launch: &placement,
                 files: files.as_ref(),
                 policy: &policy,
                 shell: shell.as_ref(),
                 journals: &directory(app),
                 by: &crate::fleet_work::operator(app),
-                patience: Duration::from_secs(self.patience.into()),
+                timeout: Duration::from_secs(self.patience.into()),
             };
             if self.dry_run {
-                let steps = self.target.answer(app, task.plan(&|who| app.output.note(who))).await?;
+                let steps = self.target.with_quorum(app, task.plan(&|who| app.output.print_err(who))).await?;
                 return show(app, &id, &steps, self.json);
             }
-            let host = Host::new(app, &ssh_link::Instance { target: self.target, id: id.clone() })?;
+            let host = Host::new(app, &ssh_link::InstanceConnection { target: self.target, id: id.clone() })?;
             let steps = provision(app, &task, &host, key.as_ref(), self.group, &self.arguments).await?;
-            let now = task.now().await?;
+            let now = task.fetch().await?;
             let addresses = now.global_addresses();
             match self.json {
                 true => app.output.json(&json!({
@@ -141,22 +141,22 @@ async fn provision(
     arguments: &[String],
 ) -> Result<Vec<Step>> {
     let (_stop, stopping) = watch::channel(false);
-    let steps = task.place(&clock, stopping, &|event| app.output.note(event_text(event))).await?;
-    task.ready().await?;
-    groups.extend(task.now().await?.setting(GROUP).map(str::to_owned));
-    let mut way = host.through_engine();
+    let steps = task.place(&clock, stopping, &|event| app.output.print_err(event_text(event))).await?;
+    task.wait_until_ready().await?;
+    groups.extend(task.fetch().await?.setting(GROUP).map(str::to_owned));
+    let mut connection = host.exec_variables();
     for step in &steps {
         match step {
             Step::Create { .. } | Step::Move { .. } | Step::Start => continue,
-            _ => app.output.note(format_args!("{}: {step}", task.instance)),
+            _ => app.output.print_err(format_args!("{}: {step}", task.instance)),
         }
-        match (step, &task.wanted.script, &task.wanted.key) {
+        match (step, &task.options.script, &task.options.key) {
             (Step::Bootstrap { .. }, Some(script), _) => {
-                task.bootstrap(script, |piece| pass_on(app, &piece)).await?
+                task.bootstrap(script, |piece| forward_output(app, &piece)).await?
             }
-            (Step::Authorise, _, Some(key)) => task.authorise(key).await?,
-            (Step::AwaitSsh, ..) => way = host.by_ssh(task, key.map(|key| key.identity.as_path())).await?,
-            (Step::Ansible { playbook }, ..) => host.play(playbook, &groups, &way, arguments).await?,
+            (Step::Authorise, _, Some(key)) => task.authorize(key).await?,
+            (Step::AwaitSsh, ..) => connection = host.wait_for_ssh(task, key.map(|key| key.identity.as_path())).await?,
+            (Step::Ansible { playbook }, ..) => host.play(playbook, &groups, &connection, arguments).await?,
             _ => {}
         }
     }
@@ -165,7 +165,7 @@ async fn provision(
 
 impl Provision {
     /// Builds the provisioning options, reading the input files and checking that Ansible is installed.
-    fn wanted(&self, app: &App, key: Option<&Key>) -> Result<Wanted> {
+    fn options(&self, app: &App, key: Option<&Key>) -> Result<ProvisionOptions> {
         if let Some(option) = self.described.option_for_new().filter(|_| self.create.is_none()) {
             return Err(Error::bad_input(format!("{option} describes a new instance and requires --create")));
         }
@@ -183,13 +183,13 @@ impl Provision {
             return Err(Error::bad_input(format!("playbook {} not found", typed.display())));
         }
         if playbook.is_some() {
-            ansible::program()?;
+            ansible::find_ansible_playbook()?;
         }
-        Ok(Wanted {
+        Ok(ProvisionOptions {
             image: self.create.clone(),
-            stays: self.stay,
+            no_move: self.stay,
             script: script.map(|(_, text)| Script::new(text.into_bytes())),
-            again: self.again,
+            rerun: self.again,
             key: key.map(|key| key.public.clone()),
             ssh: self.wait_ssh,
             playbook,
@@ -225,14 +225,14 @@ impl Key {
 }
 
 /// Returns the metadata and rootfs files of an instance image, if the local store has one by that name.
-fn files_of(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
+fn local_image_files(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
     let store = app.host.store().ok()?;
     let instance = store.manifest(&image.parse().ok()?).ok()?.1.instance?;
     Some((store.blob(&instance.metadata.digest), store.blob(&instance.rootfs.digest)))
 }
 
 /// Copies the script's output to standard error, keeping standard output for the result.
-fn pass_on(app: &App, piece: &Printed) {
+fn forward_output(app: &App, piece: &Printed) {
     let (Printed::Stdout(bytes) | Printed::Stderr(bytes)) = piece;
     let mut err = app.output.err();
     let _ = err.write_all(bytes).and_then(|()| err.flush());

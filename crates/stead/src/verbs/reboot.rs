@@ -17,11 +17,11 @@ use stead_model::{
     agent::{EngineState, NodePhase, StopRequest},
 };
 
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the engine may take to report whether the node is still a member.
-const ENGINE_PATIENCE: Duration = Duration::from_secs(10);
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a healthy node may take to mark a new image as good.
-const KEEP_PATIENCE: Duration = Duration::from_secs(30);
+const MARK_GOOD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reboot a node cleanly.
 ///
@@ -46,18 +46,18 @@ pub struct Reboot {
 
 impl Run for Reboot {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(reboot(app, self))
+        app.block_on(reboot(app, self))
     }
 }
 
 async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
     let client = remote::connect(&app.host, &args.cluster, &args.node)?;
-    let back_within = remote::patience(&app.host, &args.cluster, &args.node)?;
+    let back_within = remote::boot_timeout(&app.host, &args.cluster, &args.node)?;
     let node = remote::require_node(&app.host, &args.cluster, &args.node)?;
     let names = [args.node.clone()];
     if args.image.is_none() && power::needs_data_disk(&app.host, &args.cluster, &node)? {
         // A reboot from inside the machine cannot attach a disk, so restart the machine instead.
-        app.output.note(format_args!("{node} keeps its engine state in memory; moving it to a data disk"));
+        app.output.print_err(format_args!("{node} keeps its engine state in memory; moving it to a data disk"));
         let began = Instant::now();
         let (events, display) = progress::start(app);
         let result = power::switch(&app.host, &args.cluster, &names, Power::Restart, &events).await;
@@ -74,7 +74,7 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
         Some(image) => Some(send(app, &client, image).await?),
         None => None,
     };
-    let mut given_up = None;
+    let mut rollback_reason = None;
     // Start the clock now, so that the image upload does not count towards the timeout.
     let began = Instant::now();
     client.reboot(&StopRequest { deadline_s: args.deadline }).await?;
@@ -89,20 +89,20 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
             match status.phase {
                 NodePhase::Running => break,
                 // The trial boot failed, and the node will reboot into the previous image.
-                NodePhase::Rescue if tried.is_some() && given_up.is_none() => {
-                    given_up = Some(status.rescue.unwrap_or_default());
+                NodePhase::Rescue if tried.is_some() && rollback_reason.is_none() => {
+                    rollback_reason = Some(status.rescue.unwrap_or_default());
                     before = status.boot_id;
                 }
                 NodePhase::Rescue => {
-                    let why = status.rescue.unwrap_or_default();
-                    return Err(Error::failed(format!("node {node} rebooted into rescue mode: {why}")));
+                    let reason = status.rescue.unwrap_or_default();
+                    return Err(Error::failed(format!("node {node} rebooted into rescue mode: {reason}")));
                 }
                 _ => {}
             }
         }
-        if let Some(why) = remote::ended(&app.host, &args.cluster, &args.node)? {
+        if let Some(reason) = remote::exit_reason(&app.host, &args.cluster, &args.node)? {
             return Err(Error::failed_hint(
-                format!("node {node} exited instead of rebooting: {why}"),
+                format!("node {node} exited instead of rebooting: {reason}"),
                 "start it with `stead up FILE`",
             ));
         }
@@ -114,10 +114,10 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
                 hint,
             ));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if let Some((image, tried)) = args.image.as_ref().zip(tried) {
-        kept(&client, image, &tried, given_up).await?;
+        await_marked_good(&client, image, &tried, rollback_reason).await?;
     }
     let seconds = began.elapsed().as_secs_f64();
     app.output.print(format!("node {node} is running again ({seconds:.1} s)\n"))?;
@@ -127,18 +127,18 @@ async fn reboot(app: &App, args: Reboot) -> Result<Exit> {
 
 /// Waits until the node's engine has started, so that rebooting nodes one after another preserves quorum.
 async fn wait_for_engine(app: &App, client: &Client) {
-    let (node, asked) = (client.node(), Instant::now());
+    let (node, started) = (client.node(), Instant::now());
     while let Ok(engine) = client.engine().await {
         if engine.state == EngineState::Waiting {
-            app.output.note(format!(
+            app.output.print_err(format!(
                 "{node} has no data disk and lost its {} membership; run `stead up FILE` to rejoin it",
                 engine.kind
             ));
         }
-        if engine.state != EngineState::Starting || asked.elapsed() > ENGINE_PATIENCE {
+        if engine.state != EngineState::Starting || started.elapsed() > ENGINE_TIMEOUT {
             break;
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -156,28 +156,28 @@ async fn send(app: &App, client: &Client, image: &ImageName) -> Result<Digest> {
 }
 
 /// Waits until the node marks the new image as good. Fails if it rolled back.
-async fn kept(client: &Client, image: &ImageName, tried: &Digest, why: Option<String>) -> Result<()> {
+async fn await_marked_good(client: &Client, image: &ImageName, tried: &Digest, reason: Option<String>) -> Result<()> {
     let began = Instant::now();
     loop {
         let slots = slots::status(client).await?;
         let running = slots.contents.as_ref();
         if running.is_none_or(|contents| contents.image != *tried) {
             let old = running.map_or("the old image", |contents| contents.name.as_str());
-            let why = why.unwrap_or_else(|| "the node did not become healthy".to_owned());
+            let reason = reason.unwrap_or_else(|| "the node did not become healthy".to_owned());
             return Err(Error::failed(format!(
-                "image {image} failed its trial boot, and node {} rolled back to {old}: {why}",
+                "image {image} failed its trial boot, and node {} rolled back to {old}: {reason}",
                 client.node()
             )));
         }
         if !slots.is_trial() {
             return Ok(());
         }
-        if began.elapsed() > KEEP_PATIENCE {
+        if began.elapsed() > MARK_GOOD_TIMEOUT {
             return Err(Error::failed(format!(
                 "node {} booted image {image} but did not mark it good in time",
                 client.node()
             )));
         }
-        tokio::time::sleep(ASK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -27,7 +27,7 @@ pub struct Scale {
 
 impl Run for Scale {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let (events, display) = progress::start(app);
             let role = self.role.as_ref();
             let result = tokio::select! {
@@ -41,7 +41,7 @@ impl Run for Scale {
             let report = result?;
             let exit = up::finish(app, &self.cluster, &report, self.json).await?;
             if !self.json && !report.plan.is_empty() {
-                app.output.note("the cluster file was not changed, so the next `stead up` returns to the number of nodes in the file");
+                app.output.print_err("the cluster file was not changed, so the next `stead up` returns to the number of nodes in the file");
             }
             Ok(exit)
         })

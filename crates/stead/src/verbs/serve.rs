@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     output,
     progress::interrupted,
 };
@@ -14,11 +14,11 @@ use std::{
 };
 use stead_cluster::{
     ClusterError, Event as ClusterEvent, Events,
-    bare::{self, BareCluster, BareNode},
+    bare::{self, MetalCluster, MetalNode},
     up::UpRequest,
 };
 use stead_image::metal::CONSOLES;
-use stead_metal::{Book, Event, Machine, Server, Settings, Tell, book};
+use stead_metal::{Inventory, Event, Machine, Server, Settings, EventSink, book};
 use stead_model::{
     ClusterSpec, Digest, ImageName, MacAddress,
     metal::{check, cmdline},
@@ -75,46 +75,46 @@ pub struct Serve {
 
 impl Run for Serve {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(serve(app, self))
+        app.block_on(serve(app, self))
     }
 }
 
 /// The machines and image to serve.
-struct Site {
+struct Rack {
     machines: Vec<Machine>,
     image: ImageName,
     overlays: Vec<Digest>,
-    cluster: Option<BareCluster>,
+    cluster: Option<MetalCluster>,
 }
 
 async fn serve(app: &App, args: Serve) -> Result<Exit> {
-    let (events, told) = mpsc::unbounded_channel();
+    let (events, receiver) = mpsc::unbounded_channel();
     let events = Events::to(events);
     cmdline::check(&args.cmdline)?;
     let source = source(app, &args)?;
-    let state = app.host.own.join("metal");
+    let state = app.host.user_dir.join("metal");
     stead_files::private_dir(&state).context("cannot create the state directory")?;
     let name = match &source {
         Source::File(spec) => spec.name.to_string(),
-        Source::Folder(_) => {
-            let folder =
+        Source::Directory(_) => {
+            let dir =
                 app.context.absolute(&args.what).canonicalize().context("cannot resolve the directory")?;
-            format!("folder.{}", stead_image::digest::of_bytes(folder.as_os_str().as_encoded_bytes()).short())
+            format!("folder.{}", stead_image::digest::of_bytes(dir.as_os_str().as_encoded_bytes()).short())
         }
     };
     // Take a lock, because a second server would deliver each spec a second time.
-    let alone = stead_files::Lock::take(&state.join(format!("{name}.lock")), std::time::Duration::ZERO);
-    let _alone = alone
+    let lock = stead_files::Lock::take(&state.join(format!("{name}.lock")), std::time::Duration::ZERO);
+    let _lock = lock
         .context("cannot lock the state directory")?
         .ok_or_else(|| Error::failed("another `stead serve` is already serving these machines"))?;
-    let site = site(app, &args, source, &events).await?;
+    let site = load_rack(app, &args, source, &events).await?;
     let mut again = args.again;
-    if site.cluster.as_ref().is_some_and(BareCluster::is_new) {
+    if site.cluster.as_ref().is_some_and(MetalCluster::is_new) {
         // Ignore delivery records from an earlier cluster with the same name.
         again.extend(site.machines.iter().map(|machine| machine.mac));
     }
     let given = state.join(format!("{name}.given.json"));
-    let book = Book::open(site.machines, &given, &again, args.every_time)?;
+    let book = Inventory::open(site.machines, &given, &again, args.every_time)?;
     let count = book.machines().count();
     let book = Arc::new(Mutex::new(book));
     let image = bare::image(&app.host, site.image, site.overlays).await?;
@@ -125,7 +125,7 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         tftp: args.tftp,
         proxy_dhcp: args.proxy_dhcp,
     };
-    let server = Server::bind(settings, &image, Arc::clone(&book), tell(app, args.json)).await?;
+    let server = Server::bind(settings, &image, Arc::clone(&book), event_printer(app, args.json)).await?;
     // Store state only now, so that a failed start leaves a running rack's files unchanged.
     book.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
     if let Some(cluster) = &site.cluster {
@@ -133,7 +133,7 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         cluster.warnings().into_iter().for_each(|warning| events.warning(warning));
     }
     let size = image.files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|about| about.len()).sum();
-    app.output.note(format_args!(
+    app.output.print_err(format_args!(
         "stead: serving {count} machine{} with image {} ({}) at http://{}:{}/boot.ipxe",
         if count == 1 { "" } else { "s" },
         image.contents.name,
@@ -145,19 +145,19 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
     drop(image);
     let joining = async {
         let Some(cluster) = site.cluster else { return std::future::pending().await };
-        let changed = |nodes: &[BareNode]| -> Result<(), ClusterError> {
+        let changed = |nodes: &[MetalNode]| -> Result<(), ClusterError> {
             let mut book = book.lock().unwrap_or_else(PoisonError::into_inner);
             nodes.iter().try_for_each(|node| {
-                book.change(node.mac, node.text()?);
+                book.change(node.mac, node.spec_json()?);
                 Ok(())
             })
         };
-        cluster.keep_joining(&events, changed).await
+        cluster.run_join_loop(&events, changed).await
     };
     tokio::select! {
-        ended = server.run() => ended?,
-        ended = joining => ended?,
-        () = show(app, told, args.json) => {}
+        result = server.run() => result?,
+        result = joining => result?,
+        () = show(app, receiver, args.json) => {}
         signal = interrupted() => signal?,
     }
     Ok(Exit::SUCCESS)
@@ -166,13 +166,13 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
 /// The command's positional argument, resolved.
 enum Source {
     /// A directory of node specs, and the image that they boot.
-    Folder(ImageName),
+    Directory(ImageName),
     File(Box<ClusterSpec>),
 }
 
 fn source(app: &App, args: &Serve) -> Result<Source> {
     if app.context.absolute(&args.what).is_dir() {
-        return args.image.clone().map(Source::Folder).ok_or_else(|| {
+        return args.image.clone().map(Source::Directory).ok_or_else(|| {
             Error::bad_input_hint("a directory of node specs requires an image", "specify one with --image")
         });
     }
@@ -184,21 +184,21 @@ fn source(app: &App, args: &Serve) -> Result<Source> {
     for unsupported in check::cluster(&name, &text, &spec)? {
         // Only warn for an existing rack: earlier releases accepted these keys, and its machines need this server to
         // boot.
-        if !bare::is_one(&app.host, &spec.name)? {
+        if !bare::is_bare_metal(&app.host, &spec.name)? {
             return Err(unsupported.into());
         }
-        app.output.note(format_args!("warning: {unsupported}"));
+        app.output.print_err(format_args!("warning: {unsupported}"));
     }
     Ok(Source::File(spec.into()))
 }
 
-async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Result<Site> {
+async fn load_rack(app: &App, args: &Serve, source: Source, events: &Events) -> Result<Rack> {
     let path = app.context.absolute(&args.what);
     let spec = match source {
         Source::File(spec) => *spec,
-        Source::Folder(image) => {
-            return Ok(Site {
-                machines: book::read_folder(&path)?,
+        Source::Directory(image) => {
+            return Ok(Rack {
+                machines: book::read_spec_dir(&path)?,
                 image,
                 overlays: Vec::new(),
                 cluster: None,
@@ -206,16 +206,16 @@ async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Resul
         }
     };
     let base_dir = path.parent().unwrap_or(Path::new("/")).to_owned();
-    let cluster = BareCluster::prepare(&app.host, UpRequest { spec, base_dir }, events).await?;
-    let machine = |node: &BareNode| {
+    let cluster = MetalCluster::prepare(&app.host, UpRequest { spec, base_dir }, events).await?;
+    let machine = |node: &MetalNode| {
         Ok(Machine {
             mac: node.mac,
             node: node.spec.name.to_string(),
-            spec: node.text()?,
+            spec: node.spec_json()?,
             arguments: node.arguments.clone(),
         })
     };
-    Ok(Site {
+    Ok(Rack {
         machines: cluster.nodes().iter().map(machine).collect::<Result<_, ClusterError>>()?,
         image: cluster.image().clone(),
         overlays: cluster.overlays().to_vec(),
@@ -224,7 +224,7 @@ async fn site(app: &App, args: &Serve, source: Source, events: &Events) -> Resul
 }
 
 /// Returns an event sink that prints boot events.
-fn tell(app: &App, json: bool) -> Tell {
+fn event_printer(app: &App, json: bool) -> EventSink {
     let output = app.output.clone();
     Arc::new(move |event: Event| {
         let _ = match json {
@@ -235,13 +235,13 @@ fn tell(app: &App, json: bool) -> Tell {
 }
 
 /// Prints cluster events. Never returns.
-async fn show(app: &App, mut told: mpsc::UnboundedReceiver<ClusterEvent>, json: bool) {
-    while let Some(event) = told.recv().await {
+async fn show(app: &App, mut receiver: mpsc::UnboundedReceiver<ClusterEvent>, json: bool) {
+    while let Some(event) = receiver.recv().await {
         match event {
             ClusterEvent::Node { node, phase, detail } if !json => {
                 let _ = app.output.print(format!("{node}  {phase}, {detail}\n"));
             }
-            ClusterEvent::Warning { text } => app.output.note(format_args!("warning: {text}")),
+            ClusterEvent::Warning { text } => app.output.print_err(format_args!("warning: {text}")),
             event if json => {
                 let _ = serde_json::to_string(&event).map(|line| app.output.print(line + "\n"));
             }

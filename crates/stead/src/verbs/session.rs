@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
 };
 use clap::Args;
 use std::path::PathBuf;

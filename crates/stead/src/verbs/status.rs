@@ -9,7 +9,7 @@ use clap::Args;
 use std::fmt::Write;
 use stead_cluster::{
     status,
-    status::{ClusterStatus, Part},
+    status::{ClusterStatus, KubernetesRole},
 };
 use stead_model::{
     ClusterName, NodeName,
@@ -31,7 +31,7 @@ pub struct Status {
 
 impl Run for Status {
     fn run(self, app: &App) -> Result<Exit> {
-        let status = app.wait(async { Ok(status::status(&app.host, &self.cluster).await?) })?;
+        let status = app.block_on(async { Ok(status::status(&app.host, &self.cluster).await?) })?;
         if self.json {
             app.output.json(&status)?;
         } else {
@@ -102,12 +102,12 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
             Some(EngineState::Online) => "Ready".to_owned(),
             Some(EngineState::Evacuated) => "Ready, cordoned".to_owned(),
             _ => match engine.and_then(|e| e.detail.as_ref()) {
-                Some(why) => format!("NotReady: {why}"),
+                Some(reason) => format!("NotReady: {reason}"),
                 None => format!("NotReady: {}", node.engine.state),
             },
         };
         let part = match node.engine.part {
-            Some(Part::ControlPlane) => "control plane",
+            Some(KubernetesRole::ControlPlane) => "control plane",
             _ => "worker",
         };
         nodes.push(vec![
@@ -149,9 +149,9 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
         out.push_str(&output::table(&["COMPONENT", "READY", ""], &rows));
     }
     let runs = |state: &str| ["Running", "Completed", "Succeeded"].contains(&state);
-    let (well, unwell): (Vec<_>, Vec<_>) = status.instances.iter().partition(|pod| runs(&pod.state));
+    let (running, not_running): (Vec<_>, Vec<_>) = status.instances.iter().partition(|pod| runs(&pod.state));
     let shown =
-        if verbose { unwell.iter().chain(&well).collect::<Vec<_>>() } else { unwell.iter().collect() };
+        if verbose { not_running.iter().chain(&running).collect::<Vec<_>>() } else { not_running.iter().collect() };
     let rows: Vec<Vec<String>> = shown
         .into_iter()
         .map(|pod| vec![pod.name.clone(), pod.node.clone(), pod.state.clone(), pod.addresses.join(" ")])
@@ -162,7 +162,7 @@ fn kubernetes(status: &ClusterStatus, verbose: bool) -> String {
     }
     // Every cluster has system pods, so an empty list means that the API did not respond.
     if !status.instances.is_empty() {
-        let _ = writeln!(out, "\n{} of {} pods running", well.len(), status.instances.len());
+        let _ = writeln!(out, "\n{} of {} pods running", running.len(), status.instances.len());
     }
     out
 }

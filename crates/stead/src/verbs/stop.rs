@@ -8,7 +8,7 @@ use crate::{
 use clap::Args;
 use std::time::Instant;
 use stead_cluster::{
-    plan::StopHow,
+    plan::StopMode,
     power::{self, Power, losses},
 };
 use stead_model::ClusterName;
@@ -37,23 +37,23 @@ pub struct Nodes {
 
 impl Run for Stop {
     fn run(self, app: &App) -> Result<Exit> {
-        self.nodes.switch(app, Power::Off(if self.kill { StopHow::Kill } else { StopHow::Clean }))
+        self.nodes.switch(app, Power::Off(if self.kill { StopMode::Kill } else { StopMode::Clean }))
     }
 }
 
 /// Warns about the data that these nodes lose when they stop. An empty `names` selects all nodes.
 pub async fn warn_of_losses(app: &App, cluster: &ClusterName, names: &[String], clean: bool) {
-    for warning in losses::of_stop(&app.host, cluster, names, clean).await {
-        app.output.note(format_args!("warning: {warning}"));
+    for warning in losses::stop_warnings(&app.host, cluster, names, clean).await {
+        app.output.print_err(format_args!("warning: {warning}"));
     }
 }
 
 impl Nodes {
     pub fn switch(&self, app: &App, power: Power) -> Result<Exit> {
         let began = Instant::now();
-        app.wait(async {
+        app.block_on(async {
             if power != Power::On {
-                let clean = !matches!(power, Power::Reset | Power::Off(StopHow::Kill));
+                let clean = !matches!(power, Power::Reset | Power::Off(StopMode::Kill));
                 warn_of_losses(app, &self.cluster, &self.names, clean).await;
             }
             let (events, display) = progress::start(app);

@@ -20,7 +20,7 @@ pub struct Token {
 
 impl Run for Token {
     fn run(self, app: &App) -> Result<Exit> {
-        let command = app.wait(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;
+        let command = app.block_on(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;
         app.output.print(command + "\n")?;
         Ok(Exit::SUCCESS)
     }

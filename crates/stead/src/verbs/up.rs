@@ -3,7 +3,7 @@
 use super::status;
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     progress, unit,
 };
 use clap::{Args, ValueHint};
@@ -27,8 +27,8 @@ use stead_machine::{
 use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
 
 /// How often the rollback of an interrupted first `up` is retried, to catch machines that were still starting.
-const LATE_STARTS: u32 = 5;
-const LATE_START_PAUSE: Duration = Duration::from_millis(300);
+const ROLLBACK_RETRIES: u32 = 5;
+const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Create or update a cluster from a cluster file. Safe to rerun.
 #[derive(Debug, Args)]
@@ -72,9 +72,9 @@ impl Run for Up {
         if let Some(file) = &self.from {
             let shown = format!("cannot read {}", file.display());
             let file = app.context.absolute(file);
-            file.metadata().named_by_user(shown)?;
-            let request = app.wait(async { Ok(parcel::unpack(&app.host, &file).await?) })?;
-            return app.wait(up(app, request, self.json));
+            file.metadata().input_context(shown)?;
+            let request = app.block_on(async { Ok(parcel::unpack(&app.host, &file).await?) })?;
+            return app.block_on(up(app, request, self.json));
         }
         let Some(file) = &self.file else { return all(app) };
         let (name, text) = super::read_text(app, file)?;
@@ -84,19 +84,19 @@ impl Run for Up {
         let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
         if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
             let missing = base_dir.join(path);
-            let why = format!("{} does not exist", missing.display());
-            return Err(SpecError::about(&name, &text, &key, why).into());
+            let reason = format!("{} does not exist", missing.display());
+            return Err(SpecError::for_key(&name, &text, &key, reason).into());
         }
         let request = UpRequest { spec, base_dir };
         match self.dry_run {
-            true => app.wait(dry_run(app, request, self.json)),
-            false => app.wait(up(app, request, self.json)),
+            true => app.block_on(dry_run(app, request, self.json)),
+            false => app.block_on(up(app, request, self.json)),
         }
     }
 }
 
 /// Returns all clusters except those that were stopped deliberately.
-pub fn wanted(app: &App) -> Result<Vec<ClusterName>> {
+pub fn autostart_clusters(app: &App) -> Result<Vec<ClusterName>> {
     let mut wanted = app.host.clusters()?;
     // Keep damaged clusters, so that `up` reports them.
     wanted.retain(|name| {
@@ -108,17 +108,17 @@ pub fn wanted(app: &App) -> Result<Vec<ClusterName>> {
 /// Starts every cluster that was not stopped deliberately, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
-    let clusters = wanted(app)?;
+    let clusters = autostart_clusters(app)?;
     if clusters.is_empty() {
-        app.output.note("no clusters to start");
+        app.output.print_err("no clusters to start");
     }
     for cluster in clusters {
         let done = Record::require(&app.host.layout(&cluster)).map_err(Error::from).and_then(|record| {
             let Record { spec, base_dir, .. } = record;
-            app.wait(up(app, UpRequest { spec, base_dir }, false))
+            app.block_on(up(app, UpRequest { spec, base_dir }, false))
         });
         if let Err(e) = done {
-            app.output.note(format_args!("cluster {cluster}: {}", e.message()));
+            app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
             failed = Some(e);
         }
     }
@@ -126,7 +126,7 @@ fn all(app: &App) -> Result<Exit> {
 }
 
 async fn dry_run(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
-    let topology = Topology::of(&request.spec).ok().filter(|topology| !topology.is_plain());
+    let topology = Topology::from_spec(&request.spec).ok().filter(|topology| !topology.is_plain());
     let (events, display) = progress::start(app);
     let plan = cluster::dry_run(&app.host, request, &events).await;
     display.end(events).await;
@@ -156,15 +156,15 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     match result {
         Some(result) => finish(app, &cluster, &result?, json).await,
         None if is_new => {
-            app.output.note("\ninterrupted; removing the partially created cluster");
+            app.output.print_err("\ninterrupted; removing the partially created cluster");
             let (events, display) = progress::start(app);
             let mut result = down::down(host, &cluster, DownMode::Delete, &events).await;
-            for _ in 0..LATE_STARTS {
+            for _ in 0..ROLLBACK_RETRIES {
                 if matches!(result, Ok(()) | Err(ClusterError::NoCluster(_))) {
                     break;
                 }
                 // A machine that was starting when `up` was interrupted may have come up since.
-                tokio::time::sleep(LATE_START_PAUSE).await;
+                tokio::time::sleep(ROLLBACK_RETRY_DELAY).await;
                 result = down::down(host, &cluster, DownMode::Delete, &events).await;
             }
             display.end(events).await;
@@ -189,7 +189,7 @@ fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
             && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
     };
     if check.ok != Verdict::Ok && status.instances.is_empty() && status.nodes.iter().any(holds_containers) {
-        app.output.note(format_args!("note: {} -> {}", check.detail, check.fix.unwrap_or_default()));
+        app.output.print_err(format_args!("note: {} -> {}", check.detail, check.fix.unwrap_or_default()));
     }
 }
 
@@ -204,7 +204,7 @@ pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: b
         app.output.print(format!("cluster {cluster}: nothing to do ({seconds:.1} s)\n"))?;
         return Ok(Exit::SUCCESS);
     }
-    let status = stead_cluster::status::status_through(&app.host, cluster, report.agents.clone()).await?;
+    let status = stead_cluster::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
     app.output.print(status::render(&status, false))?;
     app.output.print(format!("\ncluster {cluster} is up ({seconds:.1} s)\n"))?;
     warn_of_few_containers(app, &status);

@@ -50,10 +50,10 @@ fn a_name_is_refused_that_another_state_directory_uses() {
     one.ok(&["up", &one.file("t-name", &yaml("t-name", 1, ""))]);
     let file = two.file("t-name", &yaml("t-name", 1, ""));
     for args in [&["up", file.as_str()][..], &["up", file.as_str(), "--dry-run"]] {
-        let said = two.stead(args);
-        assert_eq!(said.code, 2, "{}", said.stderr);
-        let mend = format!("stead --state-dir {} down t-name", one.state.display());
-        assert!(said.stderr.contains(&mend), "{}", said.stderr);
+        let result = two.stead(args);
+        assert_eq!(result.code, 2, "{}", result.stderr);
+        let hint = format!("stead --state-dir {} down t-name", one.state.display());
+        assert!(result.stderr.contains(&hint), "{}", result.stderr);
     }
     assert!(!two.state.join("clusters/t-name").exists(), "the rejected `up` created a cluster directory");
     assert_eq!(one.status("t-name")["nodes"][0]["phase"], "running");
@@ -121,7 +121,7 @@ fn nodes_are_reached() {
 fn copies_as_cp_does(w: &World) {
     let here = w.state.join("cp");
     let local = |name: &str| here.join(name).to_str().unwrap().to_owned();
-    let there = |path: &str| format!("t-reach/node1:{path}");
+    let remote = |path: &str| format!("t-reach/node1:{path}");
     let on_node = |script: &str| w.exec("t-reach", "node1", &["sh", "-c", script]).trim().to_owned();
     for dir in ["tree/sub", "dir"] {
         fs::create_dir_all(here.join(dir)).unwrap();
@@ -134,25 +134,25 @@ fn copies_as_cp_does(w: &World) {
     on_node("mkdir -p /tmp/cp/dir; ln -s dir /tmp/cp/linked");
     // Copy into an existing directory (with or without a slash, or through a symlink), to a new name, and from several
     // sources.
-    w.ok(&["cp", &local("one"), &there("/tmp/cp/dir")]);
-    w.ok(&["cp", &local("one"), &local("two"), &local("link.txt"), &there("/tmp/cp/linked")]);
-    w.ok(&["cp", &local("two"), &there("/tmp/cp/dir/new")]);
-    w.ok(&["cp", &local("tree"), &there("/tmp/cp/copy")]);
-    w.ok(&["cp", &local("tree/."), &there("/tmp/cp/dir/")]);
-    w.ok(&["cp", &local("linked/"), &there("/tmp/cp/dir")]);
+    w.ok(&["cp", &local("one"), &remote("/tmp/cp/dir")]);
+    w.ok(&["cp", &local("one"), &local("two"), &local("link.txt"), &remote("/tmp/cp/linked")]);
+    w.ok(&["cp", &local("two"), &remote("/tmp/cp/dir/new")]);
+    w.ok(&["cp", &local("tree"), &remote("/tmp/cp/copy")]);
+    w.ok(&["cp", &local("tree/."), &remote("/tmp/cp/dir/")]);
+    w.ok(&["cp", &local("linked/"), &remote("/tmp/cp/dir")]);
     let list = "cd /tmp/cp && find . -mindepth 1 | sort && readlink dir/link.txt && cat dir/one dir/new copy/sub/file";
     let want = "./copy ./copy/sub ./copy/sub/file ./dir ./dir/link.txt ./dir/linked ./dir/linked/sub \
                 ./dir/linked/sub/file ./dir/new ./dir/one ./dir/sub ./dir/sub/file ./dir/two ./linked one 12f";
     let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>().join(" ");
     assert_eq!(words(&on_node(list)), words(want));
     // Copy from the node to the host.
-    w.ok(&["cp", &there("/tmp/cp/dir/one"), &local("dir")]);
-    w.ok(&["cp", &there("/tmp/cp/dir/link.txt"), &there("/tmp/cp/dir/two"), &local("dir/")]);
-    w.ok(&["cp", &there("/tmp/cp/copy/."), &local("dir")]);
+    w.ok(&["cp", &remote("/tmp/cp/dir/one"), &local("dir")]);
+    w.ok(&["cp", &remote("/tmp/cp/dir/link.txt"), &remote("/tmp/cp/dir/two"), &local("dir/")]);
+    w.ok(&["cp", &remote("/tmp/cp/copy/."), &local("dir")]);
     w.ok(&[
         "cp",
-        &there("/proc/version"),
-        &there("/sys/kernel/mm/transparent_hugepage/enabled"),
+        &remote("/proc/version"),
+        &remote("/sys/kernel/mm/transparent_hugepage/enabled"),
         &local("dir"),
     ]);
     assert_eq!(fs::read_to_string(here.join("dir/one")).unwrap(), "1");
@@ -163,23 +163,23 @@ fn copies_as_cp_does(w: &World) {
     assert_eq!(fs::read(here.join("dir/enabled")).unwrap(), fs::read(knob).unwrap());
     // Arguments that cp(1) rejects.
     for (from, to) in [
-        (local("one"), there("/tmp/cp/none/new")),
-        (local("one"), there("/tmp/cp/none/")),
-        (there("/tmp/cp/dir/one"), local("none/new")),
-        (there("/tmp/cp/dir/one"), local("none/")),
-        (local("none"), there("/tmp")),
+        (local("one"), remote("/tmp/cp/none/new")),
+        (local("one"), remote("/tmp/cp/none/")),
+        (remote("/tmp/cp/dir/one"), local("none/new")),
+        (remote("/tmp/cp/dir/one"), local("none/")),
+        (local("none"), remote("/tmp")),
     ] {
-        let said = w.stead(&["cp", &from, &to]);
-        assert_eq!(said.code, 2, "{from} to {to}: {}", said.stderr);
+        let result = w.stead(&["cp", &from, &to]);
+        assert_eq!(result.code, 2, "{from} to {to}: {}", result.stderr);
     }
-    let several = w.stead(&["cp", &local("one"), &local("two"), &there("/tmp/cp/none")]);
+    let several = w.stead(&["cp", &local("one"), &local("two"), &remote("/tmp/cp/none")]);
     assert!(several.code == 2 && several.stderr.contains("is not a directory"), "{}", several.stderr);
     // A skipped device node is reported, and the remaining files are still copied.
     on_node(
         "mkdir /tmp/cp/special; mkfifo /tmp/cp/special/fifo; mknod /tmp/cp/special/device c 1 3; echo x >/tmp/cp/special/z",
     );
-    let said = w.stead(&["cp", &there("/tmp/cp/special"), &local("dir")]);
-    assert!(said.code == 1 && said.stderr.contains("special/device: is a device node"), "{}", said.stderr);
+    let result = w.stead(&["cp", &remote("/tmp/cp/special"), &local("dir")]);
+    assert!(result.code == 1 && result.stderr.contains("special/device: is a device node"), "{}", result.stderr);
     assert_eq!(fs::read_to_string(here.join("dir/special/z")).unwrap(), "x\n");
     assert!(fs::symlink_metadata(here.join("dir/special/fifo")).is_ok());
 }
@@ -198,9 +198,9 @@ fn a_node_reboots_and_comes_back() {
     let swappiness = fs::read_to_string("/proc/sys/vm/swappiness").unwrap().trim().to_owned();
     let file =
         w.file("t-reboot", &yaml("t-reboot", 1, "sysctl: {net.ipv4.no_such: 1, vm.swappiness: 199}\n"));
-    for said in [w.ok(&["up", &file]), w.ok(&["status", "t-reboot"])] {
-        assert!(said.contains("warning: node1: sysctl net.ipv4.no_such cannot be set to 1"), "{said}");
-        assert!(said.contains(&format!("sysctl vm.swappiness stays {swappiness} instead of 199")), "{said}");
+    for result in [w.ok(&["up", &file]), w.ok(&["status", "t-reboot"])] {
+        assert!(result.contains("warning: node1: sysctl net.ipv4.no_such cannot be set to 1"), "{result}");
+        assert!(result.contains(&format!("sysctl vm.swappiness stays {swappiness} instead of 199")), "{result}");
     }
     freeze(&w, "t-reboot", "node1");
     w.exec("t-reboot", "node1", &["touch", "/tmp/there"]);
@@ -324,7 +324,7 @@ fn machines_without_files_are_ended() {
         }
         let down = w.stead(&["down", "t-gone"]);
         assert!(down.code == 0 && down.stderr.contains("were deleted while it was running"), "{}", down.stderr);
-        w.nothing_left("t-gone");
+        w.assert_nothing_left("t-gone");
     }
     // A network that lost its lock file is recreated, without leaving a duplicate.
     w.ok(&["up", &file]);

@@ -1,6 +1,6 @@
 //! Renders the Helm chart with helm, and checks its output and its validation of values.
 
-use crate::common::{Said, helm, said};
+use crate::common::{CommandOutput, helm, decode_output};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,18 +17,18 @@ fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
-fn run(helm: &Path, args: &[&str]) -> Said {
+fn run(helm: &Path, args: &[&str]) -> CommandOutput {
     // Ignore the user's Helm settings and kubeconfig.
     let mut command = Command::new(helm);
     command.args(args).current_dir(repository("")).env_clear().env("HOME", "/nonexistent");
-    said(command.stdin(Stdio::null()).output().unwrap())
+    decode_output(command.stdin(Stdio::null()).output().unwrap())
 }
 
 /// Renders the chart, and returns its objects by kind and name.
 fn objects(helm: &Path, options: &[&str]) -> BTreeMap<String, Value> {
-    let said = run(helm, &[&["template", RELEASE, "charts/stead"], options].concat());
-    assert!(said.code == 0, "{options:?}: {}", said.stderr);
-    let documents = said.stdout.split("\n---\n").map(|document| text::from_yaml("chart", document));
+    let output = run(helm, &[&["template", RELEASE, "charts/stead"], options].concat());
+    assert!(output.code == 0, "{options:?}: {}", output.stderr);
+    let documents = output.stdout.split("\n---\n").map(|document| text::from_yaml("chart", document));
     let objects: Vec<Value> = documents.map(|document| document.unwrap_or_else(|e| panic!("{e}"))).collect();
     let named = |object: &Value| {
         let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -38,32 +38,32 @@ fn objects(helm: &Path, options: &[&str]) -> BTreeMap<String, Value> {
 }
 
 /// Flattens an object to one line per value. List items are keyed by name if they have one.
-fn lines(place: &str, value: &Value) -> Vec<String> {
+fn lines(path: &str, value: &Value) -> Vec<String> {
     match value {
         Value::Object(map) if !map.is_empty() => {
-            map.iter().flat_map(|(key, value)| lines(&format!("{place}.{key}"), value)).collect()
+            map.iter().flat_map(|(key, value)| lines(&format!("{path}.{key}"), value)).collect()
         }
         Value::Array(list) if !list.is_empty() => {
             let named = |(n, value): (usize, &Value)| {
                 let name = value["name"].as_str().map_or(n.to_string(), str::to_owned);
-                lines(&format!("{place}[{name}]"), value)
+                lines(&format!("{path}[{name}]"), value)
             };
             list.iter().enumerate().flat_map(named).collect()
         }
-        Value::String(text) => text.lines().map(|line| format!("{place}: {line}")).collect(),
-        other => vec![format!("{place}: {other}")],
+        Value::String(text) => text.lines().map(|line| format!("{path}: {line}")).collect(),
+        other => vec![format!("{path}: {other}")],
     }
 }
 
 /// Diffs a rendering against the defaults. A removed object is one line; an added object is shown in full.
-fn differences(usual: &BTreeMap<String, Value>, these: &BTreeMap<String, Value>) -> String {
+fn differences(defaults: &BTreeMap<String, Value>, rendered: &BTreeMap<String, Value>) -> String {
     let all = |objects: &BTreeMap<String, Value>| -> BTreeSet<String> {
         objects.iter().flat_map(|(name, object)| lines(name, object)).collect()
     };
     let still: BTreeMap<_, _> =
-        usual.clone().into_iter().filter(|(name, _)| these.contains_key(name)).collect();
-    let (before, after) = (all(&still), all(these));
-    let gone = usual.keys().filter(|name| !these.contains_key(*name)).chain(before.difference(&after));
+        defaults.clone().into_iter().filter(|(name, _)| rendered.contains_key(name)).collect();
+    let (before, after) = (all(&still), all(rendered));
+    let gone = defaults.keys().filter(|name| !rendered.contains_key(*name)).chain(before.difference(&after));
     let gone = gone.map(|line| format!("- {line}\n"));
     gone.chain(after.difference(&before).map(|line| format!("+ {line}\n"))).collect()
 }
@@ -82,13 +82,13 @@ fn values_become_objects() {
     let helm = helm();
     let lint = run(&helm, &["lint", "--strict", "charts/stead"]);
     assert!(lint.code == 0, "{lint:?}");
-    let usual = objects(&helm, &[]);
-    insta::assert_yaml_snapshot!("chart", usual);
+    let defaults = objects(&helm, &[]);
+    insta::assert_yaml_snapshot!("chart", defaults);
     for (name, file) in examples() {
-        let these = objects(&helm, &["--values", &file]);
-        let pod_file = these[&format!("ConfigMap {RELEASE}-pod-file")]["data"]["pod.yaml"].as_str().unwrap();
+        let rendered = objects(&helm, &["--values", &file]);
+        let pod_file = rendered[&format!("ConfigMap {RELEASE}-pod-file")]["data"]["pod.yaml"].as_str().unwrap();
         PodFile::from_yaml(&name, pod_file).unwrap_or_else(|e| panic!("{e}"));
-        insta::assert_snapshot!(format!("chart-{name}"), differences(&usual, &these));
+        insta::assert_snapshot!(format!("chart-{name}"), differences(&defaults, &rendered));
     }
     for (lan, replicas) in [("lan=10.0.0.0/24", "replicas=7"), ("lan=10.0.0.0/18", "replicas=511")] {
         objects(&helm, &["--set", lan, "--set", replicas]);
@@ -107,13 +107,13 @@ fn a_tag_may_look_like_a_number() {
     let helm = helm();
     for (tag, image) in [("1", "localhost/stead-pod:1\""), ("1.10-a", "localhost/stead-pod:1.10-a\"")] {
         let value = format!("image.tag={tag}");
-        let said = run(&helm, &["template", RELEASE, "charts/stead", "--set", &value]);
-        assert!(said.code == 0 && said.stdout.contains(image), "{tag}: {said:?}");
+        let output = run(&helm, &["template", RELEASE, "charts/stead", "--set", &value]);
+        assert!(output.code == 0 && output.stdout.contains(image), "{tag}: {output:?}");
     }
 }
 
 #[stead_test(files)]
-fn members_of_compose_have_a_pod_file() {
+fn compose_pod_file_is_valid() {
     let path = repository("examples/pod/pod.yaml");
     let file = PodFile::from_yaml("pod.yaml", &fs::read_to_string(path).unwrap());
     assert!(file.unwrap_or_else(|e| panic!("{e}")).peers.is_some());
@@ -122,7 +122,7 @@ fn members_of_compose_have_a_pod_file() {
 #[stead_test(files)]
 fn values_that_cannot_work_are_refused() {
     let helm = helm();
-    for (value, why) in [
+    for (value, expected) in [
         ("replicaCount=3", "'replicaCount' not allowed"),
         ("mode=kvm", "'auto', 'vm', 'vm-tap', 'nested'"),
         ("mode=vm", "set kvm.resource to that of a device plugin"),
@@ -142,7 +142,7 @@ fn values_that_cannot_work_are_refused() {
         ("tlsRoute.hosts={a.example.org}", "/tlsRoute/parentRefs"),
         ("fullnameOverride=Lab_1", "cannot be the name of a cluster"),
     ] {
-        let said = run(&helm, &["template", RELEASE, "charts/stead", "--set", value]);
-        assert!(said.code != 0 && said.stderr.contains(why), "{value}: {said:?}");
+        let output = run(&helm, &["template", RELEASE, "charts/stead", "--set", value]);
+        assert!(output.code != 0 && output.stderr.contains(expected), "{value}: {output:?}");
     }
 }

@@ -10,20 +10,20 @@ use std::{
 };
 use stead::{Context, Output, Terminals};
 
-struct Said {
+struct CommandOutput {
     code: u8,
     stdout: String,
     stderr: String,
 }
 
 /// A temporary state directory and working directory.
-struct Place(tempfile::TempDir);
+struct Sandbox(tempfile::TempDir);
 
-impl Place {
+impl Sandbox {
     fn new() -> Self {
-        let place = Self(tempfile::tempdir().unwrap());
-        fs::create_dir(place.path("cwd")).unwrap();
-        place
+        let sandbox = Self(tempfile::tempdir().unwrap());
+        fs::create_dir(sandbox.path("cwd")).unwrap();
+        sandbox
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -57,7 +57,7 @@ impl Place {
         record.save(&layout).unwrap();
     }
 
-    fn run(&self, args: &[&str]) -> Said {
+    fn run(&self, args: &[&str]) -> CommandOutput {
         let context = Context {
             log_filter: None,
             exe: "/usr/bin/stead".into(),
@@ -77,33 +77,33 @@ impl Place {
         let (output, read) = Output::captured();
         let arguments = ["stead"].iter().chain(args).map(OsString::from);
         let code = stead::run(arguments, context, output);
-        Said { code, stdout: read.stdout(), stderr: read.stderr() }
+        CommandOutput { code, stdout: read.stdout(), stderr: read.stderr() }
     }
 }
 
-fn stead(args: &[&str]) -> Said {
-    Place::new().run(args)
+fn stead(args: &[&str]) -> CommandOutput {
+    Sandbox::new().run(args)
 }
 
 /// Appends the `--help` of a command and all its visible subcommands to `all`.
 fn help(args: &[&str], all: &mut String) {
-    let said = stead(&[args, &["--help"]].concat());
-    assert_eq!((said.code, said.stderr.as_str()), (0, ""), "{args:?}");
-    all.push_str(&format!("## stead {}\n\n{}\n", args.join(" "), said.stdout));
-    let verbs = said.stdout.split_once("Commands:\n").map_or("", |(_, rest)| rest);
-    for line in verbs.lines().take_while(|l| !l.is_empty()) {
-        if let Some(verb) = line
+    let result = stead(&[args, &["--help"]].concat());
+    assert_eq!((result.code, result.stderr.as_str()), (0, ""), "{args:?}");
+    all.push_str(&format!("## stead {}\n\n{}\n", args.join(" "), result.stdout));
+    let commands = result.stdout.split_once("Commands:\n").map_or("", |(_, rest)| rest);
+    for line in commands.lines().take_while(|l| !l.is_empty()) {
+        if let Some(command) = line
             .strip_prefix("  ")
             .and_then(|l| l.split(' ').next())
             .filter(|v| !v.is_empty() && *v != "help")
         {
-            help(&[args, &[verb]].concat(), all);
+            help(&[args, &[command]].concat(), all);
         }
     }
 }
 
 #[test]
-fn help_reads_well() {
+fn help_matches_snapshot() {
     let mut all = String::new();
     help(&[], &mut all);
     assert!(!all.contains("supervise"), "hidden commands appear in the help");
@@ -112,7 +112,7 @@ fn help_reads_well() {
 
 /// Each file under `commands/` defines the command of the same name.
 #[test]
-fn a_verb_is_a_file() {
+fn each_command_file_defines_a_command() {
     fn visit(dir: &Path, words: &[&str]) -> usize {
         let mut count = 0;
         for entry in fs::read_dir(dir).unwrap() {
@@ -122,9 +122,9 @@ fn a_verb_is_a_file() {
                 continue;
             }
             let words = [words, &[&name]].concat();
-            let said = stead(&[&words[..], &["--help"]].concat());
+            let result = stead(&[&words[..], &["--help"]].concat());
             let usage = format!("Usage: stead {}", words.join(" "));
-            assert!(said.stdout.contains(&usage), "{}: no such command\n{}", path.display(), said.stderr);
+            assert!(result.stdout.contains(&usage), "{}: no such command\n{}", path.display(), result.stderr);
             count += 1;
             if path.is_dir() {
                 count += visit(&path, &words);
@@ -132,8 +132,8 @@ fn a_verb_is_a_file() {
         }
         count
     }
-    let verbs = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/verbs");
-    assert!(visit(&verbs, &[]) >= 34);
+    let commands = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/verbs");
+    assert!(visit(&commands, &[]) >= 34);
 }
 
 #[test]
@@ -186,9 +186,9 @@ fn usage_mistakes_exit_with_2() {
         (&["switch", "fault", "lan", "1", "--loss", "101%"], "101% is not between"),
         (&["switch", "fault", "lan", "1", "--rate", "fast"], "write bits a second"),
     ] {
-        let said = stead(args);
-        assert!(said.code == 2 && said.stdout.is_empty(), "{args:?}: {}", said.code);
-        assert!(said.stderr.contains(want), "{args:?}: {}", said.stderr);
+        let result = stead(args);
+        assert!(result.code == 2 && result.stdout.is_empty(), "{args:?}: {}", result.code);
+        assert!(result.stderr.contains(want), "{args:?}: {}", result.stderr);
     }
 }
 
@@ -208,8 +208,8 @@ fn a_plan_from_a_snapshot_needs_no_server() {
                 "member": "node1", "running": true, "migration": "stopped", "size_mib": {size}, "terraform": true}}"#
         )
     };
-    let place = Place::new();
-    place.file(
+    let sandbox = Sandbox::new();
+    sandbox.file(
         "lab.json",
         format!(
             r#"{{"members": [{}, {}], "instances": [{}, {}]}}"#,
@@ -219,34 +219,34 @@ fn a_plan_from_a_snapshot_needs_no_server() {
             instance("db2", "null")
         ),
     );
-    let said = place.run(&["fleet", "plan", "--snapshot", "lab.json"]);
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let result = sandbox.run(&["fleet", "plan", "--snapshot", "lab.json"]);
+    assert_eq!(result.code, 0, "{}", result.stderr);
     assert_eq!(
-        said.stdout,
+        result.stdout,
         "INSTANCE  FROM   TO     COPIES   IMBALANCE     WHY\n\
          db1       node1  node2  unknown  2.00 -> 1.00  balance\n\n\
          Terraform manages db1: if its configuration has a target, the next apply may destroy it and create it anew; \
          user.stead.pin in that configuration prevents the move\n\
          1 move; imbalance 2.00 -> 1.00, no less than 1.00\n"
     );
-    assert!(said.stderr.starts_with("without a server it is unknown whether "), "{}", said.stderr);
+    assert!(result.stderr.starts_with("without a server it is unknown whether "), "{}", result.stderr);
 }
 
 /// Checks the message and exit code 2 for bad input to each command, as text and as JSON.
 #[test]
 fn bad_input_exits_with_2() {
-    let place = Place::new();
-    place.cluster("demo", 2);
-    place.file("bytes.yaml", [0xff, 0xfe, 0x00]);
-    place.file("list.yaml", "name: [\n");
-    place.file("key.yaml", "name: demo\nimage: x\nnodes: 3\nnetwrks: []\n");
-    place.file("nodes.yaml", "name: demo\nimage: x\nnodes: many\n");
-    place.file("empty.yaml", "");
-    place.file("name.yaml", "name: ../../etc\nimage: x\nnodes: 1\n");
-    place.file("size.yaml", "name: demo\nimage: x\nnodes: 1\nmachine: { memory: lots }\n");
-    place.file("image.yaml", "name: new\nimage: nosuch\nnodes: 1\n");
-    place.file("policy.yaml", "wieght: 3\n");
-    place.file("modules.config", "CONFIG_MODULES=y\n");
+    let sandbox = Sandbox::new();
+    sandbox.cluster("demo", 2);
+    sandbox.file("bytes.yaml", [0xff, 0xfe, 0x00]);
+    sandbox.file("list.yaml", "name: [\n");
+    sandbox.file("key.yaml", "name: demo\nimage: x\nnodes: 3\nnetwrks: []\n");
+    sandbox.file("nodes.yaml", "name: demo\nimage: x\nnodes: many\n");
+    sandbox.file("empty.yaml", "");
+    sandbox.file("name.yaml", "name: ../../etc\nimage: x\nnodes: 1\n");
+    sandbox.file("size.yaml", "name: demo\nimage: x\nnodes: 1\nmachine: { memory: lots }\n");
+    sandbox.file("image.yaml", "name: new\nimage: nosuch\nnodes: 1\n");
+    sandbox.file("policy.yaml", "wieght: 3\n");
+    sandbox.file("modules.config", "CONFIG_MODULES=y\n");
     let mut listed = String::new();
     for args in [
         &["up", "nosuch.yaml"][..],
@@ -385,23 +385,23 @@ fn bad_input_exits_with_2() {
         &["fleet", "forget", "nosuch"],
         &["man", "empty.yaml"],
     ] {
-        let said = place.run(args);
-        assert_eq!((said.code, said.stdout.as_str()), (2, ""), "{args:?}: {}", said.stderr);
-        assert!(said.stderr.starts_with("error: "), "{args:?}: {}", said.stderr);
-        let root = place.0.path().to_str().unwrap();
+        let result = sandbox.run(args);
+        assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{args:?}: {}", result.stderr);
+        assert!(result.stderr.starts_with("error: "), "{args:?}: {}", result.stderr);
+        let root = sandbox.0.path().to_str().unwrap();
         listed.push_str(&format!(
             "$ stead {}\n{}\n",
             args.join(" "),
-            said.stderr.replace(root, "/tmp/place")
+            result.stderr.replace(root, "/tmp/place")
         ));
         // The JSON form carries the same message.
-        let takes_json = place.run(&[args, &["--json"]].concat());
+        let takes_json = sandbox.run(&[args, &["--json"]].concat());
         if !takes_json.stderr.contains("unexpected argument") && !args.contains(&"exec") && args[0] != "one" {
             assert_eq!((takes_json.code, takes_json.stdout.as_str()), (2, ""), "{args:?}");
             let object: Value = serde_json::from_str(&takes_json.stderr).unwrap();
             assert_eq!(object["error"]["kind"], "bad-input", "{args:?}");
             assert_eq!(object["error"]["exit_code"], 2, "{args:?}");
-            let text = said.stderr.split("\nhint: ").next().unwrap();
+            let text = result.stderr.split("\nhint: ").next().unwrap();
             let message = object["error"]["message"].as_str().unwrap();
             assert_eq!(text.trim_end(), format!("error: {message}"), "{args:?}");
         }
@@ -411,9 +411,9 @@ fn bad_input_exits_with_2() {
 
 /// The request is valid but the cluster is not up, so this is not bad input.
 #[test]
-fn what_is_not_up_fails_with_1_and_a_hint() {
-    let place = Place::new();
-    place.cluster("demo", 2);
+fn stopped_cluster_fails_with_1_and_a_hint() {
+    let sandbox = Sandbox::new();
+    sandbox.cluster("demo", 2);
     for args in [
         &["exec", "demo", "node1", "true"][..],
         &["shell", "demo"],
@@ -421,28 +421,28 @@ fn what_is_not_up_fails_with_1_and_a_hint() {
         &["reboot", "demo", "node2"],
         &["cp", "demo/node1:/etc/hostname", "."],
     ] {
-        let said = place.run(args);
-        assert_eq!(said.code, 1, "{args:?}: {}", said.stderr);
-        assert!(said.stderr.contains("\nhint: run `stead up FILE`"), "{args:?}: {}", said.stderr);
+        let result = sandbox.run(args);
+        assert_eq!(result.code, 1, "{args:?}: {}", result.stderr);
+        assert!(result.stderr.contains("\nhint: run `stead up FILE`"), "{args:?}: {}", result.stderr);
     }
 }
 
 #[test]
-fn a_mistake_in_arguments_is_json_where_json_was_asked_for() {
+fn usage_errors_are_json_with_the_json_flag() {
     for args in [&["status", "No_Such", "--json"][..], &["up", "--json"], &["scale", "--json", "demo", "0"]] {
-        let said = stead(args);
-        assert_eq!((said.code, said.stdout.as_str()), (2, ""), "{args:?}");
-        let object: Value = serde_json::from_str(&said.stderr).unwrap();
+        let result = stead(args);
+        assert_eq!((result.code, result.stdout.as_str()), (2, ""), "{args:?}");
+        let object: Value = serde_json::from_str(&result.stderr).unwrap();
         assert_eq!(object["error"]["kind"], "bad-input", "{args:?}");
         assert!(!object["error"]["message"].as_str().unwrap().starts_with("error:"), "{args:?}");
     }
     // A flag after `--` belongs to the remote command.
-    let said = stead(&["exec", "No_Such", "node1", "--", "list", "--json"]);
-    assert!(said.code == 2 && said.stderr.starts_with("error: "), "{}", said.stderr);
+    let result = stead(&["exec", "No_Such", "node1", "--", "list", "--json"]);
+    assert!(result.code == 2 && result.stderr.starts_with("error: "), "{}", result.stderr);
 }
 
 #[test]
-fn schemas_completions_and_pages_are_made() {
+fn schemas_completions_and_man_pages_are_generated() {
     for of in ["recipe", "cluster", "node", "manifest"] {
         let schema: Value = serde_json::from_str(&stead(&["schema", of]).stdout).unwrap();
         assert!(schema["properties"].is_object(), "{of}");
@@ -451,9 +451,9 @@ fn schemas_completions_and_pages_are_made() {
         let text = stead(&["completions", shell]).stdout;
         assert!(text.contains("rebalance") && text.contains("if-exists"), "{shell}");
     }
-    let place = Place::new();
-    assert_eq!(place.run(&["man", "pages/here"]).code, 0);
-    let page = |name: &str| fs::read_to_string(place.path("cwd/pages/here").join(name)).unwrap();
+    let sandbox = Sandbox::new();
+    assert_eq!(sandbox.run(&["man", "pages/here"]).code, 0);
+    let page = |name: &str| fs::read_to_string(sandbox.path("cwd/pages/here").join(name)).unwrap();
     assert!(page("stead-up.1").contains("cluster") && page("stead-image-build.1").contains("recipe"));
     assert!(page("stead.1").contains("stead\\-fleet(1)"));
 }
@@ -463,35 +463,35 @@ fn an_empty_host_is_no_error() {
     assert_eq!(stead(&["ls", "--json"]).stdout, "[]\n");
     assert_eq!(stead(&["machine", "ls", "--json"]).stdout, "[]\n");
     assert_eq!(stead(&["image", "ls", "--json"]).stdout, "[]\n");
-    let said = stead(&["fleet", "remotes"]);
-    assert!(said.code == 0 && said.stdout.starts_with("NAME"), "{}", said.stderr);
+    let result = stead(&["fleet", "remotes"]);
+    assert!(result.code == 0 && result.stdout.starts_with("NAME"), "{}", result.stderr);
     assert_eq!(stead(&["down", "nosuch", "--if-exists"]).code, 0);
 }
 
 #[test]
 fn kernels_are_judged_by_their_configuration() {
-    let place = Place::new();
-    place.file("small", "CONFIG_NF_TABLES=m\nCONFIG_NF_TABLES_IPV4=y\n# CONFIG_IP_VS is not set\n");
-    place.file("more", "CONFIG_NF_TABLES=y\n");
-    let said = place.run(&["kernel", "check", "small", "--for", "proxy-nftables"]);
-    insta::assert_snapshot!(format!("{}{}", said.stdout, said.code));
+    let sandbox = Sandbox::new();
+    sandbox.file("small", "CONFIG_NF_TABLES=m\nCONFIG_NF_TABLES_IPV4=y\n# CONFIG_IP_VS is not set\n");
+    sandbox.file("more", "CONFIG_NF_TABLES=y\n");
+    let result = sandbox.run(&["kernel", "check", "small", "--for", "proxy-nftables"]);
+    insta::assert_snapshot!(format!("{}{}", result.stdout, result.code));
     // Without --for, missing options are not an error.
-    assert_eq!(place.run(&["kernel", "check", "small"]).code, 0);
+    assert_eq!(sandbox.run(&["kernel", "check", "small"]).code, 0);
     let found: Value =
-        serde_json::from_str(&place.run(&["kernel", "check", "small", "--json"]).stdout).unwrap();
+        serde_json::from_str(&sandbox.run(&["kernel", "check", "small", "--json"]).stdout).unwrap();
     let ipvs = found.as_array().unwrap().iter().find(|f| f["option"] == "IP_VS").unwrap();
     assert_eq!((&ipvs["purpose"], &ipvs["found"]), (&"proxy-ipvs".into(), &"not set".into()));
-    let said = place.run(&["kernel", "diff", "small", "more"]);
-    insta::assert_snapshot!(format!("{}{}", said.stdout, said.code));
-    let said = place.run(&["kernel", "merge", "small", "more"]);
-    insta::assert_snapshot!(format!("{}{}", said.stderr, said.stdout));
+    let result = sandbox.run(&["kernel", "diff", "small", "more"]);
+    insta::assert_snapshot!(format!("{}{}", result.stdout, result.code));
+    let result = sandbox.run(&["kernel", "merge", "small", "more"]);
+    insta::assert_snapshot!(format!("{}{}", result.stderr, result.stdout));
 }
 
 #[test]
-fn the_state_directory_is_typed_or_in_the_environment() {
-    let place = Place::new();
-    place.cluster("demo", 2);
-    assert!(place.run(&["ls"]).stdout.contains("demo"));
-    assert!(place.run(&["--state-dir", "../state", "ls"]).stdout.contains("demo"));
-    assert!(!place.run(&["ls", "--state-dir", "elsewhere"]).stdout.contains("demo"));
+fn state_directory_comes_from_flag_or_environment() {
+    let sandbox = Sandbox::new();
+    sandbox.cluster("demo", 2);
+    assert!(sandbox.run(&["ls"]).stdout.contains("demo"));
+    assert!(sandbox.run(&["--state-dir", "../state", "ls"]).stdout.contains("demo"));
+    assert!(!sandbox.run(&["ls", "--state-dir", "elsewhere"]).stdout.contains("demo"));
 }

@@ -35,7 +35,7 @@ fn env(w: &World, client: Client, flavour: &str, starts: bool) -> Env {
 
 /// Runs all checks on one engine over HTTPS, and repeats the shared checks over the Unix socket. `no_instances` is the
 /// reason why instances cannot start on this host, if any.
-fn whole(image: &str, dialect: Dialect, network: u8, no_instances: Option<Skip>) {
+fn check_engine(image: &str, dialect: Dialect, network: u8, no_instances: Option<Skip>) {
     let w = World::new(&[image]);
     let name = format!("t-client-{network}");
     w.ok(&["up", &w.file(&name, &cluster_file(&name, image, network, 2))]);
@@ -45,9 +45,9 @@ fn whole(image: &str, dialect: Dialect, network: u8, no_instances: Option<Skip>)
     assert_eq!(https.client.dialect(), dialect);
     let unix = env(&w, unix_client(&w, &name, "node2", dialect), "two", starts);
     let mut parts = Parts::new();
-    let mut run = |way: &str, env: &Env, groups: &[Group]| {
+    let mut run = |transport: &str, env: &Env, groups: &[Group]| {
         for (group, check) in groups {
-            if parts.run(&format!("{way}/{group}"), || runtime.block_on(check(env))).is_none() {
+            if parts.run(&format!("{transport}/{group}"), || runtime.block_on(check(env))).is_none() {
                 // Clean up, so that leftover instances do not break the following checks.
                 runtime.block_on(remove_all(&env.client));
             }
@@ -60,16 +60,16 @@ fn whole(image: &str, dialect: Dialect, network: u8, no_instances: Option<Skip>)
     if let Some(reason) = no_instances {
         parts.skip("running instances", reason);
     } else {
-        run("https", &https, &real::OF_RUNNING_INSTANCES);
+        run("https", &https, &real::RUNNING_INSTANCE_GROUPS);
         run("unix", &unix, &[real::COMMANDS]);
-        parts.run("restart", || restarted(&w, &runtime, &https, &name, dialect));
+        parts.run("restart", || check_restart(&w, &runtime, &https, &name, dialect));
     }
     parts.end();
     w.down(&name);
 }
 
 /// Kills the server during an operation wait and an event stream.
-fn restarted(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &str, dialect: Dialect) {
+fn check_restart(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &str, dialect: Dialect) {
     let c = unix_client(w, cluster, "node1", dialect);
     let (daemon, sleeping) = runtime.block_on(async {
         let daemon = c.server_info().await.unwrap().environment.server_pid;
@@ -105,7 +105,7 @@ fn restarted(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluster: &
 
 #[stead_test(engine)]
 fn the_client_on_incus_6() {
-    whole("incus-node", Dialect::Incus, 96, None);
+    check_engine("incus-node", Dialect::Incus, 96, None);
 }
 
 /// `make test` builds the image for this test, but `make images` does not.
@@ -113,11 +113,11 @@ fn the_client_on_incus_6() {
 fn the_client_on_incus_7() {
     // LXC 7 cannot start containers with cgroup v1: "unsupported cgroup layout".
     let unified = std::path::Path::new("/sys/fs/cgroup/cgroup.controllers").exists();
-    let why = (!unified).then_some(Skip::NoCgroupV2);
-    whole("incus7-node", Dialect::Incus, 94, why);
+    let reason = (!unified).then_some(Skip::NoCgroupV2);
+    check_engine("incus7-node", Dialect::Incus, 94, reason);
 }
 
 #[stead_test(engine)]
 fn the_client_on_lxd_5() {
-    whole("lxd-node", Dialect::Lxd, 95, None);
+    check_engine("lxd-node", Dialect::Lxd, 95, None);
 }

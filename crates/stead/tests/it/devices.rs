@@ -3,10 +3,10 @@
 use crate::{
     common::{
         World,
-        faults::{Random, killed},
-        said,
+        faults::{Random, kill_after},
+        decode_output,
     },
-    machine::{command, nothing_left, phase, prepared},
+    machine::{command, assert_no_leftovers, phase, prepared},
 };
 use serde_json::{Value, json};
 use std::{
@@ -23,17 +23,17 @@ use stead_testkit::{
 };
 
 #[stead_test(vm)]
-fn a_machine_goes_on_where_it_was_with_what_was_plugged_in() {
-    goes_on("pc");
+fn suspend_keeps_hotplugged_devices_on_pc() {
+    check_suspend_with_hotplug("pc");
 }
 
 /// q35 is the default machine type with KVM. Here it is emulated.
 #[stead_test(vm)]
-fn so_does_a_q35_machine() {
-    goes_on("q35");
+fn suspend_keeps_hotplugged_devices_on_q35() {
+    check_suspend_with_hotplug("q35");
 }
 
-fn goes_on(machine_type: &str) {
+fn check_suspend_with_hotplug(machine_type: &str) {
     let (w, _) = prepared();
     let metadata = w.file("metadata", "{\"a\": \"told\"}");
     let first = w.file("first", &" ".repeat(512));
@@ -120,11 +120,11 @@ fn goes_on(machine_type: &str) {
     w.ok(&["machine", "screenshot", "plug", picture.to_str().unwrap()]);
     assert!(fs::read(picture).unwrap().starts_with(b"\x89PNG"));
     w.ok(&["machine", "rm", "--force", "plug"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 /// Generates a random valid machine file.
-fn machine_file(w: &World, random: &mut Random, kernel: &str, switch: &str) -> Value {
+fn random_machine_file(w: &World, random: &mut Random, kernel: &str, switch: &str) -> Value {
     let mut file = json!({ "kernel": kernel, "cpus": 1 + random.below(8), "memory": format!("{}MiB", 64 + random.below(400)) });
     let mut pick = |options: &[&str]| options[random.below(options.len() as u64) as usize].to_owned();
     file["cmdline"] = pick(&["", "quiet a=\"b c\" x=1,2", "root=/dev/vda ro"]).into();
@@ -160,16 +160,16 @@ fn machine_file(w: &World, random: &mut Random, kernel: &str, switch: &str) -> V
 }
 
 #[stead_test(vm)]
-fn qemu_takes_whatever_a_machine_file_may_say() {
+fn qemu_accepts_random_machine_files() {
     let (w, kernel) = prepared();
     let (mut random, dir) = (Random::new(), w.state.join("q"));
     fs::create_dir_all(&dir).unwrap();
     let switch = dir.join("switch");
     let _switch = UnixListener::bind(&switch).unwrap();
     for _ in 0..20 {
-        let file = machine_file(&w, &mut random, &kernel, switch.to_str().unwrap());
+        let file = random_machine_file(&w, &mut random, &kernel, switch.to_str().unwrap());
         let text = file.to_string();
-        let shown = said(
+        let shown = decode_output(
             command(&w, &["machine", "run", "--dry-run", "--spec", &w.file("any", &text)]).output().unwrap(),
         );
         assert_eq!(shown.code, 0, "{text}: {shown:?}");
@@ -201,14 +201,14 @@ fn qemu_takes_whatever_a_machine_file_may_say() {
             .unwrap();
         let greeting = BufReader::new(qemu.stdout.take().unwrap()).lines().next();
         let done = qemu.wait_with_output().unwrap();
-        let why = String::from_utf8_lossy(&done.stderr);
-        assert!(greeting.is_some() && done.status.success(), "{text}: {words:?}: {why}");
+        let stderr = String::from_utf8_lossy(&done.stderr);
+        assert!(greeting.is_some() && done.status.success(), "{text}: {words:?}: {stderr}");
     }
 }
 
 /// Killing `suspend` at a random moment leaves the machine running or suspended, with its memory intact.
 #[stead_test(vm, extended)]
-fn a_killed_suspend_costs_no_machine_its_memory() {
+fn killed_suspend_preserves_memory() {
     let (w, _) = prepared();
     // Start from a boot snapshot, whose format differs from that of a suspended state.
     w.ok(&["machine", "run", "-d", "base", "--name", "web", "--fork"]);
@@ -216,7 +216,7 @@ fn a_killed_suspend_costs_no_machine_its_memory() {
     assert_eq!(exec("echo mine >/run/file").code, 0);
     let mut random = Random::new();
     for _ in 0..repetitions(3, 30) {
-        killed(&w, &["machine", "suspend", "web"], Duration::from_millis(100 + random.below(1500)));
+        kill_after(&w, &["machine", "suspend", "web"], Duration::from_millis(100 + random.below(1500)));
         within(EMULATED, "the machine is running with its memory intact", || {
             // Resume, in case the suspend completed.
             w.stead(&["machine", "start", "web"]);
@@ -227,18 +227,18 @@ fn a_killed_suspend_costs_no_machine_its_memory() {
     w.ok(&["machine", "start", "web"]);
     within(EMULATED, "the machine resumes", || exec("cat /run/file").stdout == "mine\n");
     w.ok(&["machine", "rm", "--force", "web"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 #[stead_test(vm, extended)]
-fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
+fn killed_fork_leaves_no_partial_or_paused_machine() {
     let (w, _) = prepared();
     w.ok(&["machine", "run", "-d", "base", "--name", "web"]);
     let exec = |command: &str| w.stead(&["machine", "exec", "-T", "web", "--", "sh", "-c", command]);
     assert_eq!(exec("dd if=/dev/urandom of=/root/much bs=1M count=200 && sync").code, 0);
     let mut random = Random::new();
     for _ in 0..repetitions(3, 30) {
-        killed(&w, &["machine", "fork", "web"], Duration::from_millis(50 + random.below(400)));
+        kill_after(&w, &["machine", "fork", "web"], Duration::from_millis(50 + random.below(400)));
         within(EMULATED, "the source machine is running", || exec("true").code == 0);
         if phase(&w, "web-1") != "none" {
             // If the fork exists, it must be complete.
@@ -251,7 +251,7 @@ fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
         }
     }
     w.ok(&["machine", "rm", "--force", "web"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
     let left = fs::read_dir(w.state.join("machines")).unwrap().flatten().map(|entry| entry.file_name());
     assert_eq!(left.collect::<Vec<_>>(), [".lock"]);
 }
@@ -259,7 +259,7 @@ fn a_killed_fork_leaves_no_machine_and_none_that_stands_still() {
 #[stead_test(vm)]
 fn an_image_gets_kernel_arguments() {
     let (w, _) = prepared();
-    let shown = said(
+    let shown = decode_output(
         command(&w, &["machine", "run", "base", "--cmdline", "from=test", "--dry-run"]).output().unwrap(),
     );
     let shown: Value = serde_json::from_str(&shown.stdout).unwrap();

@@ -17,13 +17,13 @@ use stead_testkit::{
 };
 
 /// Imports the instance image and launches one container on each of two members, using the engine's client.
-fn instances(w: &World, cluster: &str, members: [&str; 2]) {
+fn launch_instances(w: &World, cluster: &str, members: [&str; 2]) {
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "debian-12", "--json"])).unwrap();
     let path = |key: &str| shown["paths"][key].as_str().unwrap().to_owned();
     let run = |args: &[&str]| {
-        let said = w.client(cluster, args)?;
-        assert!(said.code == 0, "client {args:?}: {}\n{}", said.stdout, said.stderr);
-        Some(said.stdout)
+        let result = w.client(cluster, args)?;
+        assert!(result.code == 0, "client {args:?}: {}\n{}", result.stdout, result.stderr);
+        Some(result.stdout)
     };
     if run(&["cluster", "list", "--format", "csv"]).is_none() {
         skip(Skip::MissingProgram("the engine's client".into()));
@@ -53,27 +53,27 @@ fn instances(w: &World, cluster: &str, members: [&str; 2]) {
             });
         }
     }
-    let said = w.client(cluster, &["exec", "c1", "--", "sh", "-c", "exit 3"]).unwrap();
-    assert_eq!(said.code, 3);
+    let result = w.client(cluster, &["exec", "c1", "--", "sh", "-c", "exit 3"]).unwrap();
+    assert_eq!(result.code, 3);
 }
 
 /// Asserts that all members are online immediately, as `up` and `scale` guarantee when they return.
 #[track_caller]
-fn online(w: &World, cluster: &str, kind: &str, count: usize) {
+fn assert_online(w: &World, cluster: &str, kind: &str, count: usize) {
     let status = w.status(cluster);
     let nodes = status["nodes"].as_array().unwrap();
-    let well = nodes.len() == count
+    let is_healthy = nodes.len() == count
         && nodes.iter().all(|n| n["engine"]["kind"] == kind && n["engine"]["state"] == "online");
-    assert!(well, "{status:#}");
+    assert!(is_healthy, "{status:#}");
 }
 
 /// A preseed with ambiguous YAML scalars, and a setting that the engines only accept once they are clustered.
-const WRITTEN: &str = "preseed: {config: {cluster.offline_threshold: 30}, profiles: [{name: written, config: {user.a: 1.50, user.b: 0755, user.c: 1e3, user.d: yes, \
+const PRESEED: &str = "preseed: {config: {cluster.offline_threshold: 30}, profiles: [{name: written, config: {user.a: 1.50, user.b: 0755, user.c: 1e3, user.d: yes, \
                        user.e: 0x1F, user.f: 2001-12-14, user.g: 123456789012345678901234567890, user.h: \"1.50\"}}]}";
 
 /// Asserts that profile values keep their literal text, as with the preseed commands of Incus 6.0 and LXD 5.0.
 #[track_caller]
-fn is_as_written(w: &World, cluster: &str) {
+fn assert_preseed_applied(w: &World, cluster: &str) {
     for (key, value) in [
         ("user.a", "1.50"),
         ("user.b", "0755"),
@@ -84,23 +84,23 @@ fn is_as_written(w: &World, cluster: &str) {
         ("user.g", "123456789012345678901234567890"),
         ("user.h", "1.50"),
     ] {
-        let Some(said) = w.client(cluster, &["profile", "get", "written", key]) else {
+        let Some(result) = w.client(cluster, &["profile", "get", "written", key]) else {
             skip(Skip::MissingProgram("the engine's client".into()))
         };
-        assert_eq!(said.stdout.trim(), value, "{key}: {}", said.stderr);
+        assert_eq!(result.stdout.trim(), value, "{key}: {}", result.stderr);
     }
-    let said = w.client(cluster, &["config", "get", "cluster.offline_threshold"]).unwrap();
-    assert_eq!(said.stdout.trim(), "30", "{}", said.stderr);
+    let result = w.client(cluster, &["config", "get", "cluster.offline_threshold"]).unwrap();
+    assert_eq!(result.stdout.trim(), "30", "{}", result.stderr);
 }
 
 /// Asserts that a nesting instance can mount proc and sysfs in its own user namespace. The kernel only allows that if
 /// unobscured mounts are visible, and those of a namespace node are partly covered.
 #[track_caller]
-fn nests(w: &World, cluster: &str, instance: &str) {
+fn assert_nesting_works(w: &World, cluster: &str, instance: &str) {
     let run = |args: &[&str]| {
-        let said = w.client(cluster, args).unwrap();
-        assert!(said.code == 0, "client {args:?}: {}\n{}", said.stdout, said.stderr);
-        said.stdout
+        let result = w.client(cluster, args).unwrap();
+        assert!(result.code == 0, "client {args:?}: {}\n{}", result.stdout, result.stderr);
+        result.stdout
     };
     run(&["config", "set", instance, "security.nesting=true"]);
     run(&["restart", "--force", instance]);
@@ -118,12 +118,12 @@ fn an_engine_that_refuses_its_preseed_ends_up_at_once() {
         "t-refused",
         "name: t-refused\nimage: incus-node\nnodes: 1\nengine:\n  kind: incus\n  preseed:\n    storage_pools:\n    - {name: other, driver: dir, config: {no.such: x}}\nmachine: {backend: namespace}\n",
     );
-    let said = w.stead(&["up", &file]);
-    assert_eq!(said.code, 1, "{}", said.stderr);
+    let result = w.stead(&["up", &file]);
+    assert_eq!(result.code, 1, "{}", result.stderr);
     assert!(
-        said.stderr.contains("cannot configure its engine") && said.stderr.contains("no.such"),
+        result.stderr.contains("cannot configure its engine") && result.stderr.contains("no.such"),
         "{}",
-        said.stderr
+        result.stderr
     );
     w.down("t-refused");
 }
@@ -133,23 +133,23 @@ fn three_incus_nodes_run_instances() {
     let w = World::new(&["incus-node", "debian-12"]);
     let file = w.file(
         "t-incus",
-        &format!("name: t-incus\nimage: incus-node\nnodes: 3\nengine: {{kind: incus, {WRITTEN}}}\nmachine:\n  backend: namespace\n  disks: [{{name: pool, size: 6GiB, role: storage}}]\n"),
+        &format!("name: t-incus\nimage: incus-node\nnodes: 3\nengine: {{kind: incus, {PRESEED}}}\nmachine:\n  backend: namespace\n  disks: [{{name: pool, size: 6GiB, role: storage}}]\n"),
     );
     w.ok(&["up", &file]);
-    online(&w, "t-incus", "incus", 3);
-    is_as_written(&w, "t-incus");
-    instances(&w, "t-incus", ["node1", "node3"]);
+    assert_online(&w, "t-incus", "incus", 3);
+    assert_preseed_applied(&w, "t-incus");
+    launch_instances(&w, "t-incus", ["node1", "node3"]);
     let pools = w.client("t-incus", &["storage", "list", "--format", "csv"]).unwrap().stdout;
     assert!(pools.contains("default,btrfs"), "{pools}");
-    nests(&w, "t-incus", "c1");
+    assert_nesting_works(&w, "t-incus", "c1");
     // A member that is renamed in the engine is still recognised as the same node.
     let renamed = w.client("t-incus", &["cluster", "rename", "node3", "renamed"]).unwrap();
     assert_eq!(renamed.code, 0, "{}", renamed.stderr);
     w.ok(&["up", &file]);
-    online(&w, "t-incus", "incus", 3);
+    assert_online(&w, "t-incus", "incus", 3);
     // Scaling in evacuates c2 from node3, and scaling out joins a new member.
     w.ok(&["scale", "t-incus", "2"]);
-    online(&w, "t-incus", "incus", 2);
+    assert_online(&w, "t-incus", "incus", 2);
     let place = |w: &World| {
         let s = w.status("t-incus");
         s["instances"]
@@ -169,7 +169,7 @@ fn three_incus_nodes_run_instances() {
         "the renamed member must have been removed"
     );
     w.ok(&["scale", "t-incus", "3"]);
-    online(&w, "t-incus", "incus", 3);
+    assert_online(&w, "t-incus", "incus", 3);
     assert!(w.ok(&["up", &w.file("t-incus", &fs::read_to_string(&file).unwrap())]).contains("nothing to do"));
     w.down("t-incus");
 }
@@ -184,7 +184,7 @@ fn nodes_leave_without_harm() {
         "name: t-leave\nimage: incus-node\nnodes: 3\nengine: incus\nmachine:\n  backend: namespace\n  disks: [{name: data, size: 2GiB, role: data}, {name: pool, size: 4GiB, role: storage}]\n",
     );
     w.ok(&["up", &file]);
-    instances(&w, "t-leave", ["node2", "node3"]);
+    launch_instances(&w, "t-leave", ["node2", "node3"]);
     let on = |node: &str, command: &[&str]| w.exec("t-leave", node, command);
     let incus =
         |arguments: &str| on("node1", &[&["incus"][..], &arguments.split(' ').collect::<Vec<_>>()].concat());
@@ -234,7 +234,7 @@ fn nodes_leave_without_harm() {
     assert_eq!(place("c2"), "Running on node3");
     incus("config device remove c2 only");
     w.ok(&["scale", "t-leave", "2"]);
-    online(&w, "t-leave", "incus", 2);
+    assert_online(&w, "t-leave", "incus", 2);
     assert_eq!(place("p/bound"), "Running on node1");
     assert!(place("c2").starts_with("Running on node"), "{}", place("c2"));
 
@@ -268,13 +268,13 @@ fn two_lxd_nodes_run_instances() {
     let w = World::new(&["lxd-node", "debian-12"]);
     let file = w.file(
         "t-lxd",
-        &format!("name: t-lxd\nimage: lxd-node\nnodes: 2\nengine: {{kind: lxd, {WRITTEN}}}\nmachine: {{backend: namespace}}\n"),
+        &format!("name: t-lxd\nimage: lxd-node\nnodes: 2\nengine: {{kind: lxd, {PRESEED}}}\nmachine: {{backend: namespace}}\n"),
     );
     w.ok(&["up", &file]);
-    online(&w, "t-lxd", "lxd", 2);
-    is_as_written(&w, "t-lxd");
-    instances(&w, "t-lxd", ["node1", "node2"]);
-    nests(&w, "t-lxd", "c1");
+    assert_online(&w, "t-lxd", "lxd", 2);
+    assert_preseed_applied(&w, "t-lxd");
+    launch_instances(&w, "t-lxd", ["node1", "node2"]);
+    assert_nesting_works(&w, "t-lxd", "c1");
     w.down("t-lxd");
 }
 
@@ -286,7 +286,7 @@ fn an_instance_outlives_the_reboot_of_its_node() {
         "name: t-keep\nimage: incus-node\nnodes: 2\nengine: incus\nmachine:\n  backend: namespace\n  disks: [{name: state, size: 2GiB, role: data}, {name: pool, size: 4GiB, role: storage}]\n",
     );
     w.ok(&["up", &file]);
-    instances(&w, "t-keep", ["node1", "node2"]);
+    launch_instances(&w, "t-keep", ["node1", "node2"]);
     w.client("t-keep", &["exec", "c2", "--", "sh", "-c", "echo kept > /root/file"]).unwrap();
     w.client("t-keep", &["config", "set", "c2", "boot.autostart=true"]).unwrap();
     w.ok(&["reboot", "t-keep", "node2"]);
@@ -334,9 +334,9 @@ fn a_changed_overlay_file_costs_no_quorum() {
     let nodes = ["node1", "node2", "node3"];
     // This query reads the cluster database, so it only succeeds with quorum.
     let answers = |node: &str| {
-        let asked = ["exec", "t-roll", node, "--", "incus", "query", "/1.0/cluster/members?recursion=1"];
-        let said = w.stead(&asked);
-        said.code == 0 && nodes.iter().all(|n| said.stdout.contains(n))
+        let query = ["exec", "t-roll", node, "--", "incus", "query", "/1.0/cluster/members?recursion=1"];
+        let result = w.stead(&query);
+        result.code == 0 && nodes.iter().all(|n| result.stdout.contains(n))
     };
     fs::write(&motd, "two\n").unwrap();
     let (done, rounds, silent) = (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
@@ -356,7 +356,7 @@ fn a_changed_overlay_file_costs_no_quorum() {
     let (rounds, silent) = (rounds.into_inner(), silent.into_inner());
     assert!(rounds > 1, "the restart finished before the probe ran");
     assert_eq!(silent, 0, "no member responded in some of the {rounds} probe rounds");
-    online(&w, "t-roll", "incus", 3);
+    assert_online(&w, "t-roll", "incus", 3);
     assert!(nodes.iter().all(|n| w.exec("t-roll", n, &["cat", "/etc/motd"]) == "two\n"));
     w.down("t-roll");
 }
@@ -371,8 +371,8 @@ fn five_incus_nodes_have_event_hubs() {
         "name: t-hubs\nimage: incus-node\nnodes: 4\nengine: incus\nmachine: {backend: namespace}\n",
     );
     let hubs = || {
-        let said = w.exec("t-hubs", "node1", &["incus", "query", "/1.0/cluster/members?recursion=1"]);
-        let members: Value = serde_json::from_str(&said).unwrap();
+        let result = w.exec("t-hubs", "node1", &["incus", "query", "/1.0/cluster/members?recursion=1"]);
+        let members: Value = serde_json::from_str(&result).unwrap();
         let is_hub =
             |m: &&Value| m["roles"].as_array().is_some_and(|r| r.contains(&Value::from("event-hub")));
         members.as_array().unwrap().iter().filter(is_hub).count()
@@ -380,8 +380,8 @@ fn five_incus_nodes_have_event_hubs() {
     w.ok(&["up", &file]);
     assert_eq!(hubs(), 0);
     w.ok(&["scale", "t-hubs", "5"]);
-    online(&w, "t-hubs", "incus", 5);
+    assert_online(&w, "t-hubs", "incus", 5);
     assert_eq!(hubs(), 3);
-    instances(&w, "t-hubs", ["node4", "node5"]);
+    launch_instances(&w, "t-hubs", ["node4", "node5"]);
     w.down("t-hubs");
 }

@@ -6,9 +6,9 @@ mod twins;
 
 use crate::{
     common::{
-        Said, World, eventually,
-        faults::{Random, killed},
-        said,
+        CommandOutput, World, eventually,
+        faults::{Random, kill_after},
+        decode_output,
     },
     engine,
 };
@@ -59,11 +59,11 @@ impl Fleet {
     /// Like [`Self::up`], with the given disks.
     pub fn with_disks(name: &'static str, image: &str, network: u8, disks: &str) -> Self {
         let lan = format!("{{ name: lan, ipv4: 10.{network}.0.0/24, ipv6: \"fd{network}::/64\" }}");
-        Self::of(name, image, &lan, disks)
+        Self::with_network(name, image, &lan, disks)
     }
 
     /// Like [`Self::with_disks`], on the given network.
-    pub fn of(name: &'static str, image: &str, lan: &str, disks: &str) -> Self {
+    pub fn with_network(name: &'static str, image: &str, lan: &str, disks: &str) -> Self {
         let w = World::new(&[image]);
         let yaml = format!(
             "name: {name}\nimage: {image}\nnodes: 3\nmachine:\n  backend: namespace\n  disks: {disks}\n\
@@ -108,7 +108,7 @@ impl Fleet {
     }
 
     /// Creates ten instances on node1: three in a spread group, two in a compact group, and five without a group.
-    fn pile(&self) {
+    fn create_unbalanced(&self) {
         for n in 0..10 {
             let group: &[(&str, &str)] = match n {
                 0..3 => &[("user.stead.group", "web"), ("user.stead.group.strength", "strict")],
@@ -144,7 +144,7 @@ impl Fleet {
     /// Asserts that all ten instances exist exactly once, in the database and as volumes, and have their original power
     /// state.
     #[track_caller]
-    fn assert_whole(&self) {
+    fn assert_intact(&self) {
         let all = self.instances();
         let names: BTreeSet<&str> = all.iter().map(|i| i.name.as_str()).collect();
         let expected: Vec<String> = (0..10).map(|n| format!("c{n}")).collect();
@@ -174,21 +174,21 @@ impl Fleet {
     fn arguments<'a>(&self, args: &[&'a str]) -> Vec<&'a str> {
         [&["fleet"], args, &["--remote", REMOTE]].concat()
     }
-    fn fleet(&self, args: &[&str]) -> Said {
+    fn fleet(&self, args: &[&str]) -> CommandOutput {
         self.w.stead(&self.arguments(args))
     }
     #[track_caller]
     fn fleet_ok(&self, args: &[&str]) -> String {
-        let said = self.fleet(args);
-        assert!(said.code == 0, "fleet {args:?}: exit {}\n{}\n{}", said.code, said.stdout, said.stderr);
-        said.stdout
+        let output = self.fleet(args);
+        assert!(output.code == 0, "fleet {args:?}: exit {}\n{}\n{}", output.code, output.stdout, output.stderr);
+        output.stdout
     }
     #[track_caller]
     fn planned(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.fleet_ok(&[&["plan", "--json"], args].concat())).unwrap()
     }
     /// Runs the `incus` or `lxc` client against this cluster.
-    fn stock(&self, args: &[&str]) -> Option<Said> {
+    fn stock(&self, args: &[&str]) -> Option<CommandOutput> {
         self.w.client(self.name, args)
     }
 }
@@ -198,10 +198,10 @@ fn moves(plan: &Value) -> &Vec<Value> {
 }
 
 #[stead_test(engine, extended)]
-fn a_fleet_of_incus_6() {
+fn fleet_operations_on_incus_6() {
     let f = Fleet::up("fl-incus", "incus-node", 97);
-    trusted(&f, &["incus", "config", "trust", "add"]);
-    f.pile();
+    trust_remote(&f, &["incus", "config", "trust", "add"]);
+    f.create_unbalanced();
     let mut parts = Parts::new();
     parts.run("spread", || spread(&f));
     parts.run("too small", || too_small(&f));
@@ -209,7 +209,7 @@ fn a_fleet_of_incus_6() {
         Some(_) => drop(parts.run(name, || part(&f))),
         None => parts.skip(name, Skip::MissingProgram(f.client.dialect().client().into())),
     };
-    with_stock_client(&mut parts, "new instances", newcomers);
+    with_stock_client(&mut parts, "new instances", new_instances);
     with_stock_client(&mut parts, "racks", racks);
     parts.run("windows", || windows(&f));
     parts.run("preferred", || preferred(&f));
@@ -222,36 +222,36 @@ fn a_fleet_of_incus_6() {
 }
 
 #[stead_test(engine)]
-fn a_fleet_of_lxd_5() {
+fn fleet_operations_on_lxd_5() {
     let f = Fleet::up("fl-lxd", "lxd-node", 98);
-    trusted(&f, &["lxc", "config", "trust", "add", "--name"]);
-    f.pile();
+    trust_remote(&f, &["lxc", "config", "trust", "add", "--name"]);
+    f.create_unbalanced();
     let mut parts = Parts::new();
     parts.run("spread", || spread(&f));
     parts.run("too small", || too_small(&f));
-    parts.run("new instances", || newcomers_without_a_scriptlet(&f));
+    parts.run("new instances", || placement_without_a_scriptlet(&f));
     parts.end();
     f.w.down(f.name);
 }
 
-fn newcomers_without_a_scriptlet(f: &Fleet) {
-    let said = f.fleet(&["place", "n1", "n2", "-c", "limits.memory=1GiB"]);
-    assert!(said.code == 0 && said.stdout.contains("n2 "), "{}{}", said.stdout, said.stderr);
-    for way in [&["scriptlet"][..], &["scriptlet", "--install"], &["scriptlet", "--remove"]] {
-        let said = f.fleet(way);
-        assert_eq!(said.code, 1);
+fn placement_without_a_scriptlet(f: &Fleet) {
+    let output = f.fleet(&["place", "n1", "n2", "-c", "limits.memory=1GiB"]);
+    assert!(output.code == 0 && output.stdout.contains("n2 "), "{}{}", output.stdout, output.stderr);
+    for variant in [&["scriptlet"][..], &["scriptlet", "--install"], &["scriptlet", "--remove"]] {
+        let output = f.fleet(variant);
+        assert_eq!(output.code, 1);
         assert!(
-            said.stderr.contains("the server does not support placement scriptlets")
-                && said.stderr.contains("instances_placement_scriptlet"),
+            output.stderr.contains("the server does not support placement scriptlets")
+                && output.stderr.contains("instances_placement_scriptlet"),
             "{}",
-            said.stderr
+            output.stderr
         );
     }
 }
 
 /// Tests `trust`, `remotes` and `forget`, and leaves the remote [`REMOTE`] in place. `add` is the engine's command that
 /// creates a token, without the trailing name.
-pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
+pub(crate) fn trust_remote(f: &Fleet, add: &[&str]) {
     let token = |name: &str| f.w.exec(f.name, "node1", &[add, &[name]].concat());
     // Runs `stead`, optionally through a wrapper command.
     let run = |by: &[&str], args: &[&str], input: &str| {
@@ -264,48 +264,48 @@ pub(crate) fn trusted(f: &Fleet, add: &[&str]) {
         let mut child = command.spawn().unwrap();
         // The process may exit without reading its input.
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
-        said(child.wait_with_output().unwrap())
+        decode_output(child.wait_with_output().unwrap())
     };
     let trust = |by: &[&str], args: &[&str], input: &str| run(by, &[&["trust"], args].concat(), input);
     // The token's addresses are reachable only inside the cluster's network namespace.
     let inside = ["nsenter", &format!("--net=/run/netns/stead-{}", f.name)];
-    let said = trust(&inside, &["inside"], &token("stead-inside"));
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let output = trust(&inside, &["inside"], &token("stead-inside"));
+    assert_eq!(output.code, 0, "{}", output.stderr);
     let known =
         |name: &str| f.runtime.block_on(f.client.certificates()).unwrap().iter().any(|c| c.name == name);
     assert!(known("stead-inside"));
     let restricted =
         f.w.exec(f.name, "node1", &[add, &["guest", "--restricted", "--projects", "default"]].concat());
-    let said = trust(&inside, &["guest"], &restricted);
-    assert!(said.code == 0 && said.stdout.contains("only for project default"), "{said:?}");
-    let said = run(&inside, &["plan", "--remote", "guest"], "");
-    assert!(said.code == 2 && said.stderr.contains("restricted to project default"), "{said:?}");
+    let output = trust(&inside, &["guest"], &restricted);
+    assert!(output.code == 0 && output.stdout.contains("only for project default"), "{output:?}");
+    let output = run(&inside, &["plan", "--remote", "guest"], "");
+    assert!(output.code == 2 && output.stderr.contains("restricted to project default"), "{output:?}");
 
     let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("expected an HTTPS endpoint") };
     let outside = [REMOTE, "--address", address.as_str()];
     let printed = token("stead");
     let mut wrong = TrustToken::decode(printed.lines().last().unwrap()).unwrap();
     wrong.fingerprint = "0".repeat(64);
-    let said = trust(&[], &outside, &wrong.encode());
-    assert!(said.code == 2 && said.stderr.contains("shows the certificate"), "{}", said.stderr);
+    let output = trust(&[], &outside, &wrong.encode());
+    assert!(output.code == 2 && output.stderr.contains("shows the certificate"), "{}", output.stderr);
     assert_eq!(trust(&[], &outside, "not-a-token").code, 2);
-    let said = trust(&[], &outside, &printed);
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let output = trust(&[], &outside, &printed);
+    assert_eq!(output.code, 0, "{}", output.stderr);
     f.keep_to_loopback(REMOTE);
     let file = f.w.state.join(format!("fleet/remotes/{REMOTE}.json"));
     assert_eq!(fs::metadata(file).unwrap().permissions().mode() & 0o777, 0o600);
-    let said = trust(&[], &outside, &printed);
-    assert!(said.code == 2 && said.stderr.contains("already"), "{}", said.stderr);
-    let said = trust(&[], &["other", "--address", address], &printed);
-    assert_eq!(said.code, 1, "a token was accepted twice");
+    let output = trust(&[], &outside, &printed);
+    assert!(output.code == 2 && output.stderr.contains("already"), "{}", output.stderr);
+    let output = trust(&[], &["other", "--address", address], &printed);
+    assert_eq!(output.code, 1, "a token was accepted twice");
     let listed = f.w.ok(&["fleet", "remotes"]);
     assert!(listed.contains("inside") && listed.contains(address.as_str()), "{listed}");
 
-    let said = run(&inside, &["forget", "inside"], "");
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let output = run(&inside, &["forget", "inside"], "");
+    assert_eq!(output.code, 0, "{}", output.stderr);
     assert!(!known("stead-inside") && known("stead"));
-    let said = f.w.stead(&["fleet", "plan", "--remote", "inside"]);
-    assert!(said.code == 2 && said.stderr.contains("remote inside not found"), "{}", said.stderr);
+    let output = f.w.stead(&["fleet", "plan", "--remote", "inside"]);
+    assert!(output.code == 2 && output.stderr.contains("remote inside not found"), "{}", output.stderr);
     assert!(f.fleet_ok(&["plan"]).contains("nothing to move"));
 }
 
@@ -325,15 +325,15 @@ fn spread(f: &Fleet) {
     assert_eq!(f.fleet_ok(&["rebalance", "--dry-run"]), shown);
     assert!(f.instances().iter().all(|i| i.location == "node1"));
 
-    let said = f.fleet(&["rebalance", "--at-once", "2"]);
-    println!("{}{}", said.stderr, said.stdout);
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let output = f.fleet(&["rebalance", "--at-once", "2"]);
+    println!("{}{}", output.stderr, output.stdout);
+    assert_eq!(output.code, 0, "{}", output.stderr);
     assert!(
-        said.stdout.contains(&format!("{} moved, 0 failed, 0 remaining", moves(&plan).len())),
+        output.stdout.contains(&format!("{} moved, 0 failed, 0 remaining", moves(&plan).len())),
         "{}",
-        said.stdout
+        output.stdout
     );
-    f.assert_whole();
+    f.assert_intact();
     let to: BTreeMap<&str, &str> = moves(&plan)
         .iter()
         .map(|m| (m["instance"]["name"].as_str().unwrap(), m["to"].as_str().unwrap()))
@@ -380,7 +380,7 @@ fn too_small(f: &Fleet) {
 
 /// `place` and the installed scriptlet choose the same members, including for instances created with the `incus`
 /// client.
-fn newcomers(f: &Fleet) {
+fn new_instances(f: &Fleet) {
     let has = f.runtime.block_on(f.client.resources(Some("node1"))).unwrap().memory.total >> 20;
     // Commit the most memory on the member with the fewest instances, so that the server's default choice is wrong.
     let mut count: BTreeMap<String, u32> = BTreeMap::new();
@@ -393,17 +393,17 @@ fn newcomers(f: &Fleet) {
         }
     }
     let too_much = format!("limits.memory={}MiB", has + 1);
-    let said = f.fleet(&["place", "n1", "-c", &too_much]);
-    assert_eq!(said.code, 1);
+    let output = f.fleet(&["place", "n1", "-c", &too_much]);
+    assert_eq!(output.code, 1);
     assert!(
-        said.stdout.contains("cannot place n1: impossible: no member has")
-            && said.stdout.contains("the most is"),
+        output.stdout.contains("cannot place n1: impossible: no member has")
+            && output.stdout.contains("the most is"),
         "the message lacks the numbers: {}",
-        said.stdout
+        output.stdout
     );
     let place = |names: &[&str], config: &[&str]| -> Value {
-        let said = f.fleet(&[&["place", "--json"], names, config].concat());
-        serde_json::from_str(&said.stdout).unwrap_or_else(|e| panic!("{e}: {}{}", said.stdout, said.stderr))
+        let output = f.fleet(&[&["place", "--json"], names, config].concat());
+        serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {}{}", output.stdout, output.stderr))
     };
     let one = ["-c", "limits.memory=1GiB"];
     let apart =
@@ -417,21 +417,21 @@ fn newcomers(f: &Fleet) {
 
     let text = f.fleet_ok(&["scriptlet"]);
     assert!(text.contains("def instance_placement("), "{text}");
-    let foreign =
+    let unmanaged =
         "instances.placement.scriptlet=def instance_placement(request, candidate_members):\n    return\n";
-    let said = f.stock(&["config", "set", foreign]).unwrap();
-    assert_eq!(said.code, 0, "{}", said.stderr);
-    for way in ["--install", "--remove"] {
-        let said = f.fleet(&["scriptlet", way]);
-        assert!(said.code == 1 && said.stderr.contains("--force"), "{}", said.stderr);
+    let output = f.stock(&["config", "set", unmanaged]).unwrap();
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    for variant in ["--install", "--remove"] {
+        let output = f.fleet(&["scriptlet", variant]);
+        assert!(output.code == 1 && output.stderr.contains("--force"), "{}", output.stderr);
     }
     assert!(f.fleet_ok(&["scriptlet", "--install", "--force"]).starts_with("installed"));
     assert!(f.fleet_ok(&["scriptlet", "--install"]).contains("already"));
     let init = |name: &str, config: &[&str]| {
         let began = Instant::now();
-        let said = f.stock(&[&["init", "stead-tiny", name], config].concat()).unwrap();
-        println!("{name}: {:?} {}", began.elapsed(), said.stderr.trim());
-        said
+        let output = f.stock(&[&["init", "stead-tiny", name], config].concat()).unwrap();
+        println!("{name}: {:?} {}", began.elapsed(), output.stderr.trim());
+        output
     };
     assert_eq!(init("n1", &one).code, 0);
     assert_eq!(f.places(&["n1"]), [chosen]);
@@ -444,14 +444,14 @@ fn newcomers(f: &Fleet) {
     assert!(fourth.code != 0 && fourth.stderr.contains("stead: no member for n5"), "{}", fourth.stderr);
 
     // Create them concurrently, as Terraform does, so that no request sees the others.
-    let at_once = ["p0", "p1", "p2"].map(|name| {
+    let parallel = ["p0", "p1", "p2"].map(|name| {
         let mut new = NewInstance::of_image(name, "stead-tiny");
         let config = [("user.stead.group", "at-once"), ("user.stead.group.strength", "strict")];
         new.config = config.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect::<Config>();
         new
     });
     f.runtime.block_on(async {
-        let [a, b, c] = at_once.each_ref().map(|new| f.client.create_instance(PROJECT, None, new));
+        let [a, b, c] = parallel.each_ref().map(|new| f.client.create_instance(PROJECT, None, new));
         let created = tokio::join!(a, b, c);
         created.0.and(created.1).and(created.2).unwrap();
     });
@@ -460,8 +460,8 @@ fn newcomers(f: &Fleet) {
     ["p0", "p1", "p2"].into_iter().for_each(|name| f.delete(name));
 
     assert!(f.fleet_ok(&["scriptlet", "--remove"]).starts_with("removed"));
-    let said = f.stock(&["config", "get", "instances.placement.scriptlet"]).unwrap();
-    assert_eq!(said.stdout.trim(), "");
+    let output = f.stock(&["config", "get", "instances.placement.scriptlet"]).unwrap();
+    assert_eq!(output.stdout.trim(), "");
     for name in ["n1", "n2", "n3", "n4", "heavy", "light00", "light01", "light10", "light11"] {
         f.delete(name);
     }
@@ -472,16 +472,16 @@ fn newcomers(f: &Fleet) {
 fn racks(f: &Fleet) {
     for (member, rack) in [("node1", "rack1"), ("node2", "rack1"), ("node3", "rack2")] {
         let setting = format!("user.stead.domain={rack}");
-        let said = f.stock(&["cluster", "set", member, &setting]).unwrap();
-        assert_eq!(said.code, 0, "{}", said.stderr);
+        let output = f.stock(&["cluster", "set", member, &setting]).unwrap();
+        assert_eq!(output.code, 0, "{}", output.stderr);
     }
     let pair = ["-c", "user.stead.group=racks", "-c", "limits.memory=16MiB"];
     let batch = f.fleet_ok(&[&["place", "r1", "r2", "--json"], &pair[..]].concat());
     assert!(batch.contains("\"node3\""), "the pair is in one rack: {batch}");
     let snapshot = f.fleet_ok(&["snapshot"]);
     assert!(snapshot.contains("\"domain\": \"rack2\""), "{snapshot}");
-    let said = f.w.stead(&["fleet", "plan", "--snapshot", &f.w.file("lab.json", &snapshot)]);
-    assert_eq!((said.code, said.stdout), (0, f.fleet_ok(&["plan"])), "{}", said.stderr);
+    let output = f.w.stead(&["fleet", "plan", "--snapshot", &f.w.file("lab.json", &snapshot)]);
+    assert_eq!((output.code, output.stdout), (0, f.fleet_ok(&["plan"])), "{}", output.stderr);
     for member in ["node1", "node2", "node3"] {
         assert_eq!(f.stock(&["cluster", "unset", member, "user.stead.domain"]).unwrap().code, 0);
     }
@@ -494,12 +494,12 @@ fn windows(f: &Fleet) {
     let hour = |ahead: i64| (&now + jiff::Span::new().hours(ahead)).strftime("%H:%M").to_string();
     let later = format!("{}-{}", hour(2), hour(3));
     let rebalance = ["rebalance", "--policy", &drain, "--window", &later];
-    let said = f.fleet(&[&rebalance[..], &["--no-wait"]].concat());
-    assert_eq!(said.code, 1, "{}", said.stderr);
+    let output = f.fleet(&[&rebalance[..], &["--no-wait"]].concat());
+    assert_eq!(output.code, 1, "{}", output.stderr);
     assert!(
-        said.stderr.contains("the next one opens on") && said.stdout.contains("0 moved, 0 failed"),
+        output.stderr.contains("the next one opens on") && output.stdout.contains("0 moved, 0 failed"),
         "{}",
-        said.stdout
+        output.stdout
     );
     // A waiting rebalance can be interrupted and has moved nothing.
     let mut child =
@@ -512,7 +512,7 @@ fn windows(f: &Fleet) {
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
     let out = child.wait_with_output().unwrap();
     assert!(String::from_utf8_lossy(&out.stdout).contains("0 moved, 0 failed"), "{out:?}");
-    f.assert_whole();
+    f.assert_intact();
 }
 
 /// Writes one drain policy per member, so that there is always something to move.
@@ -520,7 +520,7 @@ fn drains(f: &Fleet) -> [String; 3] {
     [1, 2, 3].map(|n| f.w.file(&format!("drain{n}"), &format!("drain: [node{n}]\n")))
 }
 
-const KILLS_OF_A_DRAIN: usize = 3;
+const KILLS_PER_DRAIN: usize = 3;
 
 /// After a killed run and its successor, no instance is lost, duplicated or left stopped.
 fn killed_runs(f: &Fleet) {
@@ -537,11 +537,11 @@ fn killed_runs(f: &Fleet) {
         let drain = &drains[drained as usize % 3];
         // Also kill the runs that resume a killed one.
         let mut after = Vec::new();
-        while after.len() < KILLS_OF_A_DRAIN {
-            let at_once = ["1", "2", "3"][random.below(3) as usize];
-            let run = f.arguments(&["rebalance", "--policy", drain, "--at-once", at_once]);
+        while after.len() < KILLS_PER_DRAIN {
+            let parallel = ["1", "2", "3"][random.below(3) as usize];
+            let run = f.arguments(&["rebalance", "--policy", drain, "--at-once", parallel]);
             let time = Duration::from_micros(random.below(takes.as_micros() as u64 / 2));
-            if !killed(&f.w, &run, time) {
+            if !kill_after(&f.w, &run, time) {
                 break;
             }
             after.push(time);
@@ -553,15 +553,15 @@ fn killed_runs(f: &Fleet) {
         }
         landed += after.len() as u32;
         let began = Instant::now();
-        let said = f.fleet(&["rebalance", "--policy", drain, "--at-once", "3"]);
-        assert_eq!(said.code, 0, "killed after {after:?}\n{}{}", said.stderr, said.stdout);
+        let output = f.fleet(&["rebalance", "--policy", drain, "--at-once", "3"]);
+        assert_eq!(output.code, 0, "killed after {after:?}\n{}{}", output.stderr, output.stdout);
         println!(
             "{landed} kills of {kills}, the last after {after:?}; the next run took {:?}",
             began.elapsed()
         );
         takes = takes.max(began.elapsed());
-        unfinished += u32::from(said.stderr.contains("resuming the move of"));
-        f.assert_whole();
+        unfinished += u32::from(output.stderr.contains("resuming the move of"));
+        f.assert_intact();
         assert_eq!(moves(&f.planned(&["--policy", drain])).len(), 0, "killed after {after:?}");
     }
     println!("{landed} kills in {drained} drains, of which {unfinished} resumed a move");
@@ -578,7 +578,7 @@ fn restarted_daemons(f: &Fleet) {
     let filled = f.stock(&fill).unwrap();
     assert_eq!(filled.code, 0, "{}", filled.stderr);
     let drains = drains(f);
-    let mut told = 0;
+    let mut outages = 0;
     // Stop a daemon that may be receiving the instance gracefully. After a kill, Incus keeps the record of the
     // incomplete volume and rejects the instance from then on (docs/fleet-moves.md).
     for (role, how) in [("to", "TERM"), ("from", "KILL"), ("asked", "TERM")] {
@@ -611,22 +611,22 @@ fn restarted_daemons(f: &Fleet) {
             if stderr.last().is_some_and(begun) {
                 break (child, stderr, lines);
             }
-            let out = said(child.wait_with_output().unwrap());
+            let out = decode_output(child.wait_with_output().unwrap());
             assert!(out.stdout.contains("is offline"), "c5 was not moved: {stderr:?}\n{out:?}");
             f.await_members();
         };
         std::thread::sleep(INTO_THE_MOVE);
         f.w.exec(f.name, victim, &["sh", "-c", &format!("kill -{how} {daemon}")]);
         stderr.extend(lines);
-        let (out, stderr) = (said(child.wait_with_output().unwrap()), stderr.join("\n"));
+        let (out, stderr) = (decode_output(child.wait_with_output().unwrap()), stderr.join("\n"));
         println!("{role} ({victim}), {how}, {:?}:\n{stderr}\n{}", began.elapsed(), out.stdout);
         // Requests to the entry member (node1) are retried silently.
-        told += u32::from(stderr.contains("waiting for the server"));
+        outages += u32::from(stderr.contains("waiting for the server"));
         assert_eq!(out.code, 0, "the run failed after the daemon of {victim} got SIG{how}");
         // A run that no longer needs the member does not wait for its heartbeat.
         f.await_members();
         assert_eq!(f.places(&["c5"]), [planned["to"].as_str().unwrap()]);
-        f.assert_whole();
+        f.assert_intact();
     }
-    assert!(told > 0, "no daemon restart landed in the middle of a move");
+    assert!(outages > 0, "no daemon restart landed in the middle of a move");
 }

@@ -2,7 +2,7 @@
 //! and syncing to another cluster.
 
 use crate::{
-    common::Said,
+    common::CommandOutput,
     engine,
     fleet::{Fleet, PROJECT},
 };
@@ -28,16 +28,16 @@ fn channels_of_incus_6() {
 }
 
 impl Fleet {
-    fn channel(&self, args: &[&str], cluster: &str) -> Said {
-        let said = self.w.stead(&[&["fleet", "channel"], args, &["--cluster", cluster]].concat());
-        println!("fleet channel {args:?}: exit {}\n{}{}", said.code, said.stderr, said.stdout);
-        said
+    fn channel(&self, args: &[&str], cluster: &str) -> CommandOutput {
+        let output = self.w.stead(&[&["fleet", "channel"], args, &["--cluster", cluster]].concat());
+        println!("fleet channel {args:?}: exit {}\n{}{}", output.code, output.stderr, output.stdout);
+        output
     }
     #[track_caller]
     fn channel_ok(&self, args: &[&str]) -> String {
-        let said = self.channel(args, self.name);
-        assert_eq!(said.code, 0, "{args:?}: {}", said.stderr);
-        said.stdout
+        let output = self.channel(args, self.name);
+        assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
+        output.stdout
     }
     /// Returns the name and lag of each instance that follows a channel.
     fn lags(&self) -> Vec<(String, Value)> {
@@ -78,21 +78,21 @@ fn forward_and_back(f: &Fleet) {
     );
     f.channel_ok(&["rollback", STABLE]);
     assert_eq!((f.target(&f.client, STABLE), f.lags()), (old, all("none".into())));
-    let said = f.channel(&["rollback", STABLE], f.name);
-    assert!(said.code == 2 && said.stderr.contains("no previous version"), "{said:?}");
+    let output = f.channel(&["rollback", STABLE], f.name);
+    assert!(output.code == 2 && output.stderr.contains("no previous version"), "{output:?}");
     f.channel_ok(&["promote", "tiny/testing", STABLE]);
-    let said = f.channel(&["set", STABLE, "nosuch"], f.name);
-    assert!(said.code == 2 && said.stderr.contains("image nosuch not found"), "{said:?}");
+    let output = f.channel(&["set", STABLE, "nosuch"], f.name);
+    assert!(output.code == 2 && output.stderr.contains("image nosuch not found"), "{output:?}");
 }
 
 fn rebuild(f: &Fleet) {
     let image = f.target(&f.client, STABLE);
-    let said = f.channel(&["rebuild", STABLE, "c1"], f.name);
-    assert!(said.code == 2 && said.stderr.contains("its root disk may hold data"), "{said:?}");
-    let said = f.channel_ok(&["rebuild", STABLE]);
+    let output = f.channel(&["rebuild", STABLE, "c1"], f.name);
+    assert!(output.code == 2 && output.stderr.contains("its root disk may hold data"), "{output:?}");
+    let output = f.channel_ok(&["rebuild", STABLE]);
     assert!(
-        said.contains("c1 is skipped: its root disk may hold data") && said.contains("1 rebuilt, 0 remaining"),
-        "{said}"
+        output.contains("c1 is skipped: its root disk may hold data") && output.contains("1 rebuilt, 0 remaining"),
+        "{output}"
     );
     let all = f.instances();
     let now = |name: &str| all.iter().find(|i| i.name == name).unwrap();
@@ -116,16 +116,16 @@ fn bad_image(f: &Fleet) {
     incus(&["config", "set", "c2", &format!("user.stead.channel={STABLE}")]);
     let before = c2();
     f.channel_ok(&["set", STABLE, &bad]);
-    let said = f.channel(&["rebuild", STABLE], f.name);
-    assert!(said.code == 1 && said.stderr.contains("cannot create a test instance"), "{said:?}");
+    let output = f.channel(&["rebuild", STABLE], f.name);
+    assert!(output.code == 1 && output.stderr.contains("cannot create a test instance"), "{output:?}");
     assert_eq!((c2().state.unwrap().pid, f.instances().len()), (before.state.as_ref().unwrap().pid, 2));
 
     // Recreate the state of a run that was killed while the engine's rebuild failed.
     let from = &before.config["volatile.base_image"];
-    let note = serde_json::json!({ "from": from, "channel": STABLE, "ran": true, "had_address": false, "copied": true });
+    let record = serde_json::json!({ "from": from, "channel": STABLE, "ran": true, "had_address": false, "copied": true });
     incus(&["stop", "--force", "c2"]);
     incus(&["copy", "c2", "c2-before", "--target", "node2", "--config", "user.stead.copy-of=c2"]);
-    incus(&["config", "set", "c2", &format!("user.stead.rebuilding={note}")]);
+    incus(&["config", "set", "c2", &format!("user.stead.rebuilding={record}")]);
     f.runtime
         .block_on(f.client.rebuild_instance(PROJECT, "c2", &InstanceSource::Fingerprint(bad)))
         .unwrap_err();
@@ -149,8 +149,8 @@ fn another_cluster(f: &Fleet) {
     f.w.ok(&["up", &f.w.file(other, &yaml)]);
     let client = engine::client(&f.w, other);
     for moved in ["2 updated, 0 unchanged", "0 updated, 2 unchanged"] {
-        let said = f.channel(&["sync", "--from", f.name], other);
-        assert!(said.code == 0 && said.stdout.contains(moved), "{said:?}");
+        let output = f.channel(&["sync", "--from", f.name], other);
+        assert!(output.code == 0 && output.stdout.contains(moved), "{output:?}");
     }
     for channel in [STABLE, "tiny/testing"] {
         assert_eq!(f.target(&client, channel), f.target(&f.client, channel));

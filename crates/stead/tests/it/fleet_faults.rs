@@ -2,9 +2,9 @@
 //! instance may be lost, duplicated or left stopped.
 
 use crate::{
-    common::{Said, faults::Random, said},
-    fleet::{Fleet, PROJECT, REMOTE, trusted},
-    fleet_unharmed::first_process,
+    common::{CommandOutput, faults::Random, decode_output},
+    fleet::{Fleet, PROJECT, REMOTE, trust_remote},
+    fleet_unharmed::init_pid,
     fleet_upgrade::DISKS,
     fleet_versions::{self, DAEMON, INSTALL, UNPACK},
 };
@@ -27,7 +27,7 @@ use stead_testkit::{
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const POOL: &str = "/var/lib/incus/storage-pools/default";
 /// Time allowed for a cluster on a busy machine to detect a fault or its recovery.
-const NOTICED: Duration = Duration::from_secs(300);
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of times the upgrade is killed.
 const KILLS: u32 = 50;
 
@@ -36,7 +36,7 @@ fn up(name: &'static str, network: u8) -> Fleet {
 }
 
 /// Runs a script in an instance and returns its output.
-fn inside(f: &Fleet, name: &str, script: &str) -> String {
+fn run_in_instance(f: &Fleet, name: &str, script: &str) -> String {
     let command = Command::new(["sh", "-ec", script]);
     let done = f.runtime.block_on(f.client.exec_to_end(PROJECT, name, &command, b"", 1 << 16, SOON)).unwrap();
     assert_eq!(done.code, 0, "{}", String::from_utf8_lossy(&done.stderr));
@@ -45,7 +45,7 @@ fn inside(f: &Fleet, name: &str, script: &str) -> String {
 
 /// Asserts that exactly these instances exist, that they run, and that each has one volume, on its own member.
 #[track_caller]
-fn only(f: &Fleet, names: &[&str]) {
+fn assert_only(f: &Fleet, names: &[&str]) {
     let mut all: Vec<_> = f.instances().into_iter().map(|i| (i.name, i.location, i.status)).collect();
     all.sort();
     assert_eq!(all.iter().map(|i| i.0.as_str()).collect::<Vec<_>>(), names, "{all:?}");
@@ -61,18 +61,18 @@ fn only(f: &Fleet, names: &[&str]) {
 fn a_move_survives_links_pools_and_daemons() {
     let f = up("fl-cut", 87);
     f.create("big", "node2", &[]);
-    inside(&f, "big", "head -c 30000000 /dev/urandom >/root/data; busybox md5sum /root/data >/root/sum");
+    run_in_instance(&f, "big", "head -c 30000000 /dev/urandom >/root/data; busybox md5sum /root/data >/root/sum");
     let kill = |member: &str| {
         let pid = f.runtime.block_on(f.client.server_of(member)).unwrap().environment.server_pid;
         f.w.exec(f.name, member, &["sh", "-c", &format!("kill -KILL {pid}")]);
     };
     let mut parts = Parts::new();
     parts.run("a full pool", || full_pool(&f));
-    parts.run("a pool that fills up", || in_the_middle(&f, |_, to| fill(&f, to)));
-    parts.run("the target's daemon is killed", || in_the_middle(&f, |_, to| kill(to)));
-    parts.run("the source's daemon is killed", || in_the_middle(&f, |from, _| kill(from)));
-    parts.run("the entry member's daemon is killed", || in_the_middle(&f, |_, _| kill("node1")));
-    parts.run("a link is cut", || in_the_middle(&f, |_, to| cut(&f, to)));
+    parts.run("a pool that fills up", || fault_during_move(&f, |_, to| fill(&f, to)));
+    parts.run("the target's daemon is killed", || fault_during_move(&f, |_, to| kill(to)));
+    parts.run("the source's daemon is killed", || fault_during_move(&f, |from, _| kill(from)));
+    parts.run("the entry member's daemon is killed", || fault_during_move(&f, |_, _| kill("node1")));
+    parts.run("a link is cut", || fault_during_move(&f, |_, to| cut(&f, to)));
     parts.run("snapshots and backups", || snapshots_and_backups(&f));
     parts.run("a dir pool", || not_frozen(&f));
     parts.end();
@@ -102,7 +102,7 @@ fn unfill(f: &Fleet, member: &str) {
 /// Disconnects a member and waits until the cluster marks it offline.
 fn cut(f: &Fleet, member: &str) {
     f.w.ok(&["net", "fault", f.name, &format!("{member}:lan"), "--down"]);
-    within(NOTICED, "the member is offline", || {
+    within(DETECTION_TIMEOUT, "the member is offline", || {
         thread::sleep(Duration::from_secs(1));
         f.runtime.block_on(f.client.member(member)).is_ok_and(|m| m.value.status == "Offline")
     });
@@ -113,17 +113,17 @@ fn full_pool(f: &Fleet) {
     let pid = || f.runtime.block_on(f.client.instance_state(PROJECT, "big")).unwrap().pid;
     let before = pid();
     fill(f, to);
-    let said = f.ours(&["rebalance", "--policy", &policy]);
+    let output = f.run_fleet(&["rebalance", "--policy", &policy]);
     unfill(f, to);
-    assert!(said.code == 1 && said.stderr.contains("No space left on device"), "{said:?}");
-    only(f, &["big"]);
-    f.runs_at("big", &from);
+    assert!(output.code == 1 && output.stderr.contains("No space left on device"), "{output:?}");
+    assert_only(f, &["big"]);
+    f.assert_runs_on("big", &from);
     assert_eq!(pid(), before, "the instance was stopped needlessly");
 }
 
 /// Injects `fault(source, target)` while the target receives the instance. The instance must be running afterwards, and
 /// after `repair` the same command must move it.
-fn in_the_middle(f: &Fleet, fault: impl FnOnce(&str, &str)) {
+fn fault_during_move(f: &Fleet, fault: impl FnOnce(&str, &str)) {
     f.await_members();
     let (from, to, policy) = next_move(f);
     let rebalance = ["rebalance", "--policy", &policy];
@@ -135,17 +135,17 @@ fn in_the_middle(f: &Fleet, fault: impl FnOnce(&str, &str)) {
     f.w.exec(f.name, to, &["timeout", "120", "sh", "-c", &receives]);
     fault(&from, to);
     f.w.ok(&["net", "heal", f.name]);
-    let Said { code, stdout, stderr } = said(child.wait_with_output().unwrap());
+    let CommandOutput { code, stdout, stderr } = decode_output(child.wait_with_output().unwrap());
     println!("exit {code}\n{stderr}{stdout}");
     unfill(f, to);
     f.await_members();
-    f.runs_at("big", if code == 0 { to } else { &from });
-    assert_eq!(f.ours(&["repair"]).code, 0);
-    assert_eq!(f.ours(&rebalance).code, 0);
-    f.runs_at("big", to);
-    only(f, &["big"]);
-    inside(f, "big", "busybox md5sum -c /root/sum");
-    f.is_clean();
+    f.assert_runs_on("big", if code == 0 { to } else { &from });
+    assert_eq!(f.run_fleet(&["repair"]).code, 0);
+    assert_eq!(f.run_fleet(&rebalance).code, 0);
+    f.assert_runs_on("big", to);
+    assert_only(f, &["big"]);
+    run_in_instance(f, "big", "busybox md5sum -c /root/sum");
+    f.assert_clean();
 }
 
 /// Snapshots move with their instance. An instance with a backup is neither stopped nor moved.
@@ -153,21 +153,21 @@ fn snapshots_and_backups(f: &Fleet) {
     let incus = |args: &[&str]| f.w.exec(f.name, "node1", &[&["incus"], args].concat());
     let now = || f.runtime.block_on(f.client.instance_full(PROJECT, "big")).unwrap();
     incus(&["snapshot", "create", "big", "before"]);
-    inside(f, "big", "echo more >>/root/data");
+    run_in_instance(f, "big", "echo more >>/root/data");
     let (_, to, policy) = next_move(f);
-    assert_eq!(f.ours(&["rebalance", "--policy", &policy]).code, 0);
-    f.runs_at("big", to);
+    assert_eq!(f.run_fleet(&["rebalance", "--policy", &policy]).code, 0);
+    f.assert_runs_on("big", to);
     assert_eq!(now().snapshots.iter().flatten().map(|s| s.name.as_str()).collect::<Vec<_>>(), ["before"]);
     incus(&["snapshot", "restore", "big", "before"]);
-    inside(f, "big", "busybox md5sum -c /root/sum");
+    run_in_instance(f, "big", "busybox md5sum -c /root/sum");
 
     let backup = r#"{"name": "kept", "compression_algorithm": "none"}"#;
     incus(&["query", "--wait", "-X", "POST", "-d", backup, "/1.0/instances/big/backups"]);
     let pid = now().state.unwrap().pid;
     let (from, _, policy) = next_move(f);
-    let said = f.ours(&["rebalance", "--policy", &policy]);
-    assert!(format!("{}{}", said.stderr, said.stdout).contains("backups"), "{said:?}");
-    f.runs_at("big", &from);
+    let output = f.run_fleet(&["rebalance", "--policy", &policy]);
+    assert!(format!("{}{}", output.stderr, output.stdout).contains("backups"), "{output:?}");
+    f.assert_runs_on("big", &from);
     assert_eq!((now().state.unwrap().pid, now().backups.unwrap().len()), (pid, 1));
 }
 
@@ -180,16 +180,16 @@ fn not_frozen(f: &Fleet) {
         incus(&[&["storage", "create", "plain", "dir"], target].concat());
     }
     incus(&["launch", "stead-tiny", "big", "--storage", "plain", "--target", "node2"]);
-    inside(f, "big", "echo mark >/etc/mark");
+    run_in_instance(f, "big", "echo mark >/etc/mark");
     let (_, to, policy) = next_move(f);
-    let said = f.ours(&["rebalance", "--policy", &policy]);
-    assert!(said.code == 0 && said.stderr.contains("would freeze it"), "{}", said.stderr);
-    f.runs_at("big", to);
-    assert_eq!(inside(f, "big", "cat /etc/mark"), "mark\n");
+    let output = f.run_fleet(&["rebalance", "--policy", &policy]);
+    assert!(output.code == 0 && output.stderr.contains("would freeze it"), "{}", output.stderr);
+    f.assert_runs_on("big", to);
+    assert_eq!(run_in_instance(f, "big", "cat /etc/mark"), "mark\n");
 }
 
 #[stead_test(engine, long)]
-fn an_upgrade_of_hosts_survives_kills() {
+fn host_upgrade_survives_kills() {
     let f = up("fl-kup", 86);
     for (name, member) in ["a", "b", "c"].into_iter().zip(NODES) {
         f.create(name, member, &[]);
@@ -212,18 +212,18 @@ fn an_upgrade_of_hosts_survives_kills() {
         kills += u32::from(code.is_none());
         assert!(code.is_none_or(|code| code == 0), "{printed:?}");
         if code.is_none() && kills == KILLS {
-            assert_eq!(f.ours(&[&upgrade[1..2], &upgrade[4..]].concat()).code, 0);
+            assert_eq!(f.run_fleet(&[&upgrade[1..2], &upgrade[4..]].concat()).code, 0);
         } else if code.is_none() {
             continue;
         }
         upgrades += 1;
-        only(&f, &["a", "b", "c"]);
+        assert_only(&f, &["a", "b", "c"]);
         assert_eq!(f.places(&["a", "b", "c"]), NODES);
         // A reboot empties /run.
         for node in NODES {
             f.w.exec(f.name, node, &["test", "!", "-e", "/run/upgraded"]);
         }
-        f.is_clean();
+        f.assert_clean();
         assert_eq!(settings(), before);
     }
     println!("{kills} kills in {upgrades} upgrades");
@@ -231,17 +231,17 @@ fn an_upgrade_of_hosts_survives_kills() {
 }
 
 #[stead_test(engine, long)]
-fn hosts_and_engines_are_upgraded_in_every_way() {
+fn host_and_engine_upgrade_variants() {
     let f = up("fl-ways", 85);
-    trusted(&f, &["incus", "config", "trust", "add"]);
+    trust_remote(&f, &["incus", "config", "trust", "add"]);
     f.create("web", "node2", &[]);
     let mut parts = Parts::new();
-    parts.run("low key quota", || little_room(&f));
+    parts.run("low key quota", || low_key_quota(&f));
     parts.run("a refused setting", || refused_setting(&f));
     parts.run("a second operator", || second_operator(&f));
-    parts.run("hosts reached by a shell", || foreign_host(&f));
+    parts.run("hosts reached by a shell", || upgrade_through_shell(&f));
     if f.w.stead(&["image", "show", "incus7-node"]).code == 0 {
-        parts.run("an engine by commands", || by_commands(&f));
+        parts.run("an engine by commands", || upgrade_engine_by_commands(&f));
     } else {
         parts.skip("an engine by commands", Skip::MissingImage("incus7-node".into()));
     }
@@ -250,14 +250,14 @@ fn hosts_and_engines_are_upgraded_in_every_way() {
 }
 
 /// `up` and `doctor` warn that the kernel's default key quota limits the number of containers.
-fn little_room(f: &Fleet) {
+fn low_key_quota(f: &Fleet) {
     if fs::read_to_string("/proc/sys/kernel/keys/maxkeys").unwrap().trim() != "200" {
         skip(Skip::Other("this host has raised kernel.keys.maxkeys".into()));
     }
     let one = f.w.file("one", "name: fl-room\nimage: incus-node\nnodes: 1\nmachine: {backend: namespace}\n");
-    for said in [f.w.stead(&["up", &one]).stderr, f.w.stead(&["doctor"]).stdout] {
-        let line = said.lines().find(|line| line.contains("more system containers"));
-        println!("{}", line.unwrap_or_else(|| panic!("{said}")));
+    for output in [f.w.stead(&["up", &one]).stderr, f.w.stead(&["doctor"]).stdout] {
+        let line = output.lines().find(|line| line.contains("more system containers"));
+        println!("{}", line.unwrap_or_else(|| panic!("{output}")));
     }
     f.w.down("fl-room");
 }
@@ -293,23 +293,23 @@ fn second_operator(f: &Fleet) {
          {} --state-dir {} fleet $verb --socket /proc/{}/root/var/lib/incus/unix.socket; echo exit $?; done >{} 2>&1",
         env!("CARGO_BIN_EXE_stead"),
         other.display(),
-        first_process(f, "node1"),
+        init_pid(f, "node1"),
         log.display()
     );
     next_image(f);
-    let said = f.ours(&["upgrade", "--member", "node2", "--image", "incus-next", "--before", &hook]);
-    assert_eq!(said.code, 0);
+    let output = f.run_fleet(&["upgrade", "--member", "node2", "--image", "incus-next", "--before", &hook]);
+    assert_eq!(output.code, 0);
     let log = fs::read_to_string(log).unwrap();
     assert_eq!((log.matches("UTC (upgrade)").count(), log.matches("exit 1").count()), (3, 3), "{log}");
     let is_next = |node| f.w.stead(&["exec", f.name, node, "--", "test", "-e", "/etc/next"]).code == 0;
     assert_eq!(NODES.map(is_next), [false, true, false]);
-    f.runs_at("web", "node2");
-    f.is_clean();
+    f.assert_runs_on("web", "node2");
+    f.assert_clean();
 }
 
 /// Upgrades the cluster as a remote, with a script in place of ssh. The script emulates `reboot` and the boot ID, which
 /// namespace nodes lack.
-fn foreign_host(f: &Fleet) {
+fn upgrade_through_shell(f: &Fleet) {
     let stead = format!("{} --state-dir {}", env!("CARGO_BIN_EXE_stead"), f.w.state.display());
     let script = format!(
         "#!/bin/sh\nmember=$1; shift\ncase \"$*\" in\n\
@@ -326,24 +326,24 @@ fn foreign_host(f: &Fleet) {
     let unneeded = f.w.ok(&[&upgrade[..], &["--only-needed", "--dry-run"]].concat());
     assert!(unneeded.contains("no newer kernel is installed"), "{unneeded}");
     f.w.exec(f.name, "node2", &["sh", "-c", "mkdir -p /boot; touch /boot/vmlinuz-99.0 /run/before"]);
-    let said = f.w.stead(&[&upgrade[..], &["--only-needed"]].concat());
-    println!("{}{}", said.stderr, said.stdout);
-    assert_eq!((said.code, said.stdout.as_str()), (0, "1 upgraded, 0 remaining\n"));
+    let output = f.w.stead(&[&upgrade[..], &["--only-needed"]].concat());
+    println!("{}{}", output.stderr, output.stdout);
+    assert_eq!((output.code, output.stdout.as_str()), (0, "1 upgraded, 0 remaining\n"));
     f.w.exec(f.name, "node2", &["test", "!", "-e", "/run/before"]);
-    f.runs_at("web", "node2");
-    f.is_clean();
+    f.assert_runs_on("web", "node2");
+    f.assert_clean();
 }
 
 /// Upgrades to Incus 7 with commands that unpack it and restart the daemons, as a package would. First checks that
 /// ineffective commands fail.
-fn by_commands(f: &Fleet) {
+fn upgrade_engine_by_commands(f: &Fleet) {
     NODES.into_iter().for_each(|node| fleet_versions::download(f, node));
     let pid = || f.runtime.block_on(f.client.instance_state(PROJECT, "web")).unwrap().pid;
     let before = pid();
-    let refused = |args: &[&str], why: &str| {
-        let said = f.ours(&[&["upgrade-engine", "--anew"], args].concat());
-        assert!(said.code == 1 && said.stderr.contains(why), "{}", said.stderr);
-        said.stderr
+    let refused = |args: &[&str], expected: &str| {
+        let output = f.run_fleet(&[&["upgrade-engine", "--anew"], args].concat());
+        assert!(output.code == 1 && output.stderr.contains(expected), "{}", output.stderr);
+        output.stderr
     };
     refused(&["--stage", "test {member} != node3", "--run", "touch /run/switched"], "node3: exit code 1");
     for node in NODES {
@@ -355,14 +355,14 @@ fn by_commands(f: &Fleet) {
     refused(&["--run", &breaks, "--patience", "5"], "did not start with the new version");
     let repairs = format!("if test -e /srv/incusd; then mv /srv/incusd {program}; echo broken; fi");
     assert_eq!(NODES.map(|node| f.w.exec(f.name, node, &["sh", "-c", &repairs])).concat(), "broken\n");
-    within(NOTICED, "the cluster is healthy", || f.ours(&["health"]).code == 0);
+    within(DETECTION_TIMEOUT, "the cluster is healthy", || f.run_fleet(&["health"]).code == 0);
 
     // The first member's daemon does not become ready until the others have the new version.
     let ready = "until incus admin waitready; do sleep 1; done";
     let run = format!("{INSTALL} && kill -KILL {DAEMON} && {ready}");
-    let said = f.ours(&["upgrade-engine", "--anew", "--stage", UNPACK, "--run", &run]);
-    assert!(said.code == 0 && said.stdout.contains(" to 7."), "{}", said.stdout);
-    f.runs_at("web", "node2");
+    let output = f.run_fleet(&["upgrade-engine", "--anew", "--stage", UNPACK, "--run", &run]);
+    assert!(output.code == 0 && output.stdout.contains(" to 7."), "{}", output.stdout);
+    f.assert_runs_on("web", "node2");
     assert_eq!(pid(), before, "the instance was restarted");
-    f.is_clean();
+    f.assert_clean();
 }

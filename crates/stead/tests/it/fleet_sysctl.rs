@@ -3,7 +3,7 @@
 //! reverted.
 
 use crate::{
-    common::{Said, World},
+    common::{CommandOutput, World},
     engine,
     fleet::{Fleet, PROJECT},
 };
@@ -19,21 +19,21 @@ use stead_testkit::{parts::Parts, stead_test};
 const MAPS: &str = "user.stead.sysctl.vm.max_map_count";
 
 #[stead_test(engine)]
-fn instances_have_the_kernel_that_they_need() {
+fn kernel_requirements_are_enforced() {
     let f = Fleet::up("fl-sysctl", "incus-node", 95);
     f.create("c1", "node1", &[]);
     let mut parts = Parts::new();
-    parts.run("shared kernel", || of_the_host(&f));
-    parts.run("separate kernels", || of_their_own(&f));
+    parts.run("shared kernel", || shared_kernel(&f));
+    parts.run("separate kernels", || separate_kernels(&f));
     parts.end();
     f.w.down(f.name);
 }
 
 impl Fleet {
-    fn sysctl(&self, args: &[&str]) -> Said {
-        let said = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
-        println!("fleet {args:?}: exit {}\n{}{}", said.code, said.stderr, said.stdout);
-        said
+    fn sysctl(&self, args: &[&str]) -> CommandOutput {
+        let output = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
+        println!("fleet {args:?}: exit {}\n{}{}", output.code, output.stderr, output.stdout);
+        output
     }
     fn set(&self, name: &str, key: &str, value: &str) {
         let config = Config::from([(key.to_owned(), value.to_owned())]);
@@ -45,30 +45,30 @@ fn number(path: &str) -> u64 {
     fs::read_to_string(path).unwrap().trim().parse().unwrap()
 }
 
-fn of_the_host(f: &Fleet) {
+fn shared_kernel(f: &Fleet) {
     let file = "/proc/sys/vm/max_map_count";
     let has = number(file);
     f.set("c1", MAPS, &has.to_string());
-    let said = f.sysctl(&["sysctl", "status"]);
-    assert!(said.code == 0 && said.stdout.contains(" ok"), "{said:?}");
+    let output = f.sysctl(&["sysctl", "status"]);
+    assert!(output.code == 0 && output.stdout.contains(" ok"), "{output:?}");
 
     let more = (has + 1).to_string();
-    let why = format!(
+    let reason = format!(
         "cannot set vm.max_map_count to {more} or more: its value is {has}, and the member shares its host's kernel"
     );
-    let said = f.sysctl(&["place", "n1", "-c", &format!("{MAPS}={more}")]);
-    assert!(said.code == 1 && said.stdout.contains(&why), "{said:?}");
-    let said = f.sysctl(&["place", "n1", "-c", &format!("{MAPS}==5")]);
-    assert!(said.code == 1 && said.stdout.contains(&format!("c1 needs {has} or more")), "{said:?}");
+    let output = f.sysctl(&["place", "n1", "-c", &format!("{MAPS}={more}")]);
+    assert!(output.code == 1 && output.stdout.contains(&reason), "{output:?}");
+    let output = f.sysctl(&["place", "n1", "-c", &format!("{MAPS}==5")]);
+    assert!(output.code == 1 && output.stdout.contains(&format!("c1 needs {has} or more")), "{output:?}");
 
     f.set("c1", MAPS, &more);
-    let said = f.sysctl(&["sysctl", "apply"]);
+    let output = f.sysctl(&["sysctl", "apply"]);
     let help = format!("`sysctl -w vm.max_map_count={more}` on the host");
-    assert!(said.code == 1 && said.stdout.contains(&help), "{said:?}");
-    assert!(said.stdout.contains("c1 on node1: the requirement for vm.max_map_count is not met"), "{said:?}");
+    assert!(output.code == 1 && output.stdout.contains(&help), "{output:?}");
+    assert!(output.stdout.contains("c1 on node1: the requirement for vm.max_map_count is not met"), "{output:?}");
     assert_eq!(number(file), has, "the host was changed");
-    let said = f.sysctl(&["plan"]);
-    assert!(said.stdout.contains(&format!("c1 should not be on node1, which {why}")), "{said:?}");
+    let output = f.sysctl(&["plan"]);
+    assert!(output.stdout.contains(&format!("c1 should not be on node1, which {reason}")), "{output:?}");
     // Clients without shell access read the limit from the member's configuration.
     let members = f.runtime.block_on(f.client.members()).unwrap();
     assert!(members.iter().all(|m| m.config["user.stead.kernel"].contains(&has.to_string())), "{members:?}");
@@ -107,7 +107,7 @@ impl Drop for Host {
     }
 }
 
-fn of_their_own(f: &Fleet) {
+fn separate_kernels(f: &Fleet) {
     // This sysctl is private to each IPC namespace.
     let (file, setting) = ("/proc/sys/kernel/shmmni", "user.stead.sysctl.kernel.shmmni");
     let has = number(file);
@@ -126,8 +126,8 @@ fn of_their_own(f: &Fleet) {
 
     let want = (has * 2).to_string();
     f.set("c1", setting, &want);
-    let said = sysctl("plan");
-    assert_eq!(said.stdout.matches(&format!("will be {want}")).count(), 3, "{said:?}");
+    let output = sysctl("plan");
+    assert_eq!(output.stdout.matches(&format!("will be {want}")).count(), 3, "{output:?}");
     assert_eq!(sysctl("status").code, 1);
     assert_eq!(sysctl("apply").code, 0);
     assert_eq!(sysctl("status").code, 0);
@@ -138,8 +138,8 @@ fn of_their_own(f: &Fleet) {
     }
     // Drift is detected and corrected.
     hosts[1].run(&format!("echo {has} >{file}"));
-    let said = sysctl("status");
-    assert!(said.code == 1 && said.stdout.matches("will be").count() == 1, "{said:?}");
+    let output = sysctl("status");
+    assert!(output.code == 1 && output.stdout.matches("will be").count() == 1, "{output:?}");
     assert_eq!(sysctl("apply").code, 0);
     assert_eq!(hosts[1].run(&format!("cat {file}")), want);
 
@@ -153,7 +153,7 @@ fn of_their_own(f: &Fleet) {
 
 /// A VM node gets a sysctl and a module through its agent, and still has both after a reboot.
 #[stead_test(vm, programs("qemu-system-x86_64"), long)]
-fn a_node_in_qemu_keeps_what_instances_need() {
+fn qemu_node_keeps_kernel_requirements_after_reboot() {
     let name = "fl-kernel";
     let w = World::new(&["incus-node"]);
     let machine = "{backend: qemu, cpus: 1, memory: 1GiB, disks: [{name: data, size: 2GiB, role: data}]}";

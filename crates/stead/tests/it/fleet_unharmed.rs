@@ -2,7 +2,7 @@
 //! evacuated instances run again, and leftovers of interrupted moves are found and removed.
 
 use crate::{
-    common::{Said, eventually, said},
+    common::{CommandOutput, eventually, decode_output},
     fleet::{Fleet, PROJECT},
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -26,29 +26,29 @@ use stead_incus::{
 use stead_testkit::{stead_test, wait::SOON};
 
 /// Additional helpers for [`Fleet`].
-trait Harm {
+trait FleetExt {
     fn on(&self, node: &str, command: &[&str]) -> String;
-    fn own(&self, args: &[&str]) -> Said;
-    fn drain(&self, member: &str, more: &[&str]) -> Said;
+    fn fleet_local(&self, args: &[&str]) -> CommandOutput;
+    fn drain(&self, member: &str, more: &[&str]) -> CommandOutput;
     fn instance(&self, name: &str) -> Instance;
     fn set(&self, name: &str, action: StateAction);
     fn configure(&self, name: &str, config: &[(&str, &str)], devices: Devices);
     fn assert_at(&self, name: &str, member: &str, status: &str);
 }
 
-impl Harm for Fleet {
+impl FleetExt for Fleet {
     fn on(&self, node: &str, command: &[&str]) -> String {
         self.w.exec(self.name, node, command)
     }
     /// Runs `stead fleet` with `--cluster`, so that commands reach the nodes through their agents.
-    fn own(&self, args: &[&str]) -> Said {
-        let said = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
-        println!("fleet {args:?}: exit {}\n{}{}", said.code, said.stderr, said.stdout);
-        said
+    fn fleet_local(&self, args: &[&str]) -> CommandOutput {
+        let output = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
+        println!("fleet {args:?}: exit {}\n{}{}", output.code, output.stderr, output.stdout);
+        output
     }
-    fn drain(&self, member: &str, more: &[&str]) -> Said {
+    fn drain(&self, member: &str, more: &[&str]) -> CommandOutput {
         let policy = self.w.file(&format!("drain-{member}"), &format!("drain: [{member}]\n"));
-        self.own(&[&["rebalance", "--policy", &policy, "--stop-timeout", "20"], more].concat())
+        self.fleet_local(&[&["rebalance", "--policy", &policy, "--stop-timeout", "20"], more].concat())
     }
     fn instance(&self, name: &str) -> Instance {
         self.runtime.block_on(self.client.instance_full(PROJECT, name)).unwrap()
@@ -71,20 +71,20 @@ impl Harm for Fleet {
 fn no_instance_of_incus_6_is_harmed() {
     let f = Fleet::up("fl-safe", "incus-node", 96);
     sizes(&f);
-    remains_itself(&f);
+    keeps_identity(&f);
     ephemeral(&f);
     preflight(&f);
-    moved_back_and_owed(&f);
+    moved_back_and_restarted(&f);
     // No frozen instance here: with cgroup v1, Incus 6.0 reports a frozen container as running and cannot stop it.
     evacuated(&f);
-    left_over(&f, "default", &["btrfs", "subvolume", "create"]);
+    leftover_volumes(&f, "default", &["btrfs", "subvolume", "create"]);
     f.w.down(f.name);
 }
 
 #[stead_test(engine)]
-fn members_of_incus_6_that_died_are_cleaned_up_after_and_named() {
+fn dead_incus_6_members_are_cleaned_up_and_reported() {
     let f = Fleet::up("fl-gone", "incus-node", 94);
-    copy_cut_short(&f);
+    stale_transfer_directory(&f);
     offline(&f);
     f.w.down(f.name);
 }
@@ -94,12 +94,12 @@ fn no_instance_of_lxd_5_is_harmed() {
     let f = Fleet::up("fl-slxd", "lxd-node", 95);
     ephemeral(&f);
     preflight(&f);
-    moved_back_and_owed(&f);
+    moved_back_and_restarted(&f);
     frozen(&f);
     for target in [&["--target", "node1"][..], &["--target", "node2"], &["--target", "node3"], &[]] {
         f.on("node1", &[&["lxc", "storage", "create", "plain", "dir"], target].concat());
     }
-    left_over(&f, "plain", &["mkdir"]);
+    leftover_volumes(&f, "plain", &["mkdir"]);
     f.w.down(f.name);
 }
 
@@ -109,15 +109,15 @@ fn sizes(f: &Fleet) {
     f.create("sized", "node1", &[]);
     let drain = f.w.file("drain-sized", "drain: [node1]\n");
     let plan: serde_json::Value =
-        serde_json::from_str(&f.own(&["plan", "--json", "--policy", &drain]).stdout).unwrap();
+        serde_json::from_str(&f.fleet_local(&["plan", "--json", "--policy", &drain]).stdout).unwrap();
     let measured = plan["moves"][0]["size_mib"].as_u64().expect("measured by du");
     assert!(measured > 0, "{plan}");
 
-    let socket = format!("/proc/{}/root/var/lib/incus/unix.socket", first_process(f, "node1"));
+    let socket = format!("/proc/{}/root/var/lib/incus/unix.socket", init_pid(f, "node1"));
     let by_api = |args: &[&str]| {
-        let said = f.w.stead(&[&["fleet"], args, &["--policy", &drain, "--socket", &socket]].concat());
-        println!("{}{}", said.stderr, said.stdout);
-        said
+        let output = f.w.stead(&[&["fleet"], args, &["--policy", &drain, "--socket", &socket]].concat());
+        println!("{}{}", output.stderr, output.stdout);
+        output
     };
     assert!(by_api(&["plan"]).stdout.contains("at least"), "the image size should be a lower bound");
     let refused = by_api(&["rebalance", "--bandwidth", "1"]);
@@ -126,21 +126,21 @@ fn sizes(f: &Fleet) {
         "{}",
         refused.stderr
     );
-    assert_eq!(f.own(&["rebalance", "--bandwidth", "0"]).code, 2);
+    assert_eq!(f.fleet_local(&["rebalance", "--bandwidth", "0"]).code, 2);
     f.assert_at("sized", "node1", "Running");
 
-    let said = f.drain("node1", &["--bandwidth", "1"]);
-    assert!(said.code == 0 && said.stderr.contains("before moving sized"), "{}", said.stderr);
+    let output = f.drain("node1", &["--bandwidth", "1"]);
+    assert!(output.code == 0 && output.stderr.contains("before moving sized"), "{}", output.stderr);
     f.delete("sized");
 }
 
 /// A running container is moved by copy and refresh and keeps its settings, addresses, snapshots and files.
-fn remains_itself(f: &Fleet) {
+fn keeps_identity(f: &Fleet) {
     f.create("same", "node1", &[("boot.autostart", "true"), ("user.mine", "1")]);
     let file = NewFile::File(Source::Bytes("mark".into()));
     let written = f.client.write_file(PROJECT, "same", "/root/mark", &file, Attributes::default());
     f.runtime.block_on(written).unwrap();
-    let whole = |i: &Instance| {
+    let identity = |i: &Instance| {
         // These keys depend on the member or on the current boot.
         let passing = ["volatile.idmap", "volatile.last_state", "volatile.eth0.host_name"];
         let own = |key: &String| !passing.iter().any(|p| key.starts_with(p));
@@ -151,12 +151,12 @@ fn remains_itself(f: &Fleet) {
         let snapshots: Vec<_> = snapshots.map(|s| (s.name.clone(), to_the_second(&s.created_at))).collect();
         (config, i.devices.clone(), i.profiles.clone(), i.description.clone(), snapshots)
     };
-    let before = whole(&f.instance("same"));
-    let said = f.drain("node1", &[]);
-    assert!(said.code == 0 && !said.stderr.contains("must be stopped before it is copied"), "{}", said.stderr);
+    let before = identity(&f.instance("same"));
+    let output = f.drain("node1", &[]);
+    assert!(output.code == 0 && !output.stderr.contains("must be stopped before it is copied"), "{}", output.stderr);
     let now = f.instance("same");
     assert_ne!(now.location, "node1");
-    assert_eq!((now.status.as_str(), whole(&now)), ("Running", before));
+    assert_eq!((now.status.as_str(), identity(&now)), ("Running", before));
     let mark = f.runtime.block_on(f.client.read_file(PROJECT, "same", "/root/mark", 100)).unwrap();
     assert_eq!(mark.kind, FileKind::File("mark".into()));
     f.delete("same");
@@ -164,7 +164,7 @@ fn remains_itself(f: &Fleet) {
 }
 
 /// Returns the host PID of a node's init process.
-pub fn first_process(f: &Fleet, node: &str) -> String {
+pub fn init_pid(f: &Fleet, node: &str) -> String {
     let file = f.w.state.join("clusters").join(f.name).join("nodes").join(node).join("state.json");
     let state: serde_json::Value = serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap();
     state["machine_pid"].to_string()
@@ -180,12 +180,12 @@ fn ephemeral(f: &Fleet) {
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &new)).unwrap();
         f.set(&format!("eph{n}"), StateAction::Start);
     }
-    assert_eq!(f.own(&["rebalance"]).code, 0);
-    let said = f.drain("node1", &[]);
+    assert_eq!(f.fleet_local(&["rebalance"]).code, 0);
+    let output = f.drain("node1", &[]);
     assert!(
-        said.stdout.contains("it is ephemeral: stopping it for a move would delete it"),
+        output.stdout.contains("it is ephemeral: stopping it for a move would delete it"),
         "{}",
-        said.stdout
+        output.stdout
     );
     for n in 0..3 {
         f.assert_at(&format!("eph{n}"), "node1", "Running");
@@ -223,9 +223,9 @@ fn preflight(f: &Fleet) {
     f.configure("withnic", &[], Devices::from([("eth7".into(), nic)]));
     let pid = |name: &str| f.instance(name).state.unwrap().pid;
     let before = [pid("withdata"), pid("withnic")];
-    let said = f.drain("node1", &[]);
-    for why in ["has no volume data in pool default", "has no interface br7"] {
-        assert!(said.stdout.contains(why), "{}", said.stdout);
+    let output = f.drain("node1", &[]);
+    for reason in ["has no volume data in pool default", "has no interface br7"] {
+        assert!(output.stdout.contains(reason), "{}", output.stdout);
     }
     assert_eq!([pid("withdata"), pid("withnic")], before, "an instance was stopped needlessly");
     f.delete("withnic");
@@ -237,28 +237,28 @@ fn preflight(f: &Fleet) {
 const NEEDED: &str = "/srv/needed";
 const NEEDS: &str = "lxc.hook.pre-start = /usr/bin/test -e /srv/needed";
 
-fn moved_back_and_owed(f: &Fleet) {
+fn moved_back_and_restarted(f: &Fleet) {
     f.on("node1", &["mkdir", "-p", NEEDED]);
     f.create("picky", "node1", &[("raw.lxc", NEEDS)]);
-    let said = f.drain("node1", &[]);
+    let output = f.drain("node1", &[]);
     assert!(
-        said.code == 1 && said.stderr.contains("moving picky back to node1"),
+        output.code == 1 && output.stderr.contains("moving picky back to node1"),
         "exit {}: {}",
-        said.code,
-        said.stderr
+        output.code,
+        output.stderr
     );
     f.assert_at("picky", "node1", "Running");
 
     // Now it starts nowhere. Every run reports that until one can start it.
     f.on("node1", &["rmdir", NEEDED]);
-    let said = f.drain("node1", &[]);
-    assert!(said.code == 1 && said.stderr.contains("picky was running and is now stopped"), "{}", said.stderr);
+    let output = f.drain("node1", &[]);
+    assert!(output.code == 1 && output.stderr.contains("picky was running and is now stopped"), "{}", output.stderr);
     f.assert_at("picky", "node1", "Stopped");
-    let said = f.own(&["rebalance"]);
-    assert!(said.code == 1 && said.stderr.contains("still cannot be started"), "{}", said.stderr);
+    let output = f.fleet_local(&["rebalance"]);
+    assert!(output.code == 1 && output.stderr.contains("still cannot be started"), "{}", output.stderr);
     f.on("node1", &["mkdir", "-p", NEEDED]);
-    let said = f.own(&["rebalance"]);
-    assert!(said.code == 0 && said.stderr.contains("had been left stopped and is running again"), "{}", said.stderr);
+    let output = f.fleet_local(&["rebalance"]);
+    assert!(output.code == 0 && output.stderr.contains("had been left stopped and is running again"), "{}", output.stderr);
     f.assert_at("picky", "node1", "Running");
     f.delete("picky");
 }
@@ -298,7 +298,7 @@ fn evacuated(f: &Fleet) {
 }
 
 /// Simulates the leftovers of a move whose link was cut: a database row on one member and a volume on another's disk.
-fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
+fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
     let lxd = f.client.dialect() == stead_incus::Dialect::Lxd;
     let sql: &[&str] = if lxd { &["lxd", "sql", "global"] } else { &["incus", "admin", "sql", "global"] };
     // The SQL command does not retry while another member is writing.
@@ -320,26 +320,26 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
     f.on("node3", &[make, &[&path]].concat());
 
     // The leftover on node2 is known. node3 is tried once, and after that the instance is not stopped again.
-    let said = f.drain("node1", &[]);
+    let output = f.drain("node1", &[]);
     let left = format!("has a left-over volume of its name in pool {pool}");
-    assert!(said.stdout.contains(&left), "{}", said.stdout);
+    assert!(output.stdout.contains(&left), "{}", output.stdout);
     f.assert_at("torn", "node1", "Running");
     let pid = f.instance("torn").state.unwrap().pid;
-    let said = f.drain("node1", &[]);
-    assert!(said.stdout.contains("node2, node3: has a left-over volume"), "{}", said.stdout);
+    let output = f.drain("node1", &[]);
+    assert!(output.stdout.contains("node2, node3: has a left-over volume"), "{}", output.stdout);
     assert_eq!(f.instance("torn").state.unwrap().pid, pid, "the instance was stopped needlessly");
 
-    let said = f.own(&["repair", "--dry-run"]);
-    assert!(said.code == 0 && said.stdout.contains("DELETE FROM storage_volumes"), "{}", said.stdout);
-    let said = f.own(&["repair", "torn"]);
+    let output = f.fleet_local(&["repair", "--dry-run"]);
+    assert!(output.code == 0 && output.stdout.contains("DELETE FROM storage_volumes"), "{}", output.stdout);
+    let output = f.fleet_local(&["repair", "torn"]);
     assert!(
-        said.code == 0
-            && said.stdout.contains("removed from node2")
-            && said.stdout.contains("removed from node3"),
+        output.code == 0
+            && output.stdout.contains("removed from node2")
+            && output.stdout.contains("removed from node3"),
         "{}",
-        said.stdout
+        output.stdout
     );
-    assert!(f.own(&["repair"]).stdout.contains("no leftovers found"));
+    assert!(f.fleet_local(&["repair"]).stdout.contains("no leftovers found"));
     assert!(
         f.w.stead(&["exec", f.name, "node3", "--", "test", "-e", &path]).code != 0,
         "the leftover is still on disk"
@@ -356,21 +356,21 @@ fn left_over(f: &Fleet, pool: &str, make: &[&str]) {
 }
 
 /// `repair` removes the transfer directory of a killed daemon, but not one that the running daemon created.
-fn copy_cut_short(f: &Fleet) {
-    let folder = "/var/lib/incus/storage-pools/default/containers";
-    let (left, busy) = (format!("{folder}/migration.4711"), format!("{folder}/migration.4712"));
+fn stale_transfer_directory(f: &Fleet) {
+    let dir = "/var/lib/incus/storage-pools/default/containers";
+    let (left, busy) = (format!("{dir}/migration.4711"), format!("{dir}/migration.4712"));
     for copy in [&left, &busy] {
         f.on("node3", &["mkdir", "-m", "0100", copy]);
         f.on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send")]);
         f.on("node3", &["btrfs", "subvolume", "create", &format!("{copy}/.migration-send/inner")]);
     }
     f.on("node3", &["touch", "-d", "1 hour ago", &left]);
-    let said = f.own(&["repair", "--dry-run"]);
-    assert!(said.code == 0 && said.stdout.contains("-inum 256"), "{}", said.stdout);
-    let said = f.own(&["repair"]);
-    assert!(said.code == 0 && said.stdout.ends_with("removed from node3\n"), "{}", said.stdout);
-    assert_eq!(f.on("node3", &["sh", "-c", &format!("ls -d {folder}/migration.*")]).trim(), busy);
-    assert!(f.own(&["repair"]).stdout.contains("no leftovers found"));
+    let output = f.fleet_local(&["repair", "--dry-run"]);
+    assert!(output.code == 0 && output.stdout.contains("-inum 256"), "{}", output.stdout);
+    let output = f.fleet_local(&["repair"]);
+    assert!(output.code == 0 && output.stdout.ends_with("removed from node3\n"), "{}", output.stdout);
+    assert_eq!(f.on("node3", &["sh", "-c", &format!("ls -d {dir}/migration.*")]).trim(), busy);
+    assert!(f.fleet_local(&["repair"]).stdout.contains("no leftovers found"));
     for subvolume in ["/.migration-send/inner", "/.migration-send"] {
         f.on("node3", &["btrfs", "subvolume", "delete", &format!("{busy}{subvolume}")]);
     }
@@ -390,22 +390,22 @@ fn offline(f: &Fleet) {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let (began, mut child) = (Instant::now(), command.spawn().unwrap());
         let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
-        let said = said(child.wait_with_output().unwrap());
+        let output = decode_output(child.wait_with_output().unwrap());
         println!(
             "fleet {args:?}: exit {} in {:?}\n{}{}",
-            said.code,
+            output.code,
             began.elapsed(),
-            said.stderr,
-            said.stdout
+            output.stderr,
+            output.stdout
         );
-        said
+        output
     };
     let token = f.on("node1", &["incus", "config", "trust", "add", "stead-within"]);
     assert_eq!(within(&["trust", "within"], &token).code, 0);
     f.create("far", "node3", &[]);
     assert_eq!(within(&["plan", "--remote", "within"], "").code, 0);
     let end = |node: &str| {
-        let pid = first_process(f, node).parse().ok().and_then(Pid::from_raw).unwrap();
+        let pid = init_pid(f, node).parse().ok().and_then(Pid::from_raw).unwrap();
         kill_process(pid, Signal::KILL).unwrap();
     };
     end("node3");
@@ -417,11 +417,11 @@ fn offline(f: &Fleet) {
     );
     end("node2");
     let lost = within(&["plan", "--remote", "within"], "");
-    let why =
+    let reason =
         "of the 3 members that hold its database 1 answers, and 2 are needed; node2, node3 do not answer";
-    assert!(lost.code == 1 && lost.stderr.contains(why), "{}", lost.stderr);
+    assert!(lost.code == 1 && lost.stderr.contains(reason), "{}", lost.stderr);
     // With `--cluster`, the nodes are known from the cluster file.
-    for lost in [f.own(&["plan"]), f.w.stead(&["env", f.name])] {
-        assert!(lost.code == 1 && lost.stderr.contains(why), "{}", lost.stderr);
+    for lost in [f.fleet_local(&["plan"]), f.w.stead(&["env", f.name])] {
+        assert!(lost.code == 1 && lost.stderr.contains(reason), "{}", lost.stderr);
     }
 }

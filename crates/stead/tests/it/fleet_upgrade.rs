@@ -3,11 +3,11 @@
 
 use crate::{
     common::{
-        Said, eventually,
-        faults::{Random, killed},
+        CommandOutput, eventually,
+        faults::{Random, kill_after},
     },
     engine,
-    fleet::{Fleet, PROJECT, trusted},
+    fleet::{Fleet, PROJECT, trust_remote},
     fleet_versions,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -28,28 +28,28 @@ use stead_testkit::{
 };
 
 /// Timeout for one member's upgrade on a busy machine. It takes seconds on an idle one.
-const TURN: Duration = Duration::from_secs(300);
+const TURN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Disks that let members keep their state across a reboot.
 pub const DISKS: &str = "[{name: pool, size: 4GiB, role: storage}, {name: data, size: 1GiB, role: data}]";
 
 impl Fleet {
     /// Runs `stead fleet` with `--cluster`.
-    pub fn ours(&self, args: &[&str]) -> Said {
+    pub fn run_fleet(&self, args: &[&str]) -> CommandOutput {
         let began = Instant::now();
-        let said = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
+        let output = self.w.stead(&[&["fleet"], args, &["--cluster", self.name]].concat());
         println!(
             "fleet {args:?}: exit {} in {:?}\n{}{}",
-            said.code,
+            output.code,
             began.elapsed(),
-            said.stderr,
-            said.stdout
+            output.stderr,
+            output.stdout
         );
-        said
+        output
     }
     fn health(&self) -> (i32, Value) {
-        let said = self.ours(&["health", "--json"]);
-        (said.code, serde_json::from_str(&said.stdout).unwrap())
+        let output = self.run_fleet(&["health", "--json"]);
+        (output.code, serde_json::from_str(&output.stdout).unwrap())
     }
     /// Kills a node's machine, like a power failure.
     pub fn cut_power(&self, node: &str) {
@@ -62,13 +62,13 @@ impl Fleet {
         self.runtime.block_on(self.client.member(node)).unwrap().value.status
     }
     #[track_caller]
-    pub fn runs_at(&self, name: &str, member: &str) {
+    pub fn assert_runs_on(&self, name: &str, member: &str) {
         let now = self.runtime.block_on(self.client.instance(PROJECT, name)).unwrap().value;
         assert_eq!((now.location.as_str(), now.status.as_str()), (member, "Running"), "{name}");
     }
     /// Asserts that no lock or evacuation record remains and that all members are online.
     #[track_caller]
-    pub fn is_clean(&self) {
+    pub fn assert_clean(&self) {
         let server = self.runtime.block_on(self.client.server()).unwrap().value;
         assert_eq!(server.config.get("user.stead.lock"), None);
         for member in self.runtime.block_on(self.client.members()).unwrap() {
@@ -78,18 +78,18 @@ impl Fleet {
 }
 
 #[stead_test(engine, extended)]
-fn a_cluster_of_incus_6_is_upgraded_while_it_works() {
+fn incus_6_cluster_is_upgraded_while_in_service() {
     let f = Fleet::with_disks("fl-up", "incus-node", 93, DISKS);
     let mut parts = Parts::new();
-    parts.run("healthy", || well(&f));
-    parts.run("evacuate and restore", || there_and_back(&f));
+    parts.run("healthy", || healthy(&f));
+    parts.run("evacuate and restore", || evacuate_and_restore(&f));
     parts.run("killed evacuations", || killed_evacuations(&f));
     parts.run("two operators", || two_operators(&f));
     parts.run("upgrade", || upgraded(&f));
-    parts.run("another version", || fleet_versions::another_version(&f));
-    parts.run("trust", || trusted(&f, &["incus", "config", "trust", "add"]));
+    parts.run("another version", || fleet_versions::upgrade_to_next_version(&f));
+    parts.run("trust", || trust_remote(&f, &["incus", "config", "trust", "add"]));
     if is_long_run() {
-        parts.run("recovered", || fleet_versions::recovered(&f, "incus", "node1", "next"));
+        parts.run("recovered", || fleet_versions::recover_from_quorum_loss(&f, "incus", "node1", "next"));
     }
     parts.run("lost members", || lost_members(&f));
     parts.end();
@@ -100,16 +100,16 @@ fn a_cluster_of_incus_6_is_upgraded_while_it_works() {
 fn a_member_of_lxd_5_is_evacuated_and_restored() {
     let f = Fleet::with_disks("fl-uplxd", "lxd-node", 92, DISKS);
     let mut parts = Parts::new();
-    parts.run("healthy", || well(&f));
-    parts.run("evacuate and restore", || there_and_back(&f));
+    parts.run("healthy", || healthy(&f));
+    parts.run("evacuate and restore", || evacuate_and_restore(&f));
     if is_long_run() {
-        parts.run("recovered", || fleet_versions::recovered(&f, "lxc", "node2", f.name));
+        parts.run("recovered", || fleet_versions::recover_from_quorum_loss(&f, "lxc", "node2", f.name));
     }
     parts.end();
     f.w.down(f.name);
 }
 
-fn well(f: &Fleet) {
+fn healthy(f: &Fleet) {
     let (code, health) = f.health();
     assert_eq!((code, health["level"].as_str()), (0, Some("well")), "{health:#}");
     assert_eq!((&health["quorum"]["voters"], &health["quorum"]["may_lose"]), (&3.into(), &1.into()));
@@ -119,48 +119,48 @@ fn well(f: &Fleet) {
             assert!(!m[known].is_null(), "{known} is unknown: {m}");
         }
     }
-    let status = f.ours(&["status", "--json"]);
+    let status = f.run_fleet(&["status", "--json"]);
     let status: Value = serde_json::from_str(&status.stdout).unwrap();
     let memory = &status["members"][2]["loads"][0];
     assert!(memory["usable"].as_u64() > Some(256) && status["plan"]["moves"].is_array(), "{status:#}");
     let page = f.w.state.join("page.html");
-    assert_eq!(f.ours(&["status", "--html", page.to_str().unwrap()]).code, 0);
+    assert_eq!(f.run_fleet(&["status", "--html", page.to_str().unwrap()]).code, 0);
     assert!(fs::read_to_string(page).unwrap().contains("node3"));
-    let metrics = f.ours(&["health", "--metrics"]).stdout;
+    let metrics = f.run_fleet(&["health", "--metrics"]).stdout;
     assert!(metrics.contains("stead_fleet_member_up{member=\"node2\"} 1"), "{metrics}");
 }
 
 /// An evacuation moves or stops every running instance and marks the member. A restore brings them all back.
-fn there_and_back(f: &Fleet) {
+fn evacuate_and_restore(f: &Fleet) {
     for name in ["web", "db"] {
         f.create(name, "node2", &[("limits.memory", "256MiB")]);
     }
     f.create("cache", "node2", &[("cluster.evacuate", "stop")]);
-    let planned = f.ours(&["evacuate", "node2", "--dry-run"]);
+    let planned = f.run_fleet(&["evacuate", "node2", "--dry-run"]);
     assert!(planned.code == 0 && planned.stdout.contains("cache is stopped until"), "{}", planned.stdout);
-    f.runs_at("web", "node2");
-    let said = f.ours(&["evacuate", "node2"]);
-    assert_eq!(said.code, 0);
+    f.assert_runs_on("web", "node2");
+    let output = f.run_fleet(&["evacuate", "node2"]);
+    assert_eq!(output.code, 0);
     assert_eq!(f.member_status("node2"), "Evacuated");
     let places = f.places(&["web", "db", "cache"]);
     assert!(places[0] != "node2" && places[1] != "node2" && places[2] == "node2", "{places:?}");
-    f.runs_at("web", &places[0]);
-    assert_eq!(f.ours(&["evacuate", "node2"]).code, 0, "evacuating again should succeed");
-    assert_eq!(f.ours(&["restore", "node2"]).code, 0);
+    f.assert_runs_on("web", &places[0]);
+    assert_eq!(f.run_fleet(&["evacuate", "node2"]).code, 0, "evacuating again should succeed");
+    assert_eq!(f.run_fleet(&["restore", "node2"]).code, 0);
     for name in ["web", "db", "cache"] {
-        f.runs_at(name, "node2");
+        f.assert_runs_on(name, "node2");
         f.delete(name);
     }
-    f.is_clean();
+    f.assert_clean();
 
     let mut new = stead_incus::requests::instances::NewInstance::of_image("job", "stead-tiny");
     new.ephemeral = true;
     f.runtime.block_on(f.client.create_instance(PROJECT, Some("node2"), &new)).unwrap();
     f.runtime.block_on(f.client.set_instance_state(PROJECT, "job", StateAction::Start, SOON)).unwrap();
-    let said = f.ours(&["evacuate", "node2", "--stop"]);
-    assert!(said.code == 1 && said.stderr.contains("it is ephemeral"), "{}", said.stderr);
-    f.runs_at("job", "node2");
-    f.is_clean();
+    let output = f.run_fleet(&["evacuate", "node2", "--stop"]);
+    assert!(output.code == 1 && output.stderr.contains("it is ephemeral"), "{}", output.stderr);
+    f.assert_runs_on("job", "node2");
+    f.assert_clean();
     f.runtime.block_on(f.client.set_instance_state(PROJECT, "job", StateAction::Kill, SOON)).unwrap();
     eventually("the ephemeral instance is gone", || f.instances().is_empty());
 }
@@ -174,18 +174,18 @@ fn killed_evacuations(f: &Fleet) {
     let (mut landed, mut latest_ms) = (0, 3000);
     for verb in ["evacuate", "restore"].into_iter().cycle().take(2 * repetitions(3, 20) as usize) {
         let run = ["fleet", verb, "node2", "--cluster", f.name];
-        landed += u32::from(killed(&f.w, &run, Duration::from_millis(300 + random.below(latest_ms))));
+        landed += u32::from(kill_after(&f.w, &run, Duration::from_millis(300 + random.below(latest_ms))));
         // Kill earlier and earlier until a kill lands, because a run is short on an idle machine.
         latest_ms = if landed == 0 { latest_ms / 4 + 1 } else { 3000 };
-        assert_eq!(f.ours(&[verb, "node2"]).code, 0);
+        assert_eq!(f.run_fleet(&[verb, "node2"]).code, 0);
         let away = f.places(&["a", "b"]).iter().all(|at| at != "node2");
         assert_eq!((away, f.member_status("node2") == "Evacuated"), (verb == "evacuate", verb == "evacuate"));
         for (name, at) in ["a", "b"].into_iter().zip(f.places(&["a", "b"])) {
-            f.runs_at(name, &at);
+            f.assert_runs_on(name, &at);
         }
     }
     assert!(landed > 0, "no run was killed");
-    f.is_clean();
+    f.assert_clean();
     f.delete("a");
     f.delete("b");
 }
@@ -200,20 +200,20 @@ fn two_operators(f: &Fleet) {
     };
     lock(other);
     for work in [&["evacuate", "node2"][..], &["rebalance"]] {
-        let said = f.ours(work);
-        let why = "the cluster is locked by ann@ops2";
-        assert!(said.code == 1 && said.stderr.contains(why), "{}", said.stderr);
+        let output = f.run_fleet(work);
+        let expected = "the cluster is locked by ann@ops2";
+        assert!(output.code == 1 && output.stderr.contains(expected), "{}", output.stderr);
     }
     assert_eq!(f.member_status("node2"), "Online");
-    assert_eq!(f.ours(&["evacuate", "node2", "--take-over"]).code, 0);
-    assert_eq!(f.ours(&["restore", "node2"]).code, 0);
-    f.is_clean();
+    assert_eq!(f.run_fleet(&["evacuate", "node2", "--take-over"]).code, 0);
+    assert_eq!(f.run_fleet(&["restore", "node2"]).code, 0);
+    f.assert_clean();
 }
 
 /// Stops the polling thread on drop, so that a panic does not leave the thread scope waiting forever.
-struct Asking<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Asking<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -222,7 +222,7 @@ impl Drop for Asking<'_> {
 /// Reboots all members in turn while one instance stays available. The run is killed in the middle and resumed.
 fn upgraded(f: &Fleet) {
     f.create("web", "node2", &[]);
-    let planned = f.ours(&["upgrade", "--reboot", "--dry-run"]);
+    let planned = f.run_fleet(&["upgrade", "--reboot", "--dry-run"]);
     assert!(planned.code == 0 && planned.stdout.contains("evacuate (1 move)"), "{}", planned.stdout);
     let marks = f.w.state.join("turns");
     let after = format!("echo {{member}} >>{}", marks.display());
@@ -241,7 +241,7 @@ fn upgraded(f: &Fleet) {
     // Poll the instance with a command, recording where it runs and its longest outage.
     let done = AtomicBool::new(false);
     let (answered_on, longest) = std::thread::scope(|scope| {
-        let asking = Asking(&done);
+        let stop_polling = StopOnDrop(&done);
         let watching = scope.spawn(|| {
             let (mut places, mut longest, mut last) = (BTreeSet::new(), Duration::ZERO, Instant::now());
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -266,17 +266,17 @@ fn upgraded(f: &Fleet) {
         });
         let log = fs::File::create(f.w.state.join("upgrade.log")).unwrap();
         let mut child = f.w.command(&args).stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        within(TURN, "the first member's turn is over", || marks.exists());
+        within(TURN_TIMEOUT, "the first member's turn is over", || marks.exists());
         std::thread::sleep(Duration::from_secs(4));
         child.kill().unwrap();
         child.wait().unwrap();
-        let other = f.ours(&["upgrade", "--reboot"]);
+        let other = f.run_fleet(&["upgrade", "--reboot"]);
         assert!(other.code == 2 && other.stderr.contains("different options"), "{}", other.stderr);
-        let said = f.w.stead(&args);
+        let output = f.w.stead(&args);
         println!("{}--- killed\n", fs::read_to_string(f.w.state.join("upgrade.log")).unwrap());
-        println!("{}{}", said.stderr, said.stdout);
-        drop(asking);
-        assert!(said.code == 0 && said.stderr.contains("resuming the upgrade at"), "{}", said.stderr);
+        println!("{}{}", output.stderr, output.stdout);
+        drop(stop_polling);
+        assert!(output.code == 0 && output.stderr.contains("resuming the upgrade at"), "{}", output.stderr);
         watching.join().unwrap()
     });
     println!("the instance responded on {answered_on:?}; its longest outage was {longest:?}");
@@ -289,8 +289,8 @@ fn upgraded(f: &Fleet) {
         // A reboot empties /run.
         assert_ne!(f.w.stead(&["exec", f.name, node, "--", "test", "-e", "/run/upgraded"]).code, 0, "{node}");
     }
-    f.runs_at("web", "node2");
-    f.is_clean();
+    f.assert_runs_on("web", "node2");
+    f.assert_clean();
     f.delete("web");
 }
 
@@ -304,11 +304,11 @@ fn lost_members(f: &Fleet) {
         "{health:#}"
     );
     assert!(health["problems"].to_string().contains("\"member\":\"node3\""), "{health:#}");
-    let said = f.ours(&["upgrade", "--reboot", "--member", "node2", "--dry-run"]);
+    let output = f.run_fleet(&["upgrade", "--reboot", "--member", "node2", "--dry-run"]);
     assert!(
-        said.code == 1 && said.stdout.contains("without node2, only 1 of 3 voters would be available"),
+        output.code == 1 && output.stdout.contains("without node2, only 1 of 3 voters would be available"),
         "{}",
-        said.stdout
+        output.stdout
     );
     f.cut_power("node2");
     let (code, health) = f.health();

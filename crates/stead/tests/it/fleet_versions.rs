@@ -2,7 +2,7 @@
 //! restoring a backup, and recovering from the loss of two of three members.
 
 use crate::{
-    common::{Said, eventually, faults::Random},
+    common::{CommandOutput, eventually, faults::Random},
     fleet::Fleet,
     fleet_upgrade::DISKS,
 };
@@ -56,7 +56,7 @@ fn versions(f: &Fleet) -> Vec<String> {
 }
 
 /// Upgrades all members to Incus 7. Every instance must keep its member and power state.
-pub fn another_version(f: &Fleet) {
+pub fn upgrade_to_next_version(f: &Fleet) {
     require_images(&[NEXT]);
     f.create("web", "node2", &[]);
     f.create("db", "node3", &[]);
@@ -68,26 +68,26 @@ pub fn another_version(f: &Fleet) {
     // `up` must refuse: it restarts members one at a time, and they would wait for each other.
     let file = fs::read_to_string(f.w.state.join(format!("{}.yaml", f.name))).unwrap();
     let next = f.w.file("next", &file.replace("image: incus-node", &format!("image: {NEXT}")));
-    let said = f.w.stead(&["up", &next, "--dry-run"]);
-    assert!(said.code == 2 && said.stderr.contains("stead fleet upgrade-engine"), "{}", said.stderr);
+    let output = f.w.stead(&["up", &next, "--dry-run"]);
+    assert!(output.code == 2 && output.stderr.contains("stead fleet upgrade-engine"), "{}", output.stderr);
 
-    let planned = f.ours(&["upgrade-engine", "--image", NEXT, "--dry-run"]);
+    let planned = f.run_fleet(&["upgrade-engine", "--image", NEXT, "--dry-run"]);
     assert!(planned.code == 0 && planned.stdout.starts_with("from 6.0.4 to 7."), "{}", planned.stdout);
     assert!(planned.stdout.contains("2 instances restart with their members"), "{}", planned.stdout);
-    let said = f.ours(&["upgrade-engine", "--image", NEXT, "--json"]);
-    assert_eq!(said.code, 0);
-    let report: Value = serde_json::from_str(&said.stdout).unwrap();
+    let output = f.run_fleet(&["upgrade-engine", "--image", NEXT, "--json"]);
+    assert_eq!(output.code, 0);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
     assert!(report["blocked_ms"].is_u64(), "{report:#}");
     let after = versions(f);
     assert!(after.iter().all(|version| *version == report["to"] && version.starts_with("7.")), "{after:?}");
-    whole(f);
+    assert_intact(f);
 
-    let (folder, manifest) = backed_up(f);
+    let (dir, manifest) = take_backup(f);
     let ends: Vec<u64> =
         NODES.map(|node| manifest["members"][node]["position"]["entry"].as_u64().unwrap()).into();
     assert!(ends.iter().max().unwrap() - ends.iter().min().unwrap() < 100, "{ends:?}");
     if is_long_run() {
-        restored(f, &folder);
+        restore_backup(f, &dir);
         assert_eq!(f.w.stead(&["up", &next]).code, 0, "the cluster should match its file");
     }
     for name in ["web", "db", "c9"] {
@@ -96,33 +96,33 @@ pub fn another_version(f: &Fleet) {
 }
 
 /// Asserts that the three instances have their original members and power states.
-fn whole(f: &Fleet) {
+fn assert_intact(f: &Fleet) {
     // A member that missed a heartbeat during a restart is briefly offline.
     f.await_members();
     eventually("the running instances have started again", || f.instances().iter().filter(|i| i.status == "Running").count() == 2);
-    f.runs_at("web", "node2");
-    f.runs_at("db", "node3");
+    f.assert_runs_on("web", "node2");
+    f.assert_runs_on("db", "node3");
     assert_eq!(f.places(&["c9"]), ["node1"]);
-    f.is_clean();
+    f.assert_clean();
 }
 
 /// Takes a backup and returns its directory and manifest. Asserts that only its owner can read it.
-fn backed_up(f: &Fleet) -> (PathBuf, Value) {
-    let said = f.ours(&["backup", "--json"]);
-    assert_eq!(said.code, 0);
-    let report: Value = serde_json::from_str(&said.stdout).unwrap();
-    let folder = PathBuf::from(report["folder"].as_str().unwrap());
-    for file in fs::read_dir(&folder).unwrap() {
+fn take_backup(f: &Fleet) -> (PathBuf, Value) {
+    let output = f.run_fleet(&["backup", "--json"]);
+    assert_eq!(output.code, 0);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    let dir = PathBuf::from(report["folder"].as_str().unwrap());
+    for file in fs::read_dir(&dir).unwrap() {
         let file = file.unwrap();
         assert_eq!(file.metadata().unwrap().permissions().mode() & 0o077, 0, "{file:?}");
     }
-    assert!(fs::read_to_string(folder.join("global.sql")).unwrap().contains("INSERT INTO instances"));
-    (folder, report["manifest"].clone())
+    assert!(fs::read_to_string(dir.join("global.sql")).unwrap().contains("INSERT INTO instances"));
+    (dir, report["manifest"].clone())
 }
 
 /// Restores the backup on all members, as docs/fleet-maintenance.md describes. Later changes must be gone and
 /// everything else intact.
-fn restored(f: &Fleet, backup: &Path) {
+fn restore_backup(f: &Fleet, backup: &Path) {
     let since = projects::create("since", &Config::new(), "");
     f.runtime.block_on(f.client.run(&since, SOON)).unwrap();
     let daemon = |node: &str, signal: &str| {
@@ -145,7 +145,7 @@ fn restored(f: &Fleet, backup: &Path) {
                 && f.client.projects().await.is_ok_and(|all| all.len() == 1)
         })
     });
-    whole(f);
+    assert_intact(f);
 }
 
 /// Kills members permanently. Their disks remain, as on a host that was powered off.
@@ -165,46 +165,46 @@ fn lose(f: &Fleet, nodes: &[&str]) {
 
 /// Loses two of three members and recovers. The survivor keeps its instance running, and `up` with the cluster file
 /// `file` replaces the lost members.
-pub fn recovered(f: &Fleet, client: &str, left: &str, file: &str) {
-    let lost: Vec<&str> = NODES.into_iter().filter(|node| *node != left).collect();
-    f.create("web", left, &[]);
+pub fn recover_from_quorum_loss(f: &Fleet, client: &str, survivor: &str, file: &str) {
+    let lost: Vec<&str> = NODES.into_iter().filter(|node| *node != survivor).collect();
+    f.create("web", survivor, &[]);
     f.create("gone", lost[0], &[]);
-    f.w.exec(f.name, left, &[client, "storage", "volume", "create", "default", "data", "--target", lost[1]]);
-    let process = process_of(f, client, left, "web");
+    f.w.exec(f.name, survivor, &[client, "storage", "volume", "create", "default", "data", "--target", lost[1]]);
+    let process = process_of(f, client, survivor, "web");
     lose(f, &lost);
-    let recover = |args: &[&str]| -> Said { f.ours(&[&["recover"], args].concat()) };
-    let said = recover(&[]);
-    assert!(said.code == 1 && said.stdout.contains("the cluster has no quorum"), "{}", said.stdout);
-    let said = recover(&["--lost", lost[1]]);
+    let recover = |args: &[&str]| -> CommandOutput { f.run_fleet(&[&["recover"], args].concat()) };
+    let output = recover(&[]);
+    assert!(output.code == 1 && output.stdout.contains("the cluster has no quorum"), "{}", output.stdout);
+    let output = recover(&["--lost", lost[1]]);
     assert!(
-        said.code == 2 && said.stderr.contains(&format!("cannot inspect {}", lost[0])),
+        output.code == 2 && output.stderr.contains(&format!("cannot inspect {}", lost[0])),
         "{}",
-        said.stderr
+        output.stderr
     );
-    let said = recover(&["--lost", lost[0], "--lost", lost[1], "--lost", left]);
+    let output = recover(&["--lost", lost[0], "--lost", lost[1], "--lost", survivor]);
     assert!(
-        said.code == 2 && said.stderr.contains(&format!("{left} is reachable and cannot be marked as lost")),
+        output.code == 2 && output.stderr.contains(&format!("{survivor} is reachable and cannot be marked as lost")),
         "{}",
-        said.stderr
+        output.stderr
     );
     let named = ["--lost", lost[0], "--lost", lost[1]];
-    let said = recover(&named);
-    assert!(said.code == 0 && said.stdout.contains("recover-from-quorum-loss"), "{}", said.stdout);
+    let output = recover(&named);
+    assert!(output.code == 0 && output.stdout.contains("recover-from-quorum-loss"), "{}", output.stdout);
     // Without a quorum, these come from the survivor's raft log.
     for item in [format!("instance gone on {}", lost[0]), format!("custom volume data on {}", lost[1])] {
-        assert!(said.stdout.contains(&format!("{item} (project default): deleted")), "{}", said.stdout);
+        assert!(output.stdout.contains(&format!("{item} (project default): deleted")), "{}", output.stdout);
     }
-    let said = recover(&[&named[..], &["--yes"]].concat());
-    assert_eq!(said.code, 0);
-    assert!(said.stderr.contains(&format!("gone on {}", lost[0])), "{}", said.stderr);
-    assert_eq!(process_of(f, client, left, "web"), process, "the instance was restarted");
+    let output = recover(&[&named[..], &["--yes"]].concat());
+    assert_eq!(output.code, 0);
+    assert!(output.stderr.contains(&format!("gone on {}", lost[0])), "{}", output.stderr);
+    assert_eq!(process_of(f, client, survivor, "web"), process, "the instance was restarted");
 
     let file = f.w.state.join(format!("{file}.yaml"));
-    let said = f.w.stead(&["up", file.to_str().unwrap()]);
-    assert!(said.code == 0, "{}", said.stderr);
+    let output = f.w.stead(&["up", file.to_str().unwrap()]);
+    assert!(output.code == 0, "{}", output.stderr);
     let members = f.runtime.block_on(f.client.members()).unwrap();
     assert!(members.len() == 3 && members.iter().all(|m| m.status == "Online"), "{members:?}");
-    assert_eq!(process_of(f, client, left, "web"), process);
+    assert_eq!(process_of(f, client, survivor, "web"), process);
     assert_eq!(f.instances().len(), 1);
     f.delete("web");
 }
@@ -230,19 +230,19 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
     lose(&f, &["node2", "node3"]);
     let command = ["recover", "--lost", "node2", "--lost", "node3", "--patience", "60"];
     let fate = "instance kept on node2 (project default): moved to node1";
-    let said = f.ours(&command);
-    assert!(said.code == 0 && said.stdout.contains(fate), "{said:?}");
-    let said = f.ours(&[&command[..], &["--yes"]].concat());
-    assert!(said.code == 1 && said.stderr.contains("no member was removed"), "{said:?}");
+    let output = f.run_fleet(&command);
+    assert!(output.code == 0 && output.stdout.contains(fate), "{output:?}");
+    let output = f.run_fleet(&[&command[..], &["--yes"]].concat());
+    assert!(output.code == 1 && output.stderr.contains("no member was removed"), "{output:?}");
     // The cluster now has a quorum, and the live database gives the same plan.
-    let said = f.ours(&command);
-    assert!(said.stdout.contains(fate) && !said.stdout.contains("recover-from-quorum-loss"), "{said:?}");
+    let output = f.run_fleet(&command);
+    assert!(output.stdout.contains(fate) && !output.stdout.contains("recover-from-quorum-loss"), "{output:?}");
     f.w.down(f.name);
 }
 
 /// An engine upgrade resumes after being killed in any step.
 #[stead_test(engine, long)]
-fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
+fn killed_engine_upgrade_resumes() {
     let mut random = Random::new();
     let mut parts = Parts::new();
     for step in 1..=4 {
@@ -262,10 +262,10 @@ fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
             std::thread::sleep(Duration::from_millis(random.below(3000)));
             child.kill().unwrap();
             child.wait().unwrap();
-            let said = f.ours(&run[1..4]);
-            assert_eq!(said.code, 0, "{}", said.stderr);
+            let output = f.run_fleet(&run[1..4]);
+            assert_eq!(output.code, 0, "{}", output.stderr);
             assert!(versions(&f).iter().all(|version| version.starts_with("7.")));
-            whole(&f);
+            assert_intact(&f);
             f.w.down(f.name);
         });
     }
@@ -274,7 +274,7 @@ fn a_killed_upgrade_of_the_engine_is_gone_on_with() {
 
 /// One member already has the new version and waits for the others, so the cluster lock cannot be written.
 #[stead_test(engine, long)]
-fn an_upgrade_by_accident_is_completed() {
+fn accidental_upgrade_is_completed() {
     let f = Fleet::with_disks("fl-oops", "incus-node", 84, DISKS);
     download(&f, "node2");
     f.w.exec(f.name, "node2", &["sh", "-c", &format!("{UNPACK} && {INSTALL} && kill -KILL {DAEMON}")]);
@@ -285,15 +285,15 @@ fn an_upgrade_by_accident_is_completed() {
             .stdout
             .contains("versions:2")
     });
-    let said = f.ours(&["upgrade-engine", "--image", NEXT]);
-    assert!(said.code == 0 && said.stderr.contains("without the cluster lock"), "{}", said.stderr);
+    let output = f.run_fleet(&["upgrade-engine", "--image", NEXT]);
+    assert!(output.code == 0 && output.stderr.contains("without the cluster lock"), "{}", output.stderr);
     assert!(versions(&f).iter().all(|version| version.starts_with("7.")));
     f.w.down(f.name);
 }
 
 /// A member that never gets the new version blocks the others until `--give-up-after` lets them continue.
 #[stead_test(engine, long)]
-fn a_member_that_never_comes_back_is_left_behind() {
+fn upgrade_gives_up_on_a_missing_member() {
     let f = Fleet::with_disks("fl-left", "incus-node", 90, DISKS);
     f.create("web", "node2", &[]);
     let run = ["upgrade-engine", "--image", NEXT];
@@ -308,9 +308,9 @@ fn a_member_that_never_comes_back_is_left_behind() {
     child.kill().unwrap();
     child.wait().unwrap();
     let began = Instant::now();
-    let said = f.ours(&[&run[..], &["--give-up-after", "5"]].concat());
-    assert!(said.code == 1 && said.stdout.contains("node3 did not come back"), "{said:?}");
+    let output = f.run_fleet(&[&run[..], &["--give-up-after", "5"]].concat());
+    assert!(output.code == 1 && output.stdout.contains("node3 did not come back"), "{output:?}");
     println!("continued without it after {:?}", began.elapsed());
-    f.runs_at("web", "node2");
+    f.assert_runs_on("web", "node2");
     f.w.down(f.name);
 }

@@ -1,7 +1,7 @@
 //! Tests the shipped kernel configurations, and machines that boot a kernel built from them.
 
 use crate::{
-    common::{Said, World, said},
+    common::{CommandOutput, World, decode_output},
     machine_faults::kill_passt,
 };
 use serde_json::Value;
@@ -26,7 +26,7 @@ use stead_testkit::{
 /// Tools required to configure a kernel.
 const TOOLS: &[&str] = &["make", "gcc", "flex", "bison", "bc"];
 /// The purposes that each shipped configuration must support.
-const PROMISES: [(&str, &str); 2] = [
+const PURPOSES: [(&str, &str); 2] = [
     ("minimal", "node,qemu,firecracker"),
     ("full", "node,qemu,firecracker,incus,lxd,kubernetes,proxy-nftables,proxy-iptables,proxy-ipvs"),
 ];
@@ -35,15 +35,15 @@ const PROMISES: [(&str, &str); 2] = [
 fn prepared() -> World {
     let w = World::new(&[]);
     require_programs(TOOLS);
-    let said = config(&w, &["minimal"], &[]);
-    if said.stderr.contains("cannot reach the Debian mirror") {
+    let output = config(&w, &["minimal"], &[]);
+    if output.stderr.contains("cannot reach the Debian mirror") {
         skip(Skip::Unreachable("the Debian mirror".into()));
     }
-    assert_eq!(said.code, 0, "{said:?}");
+    assert_eq!(output.code, 0, "{output:?}");
     w
 }
 
-fn config(w: &World, parts: &[&str], more: &[&str]) -> Said {
+fn config(w: &World, parts: &[&str], more: &[&str]) -> CommandOutput {
     w.stead(&[&["kernel", "config", "--config", &parts.join(",")], more].concat())
 }
 
@@ -51,13 +51,13 @@ fn config(w: &World, parts: &[&str], more: &[&str]) -> Said {
 #[stead_test(host)]
 fn configurations_keep_what_they_promise() {
     let w = prepared();
-    for (name, purposes) in PROMISES {
-        let whole = config(&w, &[name], &[]);
-        assert_eq!(whole.code, 0, "{}", whole.stderr);
-        let file = w.file(name, &whole.stdout);
-        let said = w.stead(&["kernel", "check", &file, "--for", purposes]);
-        assert_eq!(said.code, 0, "{}", said.stdout);
-        let off: Vec<&str> = whole
+    for (name, purposes) in PURPOSES {
+        let complete = config(&w, &[name], &[]);
+        assert_eq!(complete.code, 0, "{}", complete.stderr);
+        let file = w.file(name, &complete.stdout);
+        let output = w.stead(&["kernel", "check", &file, "--for", purposes]);
+        assert_eq!(output.code, 0, "{}", output.stdout);
+        let off: Vec<&str> = complete
             .stdout
             .lines()
             .filter(|line| line.contains("MITIGATION") && line.starts_with('#'))
@@ -67,8 +67,8 @@ fn configurations_keep_what_they_promise() {
     // The minimized fragment must reproduce the complete configuration.
     let part = config(&w, &["full"], &["--smallest"]).stdout;
     assert!((50..300).contains(&part.lines().count()), "{part}");
-    let whole = fs::read_to_string(w.state.join("full.yaml")).unwrap();
-    assert_eq!(config(&w, &[&w.file("part", &part)], &[]).stdout, whole);
+    let complete = fs::read_to_string(w.state.join("full.yaml")).unwrap();
+    assert_eq!(config(&w, &[&w.file("part", &part)], &[]).stdout, complete);
 }
 
 #[stead_test(host)]
@@ -83,11 +83,11 @@ fn a_configuration_is_edited_down_to_what_was_changed() {
     assert_eq!(fs::read_to_string(&file).unwrap(), "CONFIG_DUMMY=y\n# CONFIG_IPV6 is not set\n");
     // A rejected option is reported with its missing dependency.
     let file = w.file("lacks", "CONFIG_NFT_QUEUE=y\nCONFIG_NO_SUCH=y\n");
-    let said = config(&w, &[&file], &[]);
-    assert_eq!(said.code, 2, "{said:?}");
+    let output = config(&w, &[&file], &[]);
+    assert_eq!(output.code, 2, "{output:?}");
     for line in ["CONFIG_NFT_QUEUE=y: depends on NETFILTER", "CONFIG_NO_SUCH=y: this kernel has no such option"]
     {
-        assert!(said.stderr.contains(line), "{}", said.stderr);
+        assert!(output.stderr.contains(line), "{}", output.stderr);
     }
 }
 
@@ -103,7 +103,7 @@ fn with_kernel() -> (World, String) {
 #[stead_test(vm, long)]
 fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     let (w, kernel) = with_kernel();
-    initrd::of_script(&w.state, "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f");
+    initrd::from_script(&w.state, "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f");
     let [tree, disk, program] = ["initrd-tree", "root.img", "stead"].map(|name| w.state.join(name));
     run("mkfs.ext4", &["-q", "-d", tree.to_str().unwrap(), disk.to_str().unwrap(), "32M"]);
     // The test user may not be able to read the build directory.
@@ -112,7 +112,7 @@ fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     [&w.state, &disk].iter().for_each(|path| chown(path, Some(user), Some(user)).unwrap());
     let mut command = Command::new(program);
     command.args(["machine", "run", &kernel, "--disk", "root.img", "--cmdline", "quiet init=/init"]);
-    let done = said(
+    let done = decode_output(
         command
             .uid(user)
             .gid(user)
@@ -131,18 +131,18 @@ fn machines_are_reached_again_after_passt_was_killed() {
     let (w, kernel) = with_kernel();
     let script = "echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6; ip link set eth0 up; ip address add 10.0.2.15/24 dev eth0
         ip route add default via 10.0.2.2; arping -f -I eth0 10.0.2.2; exec nc -ll -p 7 -e head -n 1";
-    let initrd = initrd::of_script(&w.state, script);
+    let initrd = initrd::from_script(&w.state, script);
     let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let options = ["--initrd", initrd.to_str().unwrap(), "--publish", &format!("{port}:7")];
     w.ok(&[&["machine", "run", "-d", &kernel, "--name", "echo"], &options[..]].concat());
     let answers = || {
-        let mut heard = [0; 6];
-        let spoken = TcpStream::connect(("127.0.0.1", port)).and_then(|mut socket| {
+        let mut reply = [0; 6];
+        let exchange = TcpStream::connect(("127.0.0.1", port)).and_then(|mut socket| {
             socket.set_read_timeout(Some(SOON / 20))?;
             socket.write_all(b"hello\n")?;
-            socket.read_exact(&mut heard)
+            socket.read_exact(&mut reply)
         });
-        spoken.is_ok() && &heard == b"hello\n"
+        exchange.is_ok() && &reply == b"hello\n"
     };
     within(EMULATED, "the machine responds", answers);
     kill_passt(&w, "echo");
@@ -161,7 +161,7 @@ fn machines_run_on_a_kernel_of_ours() {
     w.exec("t-kernel", "node1", &["sh", "-c", "echo kept > /root/file"]);
     w.ok(&["reboot", "t-kernel", "node1"]);
     assert_eq!(w.exec("t-kernel", "node1", &["cat", "/root/file"]), "kept\n");
-    let said = w.stead(&["kernel", "check", "t-kernel/node1", "--for", PROMISES[0].1]);
-    assert_eq!(said.code, 0, "{}", said.stdout);
+    let output = w.stead(&["kernel", "check", "t-kernel/node1", "--for", PURPOSES[0].1]);
+    assert_eq!(output.code, 0, "{}", output.stdout);
     w.down("t-kernel");
 }

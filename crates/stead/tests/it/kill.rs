@@ -3,7 +3,7 @@
 
 use crate::common::{
     World, eventually,
-    faults::{Random, killed},
+    faults::{Random, kill_after},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -14,7 +14,7 @@ use std::{
 };
 use stead_testkit::{needs::repetitions, stead_test};
 
-fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World)) {
+fn rounds(w: &World, cluster: &str, file: &str, kills: u32, assert_healthy: impl Fn(&World)) {
     let mut random = Random::new();
     let began = Instant::now();
     w.ok(&["up", file]);
@@ -32,15 +32,15 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World
             "only {landed} of {tries} commands were still running at the time of the kill"
         );
         let exists = !w.stead(&["status", cluster]).stderr.contains("not found on this host");
-        let verb = random.below(if exists { 4 } else { 1 });
+        let command = random.below(if exists { 4 } else { 1 });
         // Kill sooner after each consecutive miss, because the host may have been busier when the durations were
         // measured.
         let mut moment = |takes: u64| Duration::from_micros(random.below(takes) >> misses.min(10));
-        let hit = match verb {
-            0 => killed(w, &["up", file], moment(up_takes)),
-            1 => killed(w, &["scale", cluster, "3"], moment(up_takes)),
-            2 => killed(w, &["scale", cluster, "1"], moment(up_takes)),
-            _ => killed(w, &["down", cluster], moment(down_takes)),
+        let hit = match command {
+            0 => kill_after(w, &["up", file], moment(up_takes)),
+            1 => kill_after(w, &["scale", cluster, "3"], moment(up_takes)),
+            2 => kill_after(w, &["scale", cluster, "1"], moment(up_takes)),
+            _ => kill_after(w, &["down", cluster], moment(down_takes)),
         };
         landed += u32::from(hit);
         misses = if hit { 0 } else { misses + 1 };
@@ -48,38 +48,38 @@ fn rounds(w: &World, cluster: &str, file: &str, kills: u32, well: impl Fn(&World
             // Resume from the current state,
             0 => {
                 w.ok(&["up", file]);
-                well(w);
+                assert_healthy(w);
             }
             // clean up,
             1 => {
-                let said = w.stead(&["down", cluster]);
-                assert!(said.code == 0 || said.stderr.contains("not found on this host"), "{}", said.stderr);
-                w.nothing_left(cluster);
+                let result = w.stead(&["down", cluster]);
+                assert!(result.code == 0 || result.stderr.contains("not found on this host"), "{}", result.stderr);
+                w.assert_nothing_left(cluster);
             }
             // or kill the next command too.
             _ => {}
         }
     }
     w.ok(&["up", file]);
-    well(w);
+    assert_healthy(w);
     w.down(cluster);
     println!("{landed} kills in {tries} commands");
 }
 
 /// Asserts that both nodes have this value immediately, as a successful command guarantees.
 #[track_caller]
-fn both(w: &World, cluster: &str, key: &str, value: &str) {
+fn assert_both(w: &World, cluster: &str, key: &str, value: &str) {
     let status = w.status(cluster);
     let nodes = status["nodes"].as_array().unwrap();
-    let well = nodes.len() == 2 && nodes.iter().all(|n| n.pointer(key).is_some_and(|v| v == value));
-    assert!(well, "{status:#}");
+    let all_match = nodes.len() == 2 && nodes.iter().all(|n| n.pointer(key).is_some_and(|v| v == value));
+    assert!(all_match, "{status:#}");
 }
 
 /// Asserts that both members are online and stay online.
 #[track_caller]
-fn online(w: &World, cluster: &str) {
+fn assert_stays_online(w: &World, cluster: &str) {
     for _ in 0..6 {
-        both(w, cluster, "/engine/state", "online");
+        assert_both(w, cluster, "/engine/state", "online");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -139,7 +139,7 @@ fn what_a_killed_command_was_starting_dies_with_it() {
         // Both `up` and `down` must cope with the resulting state.
         if round % 4 < 2 {
             w.ok(&["up", &file]);
-            both(&w, "t-late", "/phase", "running");
+            assert_both(&w, "t-late", "/phase", "running");
         }
         w.down("t-late");
         assert!(!w.state.join("clusters/t-late").exists());
@@ -155,7 +155,7 @@ fn what_a_killed_command_was_starting_dies_with_it() {
 fn base_cluster_survives_kills() {
     let w = World::new(&["base"]);
     let file = w.file("t-kill", "name: t-kill\nimage: base\nnodes: 2\nmachine: {backend: namespace}\n");
-    rounds(&w, "t-kill", &file, repetitions(30, 100), |w| both(w, "t-kill", "/phase", "running"));
+    rounds(&w, "t-kill", &file, repetitions(30, 100), |w| assert_both(w, "t-kill", "/phase", "running"));
 }
 
 #[stead_test(host, extended)]
@@ -166,9 +166,9 @@ fn lab_with_faults_survives_kills() {
                 addresses: ['10.32.{net}.{index}/24']\n\
                 faults: [{link: far, delay: 30ms}, {link: 'router1:inside', rate: 10mbit, for: 1s, every: 2s}]\n";
     rounds(&w, "t-killl", &w.file("t-killl", text), repetitions(10, 100), |w| {
-        let said = w.ok(&["net", "trace", "t-killl", "node2", "router2:far", "--json", "--wait", "5s"]);
-        let ways: serde_json::Value = serde_json::from_str(&said).unwrap();
-        assert!(ways[0]["took_us"].as_u64() >= Some(30_000), "{said}");
+        let result = w.ok(&["net", "trace", "t-killl", "node2", "router2:far", "--json", "--wait", "5s"]);
+        let paths: serde_json::Value = serde_json::from_str(&result).unwrap();
+        assert!(paths[0]["took_us"].as_u64() >= Some(30_000), "{result}");
     });
 }
 
@@ -177,7 +177,7 @@ fn incus_cluster_survives_kills() {
     let w = World::new(&["incus-node"]);
     let file =
         w.file("t-killi", "name: t-killi\nimage: incus-node\nnodes: 2\nmachine: {backend: namespace}\n");
-    rounds(&w, "t-killi", &file, repetitions(8, 100), |w| online(w, "t-killi"));
+    rounds(&w, "t-killi", &file, repetitions(8, 100), |w| assert_stays_online(w, "t-killi"));
 }
 
 /// The engine continues a removal after the command is killed, so the next `up` can find it at any stage: not started,
@@ -195,9 +195,9 @@ fn a_removal_cut_short_at_any_moment_is_taken_back() {
     let mut landed = 0;
     for moment in 0..moments {
         w.ok(&["up", &file]);
-        online(&w, "t-killr");
+        assert_stays_online(&w, "t-killr");
         let after = takes * moment / moments;
-        if killed(&w, &["scale", "t-killr", "1"], after) {
+        if kill_after(&w, &["scale", "t-killr", "1"], after) {
             landed += 1;
         } else {
             // The command has become faster than it was when measured.
@@ -205,7 +205,7 @@ fn a_removal_cut_short_at_any_moment_is_taken_back() {
         }
     }
     w.ok(&["up", &file]);
-    online(&w, "t-killr");
+    assert_stays_online(&w, "t-killr");
     assert!(
         landed > moments / 2,
         "only {landed} of {moments} commands were still running at the time of the kill"

@@ -1,6 +1,6 @@
 //! Tests of lab topologies with real packets: paths, link faults, power operations, and saving and restarting clusters.
 
-use crate::common::{World, eventually, faults::killed};
+use crate::common::{World, eventually, faults::kill_after};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
@@ -23,8 +23,8 @@ const CONNECTIONS: &str = "64";
 
 /// Returns an example's name and text, renamed so that it does not clash with a running copy of the example.
 fn example(name: &str) -> (String, String) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs");
-    let text = fs::read_to_string(folder.join(format!("{name}.yaml"))).unwrap();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/labs");
+    let text = fs::read_to_string(dir.join(format!("{name}.yaml"))).unwrap();
     let own = format!("t-{name}");
     let renamed = text.replacen(&format!("name: {name}\n"), &format!("name: {own}\n"), 1);
     assert_ne!(renamed, text);
@@ -34,11 +34,11 @@ fn example(name: &str) -> (String, String) {
 
 /// Returns the paths between two nodes, each as its intermediate nodes.
 #[track_caller]
-fn ways(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
+fn traced_paths(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
     let text = w.ok(&["net", "trace", lab, from, to, "--connections", CONNECTIONS, "--json"]);
     let ways: Vec<Value> = serde_json::from_str(&text).unwrap();
-    let nodes = |way: &Value| {
-        let hops = way["there"].as_array().unwrap().iter();
+    let nodes = |path: &Value| {
+        let hops = path["there"].as_array().unwrap().iter();
         let names: Vec<&str> = hops.map(|hop| hop["node"].as_str().unwrap()).collect();
         names[1..names.len() - 1].join(" ")
     };
@@ -46,19 +46,19 @@ fn ways(w: &World, lab: &str, from: &str, to: &str) -> BTreeSet<String> {
 }
 
 /// Source, destination, and the intermediate nodes of each expected path.
-type Ways<'a> = (&'a str, &'a str, &'a [&'a str]);
+type ExpectedPaths<'a> = (&'a str, &'a str, &'a [&'a str]);
 
 /// Starts each example in turn and checks its paths.
-fn packets_go(labs: &[(&str, &[Ways<'_>])]) {
+fn assert_paths(labs: &[(&str, &[ExpectedPaths<'_>])]) {
     let w = World::new(&["base"]);
-    for (name, wanted) in labs {
+    for (name, expected) in labs {
         let (lab, text) = example(name);
         w.ok(&["up", &w.file(&lab, &text)]);
         // Some examples schedule faults, so clear them.
         w.ok(&["net", "heal", &lab]);
-        for (from, to, between) in *wanted {
-            let wanted: BTreeSet<String> = between.iter().map(|way| (*way).to_owned()).collect();
-            assert_eq!(ways(&w, &lab, from, to), wanted, "{lab}: {from} to {to}");
+        for (from, to, between) in *expected {
+            let expected: BTreeSet<String> = between.iter().map(|path| (*path).to_owned()).collect();
+            assert_eq!(traced_paths(&w, &lab, from, to), expected, "{lab}: {from} to {to}");
         }
         w.down(&lab);
     }
@@ -66,7 +66,7 @@ fn packets_go(labs: &[(&str, &[Ways<'_>])]) {
 
 #[stead_test(host)]
 fn equal_ways_share_connections() {
-    packets_go(&[
+    assert_paths(&[
         ("xnet", &[("node1", "tester1", &["router1", "router2"])]),
         ("diamond", &[("node1", "tester1", &["router1 router3 router2", "router1 router4 router2"])]),
         (
@@ -88,7 +88,7 @@ fn equal_ways_share_connections() {
 
 #[stead_test(host)]
 fn packets_keep_to_their_way() {
-    packets_go(&[
+    assert_paths(&[
         ("backend", &[("node1", "tester1", &["router1"]), ("node1", "node2", &[""])]),
         ("bridge", &[("node1", "tester1", &[""])]),
         (
@@ -113,8 +113,8 @@ fn machines_make_bonds_and_tags() {
     w.ok(&["up", &w.file(&lab, &text)]);
     // Returns the bond link that a tagged packet takes, or `None` if it is lost.
     let took = || {
-        let said = w.stead(&["net", "trace", &lab, "node1", "node2:green", "--json"]);
-        let ways: Value = serde_json::from_str(&said.stdout).ok().filter(|_| said.code == 0)?;
+        let result = w.stead(&["net", "trace", &lab, "node1", "node2:green", "--json"]);
+        let ways: Value = serde_json::from_str(&result.stdout).ok().filter(|_| result.code == 0)?;
         Some(ways[0]["there"][0]["network"].as_str()?.to_owned())
     };
     let mut first = None;
@@ -136,25 +136,25 @@ fn links_are_bad_as_long_as_they_shall_be() {
                 machine: {backend: namespace}\n";
     w.ok(&["up", &w.file("t-faults", text)]);
     let trace = || {
-        let said = w.stead(&["net", "trace", "t-faults", "node1", "node2", "--json"]);
-        let ways: Value = serde_json::from_str(&said.stdout).unwrap_or_else(|_| panic!("{}", said.stderr));
-        (said.code, ways[0].clone())
+        let result = w.stead(&["net", "trace", "t-faults", "node1", "node2", "--json"]);
+        let ways: Value = serde_json::from_str(&result.stdout).unwrap_or_else(|_| panic!("{}", result.stderr));
+        (result.code, ways[0].clone())
     };
     // The cluster file's fault timeline is active.
-    let (code, way) = trace();
-    assert!(code == 0 && way["took_us"].as_u64().unwrap() >= 40_000, "{way}");
+    let (code, path) = trace();
+    assert!(code == 0 && path["took_us"].as_u64().unwrap() >= 40_000, "{path}");
     let status = w.ok(&["net", "status", "t-faults"]);
     assert!(status.contains("delay 40ms"), "{status}");
     assert!(w.ok(&["net", "fault", "t-faults", "node1:ether", "--delay", "0", "--down"]).contains("cut"));
-    let (code, way) = trace();
-    assert!(code == 1 && way["arrives"] != true, "{way}");
+    let (code, path) = trace();
+    assert!(code == 1 && path["arrives"] != true, "{path}");
     // Agents are reached over the management network, so they are unaffected.
     assert_eq!(w.status("t-faults")["nodes"][0]["phase"], "running");
     w.ok(&["net", "heal", "t-faults"]);
     assert_eq!(trace().0, 0);
     // Send 1.4 MB at once. A 1 Mbit/s link would need 11 s, so it drops most of it.
-    let said = w.ok(&["net", "fault", "t-faults", "node1:ether", "--rate", "1mbit"]);
-    assert!(said.contains("1mbit") && said.contains("carried by"), "{said}");
+    let result = w.ok(&["net", "fault", "t-faults", "node1:ether", "--rate", "1mbit"]);
+    assert!(result.contains("1mbit") && result.contains("carried by"), "{result}");
     let got = || {
         let links: Vec<Value> =
             serde_json::from_str(&w.ok(&["net", "status", "t-faults", "--json"])).unwrap();
@@ -199,7 +199,7 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     eventually("the link fails again", is_down);
     w.ok(&["net", "heal", lab]);
     eventually("the timeline has ended", answers);
-    assert_eq!(ways(&w, lab, "node1", far), BTreeSet::from(["router1 router2 router3".to_owned()]));
+    assert_eq!(traced_paths(&w, lab, "node1", far), BTreeSet::from(["router1 router2 router3".to_owned()]));
 
     // tcpdump can read the capture, which only contains frames that match the filter.
     let file = w.state.join("seen.pcapng");
@@ -210,7 +210,7 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
     let read = run("tcpdump", &["-n", "-Z", "root", "-r", file]);
     assert_eq!((read.lines().count(), read.matches("echo request").count()), (2, 2), "{read}");
 
-    let mut page = Ends(w.command(&["graph", lab, "--serve"]).stdout(Stdio::piped()).spawn().unwrap());
+    let mut page = KillOnDrop(w.command(&["graph", lab, "--serve"]).stdout(Stdio::piped()).spawn().unwrap());
     let url = BufReader::new(page.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
     let (address, path) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
     let mut socket = TcpStream::connect(address).unwrap();
@@ -225,9 +225,9 @@ fn a_timeline_is_seen_on_the_page_and_in_captures() {
 }
 
 /// Kills a child process on drop.
-struct Ends(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -253,7 +253,7 @@ fn routers_with_frr_find_another_way() {
     w.ok(&["stop", lab, "router3", "--kill"]);
     let arrive = ["net", "trace", lab, "node1", "tester1", "--connections", CONNECTIONS];
     within(EMULATED, "all packets take the remaining path", || w.stead(&arrive).code == 0);
-    assert_eq!(ways(&w, lab, "node1", "tester1"), BTreeSet::from(["router1 router4 router2".to_owned()]));
+    assert_eq!(traced_paths(&w, lab, "node1", "tester1"), BTreeSet::from(["router1 router4 router2".to_owned()]));
     w.down(lab);
     w.ok(&["image", "rm", "test-frr"]);
 }
@@ -330,26 +330,26 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     w.ok(&["up", "--all"]);
     assert_eq!(w.status("t-held")["nodes"][0]["phase"], "a deliberately stopped cluster must stay stopped", "it was stopped on purpose");
     // Save the cluster and load it elsewhere.
-    let parcel = w.state.join("keep.stead");
-    let parcel = parcel.to_str().unwrap();
-    let folder =
+    let archive = w.state.join("keep.stead");
+    let archive = archive.to_str().unwrap();
+    let dir =
         || fs::read_dir(&w.state).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
-    let before = folder();
+    let before = dir();
     for after_ms in [10, 40, 160] {
-        killed(&w, &["save", "t-held", parcel], Duration::from_millis(after_ms));
+        kill_after(&w, &["save", "t-held", archive], Duration::from_millis(after_ms));
         // The save may have completed before the kill.
-        let _ = fs::remove_file(parcel);
-        assert_eq!(folder(), before);
+        let _ = fs::remove_file(archive);
+        assert_eq!(dir(), before);
     }
-    w.ok(&["save", "t-held", parcel]);
-    assert_eq!(fs::metadata(parcel).unwrap().permissions().mode() & 0o777, 0o600, "the archive contains keys and must be private");
-    let again = w.stead(&["up", "--from", parcel]);
+    w.ok(&["save", "t-held", archive]);
+    assert_eq!(fs::metadata(archive).unwrap().permissions().mode() & 0o777, 0o600, "the archive contains keys and must be private");
+    let again = w.stead(&["up", "--from", archive]);
     assert!(again.code == 2 && again.stderr.contains("t-held"), "{}", again.stderr);
     w.down("t-held");
     // Simulate a host without any images.
     let other = World::new(&[]);
     fs::remove_file(other.state.join("images")).unwrap();
-    other.ok(&["up", "--from", parcel]);
+    other.ok(&["up", "--from", archive]);
     assert_eq!(other.exec("t-held", "node1", &["cat", "/root/word"]), "kept\n");
     other.down("t-held");
 }

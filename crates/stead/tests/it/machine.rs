@@ -1,6 +1,6 @@
 //! Tests standalone machines with real kernels in QEMU, emulated if KVM is unavailable.
 
-use crate::common::{Said, World, said};
+use crate::common::{CommandOutput, World, decode_output};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 use std::{
@@ -11,7 +11,7 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 use stead_testkit::{
-    host::traces_of,
+    host::traces_matching,
     initrd,
     skip::require_programs,
     stead_test,
@@ -39,7 +39,7 @@ pub fn command(w: &World, args: &[&str]) -> Command {
 }
 
 /// Replaces the shared image store with a private copy.
-pub fn own_store(w: &World) {
+pub fn use_private_store(w: &World) {
     let shared = fs::read_link(w.state.join("images")).unwrap();
     fs::remove_file(w.state.join("images")).unwrap();
     let copied = Command::new("cp").arg("-al").arg(shared).arg(w.state.join("images")).status().unwrap();
@@ -47,33 +47,33 @@ pub fn own_store(w: &World) {
 }
 
 /// Boots the kernel with `script` as init, and waits for the machine to exit.
-fn runs(w: &World, kernel: &str, script: &str, more: &[&str]) -> Said {
-    let initrd = initrd::of_script(&w.state, script);
+fn run_script(w: &World, kernel: &str, script: &str, more: &[&str]) -> CommandOutput {
+    let initrd = initrd::from_script(&w.state, script);
     let args = ["machine", "run", kernel, "--initrd", initrd.to_str().unwrap()];
-    let done = said(command(w, &[&args, more].concat()).output().unwrap());
-    nothing_left(w);
+    let done = decode_output(command(w, &[&args, more].concat()).output().unwrap());
+    assert_no_leftovers(w);
     done
 }
 
 /// Asserts that no machine processes or temporary directories remain.
 #[track_caller]
-pub fn nothing_left(w: &World) {
+pub fn assert_no_leftovers(w: &World) {
     let state = w.state.to_str().unwrap().to_owned();
-    let left = traces_of(|kind, text| kind == "process" && text.contains(&state) && !text.contains("cargo"));
+    let left = traces_matching(|kind, text| kind == "process" && text.contains(&state) && !text.contains("cargo"));
     assert!(left.is_empty(), "{left:?}");
     let places = fs::read_dir(w.state.join("tmp")).into_iter().flatten().count();
     assert_eq!(places, 0, "a temporary machine directory was left behind");
 }
 
 #[stead_test(vm)]
-fn a_kernels_end_is_the_commands() {
+fn exit_code_reflects_how_the_kernel_stopped() {
     let (w, kernel) = prepared();
     let disk = w.state.join("disk.img");
     fs::write(&disk, [b"on the disk\n".as_slice(), &vec![0; 1 << 20]].concat()).unwrap();
     let disk = disk.to_str().unwrap();
     // Use one CPU: with several emulated CPUs, QEMU 7.2 can crash the kernel while it patches its own code.
     // The initrd has no modules, so only built-in drivers are available.
-    let off = runs(
+    let off = run_script(
         &w,
         &kernel,
         "echo \"cpus $(nproc)\"; grep -c MemTotal /proc/meminfo; cat /proc/cmdline; poweroff -f",
@@ -82,22 +82,22 @@ fn a_kernels_end_is_the_commands() {
     assert_eq!(off.code, 0, "{off:?}");
     assert!(off.stdout.contains("cpus 1") && off.stdout.contains("quiet from=test"), "{off:?}");
     // The kernel panics when init exits.
-    let panicked = runs(&w, &kernel, "exit 1", &["--nic", "none"]);
+    let panicked = run_script(&w, &kernel, "exit 1", &["--nic", "none"]);
     assert_eq!(panicked.code, 3, "{panicked:?}");
     assert!(panicked.stderr.contains("panicked") && panicked.stdout.contains("Kernel panic"), "{panicked:?}");
-    let logged = runs(&w, &kernel, "poweroff -f", &["--nic", "none", "--console", &format!("{disk}.log")]);
+    let logged = run_script(&w, &kernel, "poweroff -f", &["--nic", "none", "--console", &format!("{disk}.log")]);
     assert_eq!(logged.stdout, "");
     assert!(fs::metadata(format!("{disk}.log")).unwrap().len() > 0);
 }
 
 /// A foreground machine with its console on pipes.
-struct Typed {
+struct ConsoleSession {
     child: Child,
     text: String,
     console: BufReader<ChildStdout>,
 }
 
-impl Typed {
+impl ConsoleSession {
     fn start(w: &World, args: &[&str]) -> Self {
         let mut command = command(w, &[&["machine", "run"], args].concat());
         let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -108,23 +108,23 @@ impl Typed {
     }
 
     /// Reads the console until `expected` appears.
-    fn until(&mut self, wanted: &str) {
+    fn read_until(&mut self, expected: &str) {
         let from = self.text.len();
-        while !self.text[from..].contains(wanted) {
+        while !self.text[from..].contains(expected) {
             let mut byte = [0];
             if self.console.read(&mut byte).unwrap() == 0 {
-                let complaints = self.complaints();
-                panic!("the console closed before {wanted:?}: {} {complaints}", self.text);
+                let stderr = self.stderr();
+                panic!("the console closed before {expected:?}: {} {stderr}", self.text);
             }
             self.text.push(byte[0] as char);
         }
     }
 
-    fn types(&mut self, line: &str) {
+    fn type_line(&mut self, line: &str) {
         writeln!(self.child.stdin.as_mut().unwrap(), "{line}").unwrap();
     }
 
-    fn complaints(&mut self) -> String {
+    fn stderr(&mut self) -> String {
         let mut text = String::new();
         let _ = self.child.stderr.take().map(|mut e| e.read_to_string(&mut text));
         text
@@ -132,21 +132,21 @@ impl Typed {
 }
 
 #[stead_test(vm)]
-fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
+fn foreground_image_has_a_shell_network_and_published_port() {
     let (w, _) = prepared();
     let free = || TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let port = free();
-    let mut machine = Typed::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
+    let mut machine = ConsoleSession::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
     // Input before the prompt is lost.
-    machine.until(":~# ");
+    machine.read_until(":~# ");
     // Use arithmetic, so that the echo of the command does not match.
-    machine.types("echo \"$(hostname)-$((40 + 2))\"");
-    machine.until("alone-42");
-    machine.types("ip -c=never -4 -o address show eth0; echo address-$((1 + 1))");
-    machine.until("10.0.2.15/24");
-    machine.until("address-2");
-    machine.types("perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalPort => 7, Listen => 1, ReuseAddr => 1); print \"listens-\", 1 + 2, \"\\n\"; while ($c = $s->accept) { $l = <$c>; print $c \"inside: $l\"; close $c }' &");
-    machine.until("listens-3");
+    machine.type_line("echo \"$(hostname)-$((40 + 2))\"");
+    machine.read_until("alone-42");
+    machine.type_line("ip -c=never -4 -o address show eth0; echo address-$((1 + 1))");
+    machine.read_until("10.0.2.15/24");
+    machine.read_until("address-2");
+    machine.type_line("perl -MIO::Socket::INET -e '$s = IO::Socket::INET->new(LocalPort => 7, Listen => 1, ReuseAddr => 1); print \"listens-\", 1 + 2, \"\\n\"; while ($c = $s->accept) { $l = <$c>; print $c \"inside: $l\"; close $c }' &");
+    machine.read_until("listens-3");
     within(EMULATED, "the published port answers", || {
         let mut text = String::new();
         // The client sends first, because Debian 12's passt hangs if the server does.
@@ -163,17 +163,17 @@ fn an_image_runs_at_the_terminal_with_a_way_out_and_in() {
     machine.console.read_to_string(&mut rest).unwrap();
     assert_eq!(status.code(), Some(0), "{rest}");
     assert!(rest.contains("services stopped"), "the machine did not shut down cleanly: {rest}");
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 #[stead_test(vm)]
 fn a_machine_dies_with_its_command() {
     let (w, kernel) = prepared();
-    let initrd = initrd::of_script(&w.state, "echo up; exec sleep 1000");
+    let initrd = initrd::from_script(&w.state, "echo up; exec sleep 1000");
     for signals in [&[Signal::KILL][..], &[Signal::INT, Signal::INT], &[Signal::QUIT]] {
         let mut machine =
-            Typed::start(&w, &[&kernel, "--initrd", initrd.to_str().unwrap(), "--grace", "1000"]);
-        machine.until("up");
+            ConsoleSession::start(&w, &[&kernel, "--initrd", initrd.to_str().unwrap(), "--grace", "1000"]);
+        machine.read_until("up");
         for signal in signals {
             kill_process(Pid::from_child(&machine.child), *signal).unwrap();
             std::thread::sleep(std::time::Duration::from_millis(200));
@@ -190,14 +190,14 @@ fn a_machine_dies_with_its_command() {
         machine.child.wait().unwrap();
         within(EMULATED, "all of the machine's processes have exited", || {
             let state = w.state.to_str().unwrap().to_owned();
-            traces_of(|kind, text| kind == "process" && text.contains(&state)).is_empty()
+            traces_matching(|kind, text| kind == "process" && text.contains(&state)).is_empty()
         });
         let _ = fs::remove_dir_all(w.state.join("tmp"));
     }
 }
 
 #[stead_test(vm)]
-fn what_would_run_is_shown() {
+fn dry_run_prints_the_commands() {
     let (w, kernel) = prepared();
     let file = w.file(
         "one",
@@ -219,7 +219,7 @@ fn what_would_run_is_shown() {
 }
 
 #[stead_test(vm)]
-fn firecracker_is_shown_what_it_would_be_told() {
+fn dry_run_prints_firecracker_requests() {
     let (w, kernel) = prepared();
     fs::write(w.state.join("a.img"), [0; 4096]).unwrap();
     let dry = |yaml: &str, flags: &[&str]| {
@@ -227,9 +227,9 @@ fn firecracker_is_shown_what_it_would_be_told() {
             w.file("one", &format!("name: one\nkernel: {kernel}\nbackend: firecracker\nnics: []\n{yaml}"));
         w.stead(&[&["machine", "run", "--spec", &file, "--dry-run"], flags].concat())
     };
-    let value = |said: Said| -> Value {
-        assert_eq!(said.code, 0, "{said:?}");
-        let mut shown: Value = serde_json::from_str(&said.stdout).unwrap();
+    let value = |output: CommandOutput| -> Value {
+        assert_eq!(output.code, 0, "{output:?}");
+        let mut shown: Value = serde_json::from_str(&output.stdout).unwrap();
         // The directory differs for each run.
         shown["machine"]["dir"].take();
         shown
@@ -282,9 +282,9 @@ fn a_machine_has_metadata_and_limits() {
         "64MiB",
     ];
     let args = [&["machine", "run", "base"], &flags[..], &["--", "sh", "-c", script]].concat();
-    let done = said(command(&w, &args).output().unwrap());
+    let done = decode_output(command(&w, &args).output().unwrap());
     assert_eq!((done.code, done.stdout.as_str()), (0, "{\"a\": [1]}\n1400\nslow\n"), "{done:?}");
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 /// Returns a machine's phase from `stead machine ls`, or "none".
@@ -334,7 +334,7 @@ fn a_machine_in_the_background_keeps_its_changes() {
     assert!(w.ok(&["machine", "boot-report", "kept"]).contains("root mounted"));
     assert!(w.ok(&["machine", "console", "kept"]).contains("running"));
     // A plain kernel also runs in the background, without an agent.
-    let initrd = initrd::of_script(&w.state, "echo it runs; exec sleep 1000");
+    let initrd = initrd::from_script(&w.state, "echo it runs; exec sleep 1000");
     let initrd = initrd.to_str().unwrap();
     w.ok(&["machine", "run", "-d", &kernel, "--initrd", initrd, "--name", "bare", "--grace", "1"]);
     within(EMULATED, "the kernel has started its init", || {
@@ -345,7 +345,7 @@ fn a_machine_in_the_background_keeps_its_changes() {
     w.ok(&["machine", "rm", "--force", "kept", "bare"]);
     assert_eq!(w.ok(&["machine", "ls", "--json"]), "[]\n");
     assert!(!w.state.join("machines/kept").exists());
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 #[stead_test(vm)]
@@ -363,7 +363,7 @@ fn forks_have_a_copy_of_the_disk() {
     // Fork names are derived from the source's name.
     w.ok(&["machine", "rm", "--force", "web-1", "web"]);
     assert_eq!(w.ok(&["machine", "fork", "web-2"]), "web-2-1\n");
-    let initrd = initrd::of_script(&w.state, "exec sleep 1000");
+    let initrd = initrd::from_script(&w.state, "exec sleep 1000");
     let disk = w.file("disk", "content");
     let bare = [
         "machine",
@@ -381,7 +381,7 @@ fn forks_have_a_copy_of_the_disk() {
     let refused = w.stead(&["machine", "fork", "bare"]);
     assert!(refused.code == 2 && refused.stderr.contains("both machines would write to"), "{refused:?}");
     w.ok(&["machine", "rm", "--force", "web-2", "web-2-1", "bare"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 #[stead_test(vm, programs("ssh", "ssh-keygen", "mmdebstrap"))]
@@ -396,7 +396,7 @@ fn ssh_reaches_a_machine_without_a_server() {
     w.ok(&["machine", "run", "-d", "test-ssh", "--name", "far"]);
     let config = w.file("ssh", &w.ok(&["machine", "ssh-config", "far"]));
     let ssh =
-        |command: &str| said(Command::new("ssh").args(["-F", &config, "far", command]).output().unwrap());
+        |command: &str| decode_output(Command::new("ssh").args(["-F", &config, "far", command]).output().unwrap());
     let there = ssh("hostname; exit 5");
     assert_eq!((there.code, there.stdout.as_str()), (5, "far\n"), "{there:?}");
     // The server's keys are lost on reboot and regenerated.
@@ -430,7 +430,7 @@ container:
 ";
 
 #[stead_test(vm)]
-fn a_container_image_runs_with_a_kernel_of_its_own() {
+fn container_image_runs_in_a_vm() {
     let (w, _) = prepared();
     w.ok(&["image", "build", &w.file("container", CONTAINER)]);
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "test-container", "--json"])).unwrap();
@@ -445,13 +445,13 @@ fn a_container_image_runs_with_a_kernel_of_its_own() {
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(b"typed\n").unwrap();
-    let done = said(child.wait_with_output().unwrap());
+    let done = decode_output(child.wait_with_output().unwrap());
     assert_eq!(done.code, 9, "{done:?}");
     assert_eq!(
         (done.stdout.as_str(), done.stderr.as_str()),
         ("again\nuid=33(web) gid=34(www) groups=40(extra)\n/srv/new\n/var/www hello\ntyped\n", "complaint\n")
     );
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 
     // In the background, output goes to the console, and the machine stops when the command exits.
     w.ok(&["machine", "run", "-d", archive, "--name", "served"]);
@@ -464,11 +464,11 @@ fn a_container_image_runs_with_a_kernel_of_its_own() {
     within(EMULATED, "the machine stops when its command exits", || phase(&w, "short") == "stopped");
     assert!(w.ok(&["machine", "console", "short"]).contains("has ended: exit status: 0"));
     w.ok(&["machine", "rm", "short"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 #[stead_test(vm)]
-fn a_program_ends_with_its_command() {
+fn killing_run_removes_its_temporary_machine() {
     let (w, _) = prepared();
     let mut command = command(&w, &["machine", "run", "base", "--", "sh", "-c", "echo up; exec sleep 1000"]);
     let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -479,7 +479,7 @@ fn a_program_ends_with_its_command() {
     child.wait().unwrap();
     within(EMULATED, "all of the machine's processes have exited", || {
         let state = w.state.to_str().unwrap().to_owned();
-        traces_of(|kind, text| kind == "process" && text.contains(&state)).is_empty()
+        traces_matching(|kind, text| kind == "process" && text.contains(&state)).is_empty()
     });
     // The machine's files, which include keys, are removed too.
     assert_eq!(w.ok(&["machine", "ls", "--json"]), "[]\n");
@@ -489,9 +489,9 @@ fn a_program_ends_with_its_command() {
 }
 
 #[stead_test(vm)]
-fn what_machines_were_made_from_stays_in_the_store() {
+fn gc_keeps_the_images_of_machines() {
     let (w, _) = prepared();
-    own_store(&w);
+    use_private_store(&w);
     w.ok(&["machine", "run", "-d", "base", "--name", "old"]);
     w.ok(&["machine", "stop", "old"]);
     for image in serde_json::from_str::<Vec<Value>>(&w.ok(&["image", "ls", "--json"])).unwrap() {

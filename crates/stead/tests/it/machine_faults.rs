@@ -1,9 +1,9 @@
 //! Injects host-side faults around a QEMU machine, and checks that it recovers or reports the reason.
 
 use crate::{
-    common::{World, said},
-    machine::{command, nothing_left, own_store, phase, prepared},
-    machine_here::{lives, state},
+    common::{World, decode_output},
+    machine::{command, assert_no_leftovers, use_private_store, phase, prepared},
+    machine_here::{check_restarts, state},
 };
 use rustix::{
     fs::{Mode, OFlags, open},
@@ -23,12 +23,12 @@ use stead_testkit::{
     initrd,
     parts::Parts,
     stead_test,
-    wait::{EMULATED, answer, within},
+    wait::{EMULATED, wait_for_value, within},
 };
 
 /// Waits for a child of `parent` whose name starts with `name`.
 pub fn child_of(parent: i64, name: &str) -> Pid {
-    answer(EMULATED, &format!("{name} is running"), || {
+    wait_for_value(EMULATED, &format!("{name} is running"), || {
         let threads = fs::read_dir(format!("/proc/{parent}/task")).unwrap().flatten();
         let children: String =
             threads.flat_map(|thread| fs::read_to_string(thread.path().join("children"))).collect();
@@ -47,43 +47,43 @@ pub fn kill_passt(w: &World, name: &str) {
 }
 
 /// Succeeds if passt answers a fresh ARP request for the gateway.
-pub const GATEWAY_ANSWERS: &str = "ip neigh flush all; ip neigh replace 10.0.2.2 dev eth0 use; sleep 0.5; ip neigh show 10.0.2.2 | grep -q REACHABLE";
+pub const GATEWAY_IS_REACHABLE: &str = "ip neigh flush all; ip neigh replace 10.0.2.2 dev eth0 use; sleep 0.5; ip neigh show 10.0.2.2 | grep -q REACHABLE";
 
 /// A 4 MiB tmpfs, unmounted on drop.
-struct Small(PathBuf);
+struct SmallTmpfs(PathBuf);
 
-impl Small {
-    fn at(path: PathBuf) -> Self {
+impl SmallTmpfs {
+    fn mount(path: PathBuf) -> Self {
         fs::create_dir(&path).unwrap();
         run("mount", &["-t", "tmpfs", "-o", "size=4M", "none", path.to_str().unwrap()]);
         Self(path)
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallTmpfs {
     fn drop(&mut self) {
         run("umount", &["--lazy", self.0.to_str().unwrap()]);
     }
 }
 
 #[stead_test(vm)]
-fn a_machine_outlives_what_fails_around_it() {
+fn machine_survives_host_faults() {
     let (w, _) = prepared();
-    own_store(&w);
-    let small = Small::at(w.state.join("small"));
+    use_private_store(&w);
+    let small = SmallTmpfs::mount(w.state.join("small"));
     let disk = small.0.join("disk.img");
     File::create(&disk).unwrap().set_len(16 << 20).unwrap();
     w.ok(&["machine", "run", "-d", "base", "--name", "hurt", "--disk", disk.to_str().unwrap()]);
     let dir = w.state.join("machines/hurt");
     let exec = |script: &str| w.stead(&["machine", "exec", "-T", "hurt", "--", "sh", "-c", script]);
-    let why = || {
+    let reason = || {
         let all: Value = serde_json::from_str(&w.ok(&["machine", "ls", "--json"])).unwrap();
         all[0]["why"].as_str().unwrap_or_default().to_owned()
     };
     let mut parts = Parts::new();
     parts.run("passt killed", || {
         kill_passt(&w, "hurt");
-        within(EMULATED, "the machine can reach its gateway again", || exec(GATEWAY_ANSWERS).code == 0);
+        within(EMULATED, "the machine can reach its gateway again", || exec(GATEWAY_IS_REACHABLE).code == 0);
     });
     parts.run("disk full", || {
         let write =
@@ -102,12 +102,12 @@ fn a_machine_outlives_what_fails_around_it() {
             ])
             .spawn()
             .unwrap();
-        within(EMULATED, "the machine is paused on the full disk", || why().contains("paused until disk space is freed"));
+        within(EMULATED, "the machine is paused on the full disk", || reason().contains("paused until disk space is freed"));
         run("mount", &["-o", "remount,size=32M", small.0.to_str().unwrap()]);
         within(EMULATED, "the write completes", || exec("test -e /run/written").code == 0);
         writer.wait().unwrap();
         assert!(fs::read(&disk).unwrap()[..8 << 20] == b"y\n".repeat(4 << 20), "data was lost");
-        assert_eq!(why(), "");
+        assert_eq!(reason(), "");
     });
     parts.run("sockets deleted", || {
         for socket in ["qmp.sock", "control.sock"] {
@@ -125,7 +125,7 @@ fn a_machine_outlives_what_fails_around_it() {
         let passt = child_of(supervisor, "passt");
         kill_process(child_of(supervisor, "qemu"), Signal::KILL).unwrap();
         within(EMULATED, "the machine has failed", || phase(&w, "hurt") == "failed");
-        assert!(why().contains("qemu ended: signal: 9"), "{}", why());
+        assert!(reason().contains("qemu ended: signal: 9"), "{}", reason());
         within(EMULATED, "passt has exited", || test_kill_process(passt).is_err());
     });
     parts.run("image deleted", || {
@@ -140,17 +140,17 @@ fn a_machine_outlives_what_fails_around_it() {
     });
     parts.end();
     w.ok(&["machine", "rm", "--force", "hurt"]);
-    nothing_left(&w);
+    assert_no_leftovers(&w);
 }
 
 /// `stead machine run` on a pseudo-terminal.
-struct Seat {
+struct PtySession {
     command: Child,
     keyboard: File,
     terminal: File,
 }
 
-impl Seat {
+impl PtySession {
     fn run(w: &World, args: &[&str]) -> Self {
         let keyboard = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).unwrap();
         grantpt(&keyboard).and_then(|()| unlockpt(&keyboard)).unwrap();
@@ -168,15 +168,15 @@ impl Seat {
     }
 
     /// Reads the terminal until `expected` appears.
-    fn shows(&mut self, wanted: &str) {
+    fn expect(&mut self, expected: &str) {
         let mut shown = Vec::new();
-        within(EMULATED, wanted, || {
+        within(EMULATED, expected, || {
             let _ = self.keyboard.read_to_end(&mut shown);
-            String::from_utf8_lossy(&shown).contains(wanted)
+            String::from_utf8_lossy(&shown).contains(expected)
         });
     }
 
-    fn types(&mut self, keys: &str) {
+    fn type_keys(&mut self, keys: &str) {
         self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 
@@ -189,9 +189,9 @@ impl Seat {
 
     /// Types `keys` repeatedly until the command exits, checks that the terminal mode is restored, and returns the exit
     /// code.
-    fn ends(&mut self, keys: &str) -> Option<i32> {
-        let status = answer(EMULATED, "the command exits", || {
-            self.types(keys);
+    fn wait_for_exit(&mut self, keys: &str) -> Option<i32> {
+        let status = wait_for_value(EMULATED, "the command exits", || {
+            self.type_keys(keys);
             self.command.try_wait().unwrap()
         });
         assert!(!self.is_raw());
@@ -199,7 +199,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for PtySession {
     fn drop(&mut self) {
         let _ = self.command.kill();
         let _ = self.command.wait();
@@ -207,30 +207,30 @@ impl Drop for Seat {
 }
 
 #[stead_test(vm)]
-fn a_terminal_is_raw_until_the_machine_ends() {
+fn terminal_is_raw_until_the_machine_exits() {
     let (w, kernel) = prepared();
-    let initrd = initrd::of_script(&w.state, "echo it asks; read what; $what");
+    let initrd = initrd::from_script(&w.state, "echo it asks; read what; $what");
     let args = [&kernel, "--initrd", initrd.to_str().unwrap(), "--cmdline", "quiet", "--grace", "1000"];
-    let mut seat = Seat::run(&w, &args);
-    seat.shows("it asks");
-    assert!(seat.is_raw());
+    let mut session = PtySession::run(&w, &args);
+    session.expect("it asks");
+    assert!(session.is_raw());
     // A reboot does not end the command.
-    seat.types("reboot -f\r");
-    seat.shows("it asks");
+    session.type_keys("reboot -f\r");
+    session.expect("it asks");
     // This guest ignores the power button, so the second Ctrl-] kills it.
-    assert_eq!(seat.ends("\x1d"), Some(0));
+    assert_eq!(session.wait_for_exit("\x1d"), Some(0));
 
-    let mut seat = Seat::run(&w, &args);
-    seat.shows("it asks");
-    kill_process(child_of(seat.command.id().into(), "qemu"), Signal::KILL).unwrap();
-    seat.shows("qemu ended: signal: 9");
-    assert_eq!(seat.ends(""), Some(1));
-    nothing_left(&w);
+    let mut session = PtySession::run(&w, &args);
+    session.expect("it asks");
+    kill_process(child_of(session.command.id().into(), "qemu"), Signal::KILL).unwrap();
+    session.expect("qemu ended: signal: 9");
+    assert_eq!(session.wait_for_exit(""), Some(1));
+    assert_no_leftovers(&w);
 }
 
 /// Guards against a deadlock in which QEMU and passt each wait for the other to read.
 #[stead_test(vm)]
-fn data_pass_passt_in_both_directions_at_once() {
+fn passt_carries_bidirectional_bulk_traffic() {
     let (w, _) = prepared();
     // Use a private network namespace whose only address runs an echo server.
     let host = "ip link set lo up; ip link add d0 type veth peer name d1; ip address add 192.0.2.2/24 dev d0
@@ -242,12 +242,12 @@ fn data_pass_passt_in_both_directions_at_once() {
     let stead = w.command(&["machine", "run", "base", "--", "bash", "-c", guest]);
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", host, "sh"]).arg(stead.get_program()).args(stead.get_args());
-    let done = said(command.output().unwrap());
+    let done = decode_output(command.output().unwrap());
     assert_eq!((done.code, done.stdout.as_str()), (0, "16777216\n"), "{done:?}");
 }
 
 #[stead_test(vm, long)]
-fn many_lives_in_qemu_leave_nothing_behind() {
+fn repeated_qemu_restarts_do_not_leak() {
     let (w, _) = prepared();
-    lives(&w, &["--fork"], 200);
+    check_restarts(&w, &["--fork"], 200);
 }

@@ -1,9 +1,9 @@
 //! Tests standalone machines on the namespace backend, and checks for leaks after many restarts.
 
 use crate::{
-    common::{World, said},
+    common::{World, decode_output},
     machine::{CONTAINER, command, phase},
-    machine_faults::{GATEWAY_ANSWERS, kill_passt},
+    machine_faults::{GATEWAY_IS_REACHABLE, kill_passt},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -33,7 +33,7 @@ pub fn state(w: &World, name: &str, key: &str) -> i64 {
 }
 
 #[stead_test(host)]
-fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
+fn namespace_machine_keeps_its_changes() {
     let w = prepared();
     let here = ["machine", "run", "--backend", "namespace"];
     let mut child = command(&w, &[&here[..], &["base", "--", "sh", "-c", "hostname; cat; exit 7"]].concat())
@@ -43,7 +43,7 @@ fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
         .spawn()
         .unwrap();
     child.stdin.take().unwrap().write_all(b"typed\n").unwrap();
-    let done = said(child.wait_with_output().unwrap());
+    let done = decode_output(child.wait_with_output().unwrap());
     assert!(done.code == 7 && done.stdout.ends_with("\ntyped\n"), "{done:?}");
     let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let disk = w.state.join("a.img");
@@ -107,14 +107,14 @@ fn a_machine_on_this_hosts_kernel_keeps_its_changes() {
     }
     w.ok(&["machine", "rm", "--force", "first"]);
     // Options that need a VM are rejected immediately.
-    for (flag, value, why) in [("--balloon", "64MiB", "`balloon`"), ("--nic", "lo", "tap device lo not found")] {
+    for (flag, value, expected) in [("--balloon", "64MiB", "`balloon`"), ("--nic", "lo", "tap device lo not found")] {
         let refused = w.stead(&[&here[..], &["base", flag, value]].concat());
-        assert!(refused.code == 2 && refused.stderr.contains(why), "{refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
     }
 }
 
 #[stead_test(host)]
-fn a_container_image_runs_on_this_hosts_kernel() {
+fn container_image_runs_in_a_namespace() {
     let w = prepared();
     w.ok(&["image", "build", &w.file("container", CONTAINER)]);
     let shown: Value = serde_json::from_str(&w.ok(&["image", "show", "test-container", "--json"])).unwrap();
@@ -123,7 +123,7 @@ fn a_container_image_runs_on_this_hosts_kernel() {
     w.ok(&["image", "rm", "test-container"]);
     let run = ["machine", "run", "--backend", "namespace", archive.to_str().unwrap()];
     let script = ["--", "/bin/sh", "-c", "busybox id -un; busybox pwd; exit 9"];
-    let done = said(command(&w, &[&run[..], &script].concat()).output().unwrap());
+    let done = decode_output(command(&w, &[&run[..], &script].concat()).output().unwrap());
     assert_eq!((done.code, done.stdout.as_str()), (9, "web\n/srv/new\n"), "{done:?}");
     w.ok(&[&run[..], &["-d", "--name", "served"]].concat());
     eventually("the command's output is on the console", || {
@@ -135,15 +135,15 @@ fn a_container_image_runs_on_this_hosts_kernel() {
 
 /// Returns a process's lowest resource usage over one second, since finished connections are closed with a delay.
 fn settled(pid: i64) -> (usize, u64) {
-    let looks = (0..20).map(|_| {
+    let samples = (0..20).map(|_| {
         std::thread::sleep(std::time::Duration::from_millis(50));
-        takes(pid)
+        resource_usage(pid)
     });
-    looks.min().unwrap()
+    samples.min().unwrap()
 }
 
 /// Returns a process's number of file descriptors and its anonymous memory in KiB.
-fn takes(pid: i64) -> (usize, u64) {
+fn resource_usage(pid: i64) -> (usize, u64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let own = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
     let own = own.trim().trim_end_matches(" kB").parse().unwrap();
@@ -151,9 +151,9 @@ fn takes(pid: i64) -> (usize, u64) {
 }
 
 #[stead_test(host, extended)]
-fn many_lives_leave_nothing_behind() {
+fn repeated_restarts_do_not_leak() {
     let w = prepared();
-    lives(&w, &["--backend", "namespace"], repetitions(12, 200));
+    check_restarts(&w, &["--backend", "namespace"], repetitions(12, 200));
 }
 
 #[stead_test(host)]
@@ -162,19 +162,19 @@ fn a_killed_passt_is_replaced() {
     w.ok(&["machine", "run", "-d", "--backend", "namespace", "base", "--name", "out"]);
     kill_passt(&w, "out");
     eventually("the machine can reach its gateway again", || {
-        w.stead(&["machine", "exec", "out", "--", "sh", "-c", GATEWAY_ANSWERS]).code == 0
+        w.stead(&["machine", "exec", "out", "--", "sh", "-c", GATEWAY_IS_REACHABLE]).code == 0
     });
     w.ok(&["machine", "rm", "--force", "out"]);
     assert_no_traces(w.state.to_str().unwrap());
 }
 
 /// Restarts a machine `restarts` times and then reboots it, checking for leaked files, descriptors and memory.
-pub fn lives(w: &World, options: &[&str], lives: u32) {
+pub fn check_restarts(w: &World, options: &[&str], restarts: u32) {
     w.ok(&[&["machine", "run", "-d", "base", "--name", "cat"], options].concat());
     let dir = w.state.join("machines/cat");
     let files = || fs::read_dir(&dir).unwrap().count();
     let count = files();
-    for _ in 0..lives {
+    for _ in 0..restarts {
         w.ok(&["machine", "stop", "cat"]);
         w.ok(&["machine", "start", "cat"]);
     }

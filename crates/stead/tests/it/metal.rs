@@ -1,7 +1,7 @@
 //! Bare-metal boot tests, using QEMU as the hardware: the firmware boots from disk or network, and GRUB or iPXE loads
 //! the image.
 
-use crate::common::{World, said};
+use crate::common::{World, decode_output};
 use serde_json::Value;
 use std::{
     fs::{self, File},
@@ -14,8 +14,8 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, ChildStderr, Command, Stdio},
 };
-use stead_model::metal::{Choice, Part, Slot};
-use stead_os::gpt::{COPY_BYTES, SECTOR, Table};
+use stead_model::metal::{BootChoice, Partition, Slot};
+use stead_os::gpt::{PRIMARY_BYTES, SECTOR, Table};
 use stead_testkit::{
     host::{command, run},
     stead_test, wait,
@@ -26,7 +26,7 @@ const QEMU: &str = "qemu-system-x86_64";
 const UEFI: &str = "/usr/share/ovmf/OVMF.fd";
 /// Kernel arguments for the serial console and faster emulation. `tsc=reliable` is omitted, because the kernel must be
 /// able to detect a miscalibrated clock on a busy host.
-const WORDS: &str =
+const KERNEL_ARGUMENTS: &str =
     "console=ttyS0 quiet no_timer_check mitigations=off nokaslr cryptomgr.notests stead.disk_wait=10";
 
 /// An emulated bare-metal machine. QEMU exits when it reboots.
@@ -61,13 +61,13 @@ impl Machine {
     }
 
     #[track_caller]
-    fn says(&self, what: &str) {
+    fn expect_output(&self, what: &str) {
         wait::within(wait::EMULATED, what, || self.text().contains(what));
     }
 
     /// Waits for the machine to reboot and returns its console output.
     #[track_caller]
-    fn ends(&mut self) -> String {
+    fn wait_for_reboot(&mut self) -> String {
         wait::within(wait::EMULATED, "the machine reboots", || self.child.try_wait().unwrap().is_some());
         self.text()
     }
@@ -89,8 +89,8 @@ fn drive(disk: &Path) -> String {
 }
 
 /// Returns a partition's byte offset.
-fn start(disk: &File, part: Part) -> u64 {
-    let mut copy = vec![0; COPY_BYTES];
+fn start(disk: &File, part: Partition) -> u64 {
+    let mut copy = vec![0; PRIMARY_BYTES];
     disk.read_exact_at(&mut copy, SECTOR).unwrap();
     let table = Table::parse(&copy).unwrap();
     table.partitions.iter().find(|partition| partition.number == part.number()).unwrap().first * SECTOR
@@ -98,7 +98,7 @@ fn start(disk: &File, part: Part) -> u64 {
 
 /// Writes an image with a corrupt top layer to slot B and marks it for a trial boot, as `stead reboot --image` would.
 fn try_a_broken_image(disk: &File) {
-    let (a, b) = (start(disk, Part::A), start(disk, Part::B));
+    let (a, b) = (start(disk, Partition::A), start(disk, Partition::B));
     // A squashfs superblock stores the filesystem size at offset 40.
     let mut size = [0; 8];
     disk.read_exact_at(&mut size, a + 40).unwrap();
@@ -109,11 +109,11 @@ fn try_a_broken_image(disk: &File) {
     image[layer..layer + 4].fill(0);
     disk.write_all_at(&image, b).unwrap();
 
-    let partition = start(disk, Part::State);
+    let partition = start(disk, Partition::State);
     let mut state = vec![0; 1 << 20];
     disk.read_exact_at(&mut state, partition).unwrap();
-    let choice = Choice { good: Slot::A, once: Some(Slot::B) };
-    let at = Choice::find(&state).unwrap() as u64;
+    let choice = BootChoice { good: Slot::A, once: Some(Slot::B) };
+    let at = BootChoice::find(&state).unwrap() as u64;
     disk.write_all_at(&choice.to_block(), partition + at).unwrap();
 }
 
@@ -125,7 +125,7 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
     let to = path.to_str().unwrap();
     let again = w.state.join("again.raw");
     for to in [to, again.to_str().unwrap()] {
-        w.ok(&["image", "disk", "base", "--output", to, "--spec", &spec, "--cmdline", WORDS]);
+        w.ok(&["image", "disk", "base", "--output", to, "--spec", &spec, "--cmdline", KERNEL_ARGUMENTS]);
     }
     // The image is reproducible.
     run("cmp", &[to, again.to_str().unwrap()]);
@@ -136,45 +136,45 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
     try_a_broken_image(&disk);
 
     let mut by_uefi = Machine::boot(&w, "uefi", command(QEMU, &["-bios", UEFI]), &["-drive", &drive(&path)]);
-    let said = by_uefi.ends();
-    assert!(said.contains("is tried in slot b") && said.contains("is given up"), "{said}");
+    let console = by_uefi.wait_for_reboot();
+    assert!(console.contains("is tried in slot b") && console.contains("is given up"), "{console}");
     // The same disk now boots the good image, this time with a BIOS.
     let by_bios = Machine::boot(&w, "bios", command(QEMU, &[]), &["-drive", &drive(&path)]);
-    by_bios.says("] running");
-    let said = by_bios.text();
-    assert!(said.contains("was blank and has been formatted") && !said.contains("is tried"), "{said}");
-    assert!(start(&disk, Part::Data) > start(&disk, Part::B), "the node did not create its data partition");
+    by_bios.expect_output("] running");
+    let console = by_bios.text();
+    assert!(console.contains("was blank and has been formatted") && !console.contains("is tried"), "{console}");
+    assert!(start(&disk, Partition::Data) > start(&disk, Partition::B), "the node did not create its data partition");
 }
 
 /// A running `stead serve`, killed on drop.
 struct Server {
     child: Child,
     port: u16,
-    told: PathBuf,
+    events_file: PathBuf,
     /// Keeps the stderr pipe open while the server runs.
     _notes: BufReader<ChildStderr>,
 }
 
 impl Server {
     fn start(w: &World, mut serve: Command) -> Self {
-        let told = w.state.join("told");
-        let mut child = serve.stdout(File::create(&told).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
+        let events_file = w.state.join("told");
+        let mut child = serve.stdout(File::create(&events_file).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
         let mut notes = BufReader::new(child.stderr.take().unwrap());
-        let mut said = String::new();
+        let mut stderr = String::new();
         let port = loop {
-            let from = said.len();
-            assert!(notes.read_line(&mut said).unwrap() > 0, "the server exited: {said}");
-            let address = said[from..].split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
+            let from = stderr.len();
+            assert!(notes.read_line(&mut stderr).unwrap() > 0, "the server exited: {stderr}");
+            let address = stderr[from..].split_once("http://").and_then(|(_, rest)| rest.split_once('/'));
             if let Some((address, _)) = address {
                 break address.rsplit_once(':').unwrap().1.parse().unwrap();
             }
         };
-        Self { child, port, told, _notes: notes }
+        Self { child, port, events_file, _notes: notes }
     }
 
     fn events(&self) -> Vec<Value> {
-        let told = fs::read_to_string(&self.told).unwrap();
-        told.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+        let text = fs::read_to_string(&self.events_file).unwrap();
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     /// Connects to the server from the given loopback address.
@@ -221,7 +221,7 @@ fn a_machine_gets_image_and_spec_over_the_network() {
         "--listen",
         listen,
         "--cmdline",
-        WORDS,
+        KERNEL_ARGUMENTS,
         "--json",
     ];
     let server = Server::start(&w, w.command(&serve));
@@ -248,8 +248,8 @@ fn a_machine_gets_image_and_spec_over_the_network() {
         command(QEMU, &["-boot", "n", "-netdev", &network]),
         &["-device", "virtio-net-pci,netdev=n,mac=52:54:00:00:00:01", "-drive", &drive(&path)],
     );
-    machine.says("] running");
-    machine.says("state is lost at reboot");
+    machine.expect_output("] running");
+    machine.expect_output("state is lost at reboot");
     disk.sync_all().unwrap();
     let mut data = [0; 8];
     disk.read_exact_at(&mut data, 0).unwrap();
@@ -270,11 +270,11 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
     fs::write(specs.join("52-54-00-00-00-01.json"), spec).unwrap();
     fs::write(specs.join("52-54-00-00-00-01.cmdline"), "stead.disk=storage:POOL\n").unwrap();
     let serve = |wait_s: u32| {
-        let words = format!("{WORDS} stead.disk_wait={wait_s}");
-        let folder = specs.to_str().unwrap();
+        let words = format!("{KERNEL_ARGUMENTS} stead.disk_wait={wait_s}");
+        let dir = specs.to_str().unwrap();
         let serve = [
             "serve",
-            folder,
+            dir,
             "--image",
             "base",
             "--listen",
@@ -308,20 +308,20 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
     let written = || serials.map(|serial| fs::metadata(path(serial)).unwrap().blocks() > 0);
 
     let server = serve(10);
-    boot(&server, &["POOL", "STATE"]).says("] running");
+    boot(&server, &["POOL", "STATE"]).expect_output("] running");
     assert_eq!(written(), [false, true, false]);
 
     let machine = boot(&server, &["POOL", "SPARE"]);
-    machine.says("data disk is missing");
-    machine.says("] running");
+    machine.expect_output("data disk is missing");
+    machine.expect_output("] running");
     drop((machine, server));
 
     let server = serve(600);
     let machine = boot(&server, &["POOL", "SPARE"]);
-    machine.says("s for the data disk");
+    machine.expect_output("s for the data disk");
     let mut monitor = UnixStream::connect(&monitor).unwrap();
     writeln!(monitor, "device_add {}", device("STATE")).unwrap();
-    machine.says("disk data found");
+    machine.expect_output("disk data found");
     assert_eq!(written(), [false, true, false]);
 }
 
@@ -333,7 +333,7 @@ fn a_refused_server_changes_nothing() {
     let rack = |more: &str| w.file("t-refused", &format!("name: t-refused\n{RACK}{more}"));
     let serve =
         |file: &str, more: &[&str]| w.stead(&[&["serve", file, "--listen", "127.0.0.1:0"], more].concat());
-    for (more, options, says) in [
+    for (more, options, expected) in [
         ("machine: {cpus: 2}", &[][..], "machine.cpus: is not supported on bare metal"),
         ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
         ("", &["--cmdline", "ip=${ip}"], "iPXE would interpret"),
@@ -341,7 +341,7 @@ fn a_refused_server_changes_nothing() {
         ("", &["--again", "52:54:00:00:00:09"], "no machine has the MAC address"),
     ] {
         let refused = serve(&rack(more), options);
-        assert!(refused.code == 2 && refused.stderr.contains(says), "{refused:?}");
+        assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");
         assert!(!w.state.join("metal/clusters/t-refused").exists());
     }
 
@@ -390,8 +390,8 @@ fn nodes_are_not_dialled_through_the_default_route() {
     let dials = |arguments: &[&str], routed: &str| {
         ip(&format!("-n {} link set va arp off", host.0));
         ip(&format!("-n {} link set va arp on", host.0));
-        let mut stead = stead_within(&w, host.0, arguments);
-        let failed = said(stead.env("STEAD_ROUTED_NETWORKS", routed).output().unwrap());
+        let mut stead = stead_in_netns(&w, host.0, arguments);
+        let failed = decode_output(stead.env("STEAD_ROUTED_NETWORKS", routed).output().unwrap());
         assert_ne!(failed.code, 0, "{failed:?}");
         let dialled = run("ip", &["-n", host.0, "neigh"]).contains("10.99.0.254");
         assert_eq!(failed.stderr.contains("STEAD_ROUTED_NETWORKS=10.98.0.0/24"), !dialled, "{failed:?}");
@@ -399,7 +399,7 @@ fn nodes_are_not_dialled_through_the_default_route() {
     };
     let file =
         w.file("t-route", &format!("name: t-route\n{RACK}networks: [{{name: lan, ipv4: 10.98.0.0/24}}]\n"));
-    drop(Server::start(&w, stead_within(&w, host.0, &["serve", &file, "--listen", "127.0.0.1:0"])));
+    drop(Server::start(&w, stead_in_netns(&w, host.0, &["serve", &file, "--listen", "127.0.0.1:0"])));
     let exec = ["exec", "-T", "t-route", "one", "--", "true"];
     for arguments in [&exec[..], &["logs", "t-route", "one"], &["reboot", "t-route", "one"]] {
         assert!(!dials(arguments, ""), "{arguments:?}");
@@ -449,7 +449,7 @@ impl Lan {
         ip(&format!("-n {name} link add lan type bridge"));
         ip(&format!("-n {name} addr add 10.99.0.1/24 dev lan"));
         ip(&format!("-n {name} link set lan up"));
-        let mut dhcp = within(name, "dnsmasq");
+        let mut dhcp = in_netns(name, "dnsmasq");
         dhcp.args([
             "--keep-in-foreground",
             "--conf-file=/dev/null",
@@ -466,7 +466,7 @@ impl Lan {
         let tap = format!("tap{n}");
         run("ip", &["-n", self.name, "tuntap", "add", &tap, "mode", "tap"]);
         run("ip", &["-n", self.name, "link", "set", &tap, "master", "lan", "up"]);
-        let mut qemu = within(self.name, QEMU);
+        let mut qemu = in_netns(self.name, QEMU);
         qemu.args(["-netdev", &format!("tap,id=n,ifname={tap},script=no,downscript=no")]);
         qemu.args(["-device", &format!("virtio-net-pci,netdev=n,mac=52:54:00:00:00:0{n}")]);
         Machine::boot(w, &tap, qemu, &[&["-drive", &drive(disk)], more].concat())
@@ -482,13 +482,13 @@ impl Drop for Lan {
 }
 
 /// Returns a command that runs in a network namespace.
-fn within(namespace: &str, program: &str) -> Command {
+fn in_netns(namespace: &str, program: &str) -> Command {
     command("ip", &["netns", "exec", namespace, program])
 }
 
 /// Returns a `stead` command that runs in a network namespace.
-fn stead_within(w: &World, namespace: &str, arguments: &[&str]) -> Command {
-    let mut stead = within(namespace, env!("CARGO_BIN_EXE_stead"));
+fn stead_in_netns(w: &World, namespace: &str, arguments: &[&str]) -> Command {
+    let mut stead = in_netns(namespace, env!("CARGO_BIN_EXE_stead"));
     stead.arg("--state-dir").arg(&w.state).args(arguments);
     stead
 }
@@ -503,8 +503,8 @@ fn machines_of_a_rack_become_a_cluster() {
          - {name: one, mac: '52:54:00:00:00:01'}\n- {name: two, mac: '52:54:00:00:00:02'}\n",
     );
     let lan = Lan::new("t-rack");
-    let serve = ["serve", &file, "--listen", Lan::SERVER, "--cmdline", WORDS, "--strict", "--json"];
-    let _server = Server::start(&w, stead_within(&w, lan.name, &serve));
+    let serve = ["serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--strict", "--json"];
+    let _server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
     let _machines = [1, 2].map(|n| {
         let disk = w.state.join(format!("disk{n}.raw"));
         File::create(&disk).unwrap().set_len(8 << 30).unwrap();
@@ -513,7 +513,7 @@ fn machines_of_a_rack_become_a_cluster() {
     });
     let members = ["exec", "-T", "t-rack", "two", "--", "incus", "cluster", "list", "-f", "csv", "-c", "ns"];
     wait::within(wait::EMULATED * 3, "both machines are members", || {
-        let listed = stead_within(&w, lan.name, &members).output().unwrap();
+        let listed = stead_in_netns(&w, lan.name, &members).output().unwrap();
         String::from_utf8_lossy(&listed.stdout).to_uppercase().matches("ONLINE").count() == 2
     });
 }
@@ -536,13 +536,13 @@ fn a_new_image_stays_unless_its_kernel_panics() {
     );
     let lan = Lan::new("t-disk");
     // Run the server only to generate the node's spec. The machine boots from disk.
-    drop(Server::start(&w, stead_within(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
+    drop(Server::start(&w, stead_in_netns(&w, lan.name, &["serve", &file, "--listen", Lan::SERVER])));
     let spec = w.state.join("metal/clusters/t-disk/nodes/one/spec/node.json");
     let disk = w.state.join("disk.raw");
     let (spec, to) = (spec.to_str().unwrap(), disk.to_str().unwrap());
-    w.ok(&["image", "disk", "base", "--output", to, "--spec", spec, "--cmdline", WORDS]);
+    w.ok(&["image", "disk", "base", "--output", to, "--spec", spec, "--cmdline", KERNEL_ARGUMENTS]);
     let _machine = lan.machine(&w, 1, &disk, &["-action", "reboot=reset"]);
-    let stead = |arguments: &[&str]| said(stead_within(&w, lan.name, arguments).output().unwrap());
+    let stead = |arguments: &[&str]| decode_output(stead_in_netns(&w, lan.name, arguments).output().unwrap());
     wait::within(wait::EMULATED, "the agent responds", || {
         stead(&["exec", "-T", "t-disk", "one", "--", "true"]).code == 0
     });
@@ -563,7 +563,7 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
     let written = |kind: &str| {
         let both = ["one", "other"].map(|name| format!("{}/{name}.{kind}", w.state.display()));
         for to in &both {
-            w.ok(&["image", kind, "base", "--output", to, "--spec", &spec, "--cmdline", WORDS]);
+            w.ok(&["image", kind, "base", "--output", to, "--spec", &spec, "--cmdline", KERNEL_ARGUMENTS]);
         }
         // The images are reproducible.
         run("diff", &["-r", &both[0], &both[1]]);
@@ -572,9 +572,9 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
     let (iso, pxe) = (written("iso"), written("pxe"));
     let cd = format!("file={iso},if=none,id=cd,media=cdrom,format=raw");
     let by_cd = ["-device", "virtio-scsi-pci", "-drive", &cd, "-device", "scsi-cd,drive=cd,bootindex=0"];
-    Machine::boot(&w, "bios", command(QEMU, &[]), &by_cd).says("] running");
+    Machine::boot(&w, "bios", command(QEMU, &[]), &by_cd).expect_output("] running");
     Machine::boot(&w, "stick", command(QEMU, &["-bios", UEFI]), &["-drive", &drive(Path::new(&iso))])
-        .says("] running");
+        .expect_output("] running");
     let network = format!("user,id=n,tftp={pxe},bootfile=boot.ipxe");
     Machine::boot(
         &w,
@@ -582,7 +582,7 @@ fn a_cd_boots_by_bios_and_as_a_stick_by_uefi() {
         command(QEMU, &["-boot", "n", "-netdev", &network]),
         &["-device", "virtio-net-pci,netdev=n"],
     )
-    .says("] running");
+    .expect_output("] running");
 }
 
 /// The network's DHCP server runs on another host and has no boot options.
@@ -602,17 +602,17 @@ fn firmware_finds_its_server_by_proxy_dhcp_and_tftp() {
         "--listen",
         "10.99.0.9:8080",
         "--cmdline",
-        WORDS,
+        KERNEL_ARGUMENTS,
     ];
     let serve = [&serve[..], &["--tftp", "--proxy-dhcp", "eth0", "--strict", "--json"]].concat();
-    let server = Server::start(&w, stead_within(&w, host.0, &serve));
+    let server = Server::start(&w, stead_in_netns(&w, host.0, &serve));
     let disk = w.state.join("disk.raw");
     File::create(&disk).unwrap().set_len(1 << 30).unwrap();
     // Remove the NIC's iPXE ROM, so that the firmware's own PXE has to load iPXE.
     let plain = ["-bios", UEFI, "-global", "virtio-net-pci.romfile=", "-device", "virtio-rng-pci"];
-    lan.machine(&w, 1, &disk, &plain).says("] running");
+    lan.machine(&w, 1, &disk, &plain).expect_output("] running");
     let stranger = lan.machine(&w, 2, &disk, &["-boot", "n,strict=on", "-machine", "graphics=off"]);
-    stranger.says("Nothing to boot");
+    stranger.expect_output("Nothing to boot");
     let events = server.events();
     let booted = |mac: &str| events.iter().any(|event| event["mac"] == mac && event["event"] == "booting");
     assert!(booted("52:54:00:00:00:01") && !booted("52:54:00:00:00:02"), "{events:?}");

@@ -1,6 +1,6 @@
 //! Tests pods without a container runtime, by running each in its own namespaces.
 
-use crate::common::{World, said};
+use crate::common::{World, decode_output};
 use serde_json::Value;
 use std::{
     fs,
@@ -94,13 +94,13 @@ fn form(mode: &str) {
             ),
         );
     }
-    let said = said(script(&w, &[PAIR, PODS].concat()).output().unwrap());
+    let output = decode_output(script(&w, &[PAIR, PODS].concat()).output().unwrap());
     let logs = ["pod0.log", "pod1.log"].map(|log| fs::read_to_string(w.state.join(log)).unwrap_or_default());
-    assert!(said.code == 0, "{said:?}\n{}", logs.join("\n---\n"));
-    let members: Value = serde_json::from_str(&said.stdout).unwrap();
+    assert!(output.code == 0, "{output:?}\n{}", logs.join("\n---\n"));
+    let members: Value = serde_json::from_str(&output.stdout).unwrap();
     let online = members.as_array().unwrap().iter().filter(|member| member["status"] == "Online");
     assert_eq!(online.count(), 2, "{members}");
-    assert!(said.stderr.contains("\"status_code\":200"), "{said:?}");
+    assert!(output.stderr.contains("\"status_code\":200"), "{output:?}");
     assert_eq!(logs.iter().all(|log| log.contains("kernel VXLAN")), mode == "emulate-tap", "{}", logs.join("\n"));
 }
 
@@ -131,15 +131,15 @@ grep 'waits until pod-0' "$STATE/pod1.log"
 "#;
 
 #[stead_test(vm, programs("passt", "curl", "unshare"), long)]
-fn a_pod_with_a_newer_engine_lets_the_update_go_on() {
+fn upgraded_pod_becomes_ready_so_the_rollout_continues() {
     let w = World::new(&["incus-node", "incus7-node"]);
-    let said = said(script(&w, &[PAIR, VERSIONS].concat()).output().unwrap());
+    let output = decode_output(script(&w, &[PAIR, VERSIONS].concat()).output().unwrap());
     let logs = ["pod0.log", "pod1.log"].map(|log| fs::read_to_string(w.state.join(log)).unwrap_or_default());
-    assert!(said.code == 0, "{said:?}\n{}", logs.join("\n---\n"));
+    assert!(output.code == 0, "{output:?}\n{}", logs.join("\n---\n"));
 }
 
 #[stead_test(vm, programs("qemu-system-x86_64", "passt", "unshare"))]
-fn a_dry_run_prints_the_plan_and_makes_nothing() {
+fn dry_run_prints_the_plan_and_creates_nothing() {
     let w = World::new(&["incus-node"]);
     let data = w.state.join("data");
     let dry = |more: &str| {
@@ -152,19 +152,19 @@ fn a_dry_run_prints_the_plan_and_makes_nothing() {
         );
         let mut pod = Command::new("unshare");
         pod.args(["--uts", "sh", "-c", "hostname lab-300; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_stead")]);
-        said(pod.arg("--state-dir").arg(&w.state).args(["pod", "run", "--dry-run", &file]).output().unwrap())
+        decode_output(pod.arg("--state-dir").arg(&w.state).args(["pod", "run", "--dry-run", &file]).output().unwrap())
     };
     let plan: Value = serde_json::from_str(&dry("").stdout).unwrap();
     assert_eq!((&plan["replica"], &plan["address"]), (&300.into(), &"10.212.1.45/16".into()), "{plan}");
     assert!(!data.exists());
-    for (more, why) in [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")] {
-        let said = dry(more);
-        assert!(said.code == 2 && said.stderr.contains(why), "{said:?}");
+    for (more, expected) in [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")] {
+        let output = dry(more);
+        assert!(output.code == 2 && output.stderr.contains(expected), "{output:?}");
     }
 }
 
 /// Script prefix for a single pod that runs as PID 1 of its namespaces.
-const ALONE: &str = r#"
+const SINGLE_POD: &str = r#"
 set -eu
 mount -t tmpfs none /run
 mkdir -p /run/netns /run/stead
@@ -235,13 +235,13 @@ fn a_pod_killed_at_any_moment_comes_back_with_its_instance() {
     image::networked(&w.state, "tiny").unwrap();
     // The delays cover the kernel boot, disk setup, the engine's first start and the bootstrap.
     let kills = "1 2 3 4 5 6 7 8 9 10 12 14 16; 3 5 7 9 11 13";
-    let said = said(script(&w, &[ALONE, KILLED].concat()).env("KILLS", kills).output().unwrap());
+    let output = decode_output(script(&w, &[SINGLE_POD, KILLED].concat()).env("KILLS", kills).output().unwrap());
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
-    assert!(said.code == 0 && said.stdout.ends_with("kept\n"), "{said:?}\n{log}");
+    assert!(output.code == 0 && output.stdout.ends_with("kept\n"), "{output:?}\n{log}");
 }
 
 /// Fills and expands a pod's volume, and then makes its node exceed the memory limit of `CGROUP`.
-const SHORT: &str = r#"
+const OUT_OF_RESOURCES: &str = r#"
 mkdir "$STATE/storage"
 mount -t tmpfs -o size=48m none "$STATE/storage"
 echo $$ >"$CGROUP/cgroup.procs"
@@ -284,9 +284,9 @@ wait $pod
 "#;
 
 /// A cgroup with a memory limit, removed on drop.
-struct Limited(PathBuf);
+struct MemoryCgroup(PathBuf);
 
-impl Limited {
+impl MemoryCgroup {
     fn new(name: &str, limit: &str) -> Self {
         let own = fs::read_to_string("/proc/self/cgroup").unwrap();
         let (above, file) = match own.lines().find_map(|line| line.split_once(":memory:/")) {
@@ -300,14 +300,14 @@ impl Limited {
     }
 }
 
-impl Drop for Limited {
+impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         let _ = fs::remove_dir(&self.0);
     }
 }
 
 #[stead_test(vm, programs("qemu-system-x86_64", "passt", "curl", "unshare"), long)]
-fn a_pod_short_of_room_and_memory_says_so_and_goes_on() {
+fn pod_reports_and_survives_a_full_volume_and_memory_pressure() {
     let w = World::new(&["incus-node"]);
     let dir = w.state.display();
     w.file(
@@ -319,10 +319,10 @@ fn a_pod_short_of_room_and_memory_says_so_and_goes_on() {
     );
     image::networked(&w.state, "tiny").unwrap();
     // The limit is below what the guest and QEMU need together.
-    let cgroup = Limited::new(&format!("t-pod-{}", std::process::id()), "1100M");
-    let said = said(script(&w, &[ALONE, SHORT].concat()).env("CGROUP", &cgroup.0).output().unwrap());
+    let cgroup = MemoryCgroup::new(&format!("t-pod-{}", std::process::id()), "1100M");
+    let output = decode_output(script(&w, &[SINGLE_POD, OUT_OF_RESOURCES].concat()).env("CGROUP", &cgroup.0).output().unwrap());
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
-    assert!(said.code == 0, "{said:?}\n{log}");
+    assert!(output.code == 0, "{output:?}\n{log}");
     println!("{log}");
 }
 
@@ -366,6 +366,6 @@ fn compose_brings_a_member_up_and_back() {
     w.ok(&["image", "export", "pod", "-o", w.state.join("pod.tar").to_str().unwrap()]);
     image::networked(&w.state, "tiny").unwrap();
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-    let said = said(script(&w, COMPOSE).current_dir(root).output().unwrap());
-    assert!(said.code == 0 && said.stdout.contains("c1,RUNNING"), "{said:?}");
+    let output = decode_output(script(&w, COMPOSE).current_dir(root).output().unwrap());
+    assert!(output.code == 0 && output.stdout.contains("c1,RUNNING"), "{output:?}");
 }

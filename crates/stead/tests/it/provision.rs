@@ -4,7 +4,7 @@
 //! rebooted, and one member loses power.
 
 use crate::{
-    common::{Said, World, eventually, said},
+    common::{CommandOutput, World, eventually, decode_output},
     engine,
     fleet::{Fleet, PROJECT},
 };
@@ -93,18 +93,18 @@ fn a_registry_outlives_its_hosts() {
 }
 
 /// Runs `stead provision` as in the example's README, with `more` as the final arguments.
-fn provision(f: &Fleet, name: &str, more: &[&str]) -> Said {
+fn provision(f: &Fleet, name: &str, more: &[&str]) -> CommandOutput {
     let began = Instant::now();
     let script = example("bootstrap.sh");
     let args = [&["provision", name, "--cluster", f.name, "--bootstrap", &script, "--json"], more].concat();
     // Ansible requires a UTF-8 locale.
-    let said = said(f.w.command(&args).env("LC_ALL", "C.UTF-8").output().unwrap());
-    println!("{args:?}: exit {} in {:?}\n{}{}", said.code, began.elapsed(), said.stderr, said.stdout);
-    said
+    let output = decode_output(f.w.command(&args).env("LC_ALL", "C.UTF-8").output().unwrap());
+    println!("{args:?}: exit {} in {:?}\n{}{}", output.code, began.elapsed(), output.stderr, output.stdout);
+    output
 }
 
-fn steps(said: &Said) -> Vec<String> {
-    let report: Value = serde_json::from_str(&said.stdout).unwrap();
+fn steps(output: &CommandOutput) -> Vec<String> {
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
     let steps = report["steps"].as_array().unwrap().iter();
     steps.map(|step| step["step"].as_str().unwrap().to_owned()).collect()
 }
@@ -117,8 +117,8 @@ fn provisioned(f: &Fleet) {
     let made =
         Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]).status().unwrap();
     assert!(made.success());
-    let apart = [("user.stead.group", "registry"), ("user.stead.group.strength", "strict")];
-    let [group, strength] = apart.map(|(key, value)| format!("{key}={value}"));
+    let anti_affinity = [("user.stead.group", "registry"), ("user.stead.group.strength", "strict")];
+    let [group, strength] = anti_affinity.map(|(key, value)| format!("{key}={value}"));
     let by_ssh = ["--ssh-key", &key, "--wait-ssh"];
 
     let unknown = provision(f, REGISTRIES[0], &["--dry-run"]);
@@ -134,7 +134,7 @@ fn provisioned(f: &Fleet) {
 
     let mut other = NewInstance::of_image(REGISTRIES[1], NAME);
     other.config =
-        apart.map(|(key, value)| (key.to_owned(), value.to_owned())).into_iter().collect::<Config>();
+        anti_affinity.map(|(key, value)| (key.to_owned(), value.to_owned())).into_iter().collect::<Config>();
     let at = f.places(&REGISTRIES[..1]);
     f.runtime.block_on(f.client.create_instance(PROJECT, Some(&at[0]), &other)).unwrap();
     let second = provision(f, REGISTRIES[1], &["--ansible", &playbook]);
@@ -145,12 +145,12 @@ fn provisioned(f: &Fleet) {
     // A failed script is not recorded as done, so it runs again.
     let fails = f.w.file("fails", "echo so it goes; exit 7\n");
     for _ in 0..2 {
-        let said = f.w.stead(&["provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
-        assert_eq!(said.code, 1);
+        let output = f.w.stead(&["provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
+        assert_eq!(output.code, 1);
         assert!(
-            said.stderr.contains("so it goes") && said.stderr.contains("ended with 7"),
+            output.stderr.contains("so it goes") && output.stderr.contains("ended with 7"),
             "{}",
-            said.stderr
+            output.stderr
         );
     }
     paired(f);
@@ -190,7 +190,7 @@ fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
         run(f, REGISTRIES[1 - at], &["systemctl", "restart", "keepalived"]);
         eventually("the address has moved", || holder(f) == Some(REGISTRIES[at]));
     }
-    traffic.copied(f);
+    traffic.wait_until_replicated(f);
     REGISTRIES[at]
 }
 
@@ -198,7 +198,7 @@ fn holder_on(f: &Fleet, traffic: &Traffic, member: &str) -> &'static str {
 /// address.
 fn frontend(f: &Fleet) {
     let address = format!("{MEMBERS}/24");
-    let printed = |program: &str| f.ours(&["frontend", program, "--address", &address]).stdout;
+    let printed = |program: &str| f.run_fleet(&["frontend", program, "--address", &address]).stdout;
     let file = |text: String| Source::Bytes(text.into());
     let (haproxy, keepalived) = (printed("haproxy"), printed("keepalived"));
     for name in REGISTRIES {
@@ -237,10 +237,10 @@ fn rebalance(f: &Fleet, traffic: &Traffic) {
     let from = places.iter().find(|place| *place != "node1").unwrap();
     let moved = holder_on(f, traffic, from);
     let policy = f.w.file("policy", &format!("drain: [{from}]\n"));
-    let said = traffic.during("a rebalance", || f.ours(&["rebalance", "--policy", &policy]));
-    assert_eq!(said.code, 0, "{}", said.stderr);
+    let output = traffic.during("a rebalance", || f.run_fleet(&["rebalance", "--policy", &policy]));
+    assert_eq!(output.code, 0, "{}", output.stderr);
     assert_ne!(f.places(&[moved])[0], *from);
-    traffic.copied(f);
+    traffic.wait_until_replicated(f);
 }
 
 /// Reboots the member with the active registry. The long run reboots all members in turn.
@@ -249,9 +249,9 @@ fn upgrade(f: &Fleet, traffic: &Traffic) {
     let all = is_long_run();
     let only: &[&str] = if all { &[] } else { &["--member", "node1"] };
     let args = [&["upgrade", "--reboot"], only].concat();
-    let said = traffic.during("an upgrade", || f.ours(&args));
-    assert_eq!(said.code, 0, "{}", said.stderr);
-    traffic.copied(f);
+    let output = traffic.during("an upgrade", || f.run_fleet(&args));
+    assert_eq!(output.code, 0, "{}", output.stderr);
+    traffic.wait_until_replicated(f);
 }
 
 /// Cuts power to the first member, which has the active registry, and checks that the registry and the cluster API fail
@@ -297,12 +297,12 @@ struct Shared {
     pushed: AtomicUsize,
     /// The number of layers confirmed in both registries. These must never be lost.
     copied: AtomicUsize,
-    seen: Mutex<Seen>,
+    seen: Mutex<Stats>,
 }
 
 /// The client's statistics for the current measurement.
 #[derive(Default)]
-struct Seen {
+struct Stats {
     layers: u32,
     /// The longest gap.
     longest: Duration,
@@ -323,22 +323,22 @@ impl Traffic {
             mine.push_and_pull();
         });
         let traffic = Self { shared, thread: Some(thread) };
-        traffic.works();
+        traffic.wait_for_success();
         traffic
     }
 
-    fn now(&self) -> MutexGuard<'_, Seen> {
+    fn now(&self) -> MutexGuard<'_, Stats> {
         self.shared.seen()
     }
 
     /// Waits for an exchange that starts after this call and succeeds.
-    fn works(&self) {
+    fn wait_for_success(&self) {
         let before = self.now().layers;
         within(BOOT, "the client completes an exchange", || self.now().layers > before + 1);
     }
 
     /// Waits until both registries have all layers pushed so far, and the client succeeds again.
-    fn copied(&self, f: &Fleet) {
+    fn wait_until_replicated(&self, f: &Fleet) {
         paired(f);
         let layers = self.shared.copied.load(Ordering::Relaxed)..self.shared.pushed.load(Ordering::Relaxed);
         for name in REGISTRIES {
@@ -358,7 +358,7 @@ impl Traffic {
             assert!(thread::spawn(has_all).join().is_ok(), "{name} is missing layers");
         }
         self.shared.copied.store(layers.end, Ordering::Relaxed);
-        self.works();
+        self.wait_for_success();
     }
 
     /// Runs `work`, and asserts that the client's longest gap is at most [`RETRY`].
@@ -370,10 +370,10 @@ impl Traffic {
 
     /// Runs `work`, waits until the client succeeds again, and returns the longest gap.
     fn measure<T>(&self, what: &str, work: impl FnOnce() -> T) -> (T, Duration) {
-        *self.now() = Seen::default();
+        *self.now() = Stats::default();
         let result = work();
-        self.works();
-        let Seen { layers, longest, slowest, faults, lost } = &*self.now();
+        self.wait_for_success();
+        let Stats { layers, longest, slowest, faults, lost } = &*self.now();
         println!("{what}: {layers} layers, the longest gap was {longest:?}");
         println!("{what}: at most {slowest:?} between two successes; faults: {faults:?}");
         assert_eq!(*lost, 0, "{what}: layers were lost");
@@ -389,7 +389,7 @@ impl Drop for Traffic {
 }
 
 impl Shared {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, Stats> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,6 +1,6 @@
 //! Runs the standard images in QEMU. Emulation is slow, so these tests run one at a time.
 
-use crate::common::{Said, World, said};
+use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
 use std::{fs, os::unix::fs::chown, process::Command};
 use stead_testkit::{stead_test, wait};
@@ -8,7 +8,7 @@ use stead_testkit::{stead_test, wait};
 const QEMU: &str = "qemu-system-x86_64";
 
 #[stead_test(vm, programs(QEMU))]
-fn a_data_disk_in_qemu_outlives_a_reboot() {
+fn qemu_data_disk_survives_a_reboot() {
     let w = World::new(&["base"]);
     let base = w.file(
         "t-qbase",
@@ -22,7 +22,7 @@ fn a_data_disk_in_qemu_outlives_a_reboot() {
 }
 
 #[stead_test(vm, programs(QEMU))]
-fn forks_are_nodes_of_their_own() {
+fn forks_have_their_own_identity() {
     let w = World::new(&["base"]);
     let file = w.file(
         "t-forks",
@@ -31,13 +31,13 @@ fn forks_are_nodes_of_their_own() {
          - name: one\n- name: two\n",
     );
     w.ok(&["up", &file]);
-    let went_on = |node: &str| {
+    let restores = |node: &str| {
         let console = w.state.join("clusters/t-forks/nodes").join(node).join("console.log");
         let console = fs::read_to_string(console).unwrap();
         assert!(!console.contains("rescue"), "{console}");
         console.matches("went on from a template").count()
     };
-    assert_eq!(["kept", "one", "two"].map(went_on), [1; 3]);
+    assert_eq!(["kept", "one", "two"].map(restores), [1; 3]);
     // Each fork has its own boot ID, MAC address, hostname and random numbers.
     let own = "cat /proc/sys/kernel/random/boot_id /sys/class/net/eth0/address /etc/hostname; head -c 16 /dev/urandom | od -An -tx1";
     let own = ["kept", "one", "two"].map(|node| w.exec("t-forks", node, &["sh", "-c", own]));
@@ -93,9 +93,9 @@ fn an_engine_in_qemu_runs_instances() {
 /// Runs the stock Incus client, asserts success and returns its standard output.
 #[track_caller]
 fn incus(w: &World, cluster: &str, args: &[&str]) -> String {
-    let said = w.client(cluster, args).unwrap();
-    assert!(said.code == 0, "client {args:?}: {}\n{}", said.stdout, said.stderr);
-    said.stdout
+    let output = w.client(cluster, args).unwrap();
+    assert!(output.code == 0, "client {args:?}: {}\n{}", output.stdout, output.stderr);
+    output.stdout
 }
 
 /// Imports the image `debian-12` into a cluster.
@@ -106,7 +106,7 @@ fn import_debian(w: &World, cluster: &str) {
 }
 
 #[stead_test(vm, programs(QEMU, "incus"), long)]
-fn a_node_short_of_memory_stops_the_right_instance() {
+fn memory_pressure_stops_the_right_instance() {
     let w = World::new(&["incus-node", "debian-12"]);
     let cluster = "t-short";
     let file = w.file(
@@ -145,19 +145,19 @@ fn a_node_short_of_memory_stops_the_right_instance() {
         });
     };
     // The timeline entry is written last, after the instance has stopped and its reason is recorded.
-    let is_noted =
+    let await_timeline =
         |what: &str| wait::within(wait::EMULATED, what, || agent()["timeline"].to_string().contains(what));
     eat("old", &["kept,RUNNING", "old,STOPPED", "young,RUNNING"]);
-    is_noted("stopped old");
-    let why = incus(&w, cluster, &["config", "get", "old", "user.stead.stopped"]);
-    assert!(why.starts_with("memory pressure, 20"), "{why}");
+    await_timeline("stopped old");
+    let reason = incus(&w, cluster, &["config", "get", "old", "user.stead.stopped"]);
+    assert!(reason.starts_with("memory pressure, 20"), "{reason}");
     // A protected instance is not stopped, even though it is the one using the memory.
     eat("kept", &["kept,RUNNING", "old,STOPPED", "young,STOPPED"]);
-    is_noted("stopped young");
+    await_timeline("stopped young");
 
     let agent = agent();
-    let of_pressure = agent["timeline"].as_array().unwrap().iter().filter(|e| e["kind"] == "pressure");
-    let steps: Vec<&str> = of_pressure.map(|e| e["event"].as_str().unwrap()).collect();
+    let pressure_events = agent["timeline"].as_array().unwrap().iter().filter(|e| e["kind"] == "pressure");
+    let steps: Vec<&str> = pressure_events.map(|e| e["event"].as_str().unwrap()).collect();
     let at = |what: &str| {
         let found = steps.iter().position(|e| e.contains(what));
         found.unwrap_or_else(|| panic!("no {what:?} in {steps:#?}"))
@@ -179,7 +179,7 @@ const AS_USER: &str = "mount -t tmpfs none /dev/net && mknod -m 666 /dev/net/tun
     exec setpriv --reuid=\"$0\" --regid=\"$0\" --clear-groups \"$@\"";
 
 #[stead_test(vm, programs(QEMU, "incus", "passt", "unshare", "setpriv"))]
-fn an_ordinary_user_has_an_incus_cluster() {
+fn rootless_incus_cluster() {
     let w = World::new(&["incus-node"]);
     chown(&w.state, Some(USER), Some(USER)).unwrap();
     // Simulate a concurrent image build by root.
@@ -187,12 +187,12 @@ fn an_ordinary_user_has_an_incus_cluster() {
     // The user may not have access to the build directory, so copy the binary.
     let program = w.state.join("stead");
     fs::copy(w.command(&[]).get_program(), &program).unwrap();
-    let stead = |args: &[&str]| -> Said {
+    let stead = |args: &[&str]| -> CommandOutput {
         let command = w.command(args);
         let mut wrapped = Command::new("unshare");
         wrapped.args(["--mount", "sh", "-c", AS_USER, &USER.to_string()]);
         wrapped.arg(&program).args(command.get_args()).env("HOME", &w.state).current_dir("/");
-        said(wrapped.output().unwrap())
+        decode_output(wrapped.output().unwrap())
     };
     let file = w.file(
         "t-own",
@@ -219,9 +219,9 @@ fn an_ordinary_user_has_an_incus_cluster() {
         client.stdout.trim().strip_prefix("export INCUS_CONF=").unwrap().trim_matches('\'').to_owned();
     let mut members = Command::new("incus");
     members.args(["cluster", "list", "-f", "csv"]).env("INCUS_CONF", config);
-    let members = said(members.output().unwrap());
+    let members = decode_output(members.output().unwrap());
     assert_eq!(members.stdout.matches("ONLINE").count(), 3, "{members:?}");
     let down = stead(&["down", "t-own"]);
     assert!(down.code == 0, "{down:?}");
-    w.nothing_left("t-own");
+    w.assert_nothing_left("t-own");
 }

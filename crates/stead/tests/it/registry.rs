@@ -1,7 +1,7 @@
 //! Tests pushing and exporting container images. The registry is Debian's `docker-registry`, on which most other
 //! registries are based.
 
-use crate::common::{Said, said};
+use crate::common::{CommandOutput, decode_output};
 use serde_json::Value;
 use std::{
     fs,
@@ -27,42 +27,42 @@ const ROBOT: &str = "cm9ib3Q6cGFzczp3b3Jk";
 const DATA_BYTES: u64 = 4 << 20;
 
 /// A temporary store with the container image `box`.
-struct Place(tempfile::TempDir);
+struct Fixture(tempfile::TempDir);
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
-        let place = Self(tempfile::tempdir().unwrap());
+        let fixture = Self(tempfile::tempdir().unwrap());
         let mut data = Vec::new();
         fs::File::open("/dev/urandom").unwrap().take(DATA_BYTES).read_to_end(&mut data).unwrap();
-        fs::write(place.path("data"), data).unwrap();
+        fs::write(fixture.path("data"), data).unwrap();
         let recipe = "name: box\nkind: container\nbase: scratch\nfiles: [{path: /data, source: data}]\n";
-        fs::write(place.path("box.yaml"), recipe).unwrap();
-        place.ok(&["image", "build", "box.yaml"]);
-        place
+        fs::write(fixture.path("box.yaml"), recipe).unwrap();
+        fixture.ok(&["image", "build", "box.yaml"]);
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn stead(&self, args: &[&str]) -> Said {
+    fn stead(&self, args: &[&str]) -> CommandOutput {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         command.arg("--state-dir").arg(self.path("state")).args(args).current_dir(self.0.path());
         command.env("REGISTRY_AUTH_FILE", self.path("auth.json")).stdin(Stdio::null());
-        said(command.output().unwrap())
+        decode_output(command.output().unwrap())
     }
 
     #[track_caller]
     fn ok(&self, args: &[&str]) -> String {
-        let said = self.stead(args);
-        assert_eq!(said.code, 0, "{args:?}: {}", said.stderr);
-        said.stdout
+        let output = self.stead(args);
+        assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
+        output.stdout
     }
 
     #[track_caller]
-    fn fails(&self, args: &[&str], why: &str) {
-        let said = self.stead(args);
-        assert!(said.code == 1 && said.stderr.contains(why), "{args:?}: {said:?}");
+    fn fails(&self, args: &[&str], message: &str) {
+        let output = self.stead(args);
+        assert!(output.code == 1 && output.stderr.contains(message), "{args:?}: {output:?}");
     }
 
     /// Returns the digest of the image's OCI manifest.
@@ -122,43 +122,43 @@ impl Drop for Registry {
 /// Runs skopeo and asserts that it succeeds.
 #[track_caller]
 fn skopeo(args: &[&str]) -> String {
-    let said = said(Command::new("skopeo").args(args).stdin(Stdio::null()).output().unwrap());
-    assert_eq!(said.code, 0, "{args:?}: {}", said.stderr);
-    said.stdout
+    let output = decode_output(Command::new("skopeo").args(args).stdin(Stdio::null()).output().unwrap());
+    assert_eq!(output.code, 0, "{args:?}: {}", output.stderr);
+    output.stdout
 }
 
 #[stead_test(files, programs("docker-registry", "skopeo"))]
 fn others_read_what_leaves_the_store() {
-    let place = Place::new();
-    let digest = place.digest();
-    let registry = Registry::start(place.0.path(), "", "");
+    let fixture = Fixture::new();
+    let digest = fixture.digest();
+    let registry = Registry::start(fixture.0.path(), "", "");
     let repository = format!("localhost:{}/team/box", registry.port);
     assert_eq!(
-        place.ok(&["image", "push", "box", &format!("{repository}:1")]),
+        fixture.ok(&["image", "push", "box", &format!("{repository}:1")]),
         format!("{repository}@{digest}\n")
     );
     let found = skopeo(&["inspect", "--tls-verify=false", &format!("docker://{repository}:1")]);
     assert_eq!(serde_json::from_str::<Value>(&found).unwrap()["Digest"], digest);
 
     // Exporting to a directory, a file or a pipe gives the same image.
-    place.ok(&["image", "export", "box", "-o", "layout/"]);
-    place.ok(&["image", "export", "box"]);
+    fixture.ok(&["image", "export", "box", "-o", "layout/"]);
+    fixture.ok(&["image", "export", "box"]);
     let piped = Command::new(env!("CARGO_BIN_EXE_stead"))
         .arg("--state-dir")
-        .arg(place.path("state"))
+        .arg(fixture.path("state"))
         .args(["image", "export", "box", "-o", "-"])
         .output()
         .unwrap();
-    assert!(piped.stdout == fs::read(place.path("box.tar")).unwrap());
-    let archive = place.path("box.tar").display().to_string();
+    assert!(piped.stdout == fs::read(fixture.path("box.tar")).unwrap());
+    let archive = fixture.path("box.tar").display().to_string();
     skopeo(&["inspect", &format!("docker-archive:{archive}")]);
-    let copy = place.path("copy").display().to_string();
-    for source in [format!("oci-archive:{archive}"), format!("oci:{}", place.path("layout").display())] {
+    let copy = fixture.path("copy").display().to_string();
+    for source in [format!("oci-archive:{archive}"), format!("oci:{}", fixture.path("layout").display())] {
         skopeo(&["copy", &source, &format!("oci:{copy}:v2")]);
     }
 
     // Pushing skopeo's copy of the image uploads no blobs.
-    let again = place.ok(&["image", "push", "copy:v2", &format!("{repository}:2"), "--json"]);
+    let again = fixture.ok(&["image", "push", "copy:v2", &format!("{repository}:2"), "--json"]);
     let again: Value = serde_json::from_str(&again).unwrap();
     assert_eq!((again["digest"].as_str(), again["sent_bytes"].as_u64()), (Some(&*digest), Some(0)));
     assert!(again["kept_bytes"].as_u64().unwrap() > DATA_BYTES);
@@ -166,7 +166,7 @@ fn others_read_what_leaves_the_store() {
 
 #[stead_test(files, programs("docker-registry"))]
 fn a_registry_is_trusted_and_knows_who_sends() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let now = SystemTime::now().into();
     let ca = ClusterCa::create(&"t-registry".parse().unwrap(), now).unwrap();
     let server = ca.issue_node(&"localhost".parse().unwrap(), &[], now).unwrap();
@@ -176,11 +176,11 @@ fn a_registry_is_trusted_and_knows_who_sends() {
         ("server.key", &server.key_pem),
         ("users", USERS),
     ] {
-        fs::write(place.path(name), text).unwrap();
+        fs::write(fixture.path(name), text).unwrap();
     }
-    let file = |name: &str| place.path(name).display().to_string();
+    let file = |name: &str| fixture.path(name).display().to_string();
     let registry = Registry::start(
-        place.0.path(),
+        fixture.0.path(),
         &format!(", tls: {{certificate: {}, key: {}}}", file("server.pem"), file("server.key")),
         &format!("auth: {{htpasswd: {{realm: test, path: {}}}}}\n", file("users")),
     );
@@ -189,14 +189,14 @@ fn a_registry_is_trusted_and_knows_who_sends() {
     let push = ["image", "push", "box", &to, "--ca", "ca.pem"];
     let log_in = |auth: &str| {
         let text = format!(r#"{{"auths":{{"{host}":{{"auth":"{auth}"}}}}}}"#);
-        fs::write(place.path("auth.json"), text).unwrap();
+        fs::write(fixture.path("auth.json"), text).unwrap();
     };
-    place.fails(&push[..4], &format!("TLS handshake with {host} failed"));
-    place.fails(&push, &format!("{host} requires authentication, but no credentials were found\nhint: log in with `skopeo login"));
+    fixture.fails(&push[..4], &format!("TLS handshake with {host} failed"));
+    fixture.fails(&push, &format!("{host} requires authentication, but no credentials were found\nhint: log in with `skopeo login"));
     log_in("cm9ib3Q6d3Jvbmc=");
-    place.fails(&push, "authentication required (UNAUTHORIZED)");
+    fixture.fails(&push, "authentication required (UNAUTHORIZED)");
     log_in(ROBOT);
-    assert_eq!(place.ok(&push), format!("{host}/box@{}\n", place.digest()));
+    assert_eq!(fixture.ok(&push), format!("{host}/box@{}\n", fixture.digest()));
 }
 
 /// Starts a TCP proxy to the registry that breaks one connection in the middle of the upload. Returns its port.
@@ -224,10 +224,10 @@ fn cut_once(to: u16) -> u16 {
 
 #[stead_test(files, programs("docker-registry"))]
 fn a_push_survives_a_cut_connection() {
-    let place = Place::new();
-    let registry = Registry::start(place.0.path(), "", "");
+    let fixture = Fixture::new();
+    let registry = Registry::start(fixture.0.path(), "", "");
     let to = format!("localhost:{}/box", cut_once(registry.port));
-    let said = place.stead(&["image", "push", "box", &format!("{to}:1")]);
-    assert_eq!((said.code, said.stdout), (0, format!("{to}@{}\n", place.digest())), "{}", said.stderr);
-    assert!(said.stderr.contains("retrying"), "{}", said.stderr);
+    let output = fixture.stead(&["image", "push", "box", &format!("{to}:1")]);
+    assert_eq!((output.code, output.stdout), (0, format!("{to}@{}\n", fixture.digest())), "{}", output.stderr);
+    assert!(output.stderr.contains("retrying"), "{}", output.stderr);
 }

@@ -2,7 +2,7 @@
 
 mod build;
 
-use crate::common::{World, eventually, said};
+use crate::common::{World, eventually, decode_output};
 use build::Release;
 use serde_json::Value;
 use std::{
@@ -62,7 +62,7 @@ fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Pa
         let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
         check(&cluster, &mut parts);
         if parts.any_failed() {
-            cluster.world.tell_about(&cluster.name);
+            cluster.world.dump_diagnostics(&cluster.name);
         }
         cluster.world.down(&cluster.name);
     }
@@ -228,7 +228,7 @@ fn copy_image(from: &Path, to: &Path) {
 
 #[track_caller]
 fn succeed(command: &mut Command) -> String {
-    let said = said(command.stdin(Stdio::null()).output().unwrap());
+    let said = decode_output(command.stdin(Stdio::null()).output().unwrap());
     assert!(said.code == 0, "{command:?}: exit {}\n{}\n{}", said.code, said.stdout, said.stderr);
     said.stdout
 }

@@ -1,7 +1,7 @@
 //! Tests `backend: incus`, where a cluster's machines are instances on another real cluster, which Stead also runs.
 
 use crate::{
-    common::{World, eventually, faults::killed, said},
+    common::{World, eventually, faults::kill_after, decode_output},
     fleet::{Fleet, PROJECT},
     kubernetes::client::Kube,
 };
@@ -28,14 +28,14 @@ const DISKS: &str = "[{name: pool, size: 12GiB, role: storage}, {name: data, siz
 /// member's default route.
 fn home(name: &'static str, image: &str, network: u8, add: &[&str]) -> Fleet {
     let lan = format!("{{name: lan, ipv4: 10.{network}.0.0/24, nat: true}}");
-    let f = Fleet::of(name, image, &lan, DISKS);
+    let f = Fleet::with_network(name, image, &lan, DISKS);
     let Endpoint::Https { address, .. } = f.client.endpoint() else { panic!("the endpoint is not HTTPS") };
     let token = f.w.exec(name, "node1", &[add, &["stead"]].concat());
     let mut trust = f.w.command(&["fleet", "trust", "home", "--address", address]);
     let mut child =
         trust.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(token.as_bytes()).unwrap();
-    let trusted = said(child.wait_with_output().unwrap());
+    let trusted = decode_output(child.wait_with_output().unwrap());
     assert_eq!(trusted.code, 0, "{trusted:?}");
     f.keep_to_loopback("home");
     f
@@ -47,14 +47,14 @@ struct Tenant<'a>(&'a World, &'static str);
 impl Drop for Tenant<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.tell_about(self.1);
+            self.0.dump_diagnostics(self.1);
         }
         self.0.stead(&["fleet", "forget", "home"]);
     }
 }
 
 /// Returns the names of all objects that a cluster could leave on its remote.
-fn everything(f: &Fleet) -> BTreeSet<String> {
+fn remote_objects(f: &Fleet) -> BTreeSet<String> {
     f.runtime.block_on(async {
         let mut all: BTreeSet<String> =
             f.client.instances().await.unwrap().into_iter().map(|i| i.name).collect();
@@ -96,7 +96,7 @@ fn nodes_are_instances_of_incus_7() {
 }
 
 fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
-    let (w, before) = (&f.w, everything(f));
+    let (w, before) = (&f.w, remote_objects(f));
     let tenant = Tenant(w, away);
     let text = format!(
         "name: {away}\nimage: base\nnodes: 2\nmachine:\n  backend: incus\n  remote: home\n  memory: 256MiB\n  \
@@ -106,9 +106,9 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     let kept = "/dev/disk/by-serial/data/kept";
     let mut parts = Parts::new();
     parts.run("conflicts are reported and left untouched", || {
-        let refused = |text: &str, why: &str| {
+        let refused = |text: &str, expected: &str| {
             let said = w.stead(&["up", &w.file("other", text)]);
-            assert!(said.code != 0 && said.stderr.contains(why), "{said:?}");
+            assert!(said.code != 0 && said.stderr.contains(expected), "{said:?}");
             assert!(!said.stderr.contains("stead console"), "{said:?}");
             w.ok(&["down", away, "--if-exists"]);
         };
@@ -122,7 +122,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &foreign)).unwrap();
         refused(&text.replace("nodes: 2", "nodes: 1"), "does not belong to this cluster");
         f.delete(&name);
-        assert_eq!(everything(f), before);
+        assert_eq!(remote_objects(f), before);
     });
     parts.run("nodes on two members reach each other by name", || {
         w.ok(&["up", &file]);
@@ -146,9 +146,9 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         let here = w.state.join("large");
         std::fs::write(&here, "kept\n".repeat(1 << 20)).unwrap();
         w.ok(&["cp", here.to_str().unwrap(), &format!("{away}/node2:{kept}")]);
-        for verb in ["reboot", "reset"] {
+        for command in ["reboot", "reset"] {
             w.exec(away, "node2", &["mkdir", "/root/lost"]);
-            w.ok(&[verb, away, "node2"]);
+            w.ok(&[command, away, "node2"]);
         }
         assert_eq!(w.exec(away, "node2", &["cat", kept]).len(), 5 << 20);
     });
@@ -160,7 +160,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
                 w.stead(&["exec", "-T", away, "node1", "--", "ping", "-c1", "node3"]).code == 0
             });
             w.ok(&["scale", away, "2"]);
-            assert!(!everything(f).iter().any(|name| name.contains("node3")));
+            assert!(!remote_objects(f).iter().any(|name| name.contains("node3")));
             // A node keeps running without its supervisor, until it is stopped.
             let state = w.state.join("clusters").join(away).join("nodes/node2/state.json");
             let state: serde_json::Value = serde_json::from_slice(&std::fs::read(state).unwrap()).unwrap();
@@ -172,8 +172,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             assert!(f.instances().is_empty());
             w.ok(&["up", &file]);
             w.exec(away, "node2", &["test", "-s", kept]);
-            for (verb, after_ms) in [("down", 400), ("up", 1500), ("down", 100), ("up", 6000)] {
-                killed(w, &[verb, if verb == "up" { &file } else { away }], Duration::from_millis(after_ms));
+            for (command, after_ms) in [("down", 400), ("up", 1500), ("down", 100), ("up", 6000)] {
+                kill_after(w, &[command, if command == "up" { &file } else { away }], Duration::from_millis(after_ms));
             }
         });
     }
@@ -181,7 +181,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         parts.run("status explains why a node is not running", || {
             w.ok(&["up", &file]);
             let instance = format!("{away}-node2");
-            let tells = |what: &str| {
+            let await_status = |what: &str| {
                 within(EMULATED, what, || {
                     let said = w.stead(&["status", away]);
                     format!("{}{}", said.stdout, said.stderr).contains(what)
@@ -190,7 +190,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             f.runtime
                 .block_on(f.client.set_instance_state(PROJECT, &instance, StateAction::Stop, SOON))
                 .unwrap();
-            tells("of remote home is stopped");
+            await_status("of remote home is stopped");
             w.ok(&["start", away, "node2"]);
 
             // Choose a member other than the one that serves the API.
@@ -198,7 +198,7 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             let member = all.find(|one| one.location != "node1").unwrap().location;
             let offline = format!("member {member} is offline");
             f.cut_power(&member);
-            tells(&offline);
+            await_status(&offline);
             let said = w.stead(&["up", &file]);
             assert!(said.code == 1 && said.stderr.contains(&offline), "{said:?}");
             w.ok(&["start", f.name, &member]);
@@ -211,8 +211,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         let pool = f.runtime.block_on(f.client.storage_pools()).unwrap().remove(0).name;
         let volumes = f.runtime.block_on(f.client.volumes(&pool, Scope::Project(PROJECT))).unwrap();
         let own = volumes.iter().find(|volume| volume.kind == "custom").unwrap();
-        let ask = |request| f.runtime.block_on(f.client.run(&request, SOON)).unwrap();
-        ask(storage::create_volume(&pool, PROJECT, "copy", "filesystem", &own.config, Some("node1")));
+        let send = |request| f.runtime.block_on(f.client.run(&request, SOON)).unwrap();
+        send(storage::create_volume(&pool, PROJECT, "copy", "filesystem", &own.config, Some("node1")));
         let nic = f.instances().remove(0).devices.into_iter().filter(|(name, _)| name == "eth0");
         let guest =
             NewInstance { name: "guest".to_owned(), devices: nic.collect(), ..NewInstance::default() };
@@ -221,19 +221,19 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         assert!(said.code == 1 && said.stderr.contains("is still used by instances/guest"), "{said:?}");
         f.delete("guest");
         w.down(away);
-        ask(storage::delete_volume(&pool, PROJECT, "custom", "copy", Some("node1")));
+        send(storage::delete_volume(&pool, PROJECT, "custom", "copy", Some("node1")));
     });
     parts.end();
-    assert_eq!(everything(f), before);
+    assert_eq!(remote_objects(f), before);
     drop(tenant);
     w.down(f.name);
 }
 
 #[stead_test(engine, exclusive("kubernetes"), long)]
-fn kubernetes_outlives_a_member_of_its_remote() {
+fn kubernetes_survives_losing_a_remote_member() {
     require_images(&["kubernetes-node"]);
     let f = home("t-homek", "incus-node", 73, &["incus", "config", "trust", "add"]);
-    let (w, before) = (&f.w, everything(&f));
+    let (w, before) = (&f.w, remote_objects(&f));
     let tenant = Tenant(w, "t-awayk");
     let text = "name: t-awayk\nimage: kubernetes-node\nnodes: 3\nkubernetes: {control_planes: 3}\nmachine:\n  backend: incus\n  \
                 remote: home\n  privileged: true\n  disks: [{name: data, size: 4GiB, role: data}]\n";
@@ -245,10 +245,10 @@ fn kubernetes_outlives_a_member_of_its_remote() {
     kube.ok(&["apply", "-f", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/kubernetes/hello.yaml")]);
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=180s"]);
     // Reach the pods on every member from one node.
-    let ask = r#"for n in {1..30}; do (exec 3<>/dev/tcp/$0/80; printf 'GET / HTTP/1.0\r\n\r\n' >&3; timeout 5 cat <&3; echo); done"#;
+    let script = r#"for n in {1..30}; do (exec 3<>/dev/tcp/$0/80; printf 'GET / HTTP/1.0\r\n\r\n' >&3; timeout 5 cat <&3; echo); done"#;
     eventually("all replicas to respond", || {
         let Some(address) = kube.addresses("hello").first().map(ToString::to_string) else { return false };
-        let said = w.stead(&["exec", "-T", "t-awayk", "node1", "--", "bash", "-c", ask, &address]).stdout;
+        let said = w.stead(&["exec", "-T", "t-awayk", "node1", "--", "bash", "-c", script, &address]).stdout;
         kube.replicas("hello").iter().filter(|replica| said.contains(*replica)).count() == 2
     });
 
@@ -277,7 +277,7 @@ fn kubernetes_outlives_a_member_of_its_remote() {
     });
     within(EMULATED, "all nodes to be ready", || kube.ready().len() == 3);
     w.down("t-awayk");
-    assert_eq!(everything(&f), before);
+    assert_eq!(remote_objects(&f), before);
     drop(tenant);
     w.down(f.name);
 }

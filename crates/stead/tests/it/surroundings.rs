@@ -1,7 +1,7 @@
 //! Tests that Stead copes with its environment: the caller's process attributes, unusual state directory names, PATH,
 //! signals and manual changes.
 
-use crate::common::{World, eventually, said};
+use crate::common::{World, eventually, decode_output};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
@@ -24,7 +24,7 @@ const INHERITED: &str = "umask; ulimit -a; stat -c '%a %n' / /etc /run /tmp /var
 
 /// Hard limits are not lowered, because they cannot be raised again if root lacks CAP_SYS_RESOURCE.
 #[stead_test(host)]
-fn what_the_caller_carries_does_not_reach_nodes() {
+fn nodes_inherit_nothing_from_the_caller() {
     let w = World::new(&["base"]);
     let file = w.file("t-caller", &yaml("t-caller", 1, "overlays: [over]\n"));
     let over = w.state.join("over/etc");
@@ -47,7 +47,7 @@ fn what_the_caller_carries_does_not_reach_nodes() {
             .stdin(Stdio::null())
             .output()
             .unwrap();
-        let up = said(output);
+        let up = decode_output(output);
         assert_eq!(up.code, 0, "{carried}: {}{}", up.stdout, up.stderr);
         seen.push(w.exec("t-caller", "node1", &["sh", "-c", INHERITED]));
         w.down("t-caller");
@@ -67,7 +67,7 @@ fn within(w: &World, name: &str) -> World {
 }
 
 #[stead_test(host)]
-fn a_state_directory_of_any_name_holds_all_that_is_written() {
+fn state_directory_may_have_any_name() {
     let w = World::new(&["base"]);
     for name in ["a#b", "a \"b\"", "a\nb=c", "a, b:c;d", "$(a) 'b' \\c"] {
         let odd = within(&w, name);
@@ -75,30 +75,30 @@ fn a_state_directory_of_any_name_holds_all_that_is_written() {
             odd.file("t-odd", &yaml("t-odd", 1, "networks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n"));
         odd.ok(&["up", &file]);
         assert_eq!(odd.exec("t-odd", "node1", &["hostname"]).trim(), "node1");
-        let beside: Vec<_> =
+        let entries: Vec<_> =
             fs::read_dir(w.state.join("odd")).unwrap().map(|e| e.unwrap().file_name()).collect();
-        assert_eq!(beside, [name], "a file was written outside the state directory");
+        assert_eq!(entries, [name], "a file was written outside the state directory");
         odd.ok(&["down", "t-odd"]);
         drop(odd);
     }
 }
 
 #[stead_test(host)]
-fn programs_for_root_are_found_with_the_path_of_a_user() {
+fn sbin_programs_are_found_with_any_path() {
     let w = World::new(&["base"]);
     let file =
         w.file("t-path", &yaml("t-path", 1, "networks: [{name: lan, ipv4: 10.88.0.0/24, nat: true}]\n"));
     for path in ["/usr/bin:/bin", "", "relative:/nowhere"] {
-        let up = said(w.command(&["up", &file]).env("PATH", path).output().unwrap());
+        let up = decode_output(w.command(&["up", &file]).env("PATH", path).output().unwrap());
         assert_eq!(up.code, 0, "PATH={path}: {}", up.stderr);
-        let down = said(w.command(&["down", "t-path"]).env("PATH", path).output().unwrap());
+        let down = decode_output(w.command(&["down", "t-path"]).env("PATH", path).output().unwrap());
         assert_eq!(down.code, 0, "PATH={path}: {}", down.stderr);
-        w.nothing_left("t-path");
+        w.assert_nothing_left("t-path");
     }
 }
 
 #[stead_test(host)]
-fn a_first_up_that_is_ended_takes_back_what_it_made() {
+fn interrupted_first_up_is_rolled_back() {
     let w = World::new(&["base"]);
     let file = w.file(
         "t-ended",
@@ -113,13 +113,13 @@ fn a_first_up_that_is_ended_takes_back_what_it_made() {
         let status = up.wait().unwrap();
         assert_eq!(status.code(), Some(130), "{signal:?}: {stderr}");
         assert!(stderr.contains("interrupted: taking down what was started"), "{signal:?}: {stderr}");
-        w.nothing_left("t-ended");
+        w.assert_nothing_left("t-ended");
     }
 }
 
 /// This is how nohup(1) runs a command.
 #[stead_test(host)]
-fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
+fn ignored_sighup_does_not_interrupt_up() {
     let w = World::new(&["base"]);
     let file = w.file("t-nohup", &yaml("t-nohup", 1, ""));
     let mut up = Command::new("sh")
@@ -136,14 +136,14 @@ fn a_hangup_that_the_caller_ignores_does_not_end_an_up() {
 }
 
 #[stead_test(host)]
-fn nodes_whose_network_was_removed_by_hand_are_linked_again() {
+fn nodes_are_relinked_after_manual_netns_deletion() {
     let w = World::new(&["base"]);
     let file = w.file("t-relink", &yaml("t-relink", 2, ""));
     w.ok(&["up", &file]);
     let removed = Command::new("ip").args(["netns", "delete", "stead-t-relink"]).status().unwrap();
     assert!(removed.success());
-    let said = w.ok(&["up", &file]);
-    assert!(!said.contains("nothing to do"), "{said}");
+    let output = w.ok(&["up", &file]);
+    assert!(!output.contains("nothing to do"), "{output}");
     for node in ["node1", "node2"] {
         assert_eq!(w.exec("t-relink", node, &["hostname"]).trim(), node);
     }
@@ -170,11 +170,11 @@ fn names_at(address: &str) -> String {
 }
 
 #[stead_test(host, programs("openssl"))]
-fn a_published_port_moves_from_node_to_node_and_from_address_to_address() {
+fn published_port_moves_between_nodes_and_addresses() {
     let w = World::new(&["base"]);
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let at = format!("127.0.0.1:{port}");
-    for (published, who) in [
+    for (published, node) in [
         (format!("127.0.0.1:{port}:node1:8484"), "node1"),
         (format!("127.0.0.1:{port}:node2:8484"), "node2"),
         (format!("0.0.0.0:{port}:node2:8484"), "node2"),
@@ -183,7 +183,7 @@ fn a_published_port_moves_from_node_to_node_and_from_address_to_address() {
         let file = w.file("t-moves", &yaml("t-moves", 2, &format!("publish: ['{published}']\n")));
         w.ok(&["up", &file]);
         let names = names_at(&at);
-        assert!(names.contains(&format!("DNS:{who},")), "{published}: {names}");
+        assert!(names.contains(&format!("DNS:{node},")), "{published}: {names}");
     }
     w.down("t-moves");
 }

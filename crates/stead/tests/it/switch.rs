@@ -1,6 +1,6 @@
 //! Tests `stead switch` as a process, with real machines.
 
-use crate::common::{Said, World, said};
+use crate::common::{CommandOutput, World, decode_output};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::{
@@ -24,16 +24,16 @@ impl Running {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         let command = command.args(["switch", "run", "--seed", "7"]).arg(socket).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
-        let mut said = String::new();
-        BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut said).unwrap();
+        let mut line = String::new();
+        BufReader::new(child.stderr.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(
-            said,
+            line,
             format!("stead: switch is running; connect machines with --nic switch:{}\n", socket.display())
         );
         Self(child)
     }
 
-    fn ends_by(&mut self, signal: Signal) -> Option<i32> {
+    fn stop_with(&mut self, signal: Signal) -> Option<i32> {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
         self.0.wait().unwrap().code()
     }
@@ -46,8 +46,8 @@ impl Drop for Running {
     }
 }
 
-fn stead(args: &[&str]) -> Said {
-    said(Command::new(env!("CARGO_BIN_EXE_stead")).args(args).output().unwrap())
+fn stead(args: &[&str]) -> CommandOutput {
+    decode_output(Command::new(env!("CARGO_BIN_EXE_stead")).args(args).output().unwrap())
 }
 
 fn status(socket: &str) -> Value {
@@ -55,15 +55,15 @@ fn status(socket: &str) -> Value {
 }
 
 #[test]
-fn it_leaves_nothing_and_replaces_what_a_killed_one_left() {
+fn switch_cleans_up_and_replaces_stale_sockets() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lan");
     let socket = path.to_str().unwrap();
     for signal in [Signal::TERM, Signal::INT] {
-        assert_eq!(Running::switch(&path).ends_by(signal), Some(0));
+        assert_eq!(Running::switch(&path).stop_with(signal), Some(0));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
-    assert_eq!(Running::switch(&path).ends_by(Signal::KILL), None);
+    assert_eq!(Running::switch(&path).stop_with(Signal::KILL), None);
     assert!(path.exists());
     let mut running = Running::switch(&path);
     let second = stead(&["switch", "run", socket]);
@@ -79,7 +79,7 @@ fn it_leaves_nothing_and_replaces_what_a_killed_one_left() {
     assert_eq!(done.stdout, "port 1: rate 10mbit\n", "{done:?}");
     let refused = stead(&["switch", "fault", socket, "web", "--clear"]);
     assert!(refused.code == 2 && refused.stderr.contains("no port or machine \"web\""), "{refused:?}");
-    assert_eq!(running.ends_by(Signal::TERM), Some(0));
+    assert_eq!(running.stop_with(Signal::TERM), Some(0));
 }
 
 #[stead_test(vm, programs("qemu-system-x86_64"))]
@@ -103,25 +103,25 @@ fn machines_reach_each_other() {
     let shown = status(socket);
     let names: Vec<&Value> = shown["ports"].as_array().unwrap().iter().map(|port| &port["name"]).collect();
     assert!(names.contains(&&"one".into()) && names.contains(&&"other".into()), "{shown}");
-    other.ends_by(Signal::QUIT);
+    other.stop_with(Signal::QUIT);
     within(EMULATED, "all ports are disconnected", || {
         status(socket)["ports"].as_array().unwrap().iter().all(|port| port["connected"] == false)
     });
 }
 
 /// Scripts that send and receive 100 MiB of random data, and save its digest on each side.
-const GIVE: &str = "perl -MIO::Socket::INET -e '
+const SEND: &str = "perl -MIO::Socket::INET -e '
     $s = IO::Socket::INET->new(\"10.9.0.2:5001\"); open R, \"/dev/urandom\"; open D, \"|md5sum >/root/sum\";
     for (1 .. 100) { sysread(R, $b, 1 << 20); print D $b; print $s $b } close $s;
     close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null &";
-const TAKE: &str = "perl -MIO::Socket::INET -e '
+const RECEIVE: &str = "perl -MIO::Socket::INET -e '
     $s = IO::Socket::INET->new(LocalPort => 5001, Listen => 1); $c = $s->accept; open D, \"|md5sum >/root/sum\";
     while (sysread($c, $b, 1 << 20)) { print D $b }
     close D; rename \"/root/sum\", \"/root/digest\"' >/dev/null 2>&1 </dev/null & sleep 0.5";
 
 /// Two machines use vhost-user. The third uses the stream transport because it has metadata.
 #[stead_test(vm, programs("qemu-system-x86_64"))]
-fn machines_are_suspended_and_switches_killed_while_data_pass() {
+fn traffic_survives_suspends_and_a_killed_switch() {
     let w = World::new(&["base"]);
     let path = w.state.join("lan");
     let mut switch = Running::switch(&path);
@@ -146,8 +146,8 @@ fn machines_are_suspended_and_switches_killed_while_data_pass() {
     assert_eq!(ports.iter().map(is_shared).collect::<Vec<_>>(), [true, true, false]);
 
     // Frames that arrive while memory is being saved must be included in the saved state.
-    exec("two", TAKE);
-    exec("one", GIVE);
+    exec("two", RECEIVE);
+    exec("one", SEND);
     exec("one", "sleep 1");
     w.ok(&["machine", "suspend", "two"]);
     w.ok(&["machine", "start", "two"]);
@@ -157,10 +157,10 @@ fn machines_are_suspended_and_switches_killed_while_data_pass() {
 
     // A machine resumes without its switch, and all machines reconnect when the switch restarts.
     w.ok(&["machine", "suspend", "one"]);
-    assert_eq!(switch.ends_by(Signal::KILL), None);
+    assert_eq!(switch.stop_with(Signal::KILL), None);
     w.ok(&["machine", "start", "one"]);
     switch = Running::switch(&path);
     reach("one");
     reach("two");
-    assert_eq!(switch.ends_by(Signal::TERM), Some(0));
+    assert_eq!(switch.stop_with(Signal::TERM), Some(0));
 }

@@ -4,9 +4,9 @@
 //! unpacking fails, the instance can only be deleted. It is then recreated from its copy, using settings that were
 //! saved on the copy beforehand. Nothing else on the copy changes, so an interrupted restore can always be repeated.
 
-use super::{COPY_OF, NOTE, Note, Work, helper_name, lost_by_deletion, name_of_copy};
+use super::{COPY_OF, RECORD_KEY, RebuildRecord, InstanceRebuild, helper_name, lost_by_deletion, name_of_copy};
 use crate::{
-    channel::{ChannelError, asking, encode, read_setting, short},
+    channel::{ChannelError, request_failed, encode, read_setting, short},
     power,
 };
 use serde::{Deserialize, Serialize};
@@ -27,15 +27,15 @@ pub(super) fn name_of_probe(name: &str) -> String {
 }
 
 /// If a restore from this copy is in progress, returns the original's name and its rebuild record.
-pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, Note)>, ChannelError> {
+pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, RebuildRecord)>, ChannelError> {
     let name = copy.config.get(COPY_OF).filter(|name| copy.name == name_of_copy(name));
-    Ok(name.zip(Saved::of(copy)?.map(|saved| saved.note)))
+    Ok(name.zip(Saved::read(copy)?.map(|saved| saved.record)))
 }
 
 /// The settings of an instance that is about to be deleted.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
-    note: Note,
+    #[serde(rename = "note")] record: RebuildRecord,
     config: Config,
     devices: Devices,
     expanded_devices: Devices,
@@ -48,24 +48,24 @@ impl Stored for Saved {
 }
 
 impl Saved {
-    fn of(copy: &Instance) -> Result<Option<Self>, ChannelError> {
+    fn read(copy: &Instance) -> Result<Option<Self>, ChannelError> {
         read_setting(&copy.config, SAVED, &copy.name)
     }
 
     /// Captures the instance's settings. Keys that describe the root disk are left out, because the engine takes them
     /// from the copy.
-    fn new(instance: &Instance, copy: &Instance, note: &Note) -> Self {
+    fn new(instance: &Instance, copy: &Instance, record: &RebuildRecord) -> Self {
         let mut config = instance.config.clone();
         config.retain(|key, _| {
             !["image.", "volatile.idmap.", "volatile.last_state."]
                 .iter()
                 .any(|prefix| key.starts_with(prefix))
-                && ![NOTE, APPLY_TEMPLATE].contains(&key.as_str())
+                && ![RECORD_KEY, APPLY_TEMPLATE].contains(&key.as_str())
         });
         config.extend(copy.config.clone().into_iter().filter(|(key, _)| key.starts_with("image.")));
-        config.insert(BASE_IMAGE.to_owned(), note.from.clone());
+        config.insert(BASE_IMAGE.to_owned(), record.from.clone());
         Self {
-            note: note.clone(),
+            record: record.clone(),
             config,
             devices: instance.devices.clone(),
             expanded_devices: instance.expanded_devices.clone(),
@@ -82,8 +82,8 @@ fn is_root_disk(device: &Config) -> bool {
 /// Builds the request for a helper instance. It gets only a root disk, because two instances cannot share an address or
 /// a volume.
 fn helper(instance: &Instance, name: String, source: InstanceSource) -> NewInstance {
-    let ours = instance.config.keys().filter(|key| key.starts_with("user.stead."));
-    let mut config: Config = ours.map(|key| (key.clone(), String::new())).collect();
+    let stead_keys = instance.config.keys().filter(|key| key.starts_with("user.stead."));
+    let mut config: Config = stead_keys.map(|key| (key.clone(), String::new())).collect();
     config.insert(COPY_OF.to_owned(), instance.name.clone());
     config.insert("boot.autostart".to_owned(), "false".to_owned());
     let none = Config::from([("type".to_owned(), "none".to_owned())]);
@@ -122,7 +122,7 @@ fn member_of(instance: &Instance) -> Option<&str> {
     Some(instance.location.as_str()).filter(|member| !["", "none"].contains(member))
 }
 
-impl Work<'_> {
+impl InstanceRebuild<'_> {
     /// Verifies that the image unpacks on the instance's member and fits its pool and root disk size.
     pub(super) async fn probe(&self, instance: &Instance, image: &str) -> Result<(), ChannelError> {
         let name = name_of_probe(&self.id.name);
@@ -147,13 +147,13 @@ impl Work<'_> {
         self.remove_helper(&name).await?;
         let copy = helper(instance, name, copy_source(&self.id.name));
         let copied = self.client.create_instance(&self.id.project, member_of(instance), &copy).await;
-        copied.map_err(asking("copy the instance before its rebuild"))
+        copied.map_err(request_failed("copy the instance before its rebuild"))
     }
 
     pub(super) async fn find(&self, name: &str) -> Result<Option<Instance>, ChannelError> {
         match self.client.instance(&self.id.project, name).await {
             Err(e) if e.is_not_found() => Ok(None),
-            found => Ok(Some(found.map_err(asking("get the instance or its copy"))?.value)),
+            found => Ok(Some(found.map_err(request_failed("get the instance or its copy"))?.value)),
         }
     }
 
@@ -169,46 +169,46 @@ impl Work<'_> {
         self.client
             .delete_instance(&self.id.project, name)
             .await
-            .map_err(asking("delete the instance's copy"))
+            .map_err(request_failed("delete the instance's copy"))
     }
 
     /// Recreates the instance from its copy. The instance may be missing or have no root disk. Afterwards it is
     /// stopped, and its record marks the copy as no longer needed.
-    pub(super) async fn restore(&self, note: &mut Note) -> Result<(), ChannelError> {
+    pub(super) async fn restore(&self, record: &mut RebuildRecord) -> Result<(), ChannelError> {
         let (project, name) = (&self.id.project, &self.id.name);
-        let unfit = |why: String| ChannelError::Unfit { instance: self.id.clone(), why };
+        let refuse = |reason: String| ChannelError::NotRebuildable { instance: self.id.clone(), reason };
         let copy = self.find_helper(&name_of_copy(name)).await?;
-        let copy = copy.ok_or_else(|| unfit("its copy is missing".to_owned()))?;
+        let copy = copy.ok_or_else(|| refuse("its copy is missing".to_owned()))?;
         let now = match self.find(name).await? {
-            Some(_) => Some(self.look().await?),
+            Some(_) => Some(self.fetch().await?),
             None => None,
         };
         // An instance with this key was created by an interrupted restore and lacks the original settings.
         let saved = match now.as_ref().filter(|now| !now.config.contains_key(COPY_OF)) {
-            Some(original) => Saved::new(original, &copy, note),
-            None => Saved::of(&copy)?.ok_or_else(|| unfit("its copy has no saved settings".to_owned()))?,
+            Some(original) => Saved::new(original, &copy, record),
+            None => Saved::read(&copy)?.ok_or_else(|| refuse("its copy has no saved settings".to_owned()))?,
         };
         if let Some(now) = &now {
-            if let Some(why) = lost_by_deletion(now) {
-                return Err(unfit(why));
+            if let Some(reason) = lost_by_deletion(now) {
+                return Err(refuse(reason));
             }
             let text = encode(&saved);
             self.set_key(&copy.name, SAVED, Some(text))
                 .await
-                .map_err(asking("save the instance's settings"))?;
+                .map_err(request_failed("save the instance's settings"))?;
             if power::is_running(now) {
-                self.kill().await.map_err(asking("stop the instance"))?;
+                self.kill().await.map_err(request_failed("stop the instance"))?;
             }
             self.client
                 .delete_instance(project, name)
                 .await
-                .map_err(asking("delete the damaged instance"))?;
+                .map_err(request_failed("delete the damaged instance"))?;
         }
 
         // The engine merges the copy's settings and masked devices into the request, so all devices are listed here.
         // That also reserves addresses for the original MAC addresses. The update below removes the extra devices.
         let mut config = saved.config.clone();
-        config.insert(NOTE.to_owned(), encode(&*note));
+        config.insert(RECORD_KEY.to_owned(), encode(&*record));
         config.insert(COPY_OF.to_owned(), name.clone());
         config.insert("boot.autostart".to_owned(), "false".to_owned());
         let new = NewInstance {
@@ -221,16 +221,16 @@ impl Work<'_> {
             ..NewInstance::default()
         };
         let created = self.client.create_instance(project, member_of(&copy), &new).await;
-        created.map_err(asking("create the instance from its copy"))?;
+        created.map_err(request_failed("create the instance from its copy"))?;
 
-        let restored = Note { copied: false, ..note.clone() };
+        let restored = RebuildRecord { copied: false, ..record.clone() };
         let original = |now: &Instance| {
             // Projects with limits forbid changing volatile keys, so keep the values that the engine set.
             let is_volatile = |key: &String| key.starts_with("volatile.");
             let mut config = now.config.clone();
             config.retain(|key, _| is_volatile(key) && key != APPLY_TEMPLATE);
             config.extend(saved.config.clone().into_iter().filter(|(key, _)| !is_volatile(key)));
-            config.insert(NOTE.to_owned(), encode(&restored));
+            config.insert(RECORD_KEY.to_owned(), encode(&restored));
             InstancePut {
                 config,
                 devices: saved.devices.clone(),
@@ -240,8 +240,8 @@ impl Work<'_> {
             }
         };
         let updated = self.client.change_instance(project, name, original).await;
-        updated.map_err(asking("restore the instance's settings"))?;
-        *note = restored;
-        self.set_key(&copy.name, SAVED, None).await.map_err(asking("update the instance's copy"))
+        updated.map_err(request_failed("restore the instance's settings"))?;
+        *record = restored;
+        self.set_key(&copy.name, SAVED, None).await.map_err(request_failed("update the instance's copy"))
     }
 }

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     MachineError,
-    backend::Changed,
+    backend::ChangedDevices,
     vm::{Drive, DriveFormat, Link, Nic, Vm},
 };
 use serde::Serialize;
@@ -33,7 +33,7 @@ const MAX_CPUS: u32 = 32;
 /// Firecracker's limit on the kernel command line, in bytes.
 const MAX_COMMAND_LINE: usize = 2048;
 /// Bytes that Firecracker appends to the kernel command line for each device.
-const WORDS_OF_A_DEVICE: usize = 40;
+const COMMAND_LINE_PER_DEVICE: usize = 40;
 /// The maximum number of virtio-mmio devices. Each device needs its own interrupt line.
 const MAX_DEVICES: usize = 16;
 /// The maximum number of devices on a PCI bus, which fewer guest kernels support.
@@ -63,7 +63,7 @@ pub(super) const MEMORY: &str = "run/memory";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct Request {
     #[serde(flatten)]
-    pub to: To,
+    pub target: Target,
     #[serde(flatten)]
     pub body: Body,
 }
@@ -71,7 +71,7 @@ pub(super) struct Request {
 /// The HTTP method and path of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum To {
+pub(super) enum Target {
     Put(String),
     Patch(String),
 }
@@ -97,11 +97,11 @@ impl fmt::Display for Body {
 
 impl Request {
     pub(super) fn put(path: impl Into<String>, body: impl Serialize) -> Self {
-        Self { to: To::Put(path.into()), body: Self::body(body) }
+        Self { target: Target::Put(path.into()), body: Self::body(body) }
     }
 
     fn patch(path: impl Into<String>, body: impl Serialize) -> Self {
-        Self { to: To::Patch(path.into()), body: Self::body(body) }
+        Self { target: Target::Patch(path.into()), body: Self::body(body) }
     }
 
     fn body(body: impl Serialize) -> Body {
@@ -110,7 +110,7 @@ impl Request {
     }
 
     pub(super) fn path(&self) -> &str {
-        let (To::Put(path) | To::Patch(path)) = &self.to;
+        let (Target::Put(path) | Target::Patch(path)) = &self.target;
         path
     }
 
@@ -119,28 +119,28 @@ impl Request {
     }
 
     /// Sends Ctrl-Alt-Del, the closest thing Firecracker has to a power button.
-    pub(super) fn ask_to_end() -> Self {
+    pub(super) fn ctrl_alt_del() -> Self {
         Self::put("/actions", Action { action_type: "SendCtrlAltDel" })
     }
 
     /// Makes Firecracker write its device metrics immediately.
-    pub(super) fn count() -> Self {
+    pub(super) fn flush_metrics() -> Self {
         Self::put("/actions", Action { action_type: "FlushMetrics" })
     }
 
     /// Resumes a paused machine.
-    pub(super) fn go_on() -> Self {
+    pub(super) fn resume() -> Self {
         Self::patch("/vm", State { state: "Resumed" })
     }
 }
 
-fn refusal(vm: &Vm) -> impl Fn(String) -> MachineError + Copy + '_ {
-    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, why }
+fn unsupported(vm: &Vm) -> impl Fn(String) -> MachineError + Copy + '_ {
+    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, reason: why }
 }
 
 /// Returns the requests that configure a new machine, in order. Send [`Request::start`] after them.
 pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
-    let refuse = refusal(vm);
+    let refuse = unsupported(vm);
     if vm.cpus > MAX_CPUS {
         return Err(refuse(format!("{} CPUs exceed Firecracker's limit of {MAX_CPUS}", vm.cpus)));
     }
@@ -152,13 +152,13 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         )));
     }
     let boot_args = command_line(vm);
-    let room = MAX_COMMAND_LINE - WORDS_OF_A_DEVICE * (devices + 2);
-    if boot_args.len() >= room {
-        return Err(refuse(format!("the kernel command line is longer than {room} bytes")));
+    let max_length = MAX_COMMAND_LINE - COMMAND_LINE_PER_DEVICE * (devices + 2);
+    if boot_args.len() >= max_length {
+        return Err(refuse(format!("the kernel command line is longer than {max_length} bytes")));
     }
     let extras = &vm.extras;
-    for (key, is_there) in [("screen", extras.screen), ("machine_type", extras.machine_type.is_some())] {
-        if is_there {
+    for (key, is_set) in [("screen", extras.screen), ("machine_type", extras.machine_type.is_some())] {
+        if is_set {
             return Err(refuse(format!("`{key}` requires QEMU (`--backend qemu`)")));
         }
     }
@@ -168,8 +168,8 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         Request::put(
             "/boot-source",
             BootSource {
-                kernel_image_path: jail::seen(vm, kernel, jail::KERNEL),
-                initrd_path: vm.initrd.as_ref().map(|initrd| jail::seen(vm, initrd, jail::INITRD)),
+                kernel_image_path: jail::visible_path(vm, kernel, jail::KERNEL),
+                initrd_path: vm.initrd.as_ref().map(|initrd| jail::visible_path(vm, initrd, jail::INITRD)),
                 boot_args,
             },
         ),
@@ -208,7 +208,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         requests.push(Request::put("/vsock", Vsock { guest_cid: GUEST_CID, uds_path }));
     }
     if let Some(rate) = extras.console_rate {
-        version.need("console_rate", Version::CONSOLE_RATE).map_err(refuse)?;
+        version.require("console_rate", Version::CONSOLE_RATE).map_err(refuse)?;
         requests.push(Request::put("/serial", SerialDevice { rate_limiter: rate.0.into() }));
     }
     Ok(requests)
@@ -219,7 +219,7 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
     Request::put(
         format!("/drives/{drive_id}"),
         ApiDrive {
-            path_on_host: jail::seen(vm, &drive.path, &drive_id),
+            path_on_host: jail::visible_path(vm, &drive.path, &drive_id),
             drive_id,
             // Firecracker would move a root device to the front and add its own kernel arguments.
             is_root_device: false,
@@ -240,7 +240,7 @@ fn new_interface(at: usize, nic: &Nic, version: Version) -> Result<Request, Stri
         _ => nic.mtu,
     };
     if mtu.is_some() {
-        version.need("mtu", Version::MTU)?;
+        version.require("mtu", Version::MTU)?;
     }
     let iface_id = format!("eth{at}");
     Ok(Request::put(
@@ -259,7 +259,7 @@ fn new_interface(at: usize, nic: &Nic, version: Version) -> Result<Request, Stri
 fn tap(nic: &Nic) -> Option<&str> {
     match &nic.link {
         Link::Bridge { tap, .. } | Link::Tap(tap) => Some(tap),
-        Link::User { .. } | Link::In(_) | Link::Socket(_) => None,
+        Link::User { .. } | Link::Management(_) | Link::Socket(_) => None,
     }
 }
 
@@ -271,27 +271,27 @@ fn metadata(vm: &Vm) -> Result<Vec<Request>, String> {
         return Err("`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)".to_owned());
     }
     let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
-    let leads = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
-    let network_interfaces = leads.map(|(at, _)| format!("eth{at}")).collect();
+    let enabled = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
+    let network_interfaces = enabled.map(|(at, _)| format!("eth{at}")).collect();
     Ok(vec![
         Request::put("/mmds/config", MmdsConfig { version: "V2", network_interfaces }),
-        Request { to: To::Put("/mmds".to_owned()), body: Body::BodyFile(path.clone()) },
+        Request { target: Target::Put("/mmds".to_owned()), body: Body::BodyFile(path.clone()) },
     ])
 }
 
 /// Returns the requests that apply the limits in `vm` to the changed devices of a running machine.
-pub(super) fn adjust(vm: &Vm, changed: &Changed) -> Vec<Request> {
+pub(super) fn adjust(vm: &Vm, changed: &ChangedDevices) -> Vec<Request> {
     let mut requests = Vec::new();
     for (at, drive) in changed.drives.iter().filter_map(|at| Some((at, vm.drives.get(*at)?))) {
         let drive_id = format!("drive{at}");
-        let path_on_host = jail::seen(vm, &drive.path, &drive_id);
-        let rate_limiter = RateLimiter::anew(drive.limits);
+        let path_on_host = jail::visible_path(vm, &drive.path, &drive_id);
+        let rate_limiter = RateLimiter::for_update(drive.limits);
         let path = format!("/drives/{drive_id}");
         requests.push(Request::patch(path, PartialDrive { drive_id, path_on_host, rate_limiter }));
     }
     for (at, nic) in changed.nics.iter().filter_map(|at| Some((at, vm.nics.get(*at)?))) {
         let iface_id = format!("eth{at}");
-        let [rx_rate_limiter, tx_rate_limiter] = [nic.rx, nic.tx].map(RateLimiter::anew);
+        let [rx_rate_limiter, tx_rate_limiter] = [nic.rx, nic.tx].map(RateLimiter::for_update);
         let path = format!("/network-interfaces/{iface_id}");
         let body = PartialNetworkInterface { iface_id, rx_rate_limiter, tx_rate_limiter };
         requests.push(Request::patch(path, body));
@@ -327,7 +327,7 @@ pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, Machine
         Request::put("/snapshot/load", load),
     ];
     // A snapshot includes the MMDS configuration but not its data, so send the data again.
-    requests.extend(metadata(vm).map_err(refusal(vm))?.pop());
+    requests.extend(metadata(vm).map_err(unsupported(vm))?.pop());
     Ok(requests)
 }
 
@@ -394,7 +394,7 @@ mod tests {
         vm::{Extras, NodeFiles, Owner},
     };
     use stead_model::{Bytes, machine::ConsoleRate};
-    use stead_testkit::firecracker::fault;
+    use stead_testkit::firecracker::validate;
 
     const OLD: Version = Version::OLDEST;
     const NEW: Version = Version::NEWEST;
@@ -442,27 +442,27 @@ mod tests {
 
     fn lines(requests: &[Request]) -> String {
         let lines = requests.iter().map(|request| {
-            let method = if matches!(request.to, To::Put(_)) { "" } else { "PATCH " };
+            let method = if matches!(request.target, Target::Put(_)) { "" } else { "PATCH " };
             format!("{method}{} {}", request.path(), request.body)
         });
         lines.collect::<Vec<_>>().join("\n")
     }
 
     /// Returns the error with which the given Firecracker version would reject a request, if any.
-    fn complaint(version: Version, request: &Request) -> Option<String> {
-        let (method, path) = match &request.to {
-            To::Put(path) => ("PUT", path),
-            To::Patch(path) => ("PATCH", path),
+    fn validation_error(version: Version, request: &Request) -> Option<String> {
+        let (method, path) = match &request.target {
+            Target::Put(path) => ("PUT", path),
+            Target::Patch(path) => ("PATCH", path),
         };
         let body = match &request.body {
             Body::Body(body) => body.clone(),
             Body::BodyFile(_) => serde_json::json!({ "any": ["thing"] }),
         };
-        fault((version.0, version.1), method, path, &body)
+        validate((version.0, version.1), method, path, &body)
     }
 
     #[test]
-    fn a_node() {
+    fn node_boot_requests() {
         let vm = node();
         insta::assert_snapshot!(lines(&boot(&vm, NEW).unwrap()), @r#"
         /metrics {"metrics_path":"run/metrics"}
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_with_everything() {
+    fn requests_for_every_feature() {
         let vm = full();
         insta::assert_snapshot!(lines(&boot(&vm, NEW).unwrap()), @r#"
         /metrics {"metrics_path":"run/metrics"}
@@ -499,13 +499,13 @@ mod tests {
         "#);
         let shown = serde_json::to_string(&metadata(&vm).unwrap()).unwrap();
         insta::assert_snapshot!(shown, @r#"[{"put":"/mmds/config","body":{"version":"V2","network_interfaces":["eth0"]}},{"put":"/mmds","body_file":"/m.json"}]"#);
-        let changed = Changed { drives: vec![0], nics: vec![0], balloon: true };
+        let changed = ChangedDevices { drives: vec![0], nics: vec![0], balloon: true };
         insta::assert_snapshot!(lines(&adjust(&vm, &changed)), @r#"
         PATCH /drives/drive0 {"drive_id":"drive0","path_on_host":"/d","rate_limiter":{"bandwidth":{"size":1048576,"one_time_burst":7,"refill_time":100},"ops":{"size":1048576,"refill_time":100}}}
         PATCH /network-interfaces/eth0 {"iface_id":"eth0","rx_rate_limiter":{"bandwidth":{"size":1048576,"refill_time":100},"ops":{"size":0,"refill_time":0}},"tx_rate_limiter":{"bandwidth":{"size":0,"refill_time":0},"ops":{"size":0,"refill_time":0}}}
         PATCH /balloon {"amount_mib":256}
         "#);
-        insta::assert_snapshot!(lines(&[&suspend()[..], &restore(&vm, NEW).unwrap(), &[Request::go_on()]].concat()), @r#"
+        insta::assert_snapshot!(lines(&[&suspend()[..], &restore(&vm, NEW).unwrap(), &[Request::resume()]].concat()), @r#"
         PATCH /vm {"state":"Paused"}
         /snapshot/create {"snapshot_type":"Full","snapshot_path":"run/snapshot.new","mem_file_path":"run/memory"}
         /metrics {"metrics_path":"run/metrics"}
@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jail_has_names_of_its_own() {
+    fn jailed_machine_uses_paths_inside_the_jail() {
         let jail = Some(Owner { uid: 7, gid: 7 });
         let vm = Vm { extras: Extras { jail, vsock: None, ..full().extras }, ..full() };
         let all = lines(&boot(&vm, NEW).unwrap());
@@ -528,46 +528,46 @@ mod tests {
     }
 
     #[test]
-    fn every_version_understands_what_it_is_sent() {
-        let alone = Vm { node: None, nics: Vec::new(), initrd: None, ..node() };
+    fn every_version_accepts_its_requests() {
+        let standalone = Vm { node: None, nics: Vec::new(), initrd: None, ..node() };
         let mut modest = full();
         (modest.nics[0].mtu, modest.extras.console_rate) = (None, None);
-        let changed = Changed { drives: vec![0], nics: vec![0], balloon: true };
+        let changed = ChangedDevices { drives: vec![0], nics: vec![0], balloon: true };
         for version in [OLD, Version(1, 12), Version::PCI, NEW] {
             let full = if version == NEW { full() } else { modest.clone() };
-            for vm in [&node(), &alone, &full] {
+            for vm in [&node(), &standalone, &full] {
                 let mut all = boot(vm, version).unwrap();
-                all.extend([Request::start(), Request::ask_to_end(), Request::count()]);
+                all.extend([Request::start(), Request::ctrl_alt_del(), Request::flush_metrics()]);
                 all.extend(adjust(vm, &changed));
                 all.extend(suspend());
                 all.extend(restore(vm, version).unwrap());
-                all.push(Request::go_on());
+                all.push(Request::resume());
                 for request in &all {
-                    assert_eq!(complaint(version, request), None, "{version}: {request:?}");
+                    assert_eq!(validation_error(version, request), None, "{version}: {request:?}");
                 }
             }
         }
         // Check that the validator can reject a request at all.
-        assert!(boot(&node(), NEW).unwrap().iter().any(|request| complaint(OLD, request).is_some()));
+        assert!(boot(&node(), NEW).unwrap().iter().any(|request| validation_error(OLD, request).is_some()));
     }
 
     #[test]
-    fn what_it_cannot_do_is_refused() {
-        let why = |vm: Vm, version| boot(&vm, version).unwrap_err().to_string();
+    fn unsupported_settings_are_rejected() {
+        let error = |vm: Vm, version| boot(&vm, version).unwrap_err().to_string();
         let drive = node().drives[0].clone();
-        assert!(why(Vm { cpus: 33, ..node() }, NEW).contains("33 CPUs"));
-        assert!(why(Vm { drives: vec![drive.clone(); 17], ..node() }, OLD).contains("more than the 16"));
+        assert!(error(Vm { cpus: 33, ..node() }, NEW).contains("33 CPUs"));
+        assert!(error(Vm { drives: vec![drive.clone(); 17], ..node() }, OLD).contains("more than the 16"));
         assert!(boot(&Vm { drives: vec![drive.clone(); 17], ..node() }, NEW).is_ok());
         let qcow2 = Drive { format: DriveFormat::Qcow2, ..drive };
-        assert!(why(Vm { drives: vec![qcow2], ..node() }, NEW).contains("qcow2"));
+        assert!(error(Vm { drives: vec![qcow2], ..node() }, NEW).contains("qcow2"));
         let user = Nic::new(node().nics[0].mac, Link::User { publish: Vec::new() });
-        assert!(why(Vm { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
-        assert!(why(Vm { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
-        assert!(why(full(), OLD).contains("`mtu` needs Firecracker 1.16, but 1.8 is installed"));
-        assert!(why(Vm { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
+        assert!(error(Vm { nics: vec![user], ..node() }, NEW).contains("--nic TAP"));
+        assert!(error(Vm { arguments: "x".repeat(2000), ..node() }, NEW).contains("longer than"));
+        assert!(error(full(), OLD).contains("`mtu` needs Firecracker 1.16, but 1.8 is installed"));
+        assert!(error(Vm { nics: Vec::new(), ..full() }, NEW).contains("`metadata` needs an interface"));
         let jail = Some(Owner { uid: 7, gid: 7 });
         assert!(
-            why(Vm { extras: Extras { jail, ..full().extras }, ..full() }, NEW)
+            error(Vm { extras: Extras { jail, ..full().extras }, ..full() }, NEW)
                 .contains("`vsock` and `jail`")
         );
     }

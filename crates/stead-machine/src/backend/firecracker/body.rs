@@ -60,7 +60,7 @@ pub(super) struct TokenBucket {
 }
 
 impl TokenBucket {
-    const OPEN: Self = Self { size: 0, one_time_burst: None, refill_time: 0 };
+    const UNLIMITED: Self = Self { size: 0, one_time_burst: None, refill_time: 0 };
 }
 
 impl From<Rate> for TokenBucket {
@@ -85,8 +85,8 @@ impl RateLimiter {
     }
 
     /// Returns the limiter for updating a running device. Removed limits must be sent explicitly as unlimited buckets.
-    pub(super) fn anew(limits: Limits) -> Self {
-        let bucket = |rate: Option<Rate>| Some(rate.map_or(TokenBucket::OPEN, Into::into));
+    pub(super) fn for_update(limits: Limits) -> Self {
+        let bucket = |rate: Option<Rate>| Some(rate.map_or(TokenBucket::UNLIMITED, Into::into));
         Self { bandwidth: bucket(limits.bytes), ops: bucket(limits.ops) }
     }
 }

@@ -1,6 +1,6 @@
 //! Sends requests to Firecracker's HTTP API over a Unix socket.
 
-use super::api::{Body, Request, To};
+use super::api::{Body, Request, Target};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{
     body::Bytes,
@@ -14,9 +14,9 @@ use stead_os::socket;
 use tokio::time::{Instant, timeout};
 
 /// Firecracker normally responds within milliseconds. The margin covers starting the vCPUs on an overloaded host.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The response size limit in bytes. Responses are at most a short error message.
-const MAX_ANSWER: usize = 64 << 10;
+const MAX_RESPONSE: usize = 64 << 10;
 
 /// A failed API request.
 #[derive(Debug, thiserror::Error)]
@@ -31,13 +31,13 @@ pub(super) enum ApiError {
         source: io::Error,
     },
     /// Firecracker responded with an error.
-    #[error("cannot set {path} to {body}: {said}")]
+    #[error("cannot set {path} to {body}: {message}")]
     Refused {
         path: String,
         /// The request body, or its file name if it may be secret.
         body: String,
         /// Firecracker's error message.
-        said: String,
+        message: String,
     },
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) ->
     let connection = tokio::spawn(connection);
     let mut outcome = Ok(());
     for request in requests {
-        outcome = timeout(PATIENCE, ask(&mut sender, request))
+        outcome = timeout(TIMEOUT, send_one(&mut sender, request))
             .await
             .unwrap_or_else(|_| Err(ApiError::Connection(io::ErrorKind::TimedOut.into())));
         if outcome.is_err() {
@@ -71,15 +71,15 @@ pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) ->
     outcome
 }
 
-async fn ask(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> Result<(), ApiError> {
+async fn send_one(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> Result<(), ApiError> {
     let body = match &request.body {
         Body::Body(body) => body.to_string(),
         Body::BodyFile(path) => fs::read_to_string(path)
             .map_err(|source| ApiError::Unreadable { path: path.display().to_string(), source })?,
     };
-    let message = match &request.to {
-        To::Put(path) => hyper::Request::put(path),
-        To::Patch(path) => hyper::Request::patch(path),
+    let message = match &request.target {
+        Target::Put(path) => hyper::Request::put(path),
+        Target::Patch(path) => hyper::Request::patch(path),
     };
     let message = message
         .header(header::HOST, "localhost")
@@ -87,26 +87,26 @@ async fn ask(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> Result
         .body(Full::from(body))
         .map_err(ApiError::other)?;
     sender.ready().await.map_err(ApiError::other)?;
-    let answer = sender.send_request(message).await.map_err(ApiError::other)?;
-    let status = answer.status();
+    let response = sender.send_request(message).await.map_err(ApiError::other)?;
+    let status = response.status();
     let text =
-        Limited::new(answer.into_body(), MAX_ANSWER).collect().await.map_err(ApiError::other)?.to_bytes();
+        Limited::new(response.into_body(), MAX_RESPONSE).collect().await.map_err(ApiError::other)?.to_bytes();
     if status.is_success() {
         return Ok(());
     }
     Err(ApiError::Refused {
         path: request.path().to_owned(),
         body: request.body.to_string(),
-        said: refusal(status.as_str(), &text),
+        message: error_message(status.as_str(), &text),
     })
 }
 
 /// Extracts the error message from a failed response, falling back to the status and raw body.
-pub fn refusal(status: &str, text: &[u8]) -> String {
-    let said = serde_json::from_slice::<Fault>(text);
-    let said = said
+pub fn error_message(status: &str, text: &[u8]) -> String {
+    let message = serde_json::from_slice::<Fault>(text);
+    let message = message
         .map_or_else(|_| format!("{status} {}", String::from_utf8_lossy(text)), |fault| fault.fault_message);
-    said.trim().to_owned()
+    message.trim().to_owned()
 }
 
 #[cfg(test)]
@@ -115,11 +115,11 @@ mod tests {
     use hyper::{Response, StatusCode, server::conn::http1, service::service_fn};
     use serde_json::{Value, json};
     use std::{convert::Infallible, sync::Mutex};
-    use stead_testkit::firecracker::fault;
+    use stead_testkit::firecracker::validate;
     use tokio::net::UnixListener;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn requests_arrive_in_order_up_to_the_first_that_is_refused() {
+    async fn requests_are_sent_in_order_until_one_fails() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -128,7 +128,7 @@ mod tests {
             let (request_method, put) = (request.method().clone(), request.uri().path().to_owned());
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let body: Value = serde_json::from_slice(&body).unwrap();
-            let fault = fault((1, 16), request_method.as_str(), &put, &body);
+            let fault = validate((1, 16), request_method.as_str(), &put, &body);
             let (status, text) = match &fault {
                 None => (StatusCode::NO_CONTENT, String::new()),
                 Some(why) => (StatusCode::BAD_REQUEST, json!({ "fault_message": why }).to_string()),
@@ -140,7 +140,7 @@ mod tests {
         fs::write(&secret, r#"{"password":"abc"}"#).unwrap();
         let requests = [
             Request::put("/machine-config", json!({ "vcpu_count": 1, "mem_size_mib": 128 })),
-            Request { to: To::Put("/mmds".into()), body: Body::BodyFile(secret) },
+            Request { target: Target::Put("/mmds".into()), body: Body::BodyFile(secret) },
             Request::put("/entropy", json!({ "colour": "red" })),
             Request::start(),
         ];

@@ -19,14 +19,14 @@ use tokio::{
 };
 
 /// The file in the machine's directory that holds the running totals.
-const SUM: &str = "traffic.json";
+const TOTALS_FILE: &str = "traffic.json";
 /// The line length limit in bytes. A metrics line has a few hundred numbers per device.
 const MAX_LINE: u64 = 4 << 20;
 
 /// The fields that Stead uses from one metrics line.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct News {
+struct MetricsDelta {
     block: Blocks,
     net: Packets,
 }
@@ -52,10 +52,10 @@ pub(super) struct Counters(JoinHandle<()>);
 impl Counters {
     /// Creates the metrics FIFO and resets the totals from the previous boot.
     pub(super) fn start(machine: &Path) -> io::Result<Self> {
-        let news = pipe(&machine.join(METRICS))?;
-        let sum = machine.join(SUM);
+        let deltas = pipe(&machine.join(METRICS))?;
+        let sum = machine.join(TOTALS_FILE);
         files::write_json(&sum, &Traffic::default(), Durability::Volatile)?;
-        Ok(Self(tokio::spawn(add_up(news, sum))))
+        Ok(Self(tokio::spawn(accumulate(deltas, sum))))
     }
 }
 
@@ -66,8 +66,8 @@ impl Drop for Counters {
 }
 
 /// Returns the totals since boot.
-pub(super) fn sum(machine: &Path) -> Option<Traffic> {
-    files::read_json(&machine.join(SUM))
+pub(super) fn totals(machine: &Path) -> Option<Traffic> {
+    files::read_json(&machine.join(TOTALS_FILE))
 }
 
 /// Creates a FIFO and opens it for reading. The reader never sees end of file.
@@ -77,17 +77,17 @@ pub(super) fn pipe(path: &Path) -> io::Result<Receiver> {
     OpenOptions::new().read_write(true).open_receiver(path)
 }
 
-async fn add_up(news: Receiver, sum: PathBuf) {
-    let mut news = BufReader::new(news);
+async fn accumulate(deltas: Receiver, sum: PathBuf) {
+    let mut deltas = BufReader::new(deltas);
     let mut total = Traffic::default();
     let mut line = Vec::new();
     loop {
         line.clear();
-        match (&mut news).take(MAX_LINE).read_until(b'\n', &mut line).await {
+        match (&mut deltas).take(MAX_LINE).read_until(b'\n', &mut line).await {
             Ok(1..) if line.ends_with(b"\n") => {}
             _ => return,
         }
-        let Ok(News { block, net }) = serde_json::from_slice(&line) else { continue };
+        let Ok(MetricsDelta { block, net }) = serde_json::from_slice(&line) else { continue };
         for (sum, new) in [
             (&mut total.read, block.read_bytes),
             (&mut total.written, block.write_bytes),
@@ -108,16 +108,16 @@ mod tests {
     use std::{fs, time::Duration};
 
     #[tokio::test(flavor = "current_thread")]
-    async fn what_is_new_is_added() {
+    async fn deltas_are_accumulated() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("run")).unwrap();
         let _counters = Counters::start(dir.path()).unwrap();
-        assert_eq!(sum(dir.path()), Some(Traffic::default()));
-        let news = r#"{"utc_timestamp_ms":1,"block":{"read_bytes":5,"write_bytes":1,"x":2},"block_d":{"read_bytes":5},"net":{"rx_bytes_count":7}}"#;
-        fs::write(dir.path().join(METRICS), format!("{news}\nno JSON\n{news}\n")).unwrap();
+        assert_eq!(totals(dir.path()), Some(Traffic::default()));
+        let deltas = r#"{"utc_timestamp_ms":1,"block":{"read_bytes":5,"write_bytes":1,"x":2},"block_d":{"read_bytes":5},"net":{"rx_bytes_count":7}}"#;
+        fs::write(dir.path().join(METRICS), format!("{deltas}\nno JSON\n{deltas}\n")).unwrap();
         let all =
             Traffic { read: Bytes(10), written: Bytes(2), received: Some(Bytes(14)), sent: Some(Bytes(0)) };
-        while sum(dir.path()) != Some(all) {
+        while totals(dir.path()) != Some(all) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     MachineError,
     cgroup::Cgroups,
     sys::{self, ChildSetup},
-    tether::Tethered,
+    tether::SupervisedChild,
     vm::{Owner, Vm},
 };
 use rustix::{
@@ -45,16 +45,16 @@ use stead_os::PathContext;
 pub(super) const KERNEL: &str = "kernel";
 pub(super) const INITRD: &str = "initrd";
 /// Memory allowed on top of the guest's, for Firecracker itself and the host's disk buffers.
-const OWN_MEMORY: Bytes = Bytes::mib(128);
+const MEMORY_OVERHEAD: Bytes = Bytes::mib(128);
 /// CPUs allowed on top of the guest's vCPUs.
-const OWN_CPUS: u32 = 1;
+const CPU_OVERHEAD: u32 = 1;
 /// The device nodes that Firecracker opens, with major and minor numbers from Documentation/admin-guide/devices.txt. It
 /// uses `/dev/urandom` for metadata tokens.
 const DEVICES: [(&str, u32, u32); 3] =
     [("dev/kvm", 10, 232), ("dev/net/tun", 10, 200), ("dev/urandom", 1, 9)];
 
 /// Returns the path under which Firecracker sees a host file: `/name` in a jail, otherwise the host path.
-pub(super) fn seen(vm: &Vm, file: &Path, name: &str) -> PathBuf {
+pub(super) fn visible_path(vm: &Vm, file: &Path, name: &str) -> PathBuf {
     match vm.extras.jail {
         Some(_) => Path::new("/").join(name),
         None => file.to_owned(),
@@ -63,7 +63,7 @@ pub(super) fn seen(vm: &Vm, file: &Path, name: &str) -> PathBuf {
 
 /// A host file that is bind-mounted into the jail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct Lodger {
+struct BindMount {
     from: PathBuf,
     to: String,
     read_only: bool,
@@ -76,7 +76,7 @@ pub(super) struct Jail {
     owner: Owner,
     /// The directory that becomes the process's root.
     root: PathBuf,
-    files: Vec<Lodger>,
+    files: Vec<BindMount>,
     #[serde(skip)]
     machine: PathBuf,
     #[serde(skip)]
@@ -92,20 +92,20 @@ impl Jail {
     /// resolved.
     pub(super) fn plan(vm: &Vm, program: &Path, jailer: Option<PathBuf>) -> Option<Self> {
         let owner = vm.extras.jail?;
-        let lodger =
-            |from: &Path, to: &str, read_only| Lodger { from: from.to_owned(), to: to.to_owned(), read_only };
-        let mut files = Vec::from_iter(vm.kernel.as_ref().map(|kernel| lodger(kernel, KERNEL, true)));
-        files.extend(vm.initrd.as_ref().map(|initrd| lodger(initrd, INITRD, true)));
+        let bind =
+            |from: &Path, to: &str, read_only| BindMount { from: from.to_owned(), to: to.to_owned(), read_only };
+        let mut files = Vec::from_iter(vm.kernel.as_ref().map(|kernel| bind(kernel, KERNEL, true)));
+        files.extend(vm.initrd.as_ref().map(|initrd| bind(initrd, INITRD, true)));
         let drives = vm.drives.iter().enumerate();
-        files.extend(drives.map(|(at, drive)| lodger(&drive.path, &format!("drive{at}"), drive.read_only)));
+        files.extend(drives.map(|(at, drive)| bind(&drive.path, &format!("drive{at}"), drive.read_only)));
         let id = api::id(vm);
         // Use the same directory layout as the jailer.
         let name = program.file_name().unwrap_or(PROGRAM.name.as_ref());
-        let root = Self::top(&vm.dir).join(name).join(&id).join("root");
+        let root = Self::base_dir(&vm.dir).join(name).join(&id).join("root");
         Some(Self { owner, root, files, machine: vm.dir.clone(), id, program: program.to_owned(), jailer })
     }
 
-    fn top(machine: &Path) -> PathBuf {
+    fn base_dir(machine: &Path) -> PathBuf {
         machine.join("jail")
     }
 
@@ -118,19 +118,19 @@ impl Jail {
             );
         }
         let Owner { uid, gid } = self.owner;
-        for Lodger { from, read_only, .. } in self.files.iter().filter(|file| !self.is_own(&file.from)) {
+        for BindMount { from, read_only, .. } in self.files.iter().filter(|file| !self.is_machine_file(&file.from)) {
             // A missing file is either created or reported later.
-            let Ok(about) = from.metadata() else { continue };
-            let shift = match (about.uid() == uid, about.gid() == gid) {
+            let Ok(metadata) = from.metadata() else { continue };
+            let shift = match (metadata.uid() == uid, metadata.gid() == gid) {
                 (true, _) => 6,
                 (false, true) => 3,
                 (false, false) => 0,
             };
             let needed = if *read_only { 0o4 } else { 0o6 };
-            if (about.mode() >> shift) & needed != needed {
-                let what = if *read_only { "read" } else { "write" };
+            if (metadata.mode() >> shift) & needed != needed {
+                let access = if *read_only { "read" } else { "write" };
                 return Err(format!(
-                    "`jail`: user {uid} may not {what} {}: chown the file to a dedicated user and pass \
+                    "`jail`: user {uid} may not {access} {}: chown the file to a dedicated user and pass \
                      that user with `--jail=UID:GID`",
                     from.display(),
                 ));
@@ -140,7 +140,7 @@ impl Jail {
     }
 
     /// Returns whether a file is inside the machine's directory. Such files are chowned to the jail's user.
-    fn is_own(&self, file: &Path) -> bool {
+    fn is_machine_file(&self, file: &Path) -> bool {
         file.starts_with(&self.machine)
     }
 
@@ -150,7 +150,7 @@ impl Jail {
         let text = |path: &Path| path.display().to_string();
         let id = ["--id".to_owned(), self.id.clone()];
         let mut words = match &self.jailer {
-            None => vec![text(&self.inside())],
+            None => vec![text(&self.program_in_jail())],
             Some(jailer) => vec![
                 text(jailer),
                 "--exec-file".to_owned(),
@@ -160,7 +160,7 @@ impl Jail {
                 "--gid".to_owned(),
                 gid.to_string(),
                 "--chroot-base-dir".to_owned(),
-                text(&Self::top(&self.machine)),
+                text(&Self::base_dir(&self.machine)),
             ],
         };
         words.extend(id);
@@ -170,14 +170,14 @@ impl Jail {
     }
 
     /// Returns the path of the Firecracker binary inside the jail.
-    fn inside(&self) -> PathBuf {
+    fn program_in_jail(&self) -> PathBuf {
         Path::new("/").join(self.program.file_name().unwrap_or(PROGRAM.name.as_ref()))
     }
 
     /// Creates empty cgroups for the jailed process.
     pub(super) fn cgroups(&self, vm: &Vm) -> Result<Cgroups, MachineError> {
-        let memory = Bytes(vm.memory.0 + OWN_MEMORY.0);
-        let mut cgroups = Cgroups::make_alone(&self.id, &self.machine, vm.cpus + OWN_CPUS, memory)?;
+        let memory = Bytes(vm.memory.0 + MEMORY_OVERHEAD.0);
+        let mut cgroups = Cgroups::create_standalone(&self.id, &self.machine, vm.cpus + CPU_OVERHEAD, memory)?;
         cgroups.empty().map_err(MachineError::Teardown)?;
         Ok(cgroups)
     }
@@ -188,7 +188,7 @@ impl Jail {
         arguments: &[String],
         streams: Streams,
         cgroups: &Cgroups,
-    ) -> Result<Inmate, MachineError> {
+    ) -> Result<VmmProcess, MachineError> {
         let guard = match &self.jailer {
             Some(_) => Some(guard().await?),
             None => None,
@@ -212,14 +212,14 @@ impl Jail {
         let setup = ChildSetup {
             die_with_parent: true,
             new_session: true,
-            deaf: true,
+            block_termination: true,
             cgroups,
             ..ChildSetup::default()
         };
         sys::prepare(&mut command, setup)?;
         let jail = Arc::clone(&self);
-        let process = Tethered::start_by(move || -> Result<Child, MachineError> {
-            jail.furnish()?;
+        let process = SupervisedChild::spawn_on_thread(move || -> Result<Child, MachineError> {
+            jail.mount_files()?;
             match pids {
                 // The jailer sets up the chroot itself.
                 Some(pids) => move_into_link_name_space(pids.as_fd(), Some(LinkNameSpaceType::ProcessID))
@@ -228,16 +228,16 @@ impl Jail {
             }
             command.spawn().map_err(|source| MachineError::Exec { exe: words[0].clone().into(), source })
         });
-        Ok(Inmate { process: process.await?, _guard: guard })
+        Ok(VmmProcess { process: process.await?, _guard: guard })
     }
 
     /// Creates the jail directory and mounts the machine's files into it. The mounts are visible only to the calling
     /// thread and its children.
-    fn furnish(&self) -> Result<(), MachineError> {
+    fn mount_files(&self) -> Result<(), MachineError> {
         sys::unshare_thread(UnshareFlags::NEWNS)?;
         let private = MountPropagationFlags::PRIVATE | MountPropagationFlags::REC;
         mount_change("/", private).map_err(io::Error::from)?;
-        let (top, Owner { uid, gid }) = (Self::top(&self.machine), self.owner);
+        let (top, Owner { uid, gid }) = (Self::base_dir(&self.machine), self.owner);
         let own = |path: &Path| chown(path, Some(uid), Some(gid)).at("change the owner of", path);
         if !top.exists() {
             fs::create_dir(&top).at("create", &top)?;
@@ -255,16 +255,16 @@ impl Jail {
         }
         own(&sockets)?;
         mount_bind(&sockets, &run).map_err(io::Error::from).at("mount", &run)?;
-        for Lodger { from, to, read_only } in &self.files {
-            if self.is_own(from) {
+        for BindMount { from, to, read_only } in &self.files {
+            if self.is_machine_file(from) {
                 own(from)?;
             }
-            self.lodge(from, to, *read_only)?;
+            self.bind_mount(from, to, *read_only)?;
         }
         Ok(())
     }
 
-    fn lodge(&self, from: &Path, to: &str, read_only: bool) -> Result<(), MachineError> {
+    fn bind_mount(&self, from: &Path, to: &str, read_only: bool) -> Result<(), MachineError> {
         let to = self.root.join(to);
         File::create(&to).at("create", &to)?;
         mount_bind(from, &to).map_err(io::Error::from).at("mount", from)?;
@@ -278,7 +278,7 @@ impl Jail {
     /// Creates the device nodes and makes the jail the root directory of the calling thread and its children.
     fn enter(&self) -> Result<(), MachineError> {
         let (root, Owner { uid, gid }) = (&self.root, self.owner);
-        self.lodge(&self.program, &self.inside().to_string_lossy()[1..], true)?;
+        self.bind_mount(&self.program, &self.program_in_jail().to_string_lossy()[1..], true)?;
         let net = root.join("dev/net");
         fs::create_dir_all(&net).at("create", &net)?;
         for (name, major, minor) in DEVICES {
@@ -310,14 +310,14 @@ pub(super) struct Streams {
 }
 
 /// A Firecracker process, with its PID namespace guard if it was started by the jailer.
-pub(super) struct Inmate {
-    pub process: Tethered,
+pub(super) struct VmmProcess {
+    pub process: SupervisedChild,
     _guard: Option<Guard>,
 }
 
-impl Inmate {
+impl VmmProcess {
     /// Wraps a process that runs without a jail.
-    pub(super) fn free(process: Tethered) -> Self {
+    pub(super) fn unjailed(process: SupervisedChild) -> Self {
         Self { process, _guard: None }
     }
 }
@@ -326,7 +326,7 @@ impl Inmate {
 ///
 /// The jailer changes Firecracker's user, which clears the parent-death signal, so this guard ties Firecracker to the
 /// supervisor instead.
-pub(super) struct Guard(Tethered);
+pub(super) struct Guard(SupervisedChild);
 
 impl Drop for Guard {
     fn drop(&mut self) {
@@ -336,15 +336,15 @@ impl Drop for Guard {
 
 async fn guard() -> Result<Guard, MachineError> {
     // `cat` blocks forever because nothing is written to this pipe.
-    let (never, typed) = io::pipe()?;
+    let (reader, writer) = io::pipe()?;
     let mut command = Command::new("cat");
-    command.env_clear().env("PATH", "/usr/bin:/bin").stdin(never).stdout(Stdio::null()).stderr(Stdio::null());
-    let keep = vec![typed.into()];
+    command.env_clear().env("PATH", "/usr/bin:/bin").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
+    let keep = vec![writer.into()];
     sys::prepare(
         &mut command,
-        ChildSetup { die_with_parent: true, new_session: true, deaf: true, keep, ..ChildSetup::default() },
+        ChildSetup { die_with_parent: true, new_session: true, block_termination: true, keep, ..ChildSetup::default() },
     )?;
-    let started = Tethered::start_by(move || -> Result<Child, MachineError> {
+    let started = SupervisedChild::spawn_on_thread(move || -> Result<Child, MachineError> {
         sys::unshare_thread(UnshareFlags::NEWPID)?;
         command.spawn().map_err(|source| MachineError::Exec { exe: "cat".into(), source })
     });
@@ -352,8 +352,8 @@ async fn guard() -> Result<Guard, MachineError> {
 }
 
 /// Returns a function that turns a failed jail check into a [`MachineError`].
-pub(super) fn refused(vm: &Vm) -> impl Fn(String) -> MachineError + '_ {
-    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, why }
+pub(super) fn spec_error(vm: &Vm) -> impl Fn(String) -> MachineError + '_ {
+    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, reason: why }
 }
 
 #[cfg(test)]
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jail_is_a_value() {
+    fn jail_plan_and_command() {
         let program = Path::new("/opt/firecracker-v1");
         let jail = Jail::plan(&vm(), program, None).unwrap();
         insta::assert_snapshot!(serde_json::to_string_pretty(&jail).unwrap(), @r#"
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn its_user_must_be_able_to_use_the_disks() {
+    fn jail_user_needs_access_to_the_disks() {
         let dir = tempfile::tempdir().unwrap();
         let disk = dir.path().join("d.img");
         fs::write(&disk, "").unwrap();

@@ -10,7 +10,7 @@ mod jail;
 mod serial;
 mod version;
 
-use super::driver::{Changed, Driver, Live, Note, Prepared, Profile, Script, Traffic};
+use super::driver::{ChangedDevices, Driver, LiveControl, OnPaused, Prepared, Profile, LaunchPlan, Traffic};
 use crate::{
     MachineError, MachineSpec, TeardownError,
     cgroup::Cgroups,
@@ -20,16 +20,16 @@ use crate::{
     links::{self, LinkKind},
     spec::Accelerator,
     teardown::Failures,
-    tether::Tethered,
+    tether::SupervisedChild,
     vm::{NodeFiles, Vm},
 };
 use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, RUN, Request, SNAPSHOT};
 use client::ApiError;
 use counters::Counters;
 use futures_util::future::LocalBoxFuture;
-use jail::{Inmate, Jail, Streams};
+use jail::{VmmProcess, Jail, Streams};
 use rustix::process::Signal;
-use serial::Keyboard;
+use serial::ConsoleSocket;
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
@@ -50,17 +50,17 @@ const JAILER: &str = "jailer";
 /// The size at which Firecracker's own log is rotated. It normally holds only a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// Firecracker normally opens its socket within milliseconds. The margin is for overloaded hosts.
-const LISTEN_PATIENCE: Duration = Duration::from_secs(10);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the log thread to write out Firecracker's final output.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const LOG_FLUSH_DELAY: Duration = Duration::from_millis(100);
 /// The interval for resending Ctrl-Alt-Del, which a kernel ignores while booting. Seven presses within two seconds
 /// would make systemd reboot immediately.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the vCPUs must use no CPU time before the kernel counts as halted. An idle kernel still handles timer
 /// interrupts.
-const STILL: Duration = Duration::from_secs(1);
+const HALT_QUIET_PERIOD: Duration = Duration::from_secs(1);
 /// Firecracker normally flushes its metrics within milliseconds of the request.
-const COUNT_PATIENCE: Duration = Duration::from_millis(300);
+const METRICS_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) struct Firecracker;
 
@@ -77,18 +77,18 @@ impl Driver for Firecracker {
         LinkKind::Tap
     }
 
-    fn obstacles(&self, host: &HostFacts) -> Vec<String> {
+    fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {
         let mut found = Vec::new();
         if !host.has(PROGRAM.name) {
             found.push("firecracker is not installed".to_owned());
         }
-        if host.tun != Device::Opens {
+        if host.tun != Device::Accessible {
             found.push("cannot open /dev/net/tun".to_owned());
         }
         if !host.kvm_works() {
             found.push("KVM does not work on this host, and Firecracker has no emulation mode".to_owned());
-        } else if !host.kvm_lacks.is_empty() {
-            found.push(format!("this host's KVM lacks {}", host.kvm_lacks.join(", ")));
+        } else if !host.missing_kvm_capabilities.is_empty() {
+            found.push(format!("this host's KVM lacks {}", host.missing_kvm_capabilities.join(", ")));
         }
         found
     }
@@ -109,12 +109,12 @@ impl Driver for Firecracker {
         Ok(Box::new(Machine::new(Vm::of_node(spec)?, Some(spec.netns.clone()), None)?))
     }
 
-    fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
-        let keyboard = console.map(Keyboard::new).transpose().map_err(MachineError::start(&vm.name))?;
+    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+        let keyboard = console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
         Ok(Box::new(Machine::new(vm.clone(), None, keyboard)?))
     }
 
-    fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
+    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
         // If Firecracker is not installed, show the requests for the newest supported version.
         let version = Version::installed().unwrap_or(Version::NEWEST);
         check_kernel(vm)?;
@@ -130,53 +130,53 @@ impl Driver for Firecracker {
         };
         let requests = requests.into_iter().map(|r| serde_json::to_value(r).unwrap_or_default()).collect();
         let jail = jail.map(|jail| serde_json::to_value(jail).unwrap_or_default());
-        Ok(Script { commands: vec![command], requests, jail })
+        Ok(LaunchPlan { commands: vec![command], requests, jail })
     }
 
-    fn live(&self) -> Option<&dyn Live> {
+    fn live(&self) -> Option<&dyn LiveControl> {
         Some(self)
     }
 
-    fn litter(&self) -> &'static [&'static str] {
+    fn runtime_files(&self) -> &'static [&'static str] {
         &[NodeFiles::DRIVE, API_SOCKET, METRICS, MESSAGES, NEW_SNAPSHOT]
     }
 
     /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.note(links::delete(LinkKind::Tap, machines));
+        failures.record(links::delete(LinkKind::Tap, machines));
         failures.into_result()
     }
 
-    fn cleanup_ends(&self) -> bool {
+    fn cleanup_stops_guest(&self) -> bool {
         false
     }
 }
 
-impl Live for Firecracker {
+impl LiveControl for Firecracker {
     fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>> {
         Box::pin(async {
-            let before = counters::sum(&vm.dir);
-            client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::count()]).await.ok()?;
-            let until = Instant::now() + COUNT_PATIENCE;
+            let before = counters::totals(&vm.dir);
+            client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::flush_metrics()]).await.ok()?;
+            let until = Instant::now() + METRICS_TIMEOUT;
             // The totals stay unchanged if there was no new I/O, so the wait is bounded.
-            while counters::sum(&vm.dir) == before && Instant::now() < until {
-                tokio::time::sleep(COUNT_PATIENCE / 30).await;
+            while counters::totals(&vm.dir) == before && Instant::now() < until {
+                tokio::time::sleep(METRICS_TIMEOUT / 30).await;
             }
-            counters::sum(&vm.dir)
+            counters::totals(&vm.dir)
         })
     }
 
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a Changed) -> LocalBoxFuture<'a, Result<(), MachineError>> {
-        Box::pin(async { ask(vm, &api::adjust(vm, changed)).await })
+    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+        Box::pin(async { send_requests(vm, &api::adjust(vm, changed)).await })
     }
 
-    fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
-            let written = ask(vm, &api::suspend()).await;
-            if let Err(e) = written.and_then(|()| Ok(note().at("inspect the disks of", &vm.dir)?)) {
+            let written = send_requests(vm, &api::suspend()).await;
+            if let Err(e) = written.and_then(|()| Ok(on_paused().at("inspect the disks of", &vm.dir)?)) {
                 // Resume the machine so that a failed suspend has no effect.
-                let _ = ask(vm, &[Request::go_on()]).await;
+                let _ = send_requests(vm, &[Request::resume()]).await;
                 return Err(e);
             }
             let path = vm.dir.join(SNAPSHOT);
@@ -194,7 +194,7 @@ impl Live for Firecracker {
 }
 
 /// Sends API requests to a running machine.
-async fn ask(vm: &Vm, requests: &[Request]) -> Result<(), MachineError> {
+async fn send_requests(vm: &Vm, requests: &[Request]) -> Result<(), MachineError> {
     let sent = client::send(&vm.dir.join(API_SOCKET), Instant::now(), requests).await;
     sent.map_err(|e| MachineError::Firecracker(chain(&e)))
 }
@@ -209,7 +209,7 @@ fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
         true => Err(MachineError::Spec {
             name: vm.name.clone(),
             backend: Backend::Firecracker,
-            why: format!("Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file", kernel.display()),
+            reason: format!("Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file", kernel.display()),
         }),
         false => Ok(()),
     }
@@ -217,11 +217,11 @@ fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
 
 /// Plans and validates the machine's jail. Returns `None` if the machine is not jailed.
 fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
-    let program = stead_os::command::find_own(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
+    let program = stead_os::command::find_preferring_user_path(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
     let program = program.canonicalize().unwrap_or(program);
-    let jail = Jail::plan(vm, &program, stead_os::command::find_own(JAILER));
+    let jail = Jail::plan(vm, &program, stead_os::command::find_preferring_user_path(JAILER));
     if let Some(jail) = &jail {
-        jail.check().map_err(jail::refused(vm))?;
+        jail.check().map_err(jail::spec_error(vm))?;
     }
     Ok(jail)
 }
@@ -233,7 +233,7 @@ struct Machine {
     /// The network namespace that Firecracker runs in.
     netns: Option<String>,
     /// The socket attached to the serial console. Without it, console output goes to a log.
-    keyboard: Option<Keyboard>,
+    keyboard: Option<ConsoleSocket>,
     jail: Option<Arc<Jail>>,
     cgroups: Option<Cgroups>,
     /// Holds the drive locks. They are POSIX locks, so closing any descriptor of the file in this process releases
@@ -245,7 +245,7 @@ impl Prepared for Machine {
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
             // Pick up limits that were changed while the machine was running.
-            self.vm.take_changes();
+            self.vm.reload();
             if let Some(node) = &self.vm.node {
                 node.write_drive(&self.vm.dir, None)?;
             }
@@ -255,7 +255,7 @@ impl Prepared for Machine {
 }
 
 impl Machine {
-    fn new(vm: Vm, netns: Option<String>, keyboard: Option<Keyboard>) -> Result<Self, MachineError> {
+    fn new(vm: Vm, netns: Option<String>, keyboard: Option<ConsoleSocket>) -> Result<Self, MachineError> {
         let version = Version::installed()?;
         let _drives = disks::lock(&vm.drives)?;
         let jail = planned_jail(&vm)?.map(Arc::new);
@@ -271,7 +271,7 @@ impl Machine {
             if is_suspended { api::restore(vm, self.version)? } else { api::boot(vm, self.version)? };
         check_kernel(vm)?;
         for (tap, bridge, mtu, netns) in api::taps(vm) {
-            links::keep_bridged_tap(&vm.name, tap, bridge, mtu, netns)?;
+            links::create_persistent_tap(&vm.name, tap, bridge, mtu, netns)?;
         }
         let run = vm.dir.join(RUN);
         files::private_dir(&run).at("create", &run)?;
@@ -282,38 +282,38 @@ impl Machine {
         let (log, messages) = io::pipe().map_err(failed)?;
         let log_path = vm.dir.join("firecracker.log");
         files::log_from(log, log_path, MAX_LOG_BYTES).map_err(failed)?;
-        let (printed, prints) = io::pipe().map_err(failed)?;
+        let (stdout_reader, stdout_writer) = io::pipe().map_err(failed)?;
         // Keep the write end open so that Firecracker never sees end of file on stdin.
-        let (typed, types) = io::pipe().map_err(failed)?;
+        let (stdin_reader, stdin_writer) = io::pipe().map_err(failed)?;
         let halted = match &self.keyboard {
             Some(keyboard) => {
-                keyboard.connect(types.try_clone().map_err(failed)?);
-                serial::copy(printed, keyboard.screen().map_err(failed)?)
+                keyboard.connect(stdin_writer.try_clone().map_err(failed)?);
+                serial::copy(stdout_reader, keyboard.output().map_err(failed)?)
             }
-            None => serial::copy(printed, console::writer(&vm.name, &vm.dir)?),
+            None => serial::copy(stdout_reader, console::writer(&vm.name, &vm.dir)?),
         }
         .map_err(failed)?;
-        let streams = Streams { input: typed, output: prints, messages };
+        let streams = Streams { input: stdin_reader, output: stdout_writer, messages };
         let (inmate, relay) = match (&self.jail, &self.cgroups) {
             (Some(jail), Some(cgroups)) => {
                 let relay = relay(&vm.dir, &streams).map_err(failed)?;
                 (Arc::clone(jail).start(&api::argv(vm), streams, cgroups).await?, Some(relay))
             }
-            _ => (self.start_free(streams).await?, None),
+            _ => (self.start_unjailed(streams).await?, None),
         };
         let mut running = Running {
             inmate,
             vm: vm.clone(),
             halted,
-            asking: std::cell::OnceCell::new(),
+            shutdown_task: std::cell::OnceCell::new(),
             relay,
             _counters: counters,
-            _input: types,
+            _input: stdin_writer,
         };
         let socket = vm.dir.join(API_SOCKET);
-        let until = Instant::now() + LISTEN_PATIENCE;
-        let last = if is_suspended { Request::go_on() } else { Request::start() };
-        let tell = async {
+        let until = Instant::now() + LISTEN_TIMEOUT;
+        let last = if is_suspended { Request::resume() } else { Request::start() };
+        let configure = async {
             client::send(&socket, until, &requests).await?;
             if is_suspended {
                 // Delete the snapshot before resuming. The disks are about to change, so it must never be restored
@@ -325,7 +325,7 @@ impl Machine {
             client::send(&socket, until, &[last]).await
         };
         let why = tokio::select! {
-            told = tell => match told {
+            result = configure => match result {
                 Ok(()) => return Ok(running),
                 Err(e @ (ApiError::Refused { .. } | ApiError::Unreadable { .. })) => {
                     let hint = match Firecracker.is_suspended(&vm.dir) {
@@ -336,17 +336,17 @@ impl Machine {
                 }
                 Err(e) => chain(&e),
             },
-            ended = running.inmate.process.ended() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
+            ended = running.inmate.process.wait() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
         };
         // Wait for Firecracker's final output to reach the log.
-        tokio::time::sleep(LAST_WORDS).await;
-        Err(MachineError::Firecracker(format!("{why}; {}", running.said())))
+        tokio::time::sleep(LOG_FLUSH_DELAY).await;
+        Err(MachineError::Firecracker(format!("{why}; {}", running.log_tail())))
     }
 
     /// Starts Firecracker without a jail, as the current user.
-    async fn start_free(&self, streams: Streams) -> Result<Inmate, MachineError> {
+    async fn start_unjailed(&self, streams: Streams) -> Result<VmmProcess, MachineError> {
         // Resolve the binary with this process's PATH, because Firecracker is rarely installed in a system directory.
-        let program = stead_os::command::find_own(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
+        let program = stead_os::command::find_preferring_user_path(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
         let mut command = Command::new(&program);
         command
             .args(["--id", &api::id(&self.vm)])
@@ -359,7 +359,7 @@ impl Machine {
             .stderr(streams.messages);
         let netns = self.netns.as_deref().map(links::open_netns).transpose()?;
         let failed = |source| MachineError::Exec { exe: program, source };
-        Ok(Inmate::free(Tethered::start_deaf(command, netns, Vec::new()).await.map_err(failed)?))
+        Ok(VmmProcess::unjailed(SupervisedChild::start_shielded(command, netns, Vec::new()).await.map_err(failed)?))
     }
 }
 
@@ -373,7 +373,7 @@ impl Drop for Machine {
 
 /// Removes a stale socket from an earlier run. Firecracker would refuse to replace it.
 fn remove_socket(path: &Path) {
-    if path.symlink_metadata().is_ok_and(|about| about.file_type().is_socket()) {
+    if path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
         let _ = fs::remove_file(path);
     }
 }
@@ -392,28 +392,28 @@ fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
 
 /// A running Firecracker process, which is killed on drop.
 struct Running {
-    inmate: Inmate,
+    inmate: VmmProcess,
     vm: Vm,
     halted: watch::Receiver<bool>,
-    asking: std::cell::OnceCell<JoinHandle<()>>,
+    shutdown_task: std::cell::OnceCell<JoinHandle<()>>,
     relay: Option<JoinHandle<()>>,
     _counters: Counters,
     _input: io::PipeWriter,
 }
 
 impl Running {
-    fn said(&self) -> String {
+    fn log_tail(&self) -> String {
         files::tail(&self.vm.dir.join("firecracker.log"), 500)
     }
 }
 
 /// Waits until the guest halts: its last console line reports a halt and its vCPUs have stopped running. Returns
 /// `false` if the console closes first.
-async fn halts(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
+async fn wait_for_halt(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
     while halted.wait_for(|halted| *halted).await.is_ok() {
-        let before = processor_time(pid);
-        tokio::time::sleep(STILL).await;
-        if *halted.borrow() && processor_time(pid) == before {
+        let before = vcpu_times(pid);
+        tokio::time::sleep(HALT_QUIET_PERIOD).await;
+        if *halted.borrow() && vcpu_times(pid) == before {
             return true;
         }
     }
@@ -421,7 +421,7 @@ async fn halts(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
 }
 
 /// Returns the CPU time of each vCPU thread, in nanoseconds.
-fn processor_time(pid: i32) -> Vec<(PathBuf, String)> {
+fn vcpu_times(pid: i32) -> Vec<(PathBuf, String)> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let mut times: Vec<_> = threads
         .map(|thread| thread.path())
@@ -440,7 +440,7 @@ fn processor_time(pid: i32) -> Vec<(PathBuf, String)> {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        for task in self.asking.get().into_iter().chain(&self.relay) {
+        for task in self.shutdown_task.get().into_iter().chain(&self.relay) {
             task.abort();
         }
         self.kill();
@@ -455,27 +455,27 @@ impl Guest for Running {
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
             // Drain the console before reaping the process, because the console output explains a reboot.
-            if halts(&mut self.halted, self.inmate.process.pid).await {
+            if wait_for_halt(&mut self.halted, self.inmate.process.pid).await {
                 self.inmate.process.signal(Signal::KILL);
-                let _ = self.inmate.process.ended().await;
+                let _ = self.inmate.process.wait().await;
                 return Exit::PowerOff;
             }
-            match self.inmate.process.ended().await {
+            match self.inmate.process.wait().await {
                 Err(e) => Exit::Crashed(format!("cannot wait for firecracker: {e}")),
                 // Firecracker exits successfully only when the guest resets.
                 Ok(status) if status.success() => Exit::Reboot,
-                Ok(status) => Exit::Crashed(format!("firecracker exited: {status}; {}", self.said())),
+                Ok(status) => Exit::Crashed(format!("firecracker exited: {status}; {}", self.log_tail())),
             }
         })
     }
-    fn ask_to_end(&self) {
+    fn request_shutdown(&self) {
         let socket = self.vm.dir.join(API_SOCKET);
-        let _ = self.asking.set(tokio::spawn(async move {
+        let _ = self.shutdown_task.set(tokio::spawn(async move {
             loop {
-                if let Err(e) = client::send(&socket, Instant::now(), &[Request::ask_to_end()]).await {
+                if let Err(e) = client::send(&socket, Instant::now(), &[Request::ctrl_alt_del()]).await {
                     note(format_args!("firecracker: {}", chain(&e)));
                 }
-                tokio::time::sleep(ASK_AGAIN).await;
+                tokio::time::sleep(SHUTDOWN_RETRY_INTERVAL).await;
             }
         }));
     }

@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::watch;
 
 /// How many bytes of recent output to keep: enough for the kernel's last line.
-const END: usize = 200;
+const TAIL_BYTES: usize = 200;
 
 /// Copies console output until end of file. The returned channel reports whether the last line is the kernel's halt
 /// message.
@@ -30,8 +30,8 @@ pub(super) fn copy(
                 Ok(n) => {
                     let _ = to.write_all(&buffer[..n]);
                     end.extend_from_slice(&buffer[..n]);
-                    end.drain(..end.len().saturating_sub(END));
-                    let now = says_halted(&end);
+                    end.drain(..end.len().saturating_sub(TAIL_BYTES));
+                    let now = ends_with_halt_message(&end);
                     halted.send_if_modified(|before| std::mem::replace(before, now) != now);
                 }
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
@@ -43,22 +43,22 @@ pub(super) fn copy(
 }
 
 /// Returns whether the output ends with a message that Linux prints just before it halts (kernel/reboot.c).
-fn says_halted(end: &[u8]) -> bool {
+fn ends_with_halt_message(end: &[u8]) -> bool {
     let text = String::from_utf8_lossy(end);
     let Some(line) = text.strip_suffix('\n').and_then(|text| text.lines().last()) else { return false };
-    let Some((_, said)) = line.split_once("reboot: ") else { return false };
-    let said = said.trim_end();
-    said == "Power down" || said.ends_with("System halted") || said.ends_with("System halted instead")
+    let Some((_, message)) = line.split_once("reboot: ") else { return false };
+    let message = message.trim_end();
+    message == "Power down" || message.ends_with("System halted") || message.ends_with("System halted instead")
 }
 
 /// Forwards console input to the current Firecracker process, across reboots.
 #[derive(Debug)]
-pub(super) struct Keyboard {
+pub(super) struct ConsoleSocket {
     socket: UnixStream,
     boot: Arc<Mutex<Option<PipeWriter>>>,
 }
 
-impl Keyboard {
+impl ConsoleSocket {
     /// Starts a thread that reads `socket` until this value is dropped.
     pub(super) fn new(socket: OwnedFd) -> io::Result<Self> {
         let socket = UnixStream::from(socket);
@@ -81,12 +81,12 @@ impl Keyboard {
     }
 
     /// Returns the stream to which console output is written.
-    pub(super) fn screen(&self) -> io::Result<UnixStream> {
+    pub(super) fn output(&self) -> io::Result<UnixStream> {
         self.socket.try_clone()
     }
 }
 
-impl Drop for Keyboard {
+impl Drop for ConsoleSocket {
     /// Closes the socket, which signals end of file to the client and stops the input thread.
     fn drop(&mut self) {
         let _ = self.socket.shutdown(std::net::Shutdown::Both);
@@ -98,13 +98,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_halted_kernel_is_known_by_its_last_line() {
+    fn halt_is_detected_from_the_last_line() {
         for halted in [
             "x\r\n[    2.1] reboot: Power down\r\n",
             "reboot: System halted\n",
             "[   12.345678] reboot: Power off not available: System halted instead\r\n",
         ] {
-            assert!(says_halted(halted.as_bytes()), "{halted}");
+            assert!(ends_with_halt_message(halted.as_bytes()), "{halted}");
         }
         for runs in [
             "",
@@ -113,14 +113,14 @@ mod tests {
             "reboot: Restarting system\n",
             "I say Power down\n",
         ] {
-            assert!(!says_halted(runs.as_bytes()), "{runs}");
+            assert!(!ends_with_halt_message(runs.as_bytes()), "{runs}");
         }
     }
 
     #[test]
-    fn text_is_copied_both_ways_over_reboots() {
+    fn console_works_in_both_directions_across_reboots() {
         let (ours, machines) = UnixStream::pair().unwrap();
-        let keyboard = Keyboard::new(machines.into()).unwrap();
+        let keyboard = ConsoleSocket::new(machines.into()).unwrap();
         let mut shown = ours.try_clone().unwrap();
         for boot in ["first", "second"] {
             let (mut typed, to) = io::pipe().unwrap();
@@ -130,7 +130,7 @@ mod tests {
             typed.read_exact(&mut there).unwrap();
             assert_eq!(there, boot.as_bytes());
             let (from, mut prints) = io::pipe().unwrap();
-            let halted = copy(from, keyboard.screen().unwrap()).unwrap();
+            let halted = copy(from, keyboard.output().unwrap()).unwrap();
             prints.write_all(b"reboot: Power down\n").unwrap();
             let mut there = [0; 19];
             shown.read_exact(&mut there).unwrap();

@@ -6,7 +6,7 @@ use std::{fmt, str::FromStr, time::Duration};
 use stead_os::{Program, chain};
 
 /// `--version` normally returns within milliseconds. The margin is for overloaded hosts.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Firecracker version as (major, minor). It determines which API fields can be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,8 +31,8 @@ impl Version {
     /// Returns the version of the `firecracker` binary on `PATH`.
     pub(super) fn installed() -> Result<Self, MachineError> {
         let failed = |why: String| MachineError::Firecracker(why);
-        let program = stead_os::command::find_own(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
-        let answer = Program::new(program).arg("--version").timeout(PATIENCE).run();
+        let program = stead_os::command::find_preferring_user_path(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
+        let answer = Program::new(program).arg("--version").timeout(TIMEOUT).run();
         let text = answer.map_err(|e| failed(chain(&e)))?.text();
         let version: Self = text
             .split_whitespace()
@@ -45,7 +45,7 @@ impl Version {
     }
 
     /// Fails if `option` requires a newer version than this one.
-    pub(super) fn need(self, option: &str, since: Self) -> Result<(), String> {
+    pub(super) fn require(self, option: &str, since: Self) -> Result<(), String> {
         match self < since {
             true => Err(format!("`{option}` needs Firecracker {since}, but {self} is installed")),
             false => Ok(()),
@@ -73,12 +73,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_read_and_ordered() {
+    fn versions_parse_and_compare() {
         let version = |text: &str| text.parse::<Version>().unwrap();
         assert_eq!(version("1.16.1"), Version(1, 16));
         assert_eq!(version("1.9-dev"), Version(1, 9));
         assert!(version("1.8.0") < version("1.13.2") && "x".parse::<Version>().is_err());
-        let why = Version::OLDEST.need("console_rate", Version::CONSOLE_RATE).unwrap_err();
+        let why = Version::OLDEST.require("console_rate", Version::CONSOLE_RATE).unwrap_err();
         assert_eq!(why, "`console_rate` needs Firecracker 1.16, but 1.8 is installed");
     }
 }

@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
 };
-use stead_os::{PathContext, PathError, Program, command::said};
+use stead_os::{PathContext, PathError, Program, command::output_tail};
 
 /// Returns the alias prefix shared by all images of a cluster.
 pub(super) fn prefix(hosting: &Hosting) -> String {
@@ -40,9 +40,9 @@ pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
 pub(super) async fn pack(spec: &MachineSpec, alias: &str, dir: &Path) -> Result<[PathBuf; 2], PathError> {
     let root = dir.join("root");
     let at = |path: &str| root.join(path.trim_start_matches('/'));
-    for folder in ["", "/dev", "/etc", "/proc", "/sys", "/tmp", "/sbin", "/machine", LAYERS_DIR, SPEC_DIR] {
-        let mode = Permissions::from_mode(if folder == SPEC_DIR { 0o700 } else { 0o755 });
-        let path = at(folder);
+    for subdir in ["", "/dev", "/etc", "/proc", "/sys", "/tmp", "/sbin", "/machine", LAYERS_DIR, SPEC_DIR] {
+        let mode = Permissions::from_mode(if subdir == SPEC_DIR { 0o700 } else { 0o755 });
+        let path = at(subdir);
         fs::create_dir(&path).and_then(|()| fs::set_permissions(&path, mode)).at("create", &path)?;
     }
     let init = at("/sbin/init");
@@ -58,7 +58,7 @@ pub(super) async fn pack(spec: &MachineSpec, alias: &str, dir: &Path) -> Result<
     run(&pack.args(["-quiet", "-no-progress", "-comp", "zstd", "-Xcompression-level", "1"]))
         .await
         .at("write", &packed)?;
-    described(spec, alias).and_then(|tar| fs::write(&metadata, tar)).at("write", &metadata)?;
+    metadata_tar(spec, alias).and_then(|tar| fs::write(&metadata, tar)).at("write", &metadata)?;
     Ok([metadata, packed])
 }
 
@@ -74,13 +74,13 @@ async fn run(program: &Program) -> io::Result<()> {
     match output.status.success() {
         true => Ok(()),
         false => {
-            Err(io::Error::other(format!("{}: {}", program.name(), said(&output.stderr, &output.stdout))))
+            Err(io::Error::other(format!("{}: {}", program.name(), output_tail(&output.stderr, &output.stdout))))
         }
     }
 }
 
 /// Returns a tar archive containing `metadata.yaml`. The file is written as JSON, which is valid YAML.
-fn described(spec: &MachineSpec, alias: &str) -> io::Result<Vec<u8>> {
+fn metadata_tar(spec: &MachineSpec, alias: &str) -> io::Result<Vec<u8>> {
     let text = serde_json::json!({
         "architecture": std::env::consts::ARCH,
         "creation_date": 1,

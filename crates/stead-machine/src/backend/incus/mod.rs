@@ -16,7 +16,7 @@ mod site;
 mod stand_in;
 mod watch;
 
-use super::driver::{Driver, Extent, Patience, Prepared, Profile, Script};
+use super::driver::{Driver, DiscardScope, StartupTimeouts, Prepared, Profile, LaunchPlan};
 use crate::{
     MachineError, MachineSpec, TeardownError, console,
     guest::Guest,
@@ -30,21 +30,21 @@ use crate::{
 };
 use futures_util::future::LocalBoxFuture;
 pub use site::RemoteMachineError;
-use site::Site;
-use stand_in::StandIn;
+use site::RemoteClient;
+use stand_in::Proxy;
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 use stead_fleet::remote::RemoteError;
 use stead_model::cluster::Backend;
 use stead_os::PathContext;
 
 /// The first start includes packing the image, uploading it and copying it to the target member.
-const PATIENCE: Patience = Patience { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
+const TIMEOUTS: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
 
 pub(super) struct Incus;
 
 impl Driver for Incus {
     fn profile(&self) -> Profile {
-        Profile { cpus: None, memory: None, patience: PATIENCE }
+        Profile { cpus: None, memory: None, timeouts: TIMEOUTS }
     }
 
     /// This backend needs no programs beyond those that Stead always requires.
@@ -52,7 +52,7 @@ impl Driver for Incus {
         &[]
     }
 
-    fn obstacles(&self, host: &HostFacts) -> Vec<String> {
+    fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {
         // Packing an image requires root to preserve file ownership.
         (!host.root).then(|| "stead is not running as root".to_owned()).into_iter().collect()
     }
@@ -70,65 +70,65 @@ impl Driver for Incus {
     }
 
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        let hosting = spec.hosting.clone().ok_or_else(|| refused(spec.name.as_str(), "no remote is configured"))?;
+        let hosting = spec.hosting.clone().ok_or_else(|| unsupported(spec.name.as_str(), "no remote is configured"))?;
         let file = hosting.network.join("network.json");
         let network = stead_files::read_json(&file)
             .and_then(|read| read.ok_or_else(|| io::ErrorKind::NotFound.into()))
             .at("read", &file)?;
         links::delete(LinkKind::Veth, &[spec])?;
-        Ok(Box::new(Machine { spec: Arc::clone(spec), hosting, network, made: None }))
+        Ok(Box::new(Machine { spec: Arc::clone(spec), hosting, network, launched: None }))
     }
 
-    fn prepare_alone(&self, vm: &Vm, _: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
-        Err(refused(&vm.name, ONLY_NODES))
+    fn prepare_standalone(&self, vm: &Vm, _: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+        Err(unsupported(&vm.name, ONLY_NODES))
     }
 
-    fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
-        Err(refused(&vm.name, ONLY_NODES))
+    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+        Err(unsupported(&vm.name, ONLY_NODES))
     }
 
     /// Deletes the machines' instances and the veths of their proxies.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.note(links::delete(LinkKind::Veth, machines));
+        failures.record(links::delete(LinkKind::Veth, machines));
         let names: Vec<String> = machines.iter().map(|machine| objects::instance_name(machine)).collect();
-        failures.absorb(there(machines, async |site| site.remove_instances(&names).await));
+        failures.merge(on_remote(machines, async |remote| remote.remove_instances(&names).await));
         failures.into_result()
     }
 
-    fn cleanup_ends(&self) -> bool {
+    fn cleanup_stops_guest(&self) -> bool {
         true
     }
 
     /// Deletes the machines' volumes. When the entire cluster is deleted, also deletes its networks and images.
-    fn discard(&self, machines: &[&MachineSpec], extent: Extent) -> Result<(), TeardownError> {
-        there(machines, async |site| match extent {
-            Extent::Machines => {
-                site.remove_volumes(|node| machines.iter().any(|one| one.name.as_str() == node)).await
+    fn discard(&self, machines: &[&MachineSpec], scope: DiscardScope) -> Result<(), TeardownError> {
+        on_remote(machines, async |remote| match scope {
+            DiscardScope::Machines => {
+                remote.remove_volumes(|node| machines.iter().any(|one| one.name.as_str() == node)).await
             }
-            Extent::Cluster => site.remove_all(machines).await,
+            DiscardScope::Cluster => remote.remove_all(machines).await,
         })
     }
 }
 
 const ONLY_NODES: &str = "standalone machines cannot run on a remote; only cluster nodes can";
 
-fn refused(name: &str, why: &str) -> MachineError {
-    MachineError::Spec { name: name.to_owned(), backend: Backend::Incus, why: why.to_owned() }
+fn unsupported(name: &str, why: &str) -> MachineError {
+    MachineError::Spec { name: name.to_owned(), backend: Backend::Incus, reason: why.to_owned() }
 }
 
 /// Runs `remove` against the machines' remote. Blocks the calling thread, and is safe to call inside a runtime.
 ///
 /// Does nothing if the remote has been forgotten, so that a cluster can still be taken down after its remote is lost.
-fn there(
+fn on_remote(
     machines: &[&MachineSpec],
-    remove: impl AsyncFnOnce(&Site<'_>) -> Result<(), RemoteMachineError> + Send,
+    remove: impl AsyncFnOnce(&RemoteClient<'_>) -> Result<(), RemoteMachineError> + Send,
 ) -> Result<(), TeardownError> {
     let Some(hosting) = machines.iter().find_map(|machine| machine.hosting.as_ref()) else { return Ok(()) };
     let removed = netns::on_thread(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(async {
-            match Site::connect(hosting).await {
+            match RemoteClient::connect(hosting).await {
                 Err(RemoteMachineError::Connect { source: RemoteError::Unknown(_), .. }) => Ok(()),
                 site => remove(&site?).await,
             }
@@ -136,8 +136,8 @@ fn there(
     });
     let mut failures = Failures::default();
     match removed {
-        Ok(removed) => failures.note(removed),
-        Err(e) => failures.note(Err(e)),
+        Ok(removed) => failures.record(removed),
+        Err(e) => failures.record(Err(e)),
     }
     failures.into_result()
 }
@@ -147,24 +147,24 @@ struct Machine {
     hosting: Hosting,
     network: HostNetworkSpec,
     /// The result of creating and starting the instance.
-    made: Option<Result<(), RemoteMachineError>>,
+    launched: Option<Result<(), RemoteMachineError>>,
 }
 
 impl Prepared for Machine {
     fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
-            let made = async { Site::connect(&self.hosting).await?.launch(&self.spec, &self.network).await };
-            self.made = Some(made.await);
+            let launch = async { RemoteClient::connect(&self.hosting).await?.launch(&self.spec, &self.network).await };
+            self.launched = Some(launch.await);
         })
     }
 
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
-            self.made.take().transpose().map_err(Box::new)?;
-            let stand_in = StandIn::make(&self.spec, &self.network)?;
+            self.launched.take().transpose().map_err(Box::new)?;
+            let proxy = Proxy::create(&self.spec, &self.network)?;
             let console = console::writer(self.spec.name.as_str(), &self.spec.dir)?;
             let name = objects::instance_name(&self.spec);
-            Ok(Box::new(watch::start(self.hosting.clone(), name, stand_in, console)) as Box<dyn Guest>)
+            Ok(Box::new(watch::start(self.hosting.clone(), name, proxy, console)) as Box<dyn Guest>)
         })
     }
 }

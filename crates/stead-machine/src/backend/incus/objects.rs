@@ -36,14 +36,14 @@ pub(super) fn instance_name(spec: &MachineSpec) -> String {
 }
 
 /// Returns a hash from which a network's name and VXLAN ID are derived.
-fn mark(hosting: &Hosting, bridge: &str) -> u32 {
+fn network_hash(hosting: &Hosting, bridge: &str) -> u32 {
     let digest = Sha256::digest(format!("{}/{bridge}", hosting.owner));
     u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
 }
 
 /// Returns the network's name on the remote. It is short because the name plus `-vx` must be a valid interface name.
 pub(super) fn network_name(hosting: &Hosting, bridge: &str) -> String {
-    format!("stead{:07x}", mark(hosting, bridge) >> 4)
+    format!("stead{:07x}", network_hash(hosting, bridge) >> 4)
 }
 
 /// Returns the config of a bridge network that exists on every member.
@@ -69,7 +69,7 @@ pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_c
     all.insert("raw.dnsmasq".to_owned(), records.collect());
     if is_cluster {
         // A VXLAN ID has 24 bits, and 0 selects the default ID.
-        let id = (mark(hosting, &bridge.name) >> 8).max(2).to_string();
+        let id = (network_hash(hosting, &bridge.name) >> 8).max(2).to_string();
         all.extend(config([("tunnel.vx.protocol", "vxlan"), ("tunnel.vx.id", &id)]));
     }
     all
@@ -82,12 +82,12 @@ pub(super) fn prefixes(network: &Network) -> impl Iterator<Item = IpNet> {
 
 /// Returns an error message if the bridge's subnet overlaps one that the remote already uses. Each entry of `taken` is
 /// a prefix and a description of its user.
-pub(super) fn clash(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<String> {
+pub(super) fn find_overlap(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<String> {
     bridge.addresses.iter().find_map(|own| {
-        let (_, whose) =
+        let (_, user) =
             taken.iter().find(|(other, _)| own.contains(&other.addr()) || other.contains(&own.addr()))?;
         Some(format!(
-            "network {} uses {}, which overlaps {whose}: choose other addresses under `networks`",
+            "network {} uses {}, which overlaps {user}: choose other addresses under `networks`",
             bridge.name,
             own.trunc()
         ))
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_of_two_clusters_stay_apart() {
+    fn networks_of_two_clusters_are_distinct() {
         let [one, other] = ["a", "b"].map(|owner| network(&hosting(owner), "demo", &lan(), true));
         assert_ne!(one["tunnel.vx.id"], other["tunnel.vx.id"]);
         assert_ne!(network_name(&hosting("a"), "lan"), network_name(&hosting("b"), "lan"));
@@ -227,28 +227,28 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_others_are_not_taken() {
-        let beside = |prefix: &str| clash(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())]);
-        assert_eq!(beside("10.89.0.1/24"), None);
-        assert!(beside("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br"));
-        assert!(beside("10.88.0.7/32").is_some());
+    fn overlapping_subnets_are_detected() {
+        let overlap = |prefix: &str| find_overlap(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())]);
+        assert_eq!(overlap("10.89.0.1/24"), None);
+        assert!(overlap("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br"));
+        assert!(overlap("10.88.0.7/32").is_some());
     }
 
     #[test]
-    fn an_instance_has_what_its_machine_has() {
-        let made = instance(
+    fn instance_matches_the_machine_spec() {
+        let created = instance(
             &spec(),
             &hosting("a"),
             "local",
             &["eth0".to_owned(), "wan".to_owned()],
             &["v".to_owned()],
         );
-        assert_eq!((&*made.name, &*made.config["limits.memory"]), ("demo-node1", "1610612736"));
-        assert_eq!(made.devices["wan"]["type"], "none");
-        assert_eq!(made.devices["eth0"]["hwaddr"], "02:00:00:00:00:01");
+        assert_eq!((&*created.name, &*created.config["limits.memory"]), ("demo-node1", "1610612736"));
+        assert_eq!(created.devices["wan"]["type"], "none");
+        assert_eq!(created.devices["eth0"]["hwaddr"], "02:00:00:00:00:01");
         assert_eq!(
             boot(&spec(), Vec::new()).disks["data"].to_str(),
-            Some(&*made.devices["disk-data"]["path"])
+            Some(&*created.devices["disk-data"]["path"])
         );
     }
 }

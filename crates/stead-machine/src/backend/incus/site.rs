@@ -24,8 +24,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_fleet::{
-    facts::{self, Asking},
-    newcomers::{self, Asked},
+    facts::{self, GatherOptions},
+    newcomers::{self, LaunchOptions},
     remote::{RemoteError, Remotes},
     shell::NoShell,
 };
@@ -49,10 +49,10 @@ use stead_placement::{Policy, snapshot::InstanceKind};
 use tokio::time::sleep;
 
 /// The timeout for quick create and delete operations.
-const PATIENCE: Duration = Duration::from_secs(120);
-const LOOK: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of attempts to delete an instance. Deletion fails while the instance is starting or stopping.
-const TRIES: u32 = 30;
+const MAX_DELETE_ATTEMPTS: u32 = 30;
 /// The file in the cluster's network directory that lists the fingerprints of uploaded images.
 const IMAGES: &str = "remote-images.json";
 
@@ -69,20 +69,20 @@ pub enum RemoteMachineError {
         #[source]
         source: RemoteError,
     },
-    #[error("remote {remote}: cannot {what}")]
-    Ask {
+    #[error("remote {remote}: cannot {action}")]
+    Request {
         remote: RemoteName,
         /// The attempted action, as a verb phrase.
-        what: String,
+        action: String,
         #[source]
         source: Box<Error>,
     },
     /// The state of the remote prevents the operation.
-    #[error("remote {remote}: {why}")]
-    Refused {
+    #[error("remote {remote}: {reason}")]
+    Blocked {
         remote: RemoteName,
         /// The problem and how to fix it.
-        why: String,
+        reason: String,
     },
     /// A local file operation failed.
     #[error(transparent)]
@@ -92,12 +92,12 @@ pub enum RemoteMachineError {
 type Result<T> = std::result::Result<T, RemoteMachineError>;
 
 /// A connection to a remote, scoped to the objects of one cluster.
-pub(super) struct Site<'a> {
+pub(super) struct RemoteClient<'a> {
     hosting: &'a Hosting,
     pub(super) client: Client,
 }
 
-impl<'a> Site<'a> {
+impl<'a> RemoteClient<'a> {
     /// Connects to the first member that responds.
     pub(super) async fn connect(hosting: &'a Hosting) -> Result<Self> {
         let client = async { Remotes::of_fleet(&hosting.fleet).get(&hosting.remote)?.connect().await };
@@ -105,13 +105,13 @@ impl<'a> Site<'a> {
         Ok(Self { hosting, client: client.await.map_err(failed)? })
     }
 
-    fn asking(&self, what: impl Into<String>) -> impl FnOnce(Error) -> RemoteMachineError {
+    fn request_error(&self, what: impl Into<String>) -> impl FnOnce(Error) -> RemoteMachineError {
         let (remote, what) = (self.hosting.remote.clone(), what.into());
-        move |source| RemoteMachineError::Ask { remote, what, source: Box::new(source) }
+        move |source| RemoteMachineError::Request { remote, action: what, source: Box::new(source) }
     }
 
-    fn refused(&self, why: String) -> RemoteMachineError {
-        RemoteMachineError::Refused { remote: self.hosting.remote.clone(), why }
+    fn blocked(&self, why: String) -> RemoteMachineError {
+        RemoteMachineError::Blocked { remote: self.hosting.remote.clone(), reason: why }
     }
 
     fn owns(&self, config: &Config, itself: &str) -> bool {
@@ -120,44 +120,44 @@ impl<'a> Site<'a> {
     }
 
     async fn run(&self, request: &Request, what: impl Into<String>) -> Result<()> {
-        self.client.run(request, PATIENCE).await.map(drop).map_err(self.asking(what))
+        self.client.run(request, TIMEOUT).await.map(drop).map_err(self.request_error(what))
     }
 
     /// Runs a request that requires every member to be online, such as a network change.
     async fn run_on_all(&self, request: &Request, what: String) -> Result<()> {
-        match self.client.run(request, PATIENCE).await {
+        match self.client.run(request, TIMEOUT).await {
             Ok(_) => Ok(()),
-            Err(e) => Err(self.explained(e, what).await),
+            Err(e) => Err(self.explain_error(e, what).await),
         }
     }
 
     /// Converts an engine error, naming the offline member if there is one. The engine's own message does not name it.
-    async fn explained(&self, error: Error, what: String) -> RemoteMachineError {
+    async fn explain_error(&self, error: Error, what: String) -> RemoteMachineError {
         let members = self.members().await.unwrap_or_default();
         match members.iter().find(|member| member.status == "Offline") {
-            Some(away) => self.refused(format!(
+            Some(offline) => self.blocked(format!(
                 "cannot {what} while member {} is offline: start the member or remove it from its cluster ({})",
-                away.server_name,
+                offline.server_name,
                 chain(&error)
             )),
-            None => self.asking(what)(error),
+            None => self.request_error(what)(error),
         }
     }
 
     /// Recreates a machine's instance and starts it. Cancel-safe.
     pub(super) async fn launch(&self, spec: &MachineSpec, network: &HostNetworkSpec) -> Result<()> {
         let name = objects::instance_name(spec);
-        if self.instance(&name).await?.is_some_and(|there| !self.owns(&there.config, &name)) {
+        if self.instance(&name).await?.is_some_and(|existing| !self.owns(&existing.config, &name)) {
             return Err(
-                self.refused(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
+                self.blocked(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
             );
         }
         // Launch one machine at a time, so that shared objects are created once and placement sees the earlier
         // instances.
-        let turn = self.turn().await?;
+        let lock = self.lock().await?;
         let members = self.members().await?;
-        self.make_networks(network, &members).await?;
-        let fingerprint = self.make_image(spec).await?;
+        self.ensure_networks(network, &members).await?;
+        let fingerprint = self.ensure_image(spec).await?;
         let (pool, unwanted) = self.profile().await?;
         // Remove any instance left by a killed supervisor.
         self.remove_instance(&name, Duration::from_secs(spec.stop_timeout_s.into())).await?;
@@ -167,7 +167,7 @@ impl<'a> Site<'a> {
             ..objects::instance(spec, self.hosting, &pool, &unwanted, &names)
         };
         let volumes = self.volumes(&pool).await?;
-        let kept = volumes.iter().find(|volume| names.contains(&volume.name) && is_bound(volume));
+        let kept = volumes.iter().find(|volume| names.contains(&volume.name) && is_member_local(volume));
         let member = match kept {
             _ if members.is_empty() => None,
             Some(volume) => Some(volume.location.clone()),
@@ -175,37 +175,37 @@ impl<'a> Site<'a> {
         };
         let member = member.as_deref();
         for (disk, volume) in spec.disks.iter().zip(&names) {
-            if !volumes.iter().any(|there| there.name == *volume) {
+            if !volumes.iter().any(|existing| existing.name == *volume) {
                 let config = objects::volume(spec, self.hosting, &format!("{pool}/{volume}"), disk.size);
-                let make = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
-                self.run(&make, format!("create volume {volume}")).await?;
+                let create = storage::create_volume(&pool, PROJECT, volume, "filesystem", &config, member);
+                self.run(&create, format!("create volume {volume}")).await?;
             }
         }
         note(format!("creating instance {name} on {}", member.unwrap_or(self.hosting.remote.as_str())));
         let is_listed = async {
             while self.client.instance(PROJECT, &name).await.is_err() {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             // Unpacking the image is slow and does not affect other machines, so release the lock now.
-            drop(turn);
+            drop(lock);
             pending().await
         };
-        let made = tokio::select! {
-            made = self.client.create_instance(PROJECT, member, &new) => made,
+        let created = tokio::select! {
+            created = self.client.create_instance(PROJECT, member, &new) => created,
             never = is_listed => never,
         };
-        made.map_err(self.asking(format!("create instance {name}")))?;
-        self.give_spec(spec, &name, self.routers(spec, network, member).await?).await?;
-        let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, PATIENCE).await;
-        started.map_err(self.asking(format!("start instance {name}")))
+        created.map_err(self.request_error(format!("create instance {name}")))?;
+        self.push_spec(spec, &name, self.routers(spec, network, member).await?).await?;
+        let started = self.client.set_instance_state(PROJECT, &name, StateAction::Start, TIMEOUT).await;
+        started.map_err(self.request_error(format!("start instance {name}")))
     }
 
-    async fn turn(&self) -> Result<Lock> {
+    async fn lock(&self) -> Result<Lock> {
         let path = self.hosting.network.join("remote.lock");
         loop {
             match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
                 Some(lock) => return Ok(lock),
-                None => sleep(LOOK).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -214,7 +214,7 @@ impl<'a> Site<'a> {
         match self.client.instance(PROJECT, name).await {
             Ok(found) => Ok(Some(found.value)),
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) => Err(self.explained(e, format!("inspect instance {name}")).await),
+            Err(e) => Err(self.explain_error(e, format!("inspect instance {name}")).await),
         }
     }
 
@@ -226,17 +226,17 @@ impl<'a> Site<'a> {
                 false => Ok(Vec::new()),
             }
         };
-        members.await.map_err(self.asking("list members"))
+        members.await.map_err(self.request_error("list members"))
     }
 
     async fn networks(&self) -> Result<Vec<Network>> {
-        self.client.networks(PROJECT).await.map_err(self.asking("list networks"))
+        self.client.networks(PROJECT).await.map_err(self.request_error("list networks"))
     }
 
     /// Lists the volumes in `pool` that belong to this cluster.
     async fn volumes(&self, pool: &str) -> Result<Vec<Volume>> {
         let all =
-            self.client.volumes(pool, Scope::Project(PROJECT)).await.map_err(self.asking("list volumes"))?;
+            self.client.volumes(pool, Scope::Project(PROJECT)).await.map_err(self.request_error("list volumes"))?;
         Ok(all
             .into_iter()
             .filter(|volume| {
@@ -248,20 +248,20 @@ impl<'a> Site<'a> {
     /// Returns the default profile's root disk pool and the names of all its devices.
     async fn profile(&self) -> Result<(String, Vec<String>)> {
         let profile =
-            self.client.profile(PROJECT, "default").await.map_err(self.asking("read the default profile"))?;
+            self.client.profile(PROJECT, "default").await.map_err(self.request_error("read the default profile"))?;
         let is_root = |device: &&Config| device.get("path").is_some_and(|path| path == "/");
         let pool = profile.value.devices.values().find(is_root).and_then(|root| root.get("pool")).cloned();
         let pool = pool.ok_or_else(|| {
-            self.refused("cannot choose a storage pool: the profile `default` has no root disk".into())
+            self.blocked("cannot choose a storage pool: the profile `default` has no root disk".into())
         })?;
         Ok((pool, profile.value.devices.into_keys().collect()))
     }
 
     /// Returns the prefixes in use on the remote, excluding the network `except`: those of other networks, of the
     /// responding member's interfaces, and of the members' cluster addresses.
-    async fn taken(&self, networks: &[Network], members: &[Member], but: &str) -> Vec<(IpNet, String)> {
+    async fn used_prefixes(&self, networks: &[Network], members: &[Member], except: &str) -> Vec<(IpNet, String)> {
         let mut taken = Vec::new();
-        for network in networks.iter().filter(|network| network.name != but) {
+        for network in networks.iter().filter(|network| network.name != except) {
             let mut prefixes: Vec<IpNet> = objects::prefixes(network).collect();
             if !network.managed
                 && let Ok(state) = self.client.network_state(PROJECT, &network.name, None).await
@@ -271,11 +271,11 @@ impl<'a> Site<'a> {
                     global.filter_map(|one| format!("{}/{}", one.address, one.netmask).parse::<IpNet>().ok()),
                 );
             }
-            let whose = match network.description.as_str() {
+            let user = match network.description.as_str() {
                 "" => format!("the remote's network {}", network.name),
                 description => format!("the remote's network {} ({description})", network.name),
             };
-            taken.extend(prefixes.into_iter().map(|prefix| (prefix, whose.clone())));
+            taken.extend(prefixes.into_iter().map(|prefix| (prefix, user.clone())));
         }
         for member in members {
             let address = member.url.trim_start_matches("https://").parse::<SocketAddr>();
@@ -286,16 +286,16 @@ impl<'a> Site<'a> {
         taken
     }
 
-    async fn make_networks(&self, network: &HostNetworkSpec, members: &[Member]) -> Result<()> {
-        let there = self.networks().await?;
+    async fn ensure_networks(&self, network: &HostNetworkSpec, members: &[Member]) -> Result<()> {
+        let existing = self.networks().await?;
         for bridge in &network.bridges {
             let name = objects::network_name(self.hosting, &bridge.name);
             let config =
                 objects::network(self.hosting, network.cluster.as_str(), bridge, !members.is_empty());
             let what = || format!("create network {name} for {}", bridge.name);
-            let old = there.iter().find(|other| other.name == name);
-            let whole = old.filter(|old| old.status == "Created");
-            let has = |key: &str| whole.and_then(|old| old.config.get(key)).map_or("", |value| value.trim());
+            let old = existing.iter().find(|other| other.name == name);
+            let created = old.filter(|old| old.status == "Created");
+            let has = |key: &str| created.and_then(|old| old.config.get(key)).map_or("", |value| value.trim());
             let changed: Vec<&String> = config.keys().filter(|key| has(key) != config[*key].trim()).collect();
             let patch = networks::patch(PROJECT, &name, &config);
             match changed[..] {
@@ -308,10 +308,10 @@ impl<'a> Site<'a> {
                 }
                 _ => {}
             }
-            if let Some(why) = objects::clash(bridge, &self.taken(&there, members, &name).await) {
-                return Err(self.refused(why));
+            if let Some(why) = objects::find_overlap(bridge, &self.used_prefixes(&existing, members, &name).await) {
+                return Err(self.blocked(why));
             }
-            if whole.is_some() {
+            if created.is_some() {
                 self.run_on_all(&patch, what()).await?;
                 continue;
             }
@@ -332,10 +332,10 @@ impl<'a> Site<'a> {
 
     /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. Members copy it from
     /// each other.
-    async fn make_image(&self, spec: &MachineSpec) -> Result<String> {
+    async fn ensure_image(&self, spec: &MachineSpec) -> Result<String> {
         let alias = image::alias(spec, self.hosting);
-        if let Some(there) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
-            return Ok(there.target);
+        if let Some(existing) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
+            return Ok(existing.target);
         }
         note("packing and uploading the image");
         // Use a fixed path, so that the next attempt cleans up after an interrupted one.
@@ -345,9 +345,9 @@ impl<'a> Site<'a> {
         let uploaded = async {
             let [metadata, root] = image::pack(spec, &alias, &dir).await?;
             let fingerprint = image_fingerprint([&*metadata, &*root].into_iter()).await;
-            let fingerprint = fingerprint.map_err(self.asking("read the image"))?;
+            let fingerprint = fingerprint.map_err(self.request_error("read the image"))?;
             // Record the fingerprint first: until the alias is set, nothing on the remote identifies the image's owner.
-            let mut noted = self.noted_images()?;
+            let mut noted = self.uploaded_images()?;
             noted.insert(fingerprint.clone());
             let file = self.hosting.network.join(IMAGES);
             stead_files::write_json(&file, &Plain(noted), Durability::Durable).at("write", &file)?;
@@ -355,7 +355,7 @@ impl<'a> Site<'a> {
                 self.client.upload_image(PROJECT, &metadata, Some(&root)).await?;
                 self.client.set_image_alias(PROJECT, &alias, &fingerprint).await
             };
-            uploaded.await.map_err(self.asking("upload the image")).map(|()| fingerprint)
+            uploaded.await.map_err(self.request_error("upload the image")).map(|()| fingerprint)
         };
         let uploaded = uploaded.await;
         clear(&dir)?;
@@ -364,12 +364,12 @@ impl<'a> Site<'a> {
 
     /// Lists the aliases of this cluster's images.
     async fn aliases(&self) -> Result<Vec<ImageAlias>> {
-        let all = self.client.image_aliases(PROJECT).await.map_err(self.asking("list images"))?;
+        let all = self.client.image_aliases(PROJECT).await.map_err(self.request_error("list images"))?;
         Ok(all.into_iter().filter(|alias| alias.name.starts_with(&image::prefix(self.hosting))).collect())
     }
 
     /// Returns the fingerprints of all images that this cluster has uploaded.
-    fn noted_images(&self) -> Result<BTreeSet<String>> {
+    fn uploaded_images(&self) -> Result<BTreeSet<String>> {
         let file = self.hosting.network.join(IMAGES);
         Ok(stead_files::read_json::<Plain<_>>(&file).at("read", &file)?.unwrap_or_default().0)
     }
@@ -388,7 +388,7 @@ impl<'a> Site<'a> {
         for nic in &spec.nics {
             let name = objects::network_name(self.hosting, &nic.bridge);
             let state = self.client.network_state(PROJECT, &name, member).await;
-            let Ok(mac) = state.map_err(self.asking(format!("inspect network {name}")))?.hwaddr.parse()
+            let Ok(mac) = state.map_err(self.request_error(format!("inspect network {name}")))?.hwaddr.parse()
             else {
                 continue;
             };
@@ -406,7 +406,7 @@ impl<'a> Site<'a> {
     /// Returns the member that Stead's placement chooses for the instance.
     async fn place(&self, new: &NewInstance) -> Result<String> {
         let (memory, names) = (&self.hosting.fleet, [new.name.clone()]);
-        let asked = Asked {
+        let asked = LaunchOptions {
             kind: InstanceKind::Container,
             architecture: Some(std::env::consts::ARCH.to_owned()),
             project: PROJECT.to_owned(),
@@ -415,20 +415,20 @@ impl<'a> Site<'a> {
             devices: new.devices.clone(),
             cluster_group: None,
         };
-        let asking = Asking { memory: Some(memory), tell: &|who| note(who) };
-        let facts = facts::gather(&self.client, asking).await.map_err(|e| self.refused(chain(&e)))?;
+        let asking = GatherOptions { cache_dir: Some(memory), on_wait: &|who| note(who) };
+        let facts = facts::gather(&self.client, asking).await.map_err(|e| self.blocked(chain(&e)))?;
         let placed =
             newcomers::place(&self.client, facts, &Policy::default(), &names, &asked, memory, &NoShell).await;
-        let placement = placed.map_err(|e| self.refused(chain(&e)))?;
+        let placement = placed.map_err(|e| self.blocked(chain(&e)))?;
         placement.placed.first().map(|placed| placed.member.0.clone()).ok_or_else(|| {
             let why: Vec<&str> = placement.refused.iter().map(|refused| refused.why.as_str()).collect();
-            self.refused(format!("no member can host instance {}: {}", new.name, why.join("; ")))
+            self.blocked(format!("no member can host instance {}: {}", new.name, why.join("; ")))
         })
     }
 
     /// Writes the node spec and boot configuration into the instance. The spec contains keys, so only root can read the
     /// files.
-    async fn give_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
+    async fn push_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
         let boot = stead_files::to_json(&objects::boot(spec, routers))
             .at("write", Path::new(NamespaceBoot::IN_INSTANCE))?;
         for (path, source) in [
@@ -437,7 +437,7 @@ impl<'a> Site<'a> {
         ] {
             let private = Attributes { uid: Some(0), gid: Some(0), mode: Some(0o600) };
             let written = self.client.write_file(PROJECT, name, &path, &NewFile::File(source), private).await;
-            written.map_err(self.asking(format!("write {path} in instance {name}")))?;
+            written.map_err(self.request_error(format!("write {path} in instance {name}")))?;
         }
         Ok(())
     }
@@ -454,22 +454,22 @@ impl<'a> Site<'a> {
     async fn remove_instance(&self, name: &str, grace: Duration) -> Result<()> {
         let mut tries = 0;
         loop {
-            let Some(there) = self.instance(name).await?.filter(|there| self.owns(&there.config, name))
+            let Some(instance) = self.instance(name).await?.filter(|instance| self.owns(&instance.config, name))
             else {
                 return Ok(());
             };
-            let member = self.client.member(&there.location).await;
+            let member = self.client.member(&instance.location).await;
             if member.is_ok_and(|member| member.value.status == "Offline") {
-                return Err(self.refused(format!(
+                return Err(self.blocked(format!(
                     "instance {name} is on offline member {}: start the member or remove it from its cluster",
-                    there.location
+                    instance.location
                 )));
             }
-            if there.status != "Stopped" {
+            if instance.status != "Stopped" {
                 let (how, limit) = if tries == 0 && !grace.is_zero() {
                     (StateAction::Stop, grace)
                 } else {
-                    (StateAction::Kill, PATIENCE)
+                    (StateAction::Kill, TIMEOUT)
                 };
                 // Ignore the result; the deletion below reports any failure.
                 let _ = self.client.set_instance_state(PROJECT, name, how, limit).await;
@@ -477,21 +477,21 @@ impl<'a> Site<'a> {
             tries += 1;
             match self.client.delete_instance(PROJECT, name).await {
                 Ok(()) => return Ok(()),
-                Err(e) if tries == TRIES => return Err(self.asking(format!("delete instance {name}"))(e)),
-                Err(_) => sleep(LOOK * 10).await,
+                Err(e) if tries == MAX_DELETE_ATTEMPTS => return Err(self.request_error(format!("delete instance {name}"))(e)),
+                Err(_) => sleep(POLL_INTERVAL * 10).await,
             }
         }
     }
 
     /// Deletes the volumes of the nodes for which `selected` returns true.
-    pub(super) async fn remove_volumes(&self, meant: impl Fn(&str) -> bool) -> Result<()> {
-        let pools = self.client.storage_pools().await.map_err(self.asking("list pools"))?;
+    pub(super) async fn remove_volumes(&self, selected: impl Fn(&str) -> bool) -> Result<()> {
+        let pools = self.client.storage_pools().await.map_err(self.request_error("list pools"))?;
         for pool in pools.iter().filter(|pool| pool.status == "Created") {
             let volumes = self.volumes(&pool.name).await?;
             for volume in
-                volumes.iter().filter(|volume| volume.config.get(NODE).is_some_and(|node| meant(node)))
+                volumes.iter().filter(|volume| volume.config.get(NODE).is_some_and(|node| selected(node)))
             {
-                let member = is_bound(volume).then_some(volume.location.as_str());
+                let member = is_member_local(volume).then_some(volume.location.as_str());
                 let delete = storage::delete_volume(&pool.name, PROJECT, "custom", &volume.name, member);
                 self.run(&delete, format!("delete volume {}", volume.name)).await?;
             }
@@ -501,7 +501,7 @@ impl<'a> Site<'a> {
 
     /// Deletes everything the cluster has on the remote, including objects of machines that this host no longer tracks.
     pub(super) async fn remove_all(&self, machines: &[&MachineSpec]) -> Result<()> {
-        let instances = self.client.instances().await.map_err(self.asking("list instances"))?;
+        let instances = self.client.instances().await.map_err(self.request_error("list instances"))?;
         let own =
             instances.into_iter().filter(|one| one.project == PROJECT && self.owns(&one.config, &one.name));
         self.remove_instances(&own.map(|one| one.name).collect::<Vec<_>>()).await?;
@@ -512,7 +512,7 @@ impl<'a> Site<'a> {
         for Network { name, config, used_by, .. } in self.networks().await? {
             if config.get(OWNER) == Some(&self.hosting.owner) || names.contains(&name) {
                 if !used_by.is_empty() {
-                    return Err(self.refused(format!(
+                    return Err(self.blocked(format!(
                         "network {name} is still used by {}: delete the instance or detach its NIC, then try again",
                         used_by.join(", ").replace("/1.0/", "")
                     )));
@@ -520,11 +520,11 @@ impl<'a> Site<'a> {
                 self.run_on_all(&networks::delete(PROJECT, &name), format!("delete network {name}")).await?;
             }
         }
-        let noted = self.noted_images()?;
-        for image in self.client.images(PROJECT).await.map_err(self.asking("list images"))? {
+        let noted = self.uploaded_images()?;
+        for image in self.client.images(PROJECT).await.map_err(self.request_error("list images"))? {
             if noted.contains(&image.fingerprint) {
                 let deleted = self.client.delete_image(PROJECT, &image.fingerprint).await;
-                deleted.map_err(self.asking(format!("delete image {}", image.fingerprint)))?;
+                deleted.map_err(self.request_error(format!("delete image {}", image.fingerprint)))?;
             }
         }
         Ok(())
@@ -532,7 +532,7 @@ impl<'a> Site<'a> {
 }
 
 /// Returns whether a volume is local to one member.
-fn is_bound(volume: &Volume) -> bool {
+fn is_member_local(volume: &Volume) -> bool {
     !volume.location.is_empty() && volume.location != "none"
 }
 

@@ -35,10 +35,10 @@ const PORT: u16 = 1;
 const CHUNK: usize = 64 << 10;
 
 /// The proxy's network namespace. Dropping it removes the namespace and its links.
-pub(super) struct StandIn(OwnedFd);
+pub(super) struct Proxy(OwnedFd);
 
-impl StandIn {
-    pub(super) fn make(spec: &MachineSpec, network: &HostNetworkSpec) -> Result<Self, MachineError> {
+impl Proxy {
+    pub(super) fn create(spec: &MachineSpec, network: &HostNetworkSpec) -> Result<Self, MachineError> {
         let own = netns::on_thread(|| {
             sys::unshare_thread(UnshareFlags::NEWNET)?;
             let rules = format!(
@@ -88,32 +88,32 @@ fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec
 }
 
 /// Returns the original destination of a redirected connection.
-pub(super) fn destination(here: &TcpStream) -> io::Result<SocketAddr> {
-    let address = here.local_addr()?.ip().to_canonical();
+pub(super) fn destination(stream: &TcpStream) -> io::Result<SocketAddr> {
+    let address = stream.local_addr()?.ip().to_canonical();
     let port = match address.is_ipv4() {
-        true => sockopt::ip_original_dst(here)?.port(),
-        false => sockopt::ipv6_original_dst(here)?.port(),
+        true => sockopt::ip_original_dst(stream)?.port(),
+        false => sockopt::ipv6_original_dst(stream)?.port(),
     };
     Ok(SocketAddr::new(address, port))
 }
 
 /// Tunnels a connection to the address `to` inside the instance.
-pub(super) async fn carry(
+pub(super) async fn tunnel(
     client: Client,
     instance: String,
-    mut here: TcpStream,
+    mut stream: TcpStream,
     to: SocketAddr,
 ) -> io::Result<()> {
-    here.set_nodelay(true)?;
+    stream.set_nodelay(true)?;
     let command = Command::new([NODE_PROGRAM, "connect", &to.to_string()]);
     // The server kills the command when its control channel is dropped.
     let Exec { mut stdin, mut stdout, stderr: _stderr, control: _control, .. } =
         client.exec(PROJECT, &instance, &command).await.map_err(io::Error::other)?;
-    let (mut from, mut to) = here.split();
+    let (mut from, mut to) = stream.split();
     let sent = async {
-        let mut piece = vec![0; CHUNK];
-        while let n @ 1.. = from.read(&mut piece).await? {
-            stdin.write(piece[..n].to_vec().into()).await.map_err(io::Error::other)?;
+        let mut buffer = vec![0; CHUNK];
+        while let n @ 1.. = from.read(&mut buffer).await? {
+            stdin.write(buffer[..n].to_vec().into()).await.map_err(io::Error::other)?;
         }
         stdin.close().await.map_err(io::Error::other)?;
         // Keep the connection open for the rest of the response.

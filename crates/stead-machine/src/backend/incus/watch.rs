@@ -5,8 +5,8 @@
 
 use super::{
     objects::PROJECT,
-    site::Site,
-    stand_in::{StandIn, carry, destination},
+    site::RemoteClient,
+    stand_in::{Proxy, tunnel, destination},
 };
 use crate::{
     Absence,
@@ -30,59 +30,59 @@ use tokio::{
 };
 
 /// The shortest and longest polling interval. Polling backs off while the status stays the same.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 /// After this long without a response, the watcher reconnects, possibly to another member.
-const SILENCE: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// An instance that stays stopped this long is not rebooting or waiting for its member to start it.
-const STOPPED_FOR_GOOD: Duration = Duration::from_secs(60);
+const STOPPED_TIMEOUT: Duration = Duration::from_secs(60);
 /// The console log size limit, which exceeds what the engine keeps.
 const CONSOLE_BYTES: u64 = 1 << 20;
 /// The limit on concurrent connections. Each one uses a process in the instance and four connections to the remote.
-const CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 /// Additional connections reserved for the agent's port.
-const FOR_AGENT: usize = 32;
+const AGENT_CONNECTIONS: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum DesiredState {
     Run,
-    End,
+    Stop,
     Kill,
 }
 
 /// A running instance, as seen by the supervisor.
-pub(super) struct Watched {
-    wish: watch::Sender<Wish>,
+pub(super) struct RemoteGuest {
+    desired: watch::Sender<DesiredState>,
     absence: watch::Receiver<Option<Absence>>,
     task: JoinHandle<Exit>,
 }
 
-pub(super) fn start(hosting: Hosting, name: String, stand_in: StandIn, console: PipeWriter) -> Watched {
-    let (wish, wishes) = watch::channel(Wish::Run);
+pub(super) fn start(hosting: Hosting, name: String, proxy: Proxy, console: PipeWriter) -> RemoteGuest {
+    let (desired_tx, desired) = watch::channel(DesiredState::Run);
     let (absent, absence) = watch::channel(None);
     let task = tokio::spawn(async move {
-        let (way, ways) = watch::channel(None);
-        let mut killed = wishes.clone();
+        let (client, clients) = watch::channel(None);
+        let mut killed = desired.clone();
         let mut watcher = Watcher {
             hosting: &hosting,
             name: &name,
-            wishes,
-            way,
+            desired,
+            client,
             absent,
             console,
-            said: Vec::new(),
+            console_log: Vec::new(),
             member: None,
         };
         tokio::select! {
             exit = watcher.watch() => exit,
-            why = serve(&stand_in, &name, ways) => Exit::Crashed(why),
+            why = serve(&proxy, &name, clients) => Exit::Crashed(why),
             // The backend's cleanup kills the instance.
-            _ = killed.wait_for(|wish| *wish == Wish::Kill) => Exit::PowerOff,
+            _ = killed.wait_for(|desired_tx| *desired_tx == DesiredState::Kill) => Exit::PowerOff,
         }
     });
-    Watched { wish, absence, task }
+    RemoteGuest { desired: desired_tx, absence, task }
 }
 
-impl Guest for Watched {
+impl Guest for RemoteGuest {
     /// Returns the supervisor's own PID, because the machine has no process on this host.
     fn pid(&self) -> i32 {
         rustix::process::getpid().as_raw_nonzero().get()
@@ -92,12 +92,12 @@ impl Guest for Watched {
         Box::pin(async { (&mut self.task).await.unwrap_or_else(|e| Exit::Crashed(e.to_string())) })
     }
 
-    fn ask_to_end(&self) {
-        self.wish.send_replace(Wish::End);
+    fn request_shutdown(&self) {
+        self.desired.send_replace(DesiredState::Stop);
     }
 
     fn kill(&self) {
-        self.wish.send_replace(Wish::Kill);
+        self.desired.send_replace(DesiredState::Kill);
     }
 
     fn absence(&self) -> watch::Receiver<Option<Absence>> {
@@ -106,35 +106,35 @@ impl Guest for Watched {
 }
 
 /// Proxies connections while the instance is reachable. Returns only on failure, with the reason.
-async fn serve(stand_in: &StandIn, name: &str, mut ways: watch::Receiver<Option<Client>>) -> String {
+async fn serve(proxy: &Proxy, name: &str, mut clients: watch::Receiver<Option<Client>>) -> String {
     loop {
-        let way = ways.borrow_and_update().clone();
-        let carried = async {
+        let way = clients.borrow_and_update().clone();
+        let accepting = async {
             match way {
-                Some(client) => accept(stand_in.listen()?, &client, name).await,
+                Some(client) => accept(proxy.listen()?, &client, name).await,
                 None => pending().await,
             }
         };
         tokio::select! {
             // Drop the connections when the client changes, because they would hang.
-            _ = ways.changed() => {}
-            Err(e) = carried => return format!("cannot accept connections for the instance: {e}"),
+            _ = clients.changed() => {}
+            Err(e) = accepting => return format!("cannot accept connections for the instance: {e}"),
         }
     }
 }
 
 async fn accept(listener: TcpListener, client: &Client, name: &str) -> std::io::Result<()> {
-    let mut carried = JoinSet::new();
+    let mut tunnels = JoinSet::new();
     loop {
         tokio::select! {
-            accepted = listener.accept() => match accepted.and_then(|(here, _)| Ok((destination(&here)?, here))) {
-                Ok((to, here)) if carried.len() < CONNECTIONS + if to.port() == AGENT_PORT { FOR_AGENT } else { 0 } => {
-                    carried.spawn(carry(client.clone(), name.to_owned(), here, to));
+            accepted = listener.accept() => match accepted.and_then(|(stream, _)| Ok((destination(&stream)?, stream))) {
+                Ok((to, stream)) if tunnels.len() < MAX_CONNECTIONS + if to.port() == AGENT_PORT { AGENT_CONNECTIONS } else { 0 } => {
+                    tunnels.spawn(tunnel(client.clone(), name.to_owned(), stream, to));
                 }
                 Ok(_) => {}
-                Err(_) => sleep(PAUSES.0).await,
+                Err(_) => sleep(POLL_INTERVALS.0).await,
             },
-            Some(_) = carried.join_next() => {}
+            Some(_) = tunnels.join_next() => {}
         }
     }
 }
@@ -142,119 +142,119 @@ async fn accept(listener: TcpListener, client: &Client, name: &str) -> std::io::
 struct Watcher<'a> {
     hosting: &'a Hosting,
     name: &'a str,
-    wishes: watch::Receiver<Wish>,
+    desired: watch::Receiver<DesiredState>,
     /// The client through which the instance was last seen running.
-    way: watch::Sender<Option<Client>>,
+    client: watch::Sender<Option<Client>>,
     absent: watch::Sender<Option<Absence>>,
     console: PipeWriter,
     /// The console log as of the last poll.
-    said: Vec<u8>,
+    console_log: Vec<u8>,
     /// The cluster member that last hosted the instance.
     member: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Seen {
+enum InstanceState {
     Running,
     Stopped,
     Deleted,
     /// The instance is unreachable but may come back without intervention.
-    Away(String),
+    Unreachable(String),
 }
 
 impl Watcher<'_> {
     async fn watch(&mut self) -> Exit {
-        let (mut client, mut asked) = (None, false);
-        let (mut last, mut since, mut pause) = (Seen::Running, Instant::now(), PAUSES.0);
+        let (mut client, mut stop_requested) = (None, false);
+        let (mut last, mut since, mut pause) = (InstanceState::Running, Instant::now(), POLL_INTERVALS.0);
         loop {
-            let seen = timeout(SILENCE, self.look(&mut client)).await;
+            let seen = timeout(RESPONSE_TIMEOUT, self.poll(&mut client)).await;
             let seen = seen.unwrap_or_else(|_| Err("the remote is not responding".to_owned()));
             let seen = seen.unwrap_or_else(|why| {
                 client = None;
-                Seen::Away(why)
+                InstanceState::Unreachable(why)
             });
-            let way = client.clone().filter(|_| seen == Seen::Running);
-            if way.is_some() != self.way.borrow().is_some() {
-                self.way.send_replace(way.clone());
+            let running_client = client.clone().filter(|_| seen == InstanceState::Running);
+            if running_client.is_some() != self.client.borrow().is_some() {
+                self.client.send_replace(running_client.clone());
             }
             if seen != last {
                 let instance = format!("instance {} of remote {}", self.name, self.hosting.remote);
                 let why = match &seen {
-                    Seen::Away(why) => format!("{instance} is unreachable: {why}"),
+                    InstanceState::Unreachable(why) => format!("{instance} is unreachable: {why}"),
                     other => format!("{instance} is {}", format!("{other:?}").to_lowercase()),
                 };
                 note(&why);
-                let absence = Absence { why, is_off: seen == Seen::Stopped };
-                self.absent.send_replace((seen != Seen::Running).then_some(absence));
-                (last, since, pause) = (seen.clone(), Instant::now(), PAUSES.0);
+                let absence = Absence { reason: why, is_off: seen == InstanceState::Stopped };
+                self.absent.send_replace((seen != InstanceState::Running).then_some(absence));
+                (last, since, pause) = (seen.clone(), Instant::now(), POLL_INTERVALS.0);
             }
-            let ends = *self.wishes.borrow_and_update() == Wish::End;
-            match (seen, way) {
-                (Seen::Deleted, _) => return Exit::Crashed("the instance was deleted".to_owned()),
-                (Seen::Stopped, _) if ends || since.elapsed() > STOPPED_FOR_GOOD => return Exit::PowerOff,
-                (_, Some(client)) if ends && !asked => {
-                    asked = true;
+            let stopping = *self.desired.borrow_and_update() == DesiredState::Stop;
+            match (seen, running_client) {
+                (InstanceState::Deleted, _) => return Exit::Crashed("the instance was deleted".to_owned()),
+                (InstanceState::Stopped, _) if stopping || since.elapsed() > STOPPED_TIMEOUT => return Exit::PowerOff,
+                (_, Some(client)) if stopping && !stop_requested => {
+                    stop_requested = true;
                     let name = self.name.to_owned();
                     // The supervisor enforces its own, shorter timeout.
-                    let limit = STOPPED_FOR_GOOD * 5;
+                    let limit = STOPPED_TIMEOUT * 5;
                     tokio::spawn(async move {
                         client.set_instance_state(PROJECT, &name, StateAction::Stop, limit).await
                     });
                 }
                 _ => {}
             }
-            pause = if ends { PAUSES.0 } else { (pause * 3 / 2).min(PAUSES.1) };
-            let _ = timeout(pause, self.wishes.changed()).await;
+            pause = if stopping { POLL_INTERVALS.0 } else { (pause * 3 / 2).min(POLL_INTERVALS.1) };
+            let _ = timeout(pause, self.desired.changed()).await;
         }
     }
 
-    async fn look(&mut self, kept: &mut Option<Client>) -> Result<Seen, String> {
+    async fn poll(&mut self, kept: &mut Option<Client>) -> Result<InstanceState, String> {
         let client = match kept {
             Some(client) => client,
-            None => kept.insert(Site::connect(self.hosting).await.map_err(|e| chain(&e))?.client),
+            None => kept.insert(RemoteClient::connect(self.hosting).await.map_err(|e| chain(&e))?.client),
         };
         let failed = |e: Error| chain(&e);
         let instance = match client.instance(PROJECT, self.name).await {
             Ok(found) => found.value,
-            Err(e) if e.is_not_found() => return Ok(Seen::Deleted),
+            Err(e) if e.is_not_found() => return Ok(InstanceState::Deleted),
             // The engine's error does not name an offline member, so check the member directly.
             Err(e) => {
-                return away(client, self.member.as_deref()).await.ok().flatten().ok_or_else(|| failed(e));
+                return check_member(client, self.member.as_deref()).await.ok().flatten().ok_or_else(|| failed(e));
             }
         };
         self.member = Some(instance.location.clone()).filter(|member| member != "none");
-        if let Ok(said) = client.console_log(PROJECT, self.name, CONSOLE_BYTES).await {
-            let _ = self.console.write_all(news(&self.said, &said));
-            self.said = said.to_vec();
+        if let Ok(log) = client.console_log(PROJECT, self.name, CONSOLE_BYTES).await {
+            let _ = self.console.write_all(new_output(&self.console_log, &log));
+            self.console_log = log.to_vec();
         }
         if instance.status == "Running" {
-            return Ok(Seen::Running);
+            return Ok(InstanceState::Running);
         }
-        if let Some(seen) = away(client, self.member.as_deref()).await.map_err(failed)? {
+        if let Some(seen) = check_member(client, self.member.as_deref()).await.map_err(failed)? {
             return Ok(seen);
         }
         let resumes =
             instance.config.get("volatile.last_state.power").is_some_and(|power| power == "RUNNING");
         Ok(match instance.status.as_str() {
-            "Stopped" if resumes && *self.wishes.borrow() == Wish::Run => {
-                Seen::Away("waiting for its member to restart it".to_owned())
+            "Stopped" if resumes && *self.desired.borrow() == DesiredState::Run => {
+                InstanceState::Unreachable("waiting for its member to restart it".to_owned())
             }
-            "Stopped" => Seen::Stopped,
-            other => Seen::Away(format!("its status on {} is {other}", instance.location)),
+            "Stopped" => InstanceState::Stopped,
+            other => InstanceState::Unreachable(format!("its status on {} is {other}", instance.location)),
         })
     }
 }
 
 /// Returns [`InstanceState::Unreachable`] if the member is offline or evacuated.
-async fn away(client: &Client, member: Option<&str>) -> Result<Option<Seen>, Error> {
+async fn check_member(client: &Client, member: Option<&str>) -> Result<Option<InstanceState>, Error> {
     let Some(member) = member else { return Ok(None) };
     let status = client.member(member).await?.value.status.to_lowercase();
-    Ok((status != "online").then(|| Seen::Away(format!("member {member} is {status}"))))
+    Ok((status != "online").then(|| InstanceState::Unreachable(format!("member {member} is {status}"))))
 }
 
 /// Returns the console output added since the last poll. The engine's log drops its oldest bytes and is cleared on
 /// reboot.
-fn news<'a>(before: &[u8], now: &'a [u8]) -> &'a [u8] {
+fn new_output<'a>(before: &[u8], now: &'a [u8]) -> &'a [u8] {
     if let Some(rest) = now.strip_prefix(before) {
         return rest;
     }
@@ -267,11 +267,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_console_is_not_repeated() {
-        assert_eq!(news(b"", b"one"), b"one");
-        assert_eq!(news(b"one", b"one two"), b" two");
-        assert_eq!(news(b"one two", b"fresh"), b"fresh");
+    fn console_output_is_not_repeated() {
+        assert_eq!(new_output(b"", b"one"), b"one");
+        assert_eq!(new_output(b"one", b"one two"), b" two");
+        assert_eq!(new_output(b"one two", b"fresh"), b"fresh");
         let long: Vec<u8> = (0..300).flat_map(|n: u32| n.to_string().into_bytes()).collect();
-        assert_eq!(news(&long[..600], &long[100..]), &long[600..]);
+        assert_eq!(new_output(&long[..600], &long[100..]), &long[600..]);
     }
 }

@@ -7,7 +7,7 @@
 use super::{BOOT_FILE, Init, init};
 use crate::{
     MachineError, TeardownError,
-    backend::driver::{self, Script},
+    backend::driver::{self, LaunchPlan},
     cgroup::Cgroups,
     console, disks as files_of_disks,
     files::{self, Durability},
@@ -17,14 +17,14 @@ use crate::{
     netns,
     network::{
         PublishTarget,
-        forward::{Forwarder, Gate},
+        forward::{Forwarder, Connector},
     },
     sys,
     teardown::Failures,
-    tether::Tethered,
+    tether::SupervisedChild,
     uplink::{self, Uplink},
     vm::{DriveFormat, Link, Vm},
-    wire::{self, End, Wire},
+    wire::{self, Endpoint, FrameRelay},
 };
 use futures_util::future::LocalBoxFuture;
 use rustix::{
@@ -48,18 +48,18 @@ use stead_model::{
 use stead_os::{LoopDevice, PathContext, loops::Options};
 
 /// Returns the error for a setting that this backend does not support.
-pub(super) fn refused(vm: &Vm, why: &str) -> MachineError {
-    MachineError::Spec { name: vm.name.clone(), backend: Backend::Namespace, why: why.to_owned() }
+pub(super) fn unsupported(vm: &Vm, why: &str) -> MachineError {
+    MachineError::Spec { name: vm.name.clone(), backend: Backend::Namespace, reason: why.to_owned() }
 }
 
 /// Rejects settings that require a VM. Returns the node spec directory and the path of `stead-node`.
 fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
-    let refuse = |why: &str| Err(refused(vm, why));
+    let refuse = |why: &str| Err(unsupported(vm, why));
     let extras = &vm.extras;
     let (Some(node), Some(stead_node)) = (&vm.node, &vm.stead_node) else {
         return refuse("this backend runs only images and container images; booting a kernel needs `--backend qemu`");
     };
-    for (key, is_there) in [
+    for (key, is_set) in [
         ("rng", extras.rng.is_some()),
         ("balloon", extras.balloon.is_some()),
         ("vsock", extras.vsock.is_some()),
@@ -68,7 +68,7 @@ fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
         ("screen", extras.screen),
         ("jail", extras.jail.is_some()),
     ] {
-        if is_there {
+        if is_set {
             return refuse(&format!("`{key}` requires a VM (`--backend qemu`)"));
         }
     }
@@ -95,7 +95,7 @@ fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
 }
 
 /// Returns the commands that would run the machine: passt and PID 1.
-pub(super) fn script(vm: &Vm) -> Result<Script, MachineError> {
+pub(super) fn launch_plan(vm: &Vm) -> Result<LaunchPlan, MachineError> {
     let (_, stead_node) = check(vm)?;
     // Descriptors 0 to 2 are the standard streams.
     let mut descriptors = 3..;
@@ -109,7 +109,7 @@ pub(super) fn script(vm: &Vm) -> Result<Script, MachineError> {
         .collect();
     let boot_file = vm.dir.join(BOOT_FILE).display().to_string();
     commands.push(vec![stead_node.display().to_string(), "namespace".to_owned(), boot_file]);
-    Ok(Script { commands, ..Script::default() })
+    Ok(LaunchPlan { commands, ..LaunchPlan::default() })
 }
 
 fn layers_dir(vm: &Vm) -> PathBuf {
@@ -119,11 +119,11 @@ fn layers_dir(vm: &Vm) -> PathBuf {
 /// Removes the machine's cgroups and mounts.
 pub(super) fn cleanup(vm: &Vm) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
-    match Cgroups::of_alone(&vm.name, &vm.dir) {
-        Ok(cgroups) => failures.absorb(cgroups.remove()),
-        Err(e) => failures.note(Err(e)),
+    match Cgroups::find_standalone(&vm.name, &vm.dir) {
+        Ok(cgroups) => failures.merge(cgroups.remove()),
+        Err(e) => failures.record(Err(e)),
     }
-    failures.absorb(layers::unmount_all(&layers_dir(vm)));
+    failures.merge(layers::unmount_all(&layers_dir(vm)));
     failures.into_result()
 }
 
@@ -139,7 +139,7 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) fn prepare(vm: &Vm) -> Result<Self, MachineError> {
         let (spec_dir, _) = check(vm)?;
-        let cgroups = Cgroups::make_alone(&vm.name, &vm.dir, vm.cpus, vm.memory)?;
+        let cgroups = Cgroups::create_standalone(&vm.name, &vm.dir, vm.cpus, vm.memory)?;
         let count = vm.node.as_ref().map_or(0, |node| node.layers);
         let is_layer = |serial: &str| (0..count).any(|n| VmBoot::layer_serial(n) == serial);
         let layers: Vec<PathBuf> = vm
@@ -177,10 +177,10 @@ impl Machine {
         let (vm, failed) = (&self.vm, MachineError::start(&self.vm.name));
         let (_, stead_node) = check(vm)?;
         let netns = new_netns().map_err(failed)?;
-        let network = Network::make(vm, &netns).await?;
+        let network = Network::create(vm, &netns).await?;
         let (cgroups, console) = (self.cgroups.entrance()?, console::writer(&vm.name, &vm.dir)?);
         let (name, stead_node, boot_file) = (vm.name.clone(), stead_node.to_owned(), vm.dir.join(BOOT_FILE));
-        let process = Tethered::start_by(move || {
+        let process = SupervisedChild::spawn_on_thread(move || {
             netns::enter(netns.as_fd()).map_err(MachineError::start(&name))?;
             init(&name, &stead_node, boot_file, cgroups, console)
         });
@@ -207,15 +207,15 @@ fn new_netns() -> io::Result<OwnedFd> {
 /// The machine's network connections and published ports, all released on drop.
 #[derive(Default)]
 struct Network {
-    _wires: Vec<Wire>,
+    _wires: Vec<FrameRelay>,
     _uplinks: Vec<Uplink>,
     _ports: Vec<Forwarder>,
 }
 
 impl Network {
-    async fn make(vm: &Vm, netns: &OwnedFd) -> Result<Self, MachineError> {
+    async fn create(vm: &Vm, netns: &OwnedFd) -> Result<Self, MachineError> {
         let failed = MachineError::start(&vm.name);
-        let mut made = Self::default();
+        let mut network = Self::default();
         let mut metadata = match &vm.extras.metadata {
             Some(path) => Some(Metadata::read(path).at("read", path)?),
             None => None,
@@ -225,33 +225,33 @@ impl Network {
             let far_end = match &nic.link {
                 Link::User { publish } => {
                     let (passt, listener) = Uplink::start(&vm.dir, publish).await?;
-                    made._uplinks.push(passt);
+                    network._uplinks.push(passt);
                     wire::Network::accepted(listener).map_err(failed)?
                 }
                 Link::Socket(path) => wire::Network::switch(path, &vm.name).at("connect to switch", path)?,
-                Link::In(ports) => {
-                    made.open(vm, ports, netns).await?;
+                Link::Management(ports) => {
+                    network.publish(vm, ports, netns).await?;
                     continue;
                 }
-                Link::Tap(_) | Link::Bridge { .. } => return Err(refused(vm, "host taps are not supported")),
+                Link::Tap(_) | Link::Bridge { .. } => return Err(unsupported(vm, "host taps are not supported")),
             };
             let tap =
                 netns::inside(netns.as_fd(), || sys::open_plain_tap(&format!("eth{at}"))).map_err(failed)?;
             let own = if nic.has_metadata || !chosen { metadata.take() } else { None };
-            let wire = Wire::start(End::Tap(tap), far_end, own);
-            made._wires.push(wire.map_err(failed)?);
+            let wire = FrameRelay::start(Endpoint::Tap(tap), far_end, own);
+            network._wires.push(wire.map_err(failed)?);
         }
-        Ok(made)
+        Ok(network)
     }
 
     /// Forwards host ports to the machine's loopback interface.
-    async fn open(&mut self, vm: &Vm, ports: &[PublishWord], netns: &OwnedFd) -> Result<(), MachineError> {
+    async fn publish(&mut self, vm: &Vm, ports: &[PublishWord], netns: &OwnedFd) -> Result<(), MachineError> {
         let failed = MachineError::start(&vm.name);
-        uplink::are_free(ports).await?;
-        let gate = Gate::open(netns.try_clone().map_err(failed)?).map_err(failed)?;
-        let node = NodeName::new(vm.name.as_str()).map_err(|e| refused(vm, &e.to_string()))?;
-        for word in ports {
-            let PublishWord { listen, port, .. } = *word;
+        uplink::check_ports_free(ports).await?;
+        let gate = Connector::open(netns.try_clone().map_err(failed)?).map_err(failed)?;
+        let node = NodeName::new(vm.name.as_str()).map_err(|e| unsupported(vm, &e.to_string()))?;
+        for published in ports {
+            let PublishWord { listen, port, .. } = *published;
             let target = PublishTarget {
                 publish: Publish { listen, node: node.clone(), port },
                 target: (Ipv4Addr::LOCALHOST, port).into(),
@@ -259,7 +259,7 @@ impl Network {
                 identity: None,
             };
             let open = Forwarder::listen(&gate, &target, None).await;
-            self._ports.push(open.map_err(|source| MachineError::Publish { port: *word, source })?);
+            self._ports.push(open.map_err(|source| MachineError::Publish { port: *published, source })?);
         }
         Ok(())
     }
@@ -278,8 +278,8 @@ impl Guest for Running {
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         self.init.exit()
     }
-    fn ask_to_end(&self) {
-        self.init.ask_to_end();
+    fn request_shutdown(&self) {
+        self.init.request_shutdown();
     }
     fn kill(&self) {
         self.init.kill();

@@ -10,7 +10,7 @@
 
 mod alone;
 
-use super::driver::{Driver, Patience, Prepared, Profile, Script};
+use super::driver::{Driver, StartupTimeouts, Prepared, Profile, LaunchPlan};
 use crate::{
     MachineError, MachineSpec, TeardownError,
     cgroup::{self, Cgroups},
@@ -25,7 +25,7 @@ use crate::{
     spec::Accelerator,
     sys::{self, ChildSetup},
     teardown::Failures,
-    tether::Tethered,
+    tether::SupervisedChild,
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
@@ -47,11 +47,11 @@ use std::{
     time::Duration,
 };
 use stead_model::{Bytes, node::NamespaceBoot};
-use stead_os::{LoopDevice, PathContext, cgroup::Entrance};
+use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
 
 /// A node normally starts in half a second and a Kubernetes control plane in ten seconds, but a heavily overloaded host
 /// has needed two minutes. The node itself gives up after five minutes and reports the cause, so wait longer than that.
-const PATIENCE: Patience = Patience { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
+const TIMEOUTS: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
 
 /// The signal that terminates a PID namespace's init when it calls `reboot(2)` to restart (see pid_namespaces(7)).
 const REBOOTED: i32 = 1;
@@ -65,7 +65,7 @@ pub(super) struct Namespace;
 
 impl Driver for Namespace {
     fn profile(&self) -> Profile {
-        Profile { cpus: None, memory: None, patience: PATIENCE }
+        Profile { cpus: None, memory: None, timeouts: TIMEOUTS }
     }
 
     fn tools(&self) -> &'static [Tool] {
@@ -76,7 +76,7 @@ impl Driver for Namespace {
         LinkKind::Veth
     }
 
-    fn obstacles(&self, host: &HostFacts) -> Vec<String> {
+    fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {
         let mut found = Vec::new();
         if !host.root {
             found.push("stead is not running as root".to_owned());
@@ -85,7 +85,7 @@ impl Driver for Namespace {
         found.extend(namespaces.map(|n| format!("the kernel does not support {n} namespaces")));
         let filesystems = ["squashfs", "overlay"].iter().filter(|f| !host.filesystems.contains(**f));
         found.extend(filesystems.map(|f| format!("the kernel does not support {f}")));
-        if host.loop_control != Device::Opens {
+        if host.loop_control != Device::Accessible {
             found.push("cannot open /dev/loop-control".to_owned());
         }
         if !host.cgroups.v1 && !host.cgroups.v2 {
@@ -99,7 +99,7 @@ impl Driver for Namespace {
     }
 
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        let cgroups = Cgroups::make(&spec.cluster, &spec.name, spec.cpus, spec.memory)?;
+        let cgroups = Cgroups::create(&spec.cluster, &spec.name, spec.cpus, spec.memory)?;
         let mounted = layers::mount_all(&spec.layers_dir, &spec.layers)?;
         let mut attached = Vec::new();
         let mut nodes = BTreeMap::new();
@@ -114,38 +114,38 @@ impl Driver for Namespace {
         Ok(Box::new(Machine { spec: Arc::clone(spec), cgroups, boot_file, _disks: attached }))
     }
 
-    fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
         match console {
-            Some(_) => Err(alone::refused(vm, "this backend has no serial console")),
+            Some(_) => Err(alone::unsupported(vm, "this backend has no serial console")),
             None => Ok(Box::new(alone::Machine::prepare(vm)?)),
         }
     }
 
-    fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
-        alone::script(vm)
+    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+        alone::launch_plan(vm)
     }
 
-    fn cleanup_alone(&self, vm: &Vm) -> Result<(), TeardownError> {
+    fn cleanup_standalone(&self, vm: &Vm) -> Result<(), TeardownError> {
         alone::cleanup(vm)
     }
 
-    fn has_way_in(&self) -> bool {
+    fn has_management_nic(&self) -> bool {
         true
     }
 
-    fn litter(&self) -> &'static [&'static str] {
+    fn runtime_files(&self) -> &'static [&'static str] {
         &[BOOT_FILE]
     }
 
     /// Removes the machines' cgroups, killing their processes, and deletes their veths.
     fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.absorb(cgroup::remove(machines));
-        failures.note(links::delete(LinkKind::Veth, machines));
+        failures.merge(cgroup::remove(machines));
+        failures.record(links::delete(LinkKind::Veth, machines));
         failures.into_result()
     }
 
-    fn cleanup_ends(&self) -> bool {
+    fn cleanup_stops_guest(&self) -> bool {
         true
     }
 }
@@ -166,7 +166,7 @@ impl Prepared for Machine {
             let cgroups = self.cgroups.entrance()?;
             let console = console::writer(self.spec.name.as_str(), &self.spec.dir)?;
             let (spec, boot_file) = (Arc::clone(&self.spec), self.boot_file.clone());
-            let process = Tethered::start_by(move || start(&spec, boot_file, cgroups, console)).await?;
+            let process = SupervisedChild::spawn_on_thread(move || start(&spec, boot_file, cgroups, console)).await?;
             Ok(Box::new(Init { process, cgroups: self.cgroups.clone() }) as Box<dyn Guest>)
         })
     }
@@ -174,7 +174,7 @@ impl Prepared for Machine {
 
 /// The node's PID 1.
 struct Init {
-    process: Tethered,
+    process: SupervisedChild,
     cgroups: Cgroups,
 }
 
@@ -184,13 +184,13 @@ impl Guest for Init {
     }
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
-            match self.process.ended().await {
-                Ok(status) => exit_of(status),
+            match self.process.wait().await {
+                Ok(status) => exit_reason(status),
                 Err(e) => Exit::Crashed(format!("cannot wait for init: {e}")),
             }
         })
     }
-    fn ask_to_end(&self) {
+    fn request_shutdown(&self) {
         self.process.signal(Signal::TERM);
     }
     fn kill(&self) {
@@ -215,7 +215,7 @@ fn boot(spec: &MachineSpec, layers: Vec<PathBuf>, disks: BTreeMap<String, PathBu
 fn start(
     spec: &MachineSpec,
     boot_file: PathBuf,
-    cgroups: Entrance,
+    cgroups: CgroupHandles,
     console: PipeWriter,
 ) -> Result<Child, MachineError> {
     let failed = MachineError::start(spec.name.as_str());
@@ -242,7 +242,7 @@ fn init(
     name: &str,
     stead_node: &Path,
     boot_file: PathBuf,
-    cgroups: Entrance,
+    cgroups: CgroupHandles,
     console: PipeWriter,
 ) -> Result<Child, MachineError> {
     let failed = MachineError::start(name);
@@ -273,7 +273,7 @@ fn init(
 }
 
 /// Maps the exit status of PID 1 to the machine's exit reason.
-fn exit_of(status: ExitStatus) -> Exit {
+fn exit_reason(status: ExitStatus) -> Exit {
     match status.signal() {
         Some(REBOOTED) => Exit::Reboot,
         Some(POWERED_OFF) => Exit::PowerOff,
@@ -286,10 +286,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deaths_of_init_are_told_apart() {
-        assert_eq!(exit_of(ExitStatus::from_raw(1)), Exit::Reboot);
-        assert_eq!(exit_of(ExitStatus::from_raw(2)), Exit::PowerOff);
-        assert!(matches!(exit_of(ExitStatus::from_raw(9)), Exit::Crashed(_)));
-        assert!(matches!(exit_of(ExitStatus::from_raw(256)), Exit::Crashed(why) if why.contains('1')));
+    fn init_status_maps_to_exit_reason() {
+        assert_eq!(exit_reason(ExitStatus::from_raw(1)), Exit::Reboot);
+        assert_eq!(exit_reason(ExitStatus::from_raw(2)), Exit::PowerOff);
+        assert!(matches!(exit_reason(ExitStatus::from_raw(9)), Exit::Crashed(_)));
+        assert!(matches!(exit_reason(ExitStatus::from_raw(256)), Exit::Crashed(why) if why.contains('1')));
     }
 }

@@ -1,6 +1,6 @@
 //! Describes drives and NICs in the JSON form that QEMU accepts both on its command line and over QMP.
 
-use super::places::put;
+use super::places::set_address;
 use crate::vm::{Drive, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
@@ -8,7 +8,7 @@ use stead_model::{MacAddress, machine::MachineType, rates::Limits};
 
 /// A drive's device and the QEMU objects that must be created before it.
 #[derive(Debug, PartialEq)]
-pub(super) struct Parts {
+pub(super) struct DriveParts {
     pub objects: Vec<Value>,
     /// The block nodes. Each one is layered on the previous one.
     pub nodes: Vec<Value>,
@@ -16,9 +16,9 @@ pub(super) struct Parts {
     pub device: Value,
 }
 
-impl Parts {
+impl DriveParts {
     /// Converts the parts to command-line arguments.
-    pub(super) fn words(self) -> Vec<OsString> {
+    pub(super) fn into_args(self) -> Vec<OsString> {
         let objects = self.objects.into_iter().map(|object| ("-object", object));
         let nodes = self.nodes.into_iter().map(|node| ("-blockdev", node));
         let all = objects.chain(nodes).chain([("-device", self.device)]);
@@ -48,7 +48,7 @@ pub(super) fn nic_ids(mac: MacAddress) -> [String; 2] {
 }
 
 /// Describes a drive as a virtio-blk disk with a serial number.
-pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
+pub(super) fn drive(drive: &Drive, machine: MachineType) -> DriveParts {
     let Drive { serial, path, is_device, read_only, format, .. } = drive;
     let [file_id, disk_id, limit_id] = node_ids(drive);
     // Return trimmed blocks to the host.
@@ -70,7 +70,7 @@ pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
         "discard": discard,
         "file": file_id,
     });
-    let mut parts = Parts { objects: Vec::new(), nodes: vec![file, format], device: Value::Null };
+    let mut parts = DriveParts { objects: Vec::new(), nodes: vec![file, format], device: Value::Null };
     let mut top = disk_id;
     if !drive.limits.is_none() {
         let group = group_id(drive);
@@ -91,7 +91,7 @@ pub(super) fn drive(drive: &Drive, machine: MachineType) -> Parts {
         // The host may cache writes, but guest flushes reach the disk.
         device["write-cache"] = "on".into();
     }
-    put(&mut device, drive.slot, machine);
+    set_address(&mut device, drive.slot, machine);
     parts.device = device;
     parts
 }
@@ -115,7 +115,7 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
     if let Some(mtu) = nic.mtu {
         device["host_mtu"] = mtu.into();
     }
-    put(&mut device, nic.slot, machine);
+    set_address(&mut device, nic.slot, machine);
     device
 }
 
@@ -126,13 +126,13 @@ mod tests {
     use stead_model::rates::Rate;
 
     #[test]
-    fn limits_are_a_node_above_the_disk() {
+    fn limits_add_a_throttle_node() {
         let limits = Limits { bytes: Some(Rate { amount: 1 << 20, period_ms: 100, burst: 0 }), ops: None };
         let parts = drive(
             &Drive { serial: "disk0".into(), path: "/d".into(), limits, slot: Some(11), ..Drive::default() },
             MachineType::Pc,
         );
-        insta::assert_snapshot!(parts.words().join("\n".as_ref()).to_str().unwrap(), @r#"
+        insta::assert_snapshot!(parts.into_args().join("\n".as_ref()).to_str().unwrap(), @r#"
         -object
         {"qom-type":"throttle-group","id":"rate-disk0","limits":{"bps-total":10485760,"iops-total":0}}
         -blockdev
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_is_known_by_its_address() {
+    fn nic_ids_derive_from_the_mac_address() {
         let mut card = Nic::new("02:00:00:00:00:01".parse().unwrap(), Link::Tap("t".into()));
         card.mtu = Some(1400);
         insta::assert_snapshot!(nic(&card, MachineType::Pc), @r#"{"driver":"virtio-net-pci","id":"nic-020000000001","netdev":"net-020000000001","mac":"02:00:00:00:00:01","romfile":"","host_mtu":1400}"#);

@@ -12,7 +12,7 @@ const METADATA: &str = "opt/stead/metadata";
 pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
     let extras = &vm.extras;
     let refuse = |why: &str| {
-        Err(MachineError::Spec { name: vm.name.clone(), backend: Backend::Qemu, why: why.to_owned() })
+        Err(MachineError::Spec { name: vm.name.clone(), backend: Backend::Qemu, reason: why.to_owned() })
     };
     let bursts = |rate: Option<Rate>| rate.is_some_and(|rate| rate.burst > 0);
     if extras.vsock.is_some() {
@@ -36,7 +36,7 @@ pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
 }
 
 /// Returns the arguments for the machine's optional devices and metadata.
-pub(super) fn words(vm: &Vm) -> Vec<OsString> {
+pub(super) fn args(vm: &Vm) -> Vec<OsString> {
     let mut words: Vec<String> = Vec::new();
     let mut pair = |option: &str, value: String| words.extend([option.to_owned(), value]);
     if vm.extras.rng != Some(RngWord::None) {
@@ -93,14 +93,14 @@ mod tests {
             balloon: Some(Bytes::mib(512)),
             ..Extras::default()
         });
-        let text: Vec<String> = words(&made).iter().map(|word| word.to_string_lossy().into_owned()).collect();
+        let text: Vec<String> = args(&made).iter().map(|word| word.to_string_lossy().into_owned()).collect();
         insta::assert_snapshot!(text.join(" "), @"-object rng-random,id=random,filename=/dev/urandom -device virtio-rng-pci,rng=random,max-bytes=1048576,period=100 -device virtio-balloon-pci,deflate-on-oom=on -fw_cfg name=opt/stead/metadata,file=/m,,n.json");
         assert_eq!(memory_left(&made), Some(Balloon { value: 1 << 30 }));
-        assert!(words(&vm(Extras { rng: Some(RngWord::None), ..Extras::default() })).is_empty());
+        assert!(args(&vm(Extras { rng: Some(RngWord::None), ..Extras::default() })).is_empty());
     }
 
     #[test]
-    fn what_it_cannot_do_is_refused() {
+    fn unsupported_settings_are_rejected() {
         let refused = |vm: &Vm| check(vm).unwrap_err().to_string();
         assert!(refused(&vm(Extras { vsock: Some("/s".into()), ..Extras::default() })).contains("`vsock`"));
         let jail = Some(Owner { uid: 7, gid: 7 });

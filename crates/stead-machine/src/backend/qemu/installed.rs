@@ -11,7 +11,7 @@ use stead_os::Program;
 /// The first version with `-netdev stream`. Debian 12 ships it.
 const OLDEST: [u32; 2] = [7, 2];
 /// QEMU normally responds in a tenth of a second. The margin is for overloaded hosts.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The options whose value may name a feature that QEMU lacks, with the name of that kind of feature in messages.
 const KINDS: [(&str, &str); 3] =
@@ -19,19 +19,19 @@ const KINDS: [(&str, &str); 3] =
 
 /// A machine type, device or network backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Part {
+pub(super) struct Feature {
     kind: &'static str,
     name: String,
 }
 
-impl fmt::Display for Part {
+impl fmt::Display for Feature {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the {} {}", self.kind, self.name)
     }
 }
 
 /// Returns the features that an invocation uses.
-pub(super) fn needs(invocation: &Invocation) -> BTreeSet<Part> {
+pub(super) fn required_features(invocation: &Invocation) -> BTreeSet<Feature> {
     let part = |pair: &[std::ffi::OsString]| {
         let (_, kind) = KINDS.iter().find(|(option, _)| pair[0] == *option)?;
         let value = pair[1].to_str()?;
@@ -39,50 +39,50 @@ pub(super) fn needs(invocation: &Invocation) -> BTreeSet<Part> {
             Ok(object) => object["driver"].as_str()?.to_owned(),
             Err(_) => value.split(',').next()?.to_owned(),
         };
-        Some(Part { kind, name })
+        Some(Feature { kind, name })
     };
     invocation.argv.windows(2).filter_map(part).collect()
 }
 
 /// Returns the features that nearly every machine uses.
-pub(super) fn usual() -> BTreeSet<Part> {
+pub(super) fn common_features() -> BTreeSet<Feature> {
     let names: [&[&str]; 3] =
         [&["pc", "q35"], &["virtio-blk-pci", "virtio-net-pci", "virtio-rng-pci"], &["tap", "stream", "user"]];
     let parts = KINDS
         .into_iter()
         .zip(names)
-        .flat_map(|((_, kind), names)| names.iter().map(move |name| Part { kind, name: (*name).to_owned() }));
+        .flat_map(|((_, kind), names)| names.iter().map(move |name| Feature { kind, name: (*name).to_owned() }));
     parts.collect()
 }
 
 /// Checks QEMU's version and whether it has the features in `needs`. Returns `None` if QEMU does not respond. Blocks.
-pub(super) fn probe(needs: &BTreeSet<Part>) -> Option<Probed> {
-    let ask =
-        |words: &[&str]| Some(Program::new(PROGRAM.name).args(words).timeout(PATIENCE).run().ok()?.text());
+pub(super) fn probe(needs: &BTreeSet<Feature>) -> Option<Probed> {
+    let query =
+        |words: &[&str]| Some(Program::new(PROGRAM.name).args(words).timeout(TIMEOUT).run().ok()?.text());
     let mut has = BTreeSet::new();
     for (option, kind) in KINDS {
-        has.extend(listed(kind, &ask(&[option, "help"])?));
+        has.extend(listed(kind, &query(&[option, "help"])?));
     }
-    judge(&ask(&["-version"])?, &has, needs)
+    evaluate(&query(&["-version"])?, &has, needs)
 }
 
 /// Parses the output of `-OPTION help`. Each line starts with a feature name; devices appear as `name "NAME", …`.
-fn listed<'a>(kind: &'static str, help: &'a str) -> impl Iterator<Item = Part> + 'a {
+fn listed<'a>(kind: &'static str, help: &'a str) -> impl Iterator<Item = Feature> + 'a {
     let names = help.lines().filter_map(|line| line.trim_start_matches("name \"").split([' ', '"']).next());
-    names.map(move |name| Part { kind, name: name.to_owned() })
+    names.map(move |name| Feature { kind, name: name.to_owned() })
 }
 
 /// Compares QEMU's version and features with the requirements. `output` is the output of `-version`.
-fn judge(said: &str, has: &BTreeSet<Part>, needs: &BTreeSet<Part>) -> Option<Probed> {
-    let version = said.split_once("version ")?.1.split([' ', '\n']).next()?;
+fn evaluate(output: &str, has: &BTreeSet<Feature>, needs: &BTreeSet<Feature>) -> Option<Probed> {
+    let version = output.split_once("version ")?.1.split([' ', '\n']).next()?;
     let numbers: Vec<u32> = version.split('.').map_while(|number| number.parse().ok()).collect();
-    let lacks = match numbers[..] < OLDEST[..] {
+    let problems = match numbers[..] < OLDEST[..] {
         true => {
             vec![format!("QEMU {version} is too old: machines need {}.{} or newer", OLDEST[0], OLDEST[1])]
         }
         false => needs.difference(has).map(|part| format!("QEMU {version} lacks {part}")).collect(),
     };
-    Some(Probed { version: version.to_owned(), lacks })
+    Some(Probed { version: version.to_owned(), problems })
 }
 
 #[cfg(test)]
@@ -90,11 +90,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_needed_and_not_listed_is_lacking() {
+    fn missing_features_are_reported() {
         let argv = "-machine q35,usb=off -name user -device VGA -device {\"driver\":\"virtio-net-pci\"} -netdev user,id=n";
         let argv = argv.split(' ').map(Into::into).collect();
-        let needs = needs(&Invocation { program: PROGRAM, argv, cwd: "/".into() });
-        let has: BTreeSet<Part> = listed("machine type", "Supported machines are:\nq35    Standard PC\n")
+        let needs = required_features(&Invocation { program: PROGRAM, argv, cwd: "/".into() });
+        let has: BTreeSet<Feature> = listed("machine type", "Supported machines are:\nq35    Standard PC\n")
             .chain(listed(
                 "device",
                 "Network devices:\nname \"virtio-net-pci\", bus PCI, alias \"virtio-net\"\n",
@@ -102,7 +102,7 @@ mod tests {
             .chain(listed("network", "Available netdev backend types:\nstream\ntap\n"))
             .collect();
         let lacks = |version| {
-            judge(&format!("QEMU emulator version {version} (Debian)\n"), &has, &needs).unwrap().lacks
+            evaluate(&format!("QEMU emulator version {version} (Debian)\n"), &has, &needs).unwrap().problems
         };
         assert_eq!(
             lacks("10.0.2"),
@@ -110,6 +110,6 @@ mod tests {
         );
         assert_eq!(lacks("7.2.0").len(), 2);
         assert_eq!(lacks("7.1.0"), ["QEMU 7.1.0 is too old: machines need 7.2 or newer"]);
-        assert_eq!(judge("command not found", &has, &needs), None);
+        assert_eq!(evaluate("command not found", &has, &needs), None);
     }
 }

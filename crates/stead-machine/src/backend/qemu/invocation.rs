@@ -5,7 +5,7 @@ use crate::{
     Accelerator, MachineError,
     host::Tool,
     uplink::{ADDRESS, GATEWAY, RESOLVER},
-    vm::{INSIDE, Nic, Vm},
+    vm::{MANAGEMENT_ADDRESS, Nic, Vm},
 };
 use std::{
     ffi::OsString,
@@ -23,18 +23,18 @@ const MAX_DEVICES: usize = 27;
 
 /// The inputs to an invocation other than the machine's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct LaunchContext {
     /// Whether vhost-net is available to move packets between taps and a KVM guest inside the kernel.
     pub vhost: bool,
     /// The host side of each NIC, in order.
-    pub plugs: Vec<Plug>,
+    pub netdevs: Vec<Netdev>,
     pub console: Console,
-    pub start: Start,
+    pub start: StartMode,
 }
 
 /// How a machine starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Start {
+pub(crate) enum StartMode {
     /// Boot the kernel.
     Kernel,
     /// Boot the kernel with guest memory backed by this file, to create a boot snapshot (template).
@@ -47,19 +47,19 @@ pub(crate) enum Start {
 
 /// The host side of a NIC.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Plug {
+pub(crate) enum Netdev {
     /// A tap, as a descriptor that QEMU inherits.
     Tap(i32),
     /// A connected socket that carries frames, as a descriptor that QEMU inherits.
     Connected(i32),
     /// A socket in the machine's directory on which QEMU listens for a switch. QEMU listens again after the switch
     /// exits.
-    Listens(String),
+    Listen(String),
     /// A listening socket for a vhost-user switch, which accesses guest memory directly. QEMU starts only after the
     /// switch connects.
-    Shares(String),
+    VhostUser(String),
     /// QEMU's user-mode network with the given port forwards. It uses the same addresses as passt.
-    Own(Vec<PublishWord>),
+    User(Vec<PublishWord>),
     /// Port forwarding from the host, with no other connectivity.
     Ports(Vec<PublishWord>),
 }
@@ -68,7 +68,7 @@ pub(crate) enum Plug {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Console {
     /// Listen on [`CONSOLE_SOCKET`] and also log all output to this inherited descriptor.
-    Listens(i32),
+    Listen(i32),
     /// Use this connected socket, which QEMU inherits.
     Connected(i32),
 }
@@ -88,7 +88,7 @@ pub(crate) const QMP_SOCKET: &str = "qmp.sock";
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) use crate::console::SOCKET as CONSOLE_SOCKET;
 
-pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineError> {
+pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, MachineError> {
     extras::check(vm)?;
     let extra = usize::from(vm.extras.balloon.is_some()) + usize::from(vm.extras.screen);
     let devices = vm.drives.len() + vm.nics.len() + extra;
@@ -96,7 +96,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         return Err(MachineError::Spec {
             name: vm.name.clone(),
             backend: Backend::Qemu,
-            why: format!(
+            reason: format!(
                 "{} drives and {} interfaces exceed the limit of {MAX_DEVICES} devices",
                 vm.drives.len(),
                 vm.nics.len()
@@ -106,19 +106,19 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
     let mut argv = Argv::default();
     argv.pair("-name", format!("stead:{}", escaped(&vm.name)));
     // Disable default devices and ignore the host's QEMU configuration.
-    argv.words(&["-nodefaults", "-no-user-config", "-display", "none"]);
-    argv.words(&["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]);
+    argv.push_all(&["-nodefaults", "-no-user-config", "-display", "none"]);
+    argv.push_all(&["-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"]);
     let (kernel, accelerator) = vm.own_kernel(Backend::Qemu)?;
     match accelerator {
-        Accelerator::Kvm => argv.words(&["-accel", "kvm", "-cpu", "host"]),
+        Accelerator::Kvm => argv.push_all(&["-accel", "kvm", "-cpu", "host"]),
         Accelerator::Tcg => {
-            argv.pair("-accel", format!("tcg,thread=multi,tb-size={}", translations(vm)));
-            argv.words(&["-cpu", "max"]);
+            argv.pair("-accel", format!("tcg,thread=multi,tb-size={}", translation_cache_mib(vm)));
+            argv.push_all(&["-cpu", "max"]);
         }
     }
     let machine = places::machine_type(vm);
     let name = match &facts.start {
-        Start::Resume(Some(version)) => escaped(version),
+        StartMode::Resume(Some(version)) => escaped(version),
         _ => machine.to_string(),
     };
     let unused = if machine == MachineType::Q35 { ",sata=off,smbus=off" } else { "" };
@@ -132,21 +132,21 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         let file = escaped(&file.to_string_lossy());
         format!("memory-backend-file,id=ram,size={memory},mem-path={file},share={shared}")
     };
-    let is_shared = facts.plugs.iter().any(|plug| matches!(plug, Plug::Shares(_)));
+    let is_shared = facts.netdevs.iter().any(|netdev_kind| matches!(netdev_kind, Netdev::VhostUser(_)));
     let backend = match &facts.start {
         // A memfd is sealed against shrinking, which the switch requires before it maps the memory.
-        Start::Kernel | Start::Resume(_) if is_shared => {
+        StartMode::Kernel | StartMode::Resume(_) if is_shared => {
             format!("memory-backend-memfd,id=ram,size={memory},share=on")
         }
-        Start::Kernel | Start::Resume(_) => format!("memory-backend-ram,id=ram,size={memory}"),
-        Start::Template(file) => in_file(file, "on"),
-        Start::Fork(file) => in_file(file, "off"),
+        StartMode::Kernel | StartMode::Resume(_) => format!("memory-backend-ram,id=ram,size={memory}"),
+        StartMode::Template(file) => in_file(file, "on"),
+        StartMode::Fork(file) => in_file(file, "off"),
     };
     argv.pair("-object", backend);
     argv.pair("-smp", vm.cpus.to_string());
     argv.pair("-m", memory);
-    if let Start::Fork(_) | Start::Resume(_) = facts.start {
-        argv.words(&["-S", "-incoming", "defer"]);
+    if let StartMode::Fork(_) | StartMode::Resume(_) = facts.start {
+        argv.push_all(&["-S", "-incoming", "defer"]);
     } else {
         argv.pair("-kernel", kernel);
         if let Some(initrd) = &vm.initrd {
@@ -155,27 +155,27 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
         argv.pair("-append", kernel_command_line(vm));
     }
     // QEMU exits on reset, and the supervisor restarts it with a freshly read configuration.
-    argv.words(&["-no-reboot"]);
+    argv.push_all(&["-no-reboot"]);
     for socket in [QMP_SOCKET, CONTROL_SOCKET] {
         argv.pair("-qmp", format!("unix:{socket},server=on,wait=off"));
     }
     argv.pair(
         "-chardev",
         match facts.console {
-            Console::Listens(log) => format!(
+            Console::Listen(log) => format!(
                 "socket,id=console,path={CONSOLE_SOCKET},server=on,wait=off,logfile=/proc/self/fd/{log},logappend=on"
             ),
             Console::Connected(socket) => format!("socket,id=console,fd={socket}"),
         },
     );
-    argv.words(&["-serial", "chardev:console"]);
+    argv.push_all(&["-serial", "chardev:console"]);
     places::root_ports(vm).for_each(|port| argv.pair("-device", port));
-    argv.0.extend(extras::words(vm));
-    vm.drives.iter().for_each(|drive| argv.0.extend(devices::drive(drive, machine).words()));
+    argv.0.extend(extras::args(vm));
+    vm.drives.iter().for_each(|drive| argv.0.extend(devices::drive(drive, machine).into_args()));
     let has_vhost = facts.vhost && accelerator == Accelerator::Kvm;
-    for (nic, plug) in vm.nics.iter().zip(&facts.plugs) {
+    for (nic, netdev_kind) in vm.nics.iter().zip(&facts.netdevs) {
         let mut device = devices::nic(nic, machine);
-        if let Plug::Shares(socket) = plug {
+        if let Netdev::VhostUser(socket) = netdev_kind {
             let [_, id] = devices::nic_ids(nic.mac);
             argv.pair("-chardev", format!("socket,id={id},path={socket},server=on,wait=off"));
             // QEMU would let the guest turn offloads off without notifying the switch.
@@ -186,7 +186,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
                 device["vectors"] = 0.into();
             }
         }
-        argv.pair("-netdev", netdev(nic, plug, has_vhost));
+        argv.pair("-netdev", netdev(nic, netdev_kind, has_vhost));
         argv.pair("-device", device.to_string());
     }
     Ok(Invocation { program: PROGRAM, argv: argv.0, cwd: vm.dir.clone() })
@@ -194,21 +194,21 @@ pub(crate) fn invocation(vm: &Vm, facts: &Facts) -> Result<Invocation, MachineEr
 
 /// Returns the size of the TCG translation cache in MiB. By default QEMU uses up to 1 GiB, however small the machine
 /// is. Code evicted from the cache is translated again.
-fn translations(vm: &Vm) -> u64 {
+fn translation_cache_mib(vm: &Vm) -> u64 {
     (vm.memory.0 >> 22).clamp(128, 512)
 }
 
 /// Returns the `-netdev` value for the host side of a NIC.
-fn netdev(nic: &Nic, plug: &Plug, has_vhost: bool) -> String {
+fn netdev(nic: &Nic, netdev_kind: &Netdev, has_vhost: bool) -> String {
     let [_, id] = devices::nic_ids(nic.mac);
-    match plug {
-        Plug::Tap(fd) if has_vhost => format!("tap,id={id},fd={fd},vhost=on"),
-        Plug::Tap(fd) => format!("tap,id={id},fd={fd}"),
-        Plug::Connected(fd) => format!("stream,id={id},server=off,addr.type=fd,addr.str={fd}"),
-        Plug::Listens(socket) => format!("stream,id={id},server=on,addr.type=unix,addr.path={socket}"),
-        Plug::Shares(_) => format!("vhost-user,id={id},chardev={id}"),
-        Plug::Own(ports) => forwards(&id, true, ADDRESS, ports),
-        Plug::Ports(ports) => forwards(&id, false, INSIDE, ports),
+    match netdev_kind {
+        Netdev::Tap(fd) if has_vhost => format!("tap,id={id},fd={fd},vhost=on"),
+        Netdev::Tap(fd) => format!("tap,id={id},fd={fd}"),
+        Netdev::Connected(fd) => format!("stream,id={id},server=off,addr.type=fd,addr.str={fd}"),
+        Netdev::Listen(socket) => format!("stream,id={id},server=on,addr.type=unix,addr.path={socket}"),
+        Netdev::VhostUser(_) => format!("vhost-user,id={id},chardev={id}"),
+        Netdev::User(ports) => user_netdev(&id, true, ADDRESS, ports),
+        Netdev::Ports(ports) => user_netdev(&id, false, MANAGEMENT_ADDRESS, ports),
     }
 }
 
@@ -236,10 +236,10 @@ fn kernel_command_line(vm: &Vm) -> String {
 }
 
 /// Returns the `-netdev` value for QEMU's user-mode network with the given port forwards, with or without egress.
-fn forwards(id: &str, leads_out: bool, (address, prefix): (Ipv4Addr, u8), ports: &[PublishWord]) -> String {
-    let restrict = if leads_out { "off" } else { "on" };
+fn user_netdev(id: &str, has_egress: bool, (address, prefix): (Ipv4Addr, u8), ports: &[PublishWord]) -> String {
+    let restrict = if has_egress { "off" } else { "on" };
     let mut netdev = format!("user,id={id},ipv6=off,restrict={restrict},net={address}/{prefix}");
-    if leads_out {
+    if has_egress {
         netdev.push_str(&format!(",host={GATEWAY},dns={RESOLVER},dhcpstart={address}"));
     }
     for PublishWord { listen, port, udp } in ports.iter().filter(|one| one.listen.is_ipv4()) {
@@ -253,7 +253,7 @@ fn forwards(id: &str, leads_out: bool, (address, prefix): (Ipv4Addr, u8), ports:
 struct Argv(Vec<OsString>);
 
 impl Argv {
-    fn words(&mut self, words: &[&str]) {
+    fn push_all(&mut self, words: &[&str]) {
         self.0.extend(words.iter().map(OsString::from));
     }
     fn pair(&mut self, option: &str, value: impl Into<OsString>) {
@@ -275,8 +275,8 @@ mod tests {
         Vm::of_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap()
     }
 
-    fn facts() -> Facts {
-        Facts { vhost: true, plugs: vec![Plug::Tap(7)], console: Console::Listens(9), start: Start::Kernel }
+    fn facts() -> LaunchContext {
+        LaunchContext { vhost: true, netdevs: vec![Netdev::Tap(7)], console: Console::Listen(9), start: StartMode::Kernel }
     }
 
     fn lines(i: &Invocation) -> String {
@@ -291,9 +291,9 @@ mod tests {
 
     #[test]
     fn emulated() {
-        let made = invocation(&with(Accelerator::Tcg), &facts()).unwrap();
-        assert_eq!(made.cwd, Path::new("/s/demo/node1"));
-        insta::assert_snapshot!(lines(&made), @r#"
+        let qemu = invocation(&with(Accelerator::Tcg), &facts()).unwrap();
+        assert_eq!(qemu.cwd, Path::new("/s/demo/node1"));
+        insta::assert_snapshot!(lines(&qemu), @r#"
         qemu-system-x86_64
         -name stead:demo/node1
         -nodefaults
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn kvm_differs_only_where_it_may() {
+    fn kvm_changes_only_the_expected_arguments() {
         let tcg = lines(&invocation(&with(Accelerator::Tcg), &facts()).unwrap());
         let kvm = lines(&invocation(&with(Accelerator::Kvm), &facts()).unwrap());
         let differing: Vec<(&str, &str)> = tcg.lines().zip(kvm.lines()).filter(|(a, b)| a != b).collect();
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_stands_alone() {
+    fn standalone_machine() {
         let nic = |last| Nic::new(format!("02:00:00:00:00:0{last}").parse().unwrap(), Link::Tap("t".into()));
         let vm = Vm {
             name: "web, or so".into(),
@@ -376,13 +376,13 @@ mod tests {
             nics: vec![nic(1), nic(2), nic(3), nic(4)],
             ..with(Accelerator::Kvm)
         };
-        let ports = Plug::Ports(vec!["8022:22".parse().unwrap()]);
-        let own = Plug::Own(vec!["0.0.0.0:8443:8443".parse().unwrap()]);
-        let plugs = vec![Plug::Connected(6), Plug::Tap(5), ports, own];
-        let facts = Facts { vhost: false, plugs, console: Console::Connected(4), start: Start::Kernel };
+        let ports = Netdev::Ports(vec!["8022:22".parse().unwrap()]);
+        let own = Netdev::User(vec!["0.0.0.0:8443:8443".parse().unwrap()]);
+        let netdevs = vec![Netdev::Connected(6), Netdev::Tap(5), ports, own];
+        let facts = LaunchContext { vhost: false, netdevs, console: Console::Connected(4), start: StartMode::Kernel };
         let made = invocation(&vm, &facts).unwrap();
         let line = lines(&made);
-        for wanted in [
+        for expected in [
             "-name stead:web,, or so\n",
             "-append console=ttyS0 panic=-1 root=/dev/vda\n",
             "-chardev socket,id=console,fd=4\n",
@@ -393,26 +393,26 @@ mod tests {
             "restrict=on,net=169.254.250.15/24,hostfwd=tcp:127.0.0.1:8022-169.254.250.15:22\n",
             "restrict=off,net=10.0.2.15/24,host=10.0.2.2,dns=10.0.2.3,dhcpstart=10.0.2.15,hostfwd=tcp:0.0.0.0:8443-10.0.2.15:8443\n",
         ] {
-            assert!(line.contains(wanted), "{wanted} is not in {line}");
+            assert!(line.contains(expected), "{expected} is not in {line}");
         }
         assert!(!line.contains("-initrd"));
     }
 
     #[test]
-    fn a_switch_shares_the_memory_of_machines_that_start_their_kernel() {
+    fn vhost_user_shares_guest_memory() {
         let vm = with(Accelerator::Tcg);
         let made = |start| {
-            let plugs = vec![Plug::Shares("nic.sock".into())];
-            lines(&invocation(&vm, &Facts { start, plugs, ..facts() }).unwrap())
+            let netdevs = vec![Netdev::VhostUser("nic.sock".into())];
+            lines(&invocation(&vm, &LaunchContext { start, netdevs, ..facts() }).unwrap())
         };
-        for line in [made(Start::Kernel), made(Start::Resume(None))] {
-            for wanted in [
+        for line in [made(StartMode::Kernel), made(StartMode::Resume(None))] {
+            for expected in [
                 "-object memory-backend-memfd,id=ram,size=1536M,share=on\n",
                 "-chardev socket,id=net-020000000001,path=nic.sock,server=on,wait=off\n",
                 "-netdev vhost-user,id=net-020000000001,chardev=net-020000000001\n",
                 "\"ctrl_guest_offloads\":false,\"vectors\":0",
             ] {
-                assert!(line.contains(wanted), "{wanted} is not in {line}");
+                assert!(line.contains(expected), "{expected} is not in {line}");
             }
         }
     }
@@ -420,9 +420,9 @@ mod tests {
     #[test]
     fn a_fork_has_the_devices_of_its_template() {
         let vm = with(Accelerator::Tcg);
-        let made = |vm: &Vm, start| lines(&invocation(vm, &Facts { start, ..facts() }).unwrap());
-        let template = made(&vm.template(Path::new("/t"), true), Start::Template("/t/memory".into()));
-        let fork = made(&vm, Start::Fork("/t/memory".into()));
+        let made = |vm: &Vm, start| lines(&invocation(vm, &LaunchContext { start, ..facts() }).unwrap());
+        let template = made(&vm.template(Path::new("/t"), true), StartMode::Template("/t/memory".into()));
+        let fork = made(&vm, StartMode::Fork("/t/memory".into()));
         let devices = |text: &str| -> Vec<String> {
             let devices = text.lines().filter(|line| line.starts_with("-device "));
             devices.map(|line| line.split(",\"id\":\"nic-").next().unwrap_or_default().to_owned()).collect()

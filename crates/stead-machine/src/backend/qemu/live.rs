@@ -8,11 +8,11 @@ use super::{
     extras,
     invocation::CONTROL_SOCKET,
     places,
-    template::{self, PATIENCE},
+    template::{self, TIMEOUT},
 };
 use crate::{
     MachineError,
-    backend::driver::{Changed, Device, Live, Note, Plugs, Traffic},
+    backend::driver::{ChangedDevices, Device, LiveControl, OnPaused, Hotplug, Traffic},
     files::{self, Durability},
     vm::{Drive, DriveFormat, Link, Nic, Vm},
 };
@@ -47,19 +47,19 @@ pub(super) const SHARED: &str = "suspended.shared";
 /// means a newer type that cannot load the saved state.
 const TYPE: &str = "suspended.type";
 /// How long QEMU may take to create its sockets.
-const SOCKET_PATIENCE: Duration = Duration::from_secs(5);
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for reading I/O counters.
-const COUNT_PATIENCE: Duration = Duration::from_secs(1);
+const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a guest may take to release a device. Kernels do so either within milliseconds or never.
-const RELEASE_PATIENCE: Duration = Duration::from_secs(15);
+const UNPLUG_TIMEOUT: Duration = Duration::from_secs(15);
 /// A migration bandwidth, in bytes per second, that is faster than any disk. Suspending does not need to be throttled.
-const AT_ONCE: u64 = 1 << 40;
+const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
 
-async fn connect(vm: &Vm, patience: Duration) -> Result<Qmp, MachineError> {
+async fn connect(vm: &Vm, timeout: Duration) -> Result<Qmp, MachineError> {
     let socket = vm.dir.join(CONTROL_SOCKET);
-    let patience = if socket.exists() { patience } else { patience.min(SOCKET_PATIENCE) };
-    Qmp::connect(&socket, patience).await.map_err(|e| match socket.exists() {
-        true => refused(e),
+    let timeout = if socket.exists() { timeout } else { timeout.min(SOCKET_TIMEOUT) };
+    Qmp::connect(&socket, timeout).await.map_err(|e| match socket.exists() {
+        true => qemu_error(e),
         false => MachineError::Qemu(format!(
             "cannot reach QEMU: its socket {} is missing; stop the machine and start it again",
             socket.display()
@@ -67,12 +67,12 @@ async fn connect(vm: &Vm, patience: Duration) -> Result<Qmp, MachineError> {
     })
 }
 
-fn refused(error: QmpError) -> MachineError {
+fn qemu_error(error: QmpError) -> MachineError {
     MachineError::Qemu(chain(&error))
 }
 
-async fn tell(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
-    qmp.execute(command, PATIENCE).await.map(drop).map_err(refused)
+async fn execute(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
+    qmp.execute(command, TIMEOUT).await.map(drop).map_err(qemu_error)
 }
 
 /// Returns the path of a suspended machine's state file.
@@ -90,12 +90,12 @@ pub(super) fn suspended_type(dir: &Path) -> Option<String> {
     files::read_json::<Plain<_>>(&dir.join(TYPE))?.0
 }
 
-impl Live for Qemu {
+impl LiveControl for Qemu {
     fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>> {
         Box::pin(async {
-            let qmp = connect(vm, COUNT_PATIENCE).await.ok()?;
-            let used = qmp.execute(&QueryBlockstats {}, COUNT_PATIENCE).await.ok()?;
-            let sum = |what: fn(&stead_os::qmp::BlockBytes) -> u64| {
+            let qmp = connect(vm, COUNTERS_TIMEOUT).await.ok()?;
+            let used = qmp.execute(&QueryBlockstats {}, COUNTERS_TIMEOUT).await.ok()?;
+            let sum = |what: fn(&stead_os::qmp::BlockDeviceStats) -> u64| {
                 Bytes(used.iter().map(|one| what(&one.stats)).sum())
             };
             // A tap's transmit counter is the machine's receive counter.
@@ -110,36 +110,36 @@ impl Live for Qemu {
         })
     }
 
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a Changed) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
-            let qmp = connect(vm, PATIENCE).await?;
+            let qmp = connect(vm, TIMEOUT).await?;
             for drive in changed.drives.iter().map(|at| &vm.drives[*at]) {
-                limit(&qmp, drive).await?;
+                update_drive(&qmp, drive).await?;
             }
             match extras::memory_left(vm).filter(|_| changed.balloon) {
-                Some(left) => tell(&qmp, &left).await,
+                Some(left) => execute(&qmp, &left).await,
                 None => Ok(()),
             }
         })
     }
 
-    fn suspend<'a>(&self, vm: &'a Vm, note: Note<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
-            let qmp = connect(vm, PATIENCE).await?;
+            let qmp = connect(vm, TIMEOUT).await?;
             // The guest keeps running until nearly all of its memory has been written.
             let converges = MigrationCapability { capability: "auto-converge", state: true };
             // A fork starts with this capability set. Clear it, or the state file would depend on the template's
             // memory.
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
-            tell(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
-            tell(&qmp, &MigrateSetParameters { max_bandwidth: AT_ONCE }).await?;
-            let chardevs = qmp.execute(&QueryChardev {}, PATIENCE).await.map_err(refused)?;
+            execute(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
+            execute(&qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
+            let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(qemu_error)?;
             let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
             let shared: Vec<MacAddress> = vm.nics.iter().filter(is_shared).map(|nic| nic.mac).collect();
             let path = vm.dir.join(SHARED);
             files::write_json(&path, &Plain(shared), Durability::Durable).at("write", &path)?;
-            let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, PATIENCE);
-            let (class, path) = (class.await.map_err(refused)?, vm.dir.join(TYPE));
+            let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, TIMEOUT);
+            let (class, path) = (class.await.map_err(qemu_error)?, vm.dir.join(TYPE));
             let version = class.as_str().and_then(|class| class.strip_suffix("-machine"));
             files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable)
                 .at("write", &path)?;
@@ -147,13 +147,13 @@ impl Live for Qemu {
             let written = template::save(&qmp, &vm.dir, NEW_SUSPENDED).await;
             let kept = written.map_err(|e| MachineError::Qemu(chain(&e))).and_then(|()| {
                 File::open(&new).and_then(|file| file.sync_all()).at("write", &new)?;
-                note().at("inspect the disks of", &vm.dir)?;
+                on_paused().at("inspect the disks of", &vm.dir)?;
                 Ok(fs::rename(&new, suspended(&vm.dir)).at("rename", &new)?)
             });
             if kept.is_err() {
                 // Resume the machine so that a failed suspend has no effect.
                 let _ = fs::remove_file(&new);
-                let _ = qmp.execute(&Cont {}, PATIENCE).await;
+                let _ = qmp.execute(&Cont {}, TIMEOUT).await;
             }
             kept
         })
@@ -167,7 +167,7 @@ impl Live for Qemu {
         &[SUSPENDED, SHARED, TYPE]
     }
 
-    fn plugs(&self) -> Option<&dyn Plugs> {
+    fn hotplug(&self) -> Option<&dyn Hotplug> {
         Some(self)
     }
 }
@@ -179,37 +179,37 @@ fn tap_counter(nic: &Nic, counter: &str) -> Option<u64> {
 }
 
 /// Applies a drive's rate limits and notifies the guest of its current size.
-async fn limit(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
+async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
     let group = QomSet {
         path: format!("/objects/{}", group_id(drive)),
         property: "limits",
         value: limits(drive.limits).into(),
     };
     let [_, disk, limited] = node_ids(drive);
-    let top = match qmp.execute(&group, PATIENCE).await {
+    let top = match qmp.execute(&group, TIMEOUT).await {
         Ok(_) => limited,
         // The drive was started without limits, so it has no throttle group.
-        Err(QmpError::Refused { .. }) => {
+        Err(QmpError::Rejected { .. }) => {
             let rate = |rate: Option<stead_model::rates::Rate>| rate.map_or(0, |rate| rate.per_second());
             let id = format!("/machine/peripheral/{}/virtio-backend", drive_id(drive));
             let (bps, iops) = (rate(drive.limits.bytes), rate(drive.limits.ops));
-            tell(qmp, &BlockSetIoThrottle { id, bps, iops, ..BlockSetIoThrottle::default() }).await?;
+            execute(qmp, &BlockSetIoThrottle { id, bps, iops, ..BlockSetIoThrottle::default() }).await?;
             disk
         }
-        Err(e) => return Err(refused(e)),
+        Err(e) => return Err(qemu_error(e)),
     };
     // A block device's metadata reports no size, so seek to the end.
     let size = File::open(&drive.path).and_then(|mut file| file.seek(SeekFrom::End(0)));
     let size = size.at("read", &drive.path)?;
     // Resizing would truncate a partial final sector.
-    let is_whole = size > 0 && size % 512 == 0;
-    if is_whole && !drive.read_only && drive.format == DriveFormat::Raw {
-        tell(qmp, &BlockResize { node_name: top, size }).await?;
+    let is_aligned = size > 0 && size % 512 == 0;
+    if is_aligned && !drive.read_only && drive.format == DriveFormat::Raw {
+        execute(qmp, &BlockResize { node_name: top, size }).await?;
     }
     Ok(())
 }
 
-impl Plugs for Qemu {
+impl Hotplug for Qemu {
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError> {
         places::free(vm)
             .ok_or_else(|| MachineError::Qemu("the machine has no free slot for another device".to_owned()))
@@ -217,7 +217,7 @@ impl Plugs for Qemu {
 
     fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
-            let qmp = connect(vm, PATIENCE).await?;
+            let qmp = connect(vm, TIMEOUT).await?;
             let machine = places::machine_type(vm);
             let attached = match device {
                 Device::Drive(new) => plug_drive(&qmp, new, machine).await,
@@ -233,24 +233,24 @@ impl Plugs for Qemu {
 
     fn detach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
-            let qmp = connect(vm, PATIENCE).await?;
+            let qmp = connect(vm, TIMEOUT).await?;
             let id = match device {
                 Device::Drive(drive) => drive_id(drive),
                 Device::Nic(nic) => nic_ids(nic.mac)[0].clone(),
             };
-            match qmp.execute(&DeviceDel { id: id.clone() }, PATIENCE).await {
+            match qmp.execute(&DeviceDel { id: id.clone() }, TIMEOUT).await {
                 // The device is already gone: another command removed it, or an earlier request completed late.
-                Err(QmpError::Refused { refusal, .. }) if refusal.class == "DeviceNotFound" => {}
-                Err(QmpError::Refused { refusal, .. })
+                Err(QmpError::Rejected { refusal, .. }) if refusal.class == "DeviceNotFound" => {}
+                Err(QmpError::Rejected { refusal, .. })
                     if !refusal.desc.contains("in the process of unplug") =>
                 {
                     return Err(MachineError::Qemu(refusal.to_string()));
                 }
-                asked => {
-                    if let Err(e) = asked.map(drop)
-                        && !matches!(e, QmpError::Refused { .. })
+                result => {
+                    if let Err(e) = result.map(drop)
+                        && !matches!(e, QmpError::Rejected { .. })
                     {
-                        return Err(refused(e));
+                        return Err(qemu_error(e));
                     }
                     let gone = async {
                         while let Some(event) = qmp.event().await {
@@ -259,7 +259,7 @@ impl Plugs for Qemu {
                             }
                         }
                     };
-                    timeout(RELEASE_PATIENCE, gone).await.map_err(|_| {
+                    timeout(UNPLUG_TIMEOUT, gone).await.map_err(|_| {
                         let why = "the guest did not release the device: its kernel may still be booting or may not \
                          support hot-unplug";
                         MachineError::Qemu(why.to_owned())
@@ -274,7 +274,7 @@ impl Plugs for Qemu {
     fn screenshot<'a>(&self, vm: &'a Vm, file: &'a Path) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
             let filename = file.to_string_lossy().into_owned();
-            tell(&connect(vm, PATIENCE).await?, &Screendump { filename, format: "png" }).await
+            execute(&connect(vm, TIMEOUT).await?, &Screendump { filename, format: "png" }).await
         })
     }
 }
@@ -282,20 +282,20 @@ impl Plugs for Qemu {
 async fn plug_drive(qmp: &Qmp, new: &Drive, machine: MachineType) -> Result<(), MachineError> {
     let parts = drive(new, machine);
     for object in parts.objects {
-        tell(qmp, &ObjectAdd(object)).await?;
+        execute(qmp, &ObjectAdd(object)).await?;
     }
     for node in parts.nodes {
-        tell(qmp, &BlockdevAdd(node)).await?;
+        execute(qmp, &BlockdevAdd(node)).await?;
     }
-    tell(qmp, &DeviceAdd(parts.device)).await
+    execute(qmp, &DeviceAdd(parts.device)).await
 }
 
 async fn plug_nic(qmp: &Qmp, new: &Nic, machine: MachineType) -> Result<(), MachineError> {
     let netdev = netdev(new).ok_or_else(|| {
         MachineError::Qemu("only tap and switch interfaces can be hotplugged".to_owned())
     })?;
-    tell(qmp, &NetdevAdd(netdev)).await?;
-    tell(qmp, &DeviceAdd(nic(new, machine))).await
+    execute(qmp, &NetdevAdd(netdev)).await?;
+    execute(qmp, &DeviceAdd(nic(new, machine))).await
 }
 
 /// Returns the netdev definition for a NIC, or `None` if QEMU cannot create it without help.
@@ -319,13 +319,13 @@ async fn remove_parts(qmp: &Qmp, device: &Device) {
     match device {
         Device::Drive(drive) => {
             for node_name in node_ids(drive).into_iter().rev() {
-                let _ = qmp.execute(&BlockdevDel { node_name }, PATIENCE).await;
+                let _ = qmp.execute(&BlockdevDel { node_name }, TIMEOUT).await;
             }
-            let _ = qmp.execute(&ObjectDel { id: group_id(drive) }, PATIENCE).await;
+            let _ = qmp.execute(&ObjectDel { id: group_id(drive) }, TIMEOUT).await;
         }
         Device::Nic(nic) => {
             let [_, id] = nic_ids(nic.mac);
-            let _ = qmp.execute(&NetdevDel { id }, PATIENCE).await;
+            let _ = qmp.execute(&NetdevDel { id }, TIMEOUT).await;
         }
     }
 }

@@ -13,7 +13,7 @@ mod places;
 mod ports;
 mod template;
 
-use super::driver::{Driver, Live, Prepared, Profile, Script};
+use super::driver::{Driver, LiveControl, Prepared, Profile, LaunchPlan};
 use crate::{
     MachineError, MachineSpec, TeardownError, console, disks, files,
     guest::{Exit, Guest},
@@ -21,14 +21,14 @@ use crate::{
     links::{self, LinkKind},
     metadata::Metadata,
     spec::Accelerator,
-    tether::Tethered,
+    tether::SupervisedChild,
     uplink::{self, Uplink},
     vm::{Link, Nic, NodeFiles, Vm},
-    wire::{self, End, Wire},
+    wire::{self, Endpoint, FrameRelay},
 };
 use futures_util::future::LocalBoxFuture;
 use invocation::{
-    CONSOLE_SOCKET, CONTROL_SOCKET, Console, Facts, Invocation, PROGRAM, Plug, QMP_SOCKET, Start, invocation,
+    CONSOLE_SOCKET, CONTROL_SOCKET, Console, LaunchContext, Invocation, PROGRAM, Netdev, QMP_SOCKET, StartMode, invocation,
 };
 use live::{NEW_SUSPENDED, shared, suspended, suspended_type};
 use monitor::{Monitor, Reason};
@@ -50,7 +50,7 @@ use stead_os::{
     qmp::{Cont, Qmp, QmpError},
 };
 use stead_switch::control::{self, Transport};
-use template::{PATIENCE, Template, TemplateError};
+use template::{TIMEOUT, Template, TemplateError};
 use tokio::task::spawn_blocking;
 
 /// The size at which QEMU's own log is rotated. It normally holds only a few lines.
@@ -67,7 +67,7 @@ impl Driver for Qemu {
         &[PROGRAM]
     }
 
-    fn has_way_in(&self) -> bool {
+    fn has_management_nic(&self) -> bool {
         true
     }
 
@@ -80,15 +80,15 @@ impl Driver for Qemu {
     }
 
     fn probe(&self) -> Option<(Tool, Probed)> {
-        Some((PROGRAM, installed::probe(&installed::usual())?))
+        Some((PROGRAM, installed::probe(&installed::common_features())?))
     }
 
-    fn obstacles(&self, host: &HostFacts) -> Vec<String> {
+    fn unmet_requirements(&self, host: &HostFacts) -> Vec<String> {
         let mut found = Vec::new();
         if !host.has(PROGRAM.name) {
             found.push(format!("{} is not installed", PROGRAM.name));
         }
-        if host.tun != Device::Opens {
+        if host.tun != Device::Accessible {
             found.push("cannot open /dev/net/tun".to_owned());
         }
         found
@@ -109,48 +109,48 @@ impl Driver for Qemu {
         Ok(Box::new(Machine { vm, netns, console: None, template: None }))
     }
 
-    fn complete(&self, vm: &mut Vm) {
+    fn pin_defaults(&self, vm: &mut Vm) {
         places::choose_type(vm);
         places::assign(vm);
     }
 
-    fn prepare_alone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
         Ok(Box::new(Machine { vm: vm.clone(), netns: None, console, template: None }))
     }
 
-    fn script(&self, vm: &Vm) -> Result<Script, MachineError> {
-        let template = vm.templates.as_ref().and_then(|at| Template::of(vm, at).ok());
-        let start = template.as_ref().map_or(Start::Kernel, |template| Start::Fork(template.memory()));
+    fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
+        let template = vm.templates.as_ref().and_then(|at| Template::for_vm(vm, at).ok());
+        let start = template.as_ref().map_or(StartMode::Kernel, |template| StartMode::Fork(template.memory()));
         // Descriptors 0 to 2 are the standard streams.
         let mut descriptors = 3..;
         let mut commands = Vec::new();
-        let mut plugs = Vec::new();
+        let mut netdevs = Vec::new();
         for nic in &vm.nics {
-            plugs.push(match &nic.link {
-                Link::Bridge { .. } | Link::Tap(_) => Plug::Tap(descriptors.next().unwrap_or_default()),
+            netdevs.push(match &nic.link {
+                Link::Bridge { .. } | Link::Tap(_) => Netdev::Tap(descriptors.next().unwrap_or_default()),
                 Link::User { publish } => {
                     let socket = descriptors.next().unwrap_or_default();
                     commands.push(uplink::argv(publish, socket));
-                    Plug::Connected(socket)
+                    Netdev::Connected(socket)
                 }
                 Link::Socket(_) if vm.extras.metadata.is_some() => {
-                    Plug::Connected(descriptors.next().unwrap_or_default())
+                    Netdev::Connected(descriptors.next().unwrap_or_default())
                 }
                 Link::Socket(switch) => match transport(switch, &start) {
-                    Transport::Stream => Plug::Listens(socket_of(nic)),
-                    Transport::VhostUser => Plug::Shares(socket_of(nic)),
+                    Transport::Stream => Netdev::Listen(socket_of(nic)),
+                    Transport::VhostUser => Netdev::VhostUser(socket_of(nic)),
                 },
-                Link::In(ports) => Plug::Ports(ports.clone()),
+                Link::Management(ports) => Netdev::Ports(ports.clone()),
             });
         }
         let console = Console::Connected(descriptors.next().unwrap_or_default());
-        let made = invocation(vm, &Facts { vhost: has_vhost(), plugs, console, start })?;
-        let words = made.argv.iter().map(|word| word.to_string_lossy().into_owned());
-        commands.push([made.program.name.to_owned()].into_iter().chain(words).collect());
-        Ok(Script { commands, ..Script::default() })
+        let qemu = invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start })?;
+        let words = qemu.argv.iter().map(|word| word.to_string_lossy().into_owned());
+        commands.push([qemu.program.name.to_owned()].into_iter().chain(words).collect());
+        Ok(LaunchPlan { commands, ..LaunchPlan::default() })
     }
 
-    fn litter(&self) -> &'static [&'static str] {
+    fn runtime_files(&self) -> &'static [&'static str] {
         &[
             NodeFiles::DRIVE,
             QMP_SOCKET,
@@ -162,7 +162,7 @@ impl Driver for Qemu {
         ]
     }
 
-    fn live(&self) -> Option<&dyn Live> {
+    fn live(&self) -> Option<&dyn LiveControl> {
         Some(self)
     }
 
@@ -171,7 +171,7 @@ impl Driver for Qemu {
         Ok(())
     }
 
-    fn cleanup_ends(&self) -> bool {
+    fn cleanup_stops_guest(&self) -> bool {
         false
     }
 }
@@ -200,36 +200,36 @@ impl Prepared for Machine {
                 return;
             };
             let ready = async {
-                let template = Template::of(&self.vm, templates)?;
+                let template = Template::for_vm(&self.vm, templates)?;
                 template.ensure(&self.vm).await?;
                 Ok(template)
             };
-            self.template = ready.await.inspect_err(without_template).ok();
+            self.template = ready.await.inspect_err(log_template_fallback).ok();
         })
     }
     fn boot(&mut self) -> LocalBoxFuture<'_, Result<Box<dyn Guest>, MachineError>> {
         Box::pin(async {
-            self.vm.take_changes();
+            self.vm.reload();
             if Qemu.is_suspended(&self.vm.dir) {
                 return Ok(Box::new(self.resume().await?) as Box<dyn Guest>);
             }
             if let Some(template) = self.template.take() {
                 match self.fork(&template).await {
                     Ok(guest) => return Ok(Box::new(guest) as Box<dyn Guest>),
-                    Err(e) => without_template(&e),
+                    Err(e) => log_template_fallback(&e),
                 }
             }
             if let Some(node) = &self.vm.node {
                 node.write_drive(&self.vm.dir, None)?;
             }
-            let (process, mut network) = self.start(Start::Kernel, Vec::new()).await?;
+            let (process, mut network) = self.start(StartMode::Kernel, Vec::new()).await?;
             let monitor = Monitor::start(&self.vm.dir, extras::memory_left(&self.vm), network.take_ports());
             Ok(Box::new(self.running(process, monitor, network)) as Box<dyn Guest>)
         })
     }
 }
 
-fn without_template(error: &TemplateError) {
+fn log_template_fallback(error: &TemplateError) {
     note(format_args!("cannot use a boot snapshot, booting the kernel instead: {}", chain(error)));
 }
 
@@ -243,16 +243,16 @@ impl Machine {
         }
         let state = template.open()?;
         let number = state.as_raw_fd();
-        let start = self.start(Start::Fork(template.memory()), vec![state]);
+        let start = self.start(StartMode::Fork(template.memory()), vec![state]);
         let (mut process, mut network) = start.await.map_err(Box::new)?;
-        let told = async {
-            let qmp = Qmp::connect(&vm.dir.join(QMP_SOCKET), PATIENCE).await?;
-            template::go_on(&qmp, number).await?;
+        let restore = async {
+            let qmp = Qmp::connect(&vm.dir.join(QMP_SOCKET), TIMEOUT).await?;
+            template::restore(&qmp, number).await?;
             Ok(qmp)
         };
-        let qmp = process.told(&vm.dir, told).await.inspect_err(|_| template.remove())?;
+        let qmp = process.await_restore(&vm.dir, restore).await.inspect_err(|_| template.remove())?;
         let ports = network.take_ports();
-        let monitor = Monitor::over(async { Ok((qmp, ports)) }, &vm.dir, extras::memory_left(vm));
+        let monitor = Monitor::with_connection(async { Ok((qmp, ports)) }, &vm.dir, extras::memory_left(vm));
         Ok(self.running(process, monitor, network))
     }
 
@@ -268,27 +268,27 @@ impl Machine {
         let state = template::open(&path)?;
         let number = state.as_raw_fd();
         let (mut process, mut network) =
-            self.start(Start::Resume(suspended_type(&vm.dir)), vec![state]).await?;
+            self.start(StartMode::Resume(suspended_type(&vm.dir)), vec![state]).await?;
         let mut ports = network.take_ports();
-        let told = async {
-            ports.greet().await;
-            let qmp = Qmp::connect(&vm.dir.join(QMP_SOCKET), PATIENCE).await?;
-            template::read(&qmp, number).await?;
+        let restore = async {
+            ports.connect_at_start().await;
+            let qmp = Qmp::connect(&vm.dir.join(QMP_SOCKET), TIMEOUT).await?;
+            template::load(&qmp, number).await?;
             fs::remove_file(&path).at("remove", &path)?;
             for file in Qemu.suspended_files() {
                 let _ = fs::remove_file(vm.dir.join(file));
             }
-            qmp.execute(&Cont {}, PATIENCE).await?;
+            qmp.execute(&Cont {}, TIMEOUT).await?;
             Ok::<_, TemplateError>(qmp)
         };
-        let qmp = process.told(&vm.dir, told).await.map_err(|e| {
+        let qmp = process.await_restore(&vm.dir, restore).await.map_err(|e| {
             MachineError::Qemu(format!(
                 "cannot resume the machine: {}; delete {} to boot from scratch",
                 chain(&e),
                 path.display()
             ))
         })?;
-        let monitor = Monitor::over(async { Ok((qmp, ports)) }, &vm.dir, None);
+        let monitor = Monitor::with_connection(async { Ok((qmp, ports)) }, &vm.dir, None);
         Ok(self.running(process, monitor, network))
     }
 
@@ -297,40 +297,40 @@ impl Machine {
     }
 
     /// Sets up the host side of the NICs, then starts QEMU.
-    async fn start(&self, start: Start, mut keep: Vec<OwnedFd>) -> Result<(Process, Network), MachineError> {
+    async fn start(&self, start: StartMode, mut keep: Vec<OwnedFd>) -> Result<(Process, Network), MachineError> {
         let vm = &self.vm;
         let failed = MachineError::start(&vm.name);
-        let mut plugs = Vec::new();
+        let mut netdevs = Vec::new();
         let mut network = Network::default();
         // A resumed machine must use vhost-user on the same NICs as before.
-        let shared = if matches!(start, Start::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
+        let shared = if matches!(start, StartMode::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
         let mut metadata = match &vm.extras.metadata {
             Some(path) => Some(Metadata::read(path).at("read", path)?),
             None => None,
         };
         let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
         for nic in &vm.nics {
-            let can_lead = matches!(nic.link, Link::User { .. } | Link::Socket(_));
+            let supports_metadata = matches!(nic.link, Link::User { .. } | Link::Socket(_));
             let metadata =
-                &mut if can_lead && (nic.has_metadata || !chosen) { metadata.take() } else { None };
-            plugs.push(match &nic.link {
+                &mut if supports_metadata && (nic.has_metadata || !chosen) { metadata.take() } else { None };
+            netdevs.push(match &nic.link {
                 Link::Bridge { tap, bridge, mtu, netns } => {
                     keep.push(links::open_bridged_tap(&vm.name, tap, bridge, *mtu, netns)?);
-                    Plug::Tap(keep[keep.len() - 1].as_raw_fd())
+                    Netdev::Tap(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::Tap(name) => {
                     keep.push(
                         links::open_tap(name)
                             .map_err(|source| MachineError::Tap { tap: name.clone(), source })?,
                     );
-                    Plug::Tap(keep[keep.len() - 1].as_raw_fd())
+                    Netdev::Tap(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::User { publish } => match Uplink::start(&vm.dir, publish).await {
                     Err(MachineError::Uplink(why))
                         if (uplink::is_confined(&why) || uplink::is_offline(&why)) && metadata.is_none() =>
                     {
                         note(format_args!("falling back to QEMU's slower user-mode network: {why}"));
-                        Plug::Own(publish.clone())
+                        Netdev::User(publish.clone())
                     }
                     started => {
                         let (uplink, listener) = started?;
@@ -339,13 +339,13 @@ impl Machine {
                         // sockets, so with traffic in both directions they could deadlock.
                         let passt = wire::Network::accepted(listener).map_err(failed)?;
                         keep.push(network.wire(passt, metadata.take()).map_err(failed)?);
-                        Plug::Connected(keep[keep.len() - 1].as_raw_fd())
+                        Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                     }
                 },
                 // A Stead switch connects to the machine directly, without a relay.
                 Link::Socket(path)
                     if metadata.is_none()
-                        && (control::socket_of(path).exists() || shared.contains(&nic.mac)) =>
+                        && (control::control_path(path).exists() || shared.contains(&nic.mac)) =>
                 {
                     let transport = match shared.contains(&nic.mac) {
                         true => Transport::VhostUser,
@@ -357,19 +357,19 @@ impl Machine {
                     let [_, id] = devices::nic_ids(nic.mac);
                     network.ports.add(Port { id, switch: path.clone(), machine, transport });
                     match transport {
-                        Transport::Stream => Plug::Listens(socket),
-                        Transport::VhostUser => Plug::Shares(socket),
+                        Transport::Stream => Netdev::Listen(socket),
+                        Transport::VhostUser => Netdev::VhostUser(socket),
                     }
                 }
                 Link::Socket(path) => {
                     // Use a relay, because QEMU would not reconnect after the switch restarts.
                     let switch = wire::Network::switch(path, &vm.name).at("connect to switch", path)?;
                     keep.push(network.wire(switch, metadata.take()).map_err(failed)?);
-                    Plug::Connected(keep[keep.len() - 1].as_raw_fd())
+                    Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                 }
-                Link::In(ports) => {
-                    uplink::are_free(ports).await?;
-                    Plug::Ports(ports.clone())
+                Link::Management(ports) => {
+                    uplink::check_ports_free(ports).await?;
+                    Netdev::Ports(ports.clone())
                 }
             });
         }
@@ -380,23 +380,23 @@ impl Machine {
             }
             None => {
                 keep.push(console::writer(&vm.name, &vm.dir)?.into());
-                Console::Listens(keep[keep.len() - 1].as_raw_fd())
+                Console::Listen(keep[keep.len() - 1].as_raw_fd())
             }
         };
-        let made = invocation(vm, &Facts { vhost: has_vhost(), plugs, console, start })?;
+        let qemu = invocation(vm, &LaunchContext { vhost: has_vhost(), netdevs, console, start })?;
         for socket in [QMP_SOCKET, CONSOLE_SOCKET] {
             let _ = fs::remove_file(vm.dir.join(socket));
         }
         let netns = self.netns.as_deref().map(links::open_netns).transpose()?;
-        let child = launch(&made, &vm.dir, netns, keep).await?;
-        Ok((Process { child, needs: installed::needs(&made) }, network))
+        let child = launch(&qemu, &vm.dir, netns, keep).await?;
+        Ok((Process { child, needs: installed::required_features(&qemu) }, network))
     }
 }
 
 /// Chooses how a machine with the given start mode exchanges frames with the switch.
-fn transport(switch: &Path, start: &Start) -> Transport {
+fn transport(switch: &Path, start: &StartMode) -> Transport {
     // Forks map their memory privately, so they cannot use vhost-user.
-    if *start == Start::Kernel && control::knows(switch, Transport::VhostUser) {
+    if *start == StartMode::Kernel && control::supports(switch, Transport::VhostUser) {
         Transport::VhostUser
     } else {
         Transport::Stream
@@ -412,7 +412,7 @@ fn socket_of(nic: &Nic) -> String {
 #[derive(Default)]
 struct Network {
     uplink: Option<Uplink>,
-    wires: Vec<Wire>,
+    wires: Vec<FrameRelay>,
     /// The NICs that a switch connects to once QEMU is listening.
     ports: Ports,
 }
@@ -425,18 +425,18 @@ impl Network {
     /// Starts a relay between the machine and `network`, and returns the machine's end of it.
     fn wire(&mut self, network: wire::Network, metadata: Option<Metadata>) -> io::Result<OwnedFd> {
         let (ours, theirs) = UnixStream::pair()?;
-        self.wires.push(Wire::start(End::Stream(ours.into()), network, metadata)?);
+        self.wires.push(FrameRelay::start(Endpoint::Stream(ours.into()), network, metadata)?);
         Ok(theirs.into())
     }
 }
 
 /// Starts QEMU, with its own output logged in `dir`.
 async fn launch(
-    made: &Invocation,
+    qemu: &Invocation,
     dir: &Path,
     netns: Option<OwnedFd>,
     keep: Vec<OwnedFd>,
-) -> Result<Tethered, MachineError> {
+) -> Result<SupervisedChild, MachineError> {
     let log_path = dir.join("qemu.log");
     let log = || -> io::Result<_> {
         let (log, messages) = io::pipe()?;
@@ -445,62 +445,62 @@ async fn launch(
     };
     let (output, errors) = log().map_err(PathError::new("write", &log_path))?;
     // Resolve the binary the same way as `stead doctor`, which includes the user's PATH.
-    let program = command::find(made.program.name).ok_or(MachineError::Missing(made.program))?;
+    let program = command::find(qemu.program.name).ok_or(MachineError::Missing(qemu.program))?;
     let mut command = Command::new(&program);
     command
-        .arg0(made.program.name)
-        .args(&made.argv)
-        .current_dir(&made.cwd)
+        .arg0(qemu.program.name)
+        .args(&qemu.argv)
+        .current_dir(&qemu.cwd)
         .env_clear()
         .env("PATH", "/usr/local/bin:/usr/bin:/bin")
         .stdin(Stdio::null())
         .stdout(output)
         .stderr(errors);
-    let started = Tethered::start_deaf(command, netns, keep).await;
+    let started = SupervisedChild::start_shielded(command, netns, keep).await;
     started.map_err(|source| MachineError::Exec { exe: program, source })
 }
 
 /// Returns the end of QEMU's log.
-fn last_words(dir: &Path) -> String {
+fn log_tail(dir: &Path) -> String {
     files::tail(&dir.join("qemu.log"), 500)
 }
 
 struct Process {
-    child: Tethered,
+    child: SupervisedChild,
     /// The QEMU features that the command line uses.
-    needs: BTreeSet<installed::Part>,
+    needs: BTreeSet<installed::Feature>,
 }
 
 impl Process {
     /// Waits for `restore` to load the machine's state. On failure, QEMU is no longer running.
-    async fn told(
+    async fn await_restore(
         &mut self,
         dir: &Path,
-        telling: impl Future<Output = Result<Qmp, TemplateError>>,
+        restore: impl Future<Output = Result<Qmp, TemplateError>>,
     ) -> Result<Qmp, TemplateError> {
         tokio::select! {
-            told = telling => match told {
+            result = restore => match result {
                 Ok(qmp) => return Ok(qmp),
                 Err(e) => {
                     self.child.signal(Signal::KILL);
-                    let _ = self.child.ended().await;
+                    let _ = self.child.wait().await;
                     // QEMU closes the connection when it rejects a state, and reports the cause only in its log.
                     if !matches!(e, TemplateError::Qmp(QmpError::Closed { .. })) {
                         return Err(e);
                     }
                 }
             },
-            _ = self.child.ended() => {}
+            _ = self.child.wait() => {}
         }
-        Err(TemplateError::Ended(self.why(dir).await))
+        Err(TemplateError::Exited(self.diagnose(dir).await))
     }
 
     /// Explains why QEMU exited, from its missing features and the end of its log.
-    async fn why(&self, dir: &Path) -> String {
+    async fn diagnose(&self, dir: &Path) -> String {
         let needs = self.needs.clone();
         let probed = spawn_blocking(move || installed::probe(&needs)).await.ok().flatten();
-        let lacks = probed.into_iter().flat_map(|probed| probed.lacks);
-        lacks.chain([last_words(dir)]).collect::<Vec<_>>().join("; ")
+        let problems = probed.into_iter().flat_map(|probed| probed.problems);
+        problems.chain([log_tail(dir)]).collect::<Vec<_>>().join("; ")
     }
 }
 
@@ -524,7 +524,7 @@ impl Guest for Running {
             // Cache both results, because this future may be cancelled and polled again.
             let status = match self.status {
                 Some(status) => status,
-                None => match self.process.child.ended().await {
+                None => match self.process.child.wait().await {
                     Ok(status) => *self.status.insert(status),
                     Err(e) => return Exit::Crashed(format!("cannot wait for qemu: {e}")),
                 },
@@ -539,13 +539,13 @@ impl Guest for Running {
                 (Some(Reason::Panic), Some(0)) => {
                     return Exit::Crashed("the guest's kernel panicked".to_owned());
                 }
-                (_, Some(_)) => self.process.why(&self.dir).await,
-                (_, None) => last_words(&self.dir),
+                (_, Some(_)) => self.process.diagnose(&self.dir).await,
+                (_, None) => log_tail(&self.dir),
             };
             Exit::Crashed(format!("qemu exited: {status}; {why}").trim_end_matches("; ").to_owned())
         })
     }
-    fn ask_to_end(&self) {
+    fn request_shutdown(&self) {
         self.monitor.press_power_button();
     }
     fn kill(&self) {

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     files::Lock,
-    supervise::{no_room, suspending},
+    supervise::{disk_full_marker, suspend_lock},
 };
 use std::{
     path::{Path, PathBuf},
@@ -24,19 +24,19 @@ use stead_os::{
 use tokio::{sync::Notify, task::JoinHandle, time::timeout};
 
 /// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// QEMU normally responds immediately. The margin is for overloaded hosts.
-const PRESS_PATIENCE: Duration = Duration::from_secs(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between presses of the power button.
-const PRESS_AGAIN: Duration = Duration::from_secs(2);
+const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval between attempts to reconnect a switch.
-const PLUG_AGAIN: Duration = Duration::from_millis(500);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between attempts to resume a machine that was paused by a full host disk.
-const ROOM_AGAIN: Duration = Duration::from_secs(3);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval for checking whether the process that is suspending the machine is still alive.
-const ABANDONED_AGAIN: Duration = Duration::from_secs(1);
+const SUSPEND_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed to read QEMU's remaining events after it exits.
-const REASON_PATIENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a guest shut down: a simplified `ShutdownCause` from QEMU's QAPI schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    fn of(event: &Event) -> Option<Self> {
+    fn from_event(event: &Event) -> Option<Self> {
         if event.name != "SHUTDOWN" {
             return None;
         }
@@ -78,14 +78,14 @@ impl Monitor {
     pub(super) fn start(dir: &Path, left: Option<Balloon>, mut ports: Ports) -> Self {
         let socket = dir.join(QMP_SOCKET);
         let qmp = async move {
-            ports.greet().await;
-            Ok((Qmp::connect(&socket, CONNECT_PATIENCE).await?, ports))
+            ports.connect_at_start().await;
+            Ok((Qmp::connect(&socket, CONNECT_TIMEOUT).await?, ports))
         };
-        Self::over(qmp, dir, left)
+        Self::with_connection(qmp, dir, left)
     }
 
     /// Like [`Self::start`], but uses the connection that `qmp` resolves to.
-    pub(super) fn over(
+    pub(super) fn with_connection(
         qmp: impl Future<Output = Result<(Qmp, Ports), QmpError>> + Send + 'static,
         dir: &Path,
         left: Option<Balloon>,
@@ -103,7 +103,7 @@ impl Monitor {
 
     /// Returns the shutdown reason, if QEMU reported one. Call this only once, after QEMU has exited.
     pub(super) async fn reason(&mut self) -> Option<Reason> {
-        timeout(REASON_PATIENCE, &mut self.watch).await.ok()?.ok()?
+        timeout(DRAIN_TIMEOUT, &mut self.watch).await.ok()?.ok()?
     }
 }
 
@@ -115,17 +115,17 @@ impl Drop for Monitor {
 
 /// Returns whether an event reports that the machine was paused because a disk cannot grow (`BLOCK_IO_ERROR` in the
 /// QAPI schema).
-fn has_no_room(event: &Event) -> bool {
+fn is_disk_full(event: &Event) -> bool {
     event.name == "BLOCK_IO_ERROR" && event.data.get("action").is_some_and(|action| action == "stop")
 }
 
 /// Completes or rolls back an interrupted `suspend`. If the state file is complete, QEMU quits; otherwise the machine
 /// resumes. Returns `false` if the check must be repeated.
 async fn finish_abandoned(qmp: &Qmp, dir: &Path) -> bool {
-    if Lock::is_held(&suspending(dir)).unwrap_or(true) {
+    if Lock::is_held(&suspend_lock(dir)).unwrap_or(true) {
         return false;
     }
-    let state = qmp.execute(&QueryStatus {}, PRESS_PATIENCE).await;
+    let state = qmp.execute(&QueryStatus {}, COMMAND_TIMEOUT).await;
     if !state.is_ok_and(|state| state.status == "postmigrate") {
         // The machine was paused for another reason.
         return true;
@@ -133,12 +133,12 @@ async fn finish_abandoned(qmp: &Qmp, dir: &Path) -> bool {
     match suspended(dir).exists() {
         true => {
             note("the suspend command was killed after saving the state; completing the suspend");
-            qmp.execute(&Quit {}, PRESS_PATIENCE).await.is_ok()
+            qmp.execute(&Quit {}, COMMAND_TIMEOUT).await.is_ok()
         }
         false => {
             note("the suspend command was killed before saving the state; resuming the machine");
             let _ = std::fs::remove_file(dir.join(NEW_SUSPENDED));
-            qmp.execute(&Cont {}, PRESS_PATIENCE).await.is_ok()
+            qmp.execute(&Cont {}, COMMAND_TIMEOUT).await.is_ok()
         }
     }
 }
@@ -157,56 +157,56 @@ async fn watch(
         }
     };
     if let Some(left) = left
-        && let Err(e) = qmp.execute(&left, PRESS_PATIENCE).await
+        && let Err(e) = qmp.execute(&left, COMMAND_TIMEOUT).await
     {
         note(chain(&e));
     }
-    ports.dismiss();
-    let _ = std::fs::remove_file(no_room(&dir));
+    ports.drop_placeholders();
+    let _ = std::fs::remove_file(disk_full_marker(&dir));
     let mut reason = None;
     let mut pressed = false;
-    let mut press = tokio::time::interval(PRESS_AGAIN);
+    let mut press = tokio::time::interval(POWER_BUTTON_INTERVAL);
     // QEMU pauses the machine when the host's disk is full. Resume it once space is available.
-    let (mut waits, mut has_said) = (false, false);
-    let mut plug = tokio::time::interval(PLUG_AGAIN);
+    let (mut disk_full, mut has_logged) = (false, false);
+    let mut plug = tokio::time::interval(RECONNECT_INTERVAL);
     // The machine pauses after its state is written, and the suspend command then stops it.
-    let mut stands = false;
+    let mut paused = false;
     loop {
         tokio::select! {
             event = qmp.event() => match event {
-                Some(event) if event.name == "STOP" => stands = true,
+                Some(event) if event.name == "STOP" => paused = true,
                 Some(event) if event.name == "RESUME" => {
-                    stands = false;
-                    let _ = std::fs::remove_file(no_room(&dir));
+                    paused = false;
+                    let _ = std::fs::remove_file(disk_full_marker(&dir));
                 }
-                Some(event) if has_no_room(&event) => {
-                    waits = true;
+                Some(event) if is_disk_full(&event) => {
+                    disk_full = true;
                     // An empty file can usually be created even on a full disk.
-                    let _ = std::fs::File::create(no_room(&dir));
-                    if !std::mem::replace(&mut has_said, true) {
+                    let _ = std::fs::File::create(disk_full_marker(&dir));
+                    if !std::mem::replace(&mut has_logged, true) {
                         note("the host's disk is full: the machine is paused until space is freed");
                     }
                 }
                 Some(event) if event.name == "NETDEV_STREAM_DISCONNECTED" => {
-                    ports.lose(event.data["netdev-id"].as_str().unwrap_or_default());
+                    ports.mark_disconnected(event.data["netdev-id"].as_str().unwrap_or_default());
                 }
                 // The first SHUTDOWN event has the cause; later ones are side effects.
-                Some(event) => reason = reason.or(Reason::of(&event)),
+                Some(event) => reason = reason.or(Reason::from_event(&event)),
                 None => return reason,
             },
-            () = tokio::time::sleep(ROOM_AGAIN), if waits => {
-                waits = qmp.execute(&Cont {}, PRESS_PATIENCE).await.is_err();
+            () = tokio::time::sleep(DISK_FULL_RETRY_INTERVAL), if disk_full => {
+                disk_full = qmp.execute(&Cont {}, COMMAND_TIMEOUT).await.is_err();
             }
-            () = tokio::time::sleep(ABANDONED_AGAIN), if stands => {
-                stands = !finish_abandoned(&qmp, &dir).await;
+            () = tokio::time::sleep(SUSPEND_POLL_INTERVAL), if paused => {
+                paused = !finish_abandoned(&qmp, &dir).await;
             }
-            () = ports.lost() => {}
-            _ = plug.tick(), if ports.has_unplugged() => ports.plug().await,
+            () = ports.next_disconnect() => {}
+            _ = plug.tick(), if ports.has_unplugged() => ports.reconnect().await,
             () = button.notified(), if !pressed => {
                 pressed = true;
                 press.reset_immediately();
             }
-            _ = press.tick(), if pressed => match qmp.execute(&SystemPowerdown {}, PRESS_PATIENCE).await {
+            _ = press.tick(), if pressed => match qmp.execute(&SystemPowerdown {}, COMMAND_TIMEOUT).await {
                 // A closed connection means that QEMU has already exited.
                 Ok(_) | Err(QmpError::Closed { .. }) => {}
                 Err(e) => note(chain(&e)),
@@ -229,21 +229,21 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_understood() {
-        assert_eq!(Reason::of(&shutdown("guest-reset")), Some(Reason::Reset));
-        assert_eq!(Reason::of(&shutdown("guest-shutdown")), Some(Reason::PowerOff));
-        assert_eq!(Reason::of(&shutdown("guest-panic")), Some(Reason::Panic));
-        assert_eq!(Reason::of(&shutdown("host-qmp-quit")), Some(Reason::Host));
-        assert_eq!(Reason::of(&Event { name: "STOP".into(), data: Value::Null }), None);
+    fn shutdown_reasons_are_parsed() {
+        assert_eq!(Reason::from_event(&shutdown("guest-reset")), Some(Reason::Reset));
+        assert_eq!(Reason::from_event(&shutdown("guest-shutdown")), Some(Reason::PowerOff));
+        assert_eq!(Reason::from_event(&shutdown("guest-panic")), Some(Reason::Panic));
+        assert_eq!(Reason::from_event(&shutdown("host-qmp-quit")), Some(Reason::Host));
+        assert_eq!(Reason::from_event(&Event { name: "STOP".into(), data: Value::Null }), None);
     }
 
     /// A fake QEMU that checks and acknowledges each command.
-    struct Stage(
+    struct FakeQemu(
         tokio::io::Lines<BufReader<tokio::net::unix::OwnedReadHalf>>,
         tokio::net::unix::OwnedWriteHalf,
     );
 
-    impl Stage {
+    impl FakeQemu {
         async fn open(dir: &Path) -> Self {
             let listener = UnixListener::bind(dir.join(QMP_SOCKET)).unwrap();
             let (stream, _) = listener.accept().await.unwrap();
@@ -251,47 +251,47 @@ mod tests {
             writing.write_all(b"{\"QMP\": {\"version\": {}}}\n").await.unwrap();
             Self(BufReader::new(reading).lines(), writing)
         }
-        async fn hears(&mut self, wanted: &str) {
+        async fn expect_command(&mut self, expected: &str) {
             let line = self.0.next_line().await.unwrap().unwrap();
             let command: Value = serde_json::from_str(&line).unwrap();
-            assert_eq!(command["execute"], wanted);
-            self.says(&json!({"return": {}, "id": command["id"]})).await;
+            assert_eq!(command["execute"], expected);
+            self.send(&json!({"return": {}, "id": command["id"]})).await;
         }
-        async fn says(&mut self, what: &Value) {
-            self.1.write_all(format!("{what}\n").as_bytes()).await.unwrap();
+        async fn send(&mut self, message: &Value) {
+            self.1.write_all(format!("{message}\n").as_bytes()).await.unwrap();
         }
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_machine_goes_on_when_the_host_has_room_again() {
+    async fn machine_resumes_after_the_disk_was_full() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = Monitor::start(dir.path(), None, Ports::default());
-        let mut qemu = Stage::open(dir.path()).await;
-        qemu.hears("qmp_capabilities").await;
+        let mut qemu = FakeQemu::open(dir.path()).await;
+        qemu.expect_command("qmp_capabilities").await;
         let full = json!({"event": "BLOCK_IO_ERROR", "data": {"action": "stop", "nospace": true}});
         for _ in 0..2 {
-            qemu.says(&full).await;
-            qemu.hears("cont").await;
-            assert!(no_room(dir.path()).exists(), "the disk-full marker is missing");
+            qemu.send(&full).await;
+            qemu.expect_command("cont").await;
+            assert!(disk_full_marker(dir.path()).exists(), "the disk-full marker is missing");
         }
-        qemu.says(&json!({"event": "RESUME"})).await;
+        qemu.send(&json!({"event": "RESUME"})).await;
         drop(qemu);
         assert_eq!(monitor.reason().await, None);
-        assert!(!no_room(dir.path()).exists());
+        assert!(!disk_full_marker(dir.path()).exists());
     }
 
     #[tokio::test(flavor = "current_thread")]
-    async fn presses_until_the_guest_ends_and_keeps_the_first_reason() {
+    async fn presses_until_the_guest_exits_and_keeps_the_first_reason() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = Monitor::start(dir.path(), None, Ports::default());
         // Press before QEMU is listening.
         monitor.press_power_button();
-        let mut qemu = Stage::open(dir.path()).await;
-        for wanted in ["qmp_capabilities", "system_powerdown", "system_powerdown"] {
-            qemu.hears(wanted).await;
+        let mut qemu = FakeQemu::open(dir.path()).await;
+        for expected in ["qmp_capabilities", "system_powerdown", "system_powerdown"] {
+            qemu.expect_command(expected).await;
         }
         for reason in ["guest-shutdown", "host-qmp-quit"] {
-            qemu.says(&json!({"event": "SHUTDOWN", "data": {"reason": reason}})).await;
+            qemu.send(&json!({"event": "SHUTDOWN", "data": {"reason": reason}})).await;
         }
         drop(qemu);
         assert_eq!(monitor.reason().await, Some(Reason::PowerOff));

@@ -13,13 +13,13 @@ const SLOTS: Range<u8> = 5..32;
 /// Spare root ports on a `q35` machine, for hotplug. The guest kernel probes each one at boot.
 const SPARE_PORTS: usize = 8;
 /// The first slot that holds root ports. Each slot holds eight, one per function.
-const FIRST_OF_PORTS: u8 = 0x18;
+const FIRST_ROOT_PORT_SLOT: u8 = 0x18;
 
 /// Sets the default chipset unless the machine already has one. `microvm` is not an option: distribution kernels find
 /// no NIC on it, and it has no hotplug.
 pub(super) fn choose_type(vm: &mut Vm) {
-    let usual = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
-    vm.extras.machine_type.get_or_insert(usual);
+    let default = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
+    vm.extras.machine_type.get_or_insert(default);
 }
 
 pub(super) fn machine_type(vm: &Vm) -> MachineType {
@@ -35,10 +35,10 @@ pub(super) fn assign(vm: &mut Vm) {
         let ports = vm.drives.len() - fixed + vm.nics.len() + SPARE_PORTS;
         vm.extras.root_ports = Some(u8::try_from(ports).unwrap_or(u8::MAX));
     }
-    let places = all(vm);
+    let slots = all(vm);
     let drives = vm.drives[fixed..].iter_mut().map(|drive| &mut drive.slot);
-    for (slot, place) in drives.chain(vm.nics.iter_mut().map(|nic| &mut nic.slot)).zip(places) {
-        *slot = Some(place);
+    for (slot, number) in drives.chain(vm.nics.iter_mut().map(|nic| &mut nic.slot)).zip(slots) {
+        *slot = Some(number);
     }
 }
 
@@ -54,20 +54,20 @@ fn all(vm: &Vm) -> Range<u8> {
 pub(super) fn free(vm: &Vm) -> Option<u8> {
     let drives = vm.drives.iter().map(|drive| drive.slot);
     let taken: Vec<u8> = drives.chain(vm.nics.iter().map(|nic| nic.slot)).flatten().collect();
-    let mut free = all(vm).filter(|place| !taken.contains(place));
-    free.clone().find(|place| taken.iter().all(|other| other < place)).or_else(|| free.next())
+    let mut free = all(vm).filter(|slot| !taken.contains(slot));
+    free.clone().find(|slot| taken.iter().all(|other| other < slot)).or_else(|| free.next())
 }
 
 /// Returns the `-device` values for the machine's root ports.
 pub(super) fn root_ports(vm: &Vm) -> impl Iterator<Item = String> {
     (0..vm.extras.root_ports.unwrap_or(0)).map(|n| {
-        let (slot, function) = (FIRST_OF_PORTS + n / 8, n % 8);
+        let (slot, function) = (FIRST_ROOT_PORT_SLOT + n / 8, n % 8);
         format!("pcie-root-port,id=port{n},chassis={},addr={slot:x}.{function},multifunction=on", n + 1)
     })
 }
 
 /// Sets a device's PCI address. Without a slot, QEMU uses the first free one.
-pub(super) fn put(device: &mut Value, place: Option<u8>, machine: MachineType) {
+pub(super) fn set_address(device: &mut Value, place: Option<u8>, machine: MachineType) {
     match (place, machine) {
         (Some(slot), MachineType::Pc) => device["addr"] = format!("{slot:x}").into(),
         (Some(port), MachineType::Q35) => device["bus"] = format!("port{port}").into(),
@@ -84,14 +84,14 @@ mod tests {
         let mut vm = Vm::of_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap();
         choose_type(&mut vm);
         assign(&mut vm);
-        let places = vm.drives.iter().map(|drive| drive.slot).chain([vm.nics[0].slot]).collect();
-        (vm, places)
+        let slots = vm.drives.iter().map(|drive| drive.slot).chain([vm.nics[0].slot]).collect();
+        (vm, slots)
     }
 
     #[test]
-    fn new_devices_come_last_while_there_is_room() {
-        let (mut vm, places) = placed(Accelerator::Tcg);
-        assert_eq!(places, [5, 6, 7, 8, 9].map(Some));
+    fn new_devices_get_the_last_slot_if_possible() {
+        let (mut vm, slots) = placed(Accelerator::Tcg);
+        assert_eq!(slots, [5, 6, 7, 8, 9].map(Some));
         vm.drives.pop();
         assert_eq!(free(&vm), Some(10));
         vm.nics[0].slot = Some(31);
@@ -99,9 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn under_kvm_what_can_leave_has_a_root_port() {
-        let (vm, places) = placed(Accelerator::Kvm);
-        assert_eq!(places, [None, None, None, Some(0), Some(1)]);
+    fn removable_devices_get_a_root_port_under_kvm() {
+        let (vm, slots) = placed(Accelerator::Kvm);
+        assert_eq!(slots, [None, None, None, Some(0), Some(1)]);
         assert_eq!((free(&vm), root_ports(&vm).count()), (Some(2), 10));
     }
 }

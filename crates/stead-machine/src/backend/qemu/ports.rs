@@ -8,7 +8,7 @@ use stead_os::{chain, note};
 use stead_switch::{
     SwitchError,
     control::{self, Transport},
-    vhost::StandIn,
+    vhost::NullBackend,
 };
 use tokio::{
     io::AsyncReadExt,
@@ -18,12 +18,12 @@ use tokio::{
 };
 
 /// A switch normally responds between two frames. The margin is for overloaded hosts.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
-const START_PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// The socket file appears shortly before QEMU listens on it.
-const LISTEN_PATIENCE: Duration = Duration::from_millis(100);
-const PAUSE: Duration = Duration::from_millis(2);
+const LISTEN_TIMEOUT: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A NIC that listens for a connection from a switch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,11 +40,11 @@ pub(super) struct Port {
 impl Port {
     /// Requests that the switch connect to this NIC. With `vhost-user`, the returned connection closes when the switch
     /// disconnects from the machine.
-    async fn plug(&self) -> Result<std::os::unix::net::UnixStream, SwitchError> {
+    async fn connect(&self) -> Result<std::os::unix::net::UnixStream, SwitchError> {
         let Self { switch, machine, transport, .. } = self.clone();
-        let late = || SwitchError::Answer(self.switch.clone(), std::io::ErrorKind::TimedOut.into());
+        let late = || SwitchError::InvalidResponse(self.switch.clone(), std::io::ErrorKind::TimedOut.into());
         let plugged = spawn_blocking(move || control::plug(&switch, &machine, transport));
-        timeout(PATIENCE, plugged).await.map_err(|_| late())?.unwrap_or_else(|_| Err(late()))
+        timeout(TIMEOUT, plugged).await.map_err(|_| late())?.unwrap_or_else(|_| Err(late()))
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Ports {
     /// One task per connected `vhost-user` port, which returns the port when the switch disconnects.
     watched: JoinSet<Port>,
     /// Placeholder clients that let QEMU start while a switch is unavailable.
-    stand_ins: Vec<StandIn>,
+    placeholders: Vec<NullBackend>,
 }
 
 impl Ports {
@@ -69,20 +69,20 @@ impl Ports {
 
     /// Connects the `vhost-user` ports, without which QEMU does not start. Uses a placeholder if a switch is
     /// unavailable.
-    pub(super) async fn greet(&mut self) {
-        let deadline = Instant::now() + START_PATIENCE;
+    pub(super) async fn connect_at_start(&mut self) {
+        let deadline = Instant::now() + START_TIMEOUT;
         for port in mem::take(&mut self.unplugged) {
             if port.transport == Transport::Stream {
                 self.unplugged.push(port);
                 continue;
             }
             while !port.machine.exists() && Instant::now() < deadline {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
-            let listens = Instant::now() + LISTEN_PATIENCE;
+            let listens = Instant::now() + LISTEN_TIMEOUT;
             let plugged = loop {
-                match port.plug().await {
-                    Err(_) if Instant::now() < listens => sleep(PAUSE).await,
+                match port.connect().await {
+                    Err(_) if Instant::now() < listens => sleep(POLL_INTERVAL).await,
                     plugged => break plugged,
                 }
             };
@@ -90,7 +90,7 @@ impl Ports {
                 Ok(connection) => self.watch(port, connection),
                 Err(e) => {
                     note(format_args!("an interface is waiting for its switch: {}", chain(&e)));
-                    self.stand_ins.extend(StandIn::connect(&port.machine));
+                    self.placeholders.extend(NullBackend::connect(&port.machine));
                     self.unplugged.push(port);
                 }
             }
@@ -98,8 +98,8 @@ impl Ports {
     }
 
     /// Disconnects the placeholders once QEMU has started.
-    pub(super) fn dismiss(&mut self) {
-        self.stand_ins.clear();
+    pub(super) fn drop_placeholders(&mut self) {
+        self.placeholders.clear();
     }
 
     pub(super) fn has_unplugged(&self) -> bool {
@@ -107,9 +107,9 @@ impl Ports {
     }
 
     /// Tries once to reconnect each disconnected port.
-    pub(super) async fn plug(&mut self) {
+    pub(super) async fn reconnect(&mut self) {
         for port in mem::take(&mut self.unplugged) {
-            match port.plug().await {
+            match port.connect().await {
                 Ok(_) if port.transport == Transport::Stream => self.plugged.push(port),
                 Ok(connection) => self.watch(port, connection),
                 Err(_) => self.unplugged.push(port),
@@ -129,12 +129,12 @@ impl Ports {
     }
 
     /// Marks a `stream` port as disconnected after QEMU reports it.
-    pub(super) fn lose(&mut self, id: &str) {
+    pub(super) fn mark_disconnected(&mut self, id: &str) {
         self.unplugged.extend(self.plugged.extract_if(.., |port| port.id == id));
     }
 
     /// Waits until a `vhost-user` port disconnects.
-    pub(super) async fn lost(&mut self) {
+    pub(super) async fn next_disconnect(&mut self) {
         match self.watched.join_next().await {
             Some(port) => self.unplugged.extend(port),
             None => std::future::pending().await,

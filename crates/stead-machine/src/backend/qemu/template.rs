@@ -6,15 +6,15 @@
 
 use super::{
     has_vhost,
-    invocation::{CONTROL_SOCKET, Console, Facts, Invocation, PROGRAM, Plug, QMP_SOCKET, Start, invocation},
-    last_words, launch,
+    invocation::{CONTROL_SOCKET, Console, LaunchContext, Invocation, PROGRAM, Netdev, QMP_SOCKET, StartMode, invocation},
+    log_tail, launch,
 };
 use crate::{
     MachineError, backend,
     files::{self, Lock},
     links,
     supervise::host_boot,
-    tether::Tethered,
+    tether::SupervisedChild,
     vm::{Drive, DriveFormat, NodeFiles, Vm},
 };
 use rustix::process::Signal;
@@ -48,11 +48,11 @@ use tokio::{
 };
 
 /// QEMU normally responds immediately. The margin is for overloaded hosts.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval for polling a migration or the template lock.
-const PAUSE: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Templates unused for this long are deleted when another template is created.
-const UNUSED: Duration = Duration::from_secs(24 * 3600);
+const MAX_UNUSED_AGE: Duration = Duration::from_secs(24 * 3600);
 
 /// A failure to create a template or to restore a machine from one.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +69,7 @@ pub(super) enum TemplateError {
     Migration(String),
     /// QEMU exited, with the end of its log.
     #[error("QEMU exited: {0}")]
-    Ended(String),
+    Exited(String),
     /// The machine exited, timed out or entered rescue mode before it was ready.
     #[error("the machine did not reach the snapshot point: {0}")]
     NotReady(String),
@@ -86,25 +86,25 @@ pub(super) struct Template {
 
 impl Template {
     /// Returns the template that matches `vm`, whether or not it exists yet.
-    pub(super) fn of(vm: &Vm, templates: &Path) -> Result<Self, TemplateError> {
+    pub(super) fn for_vm(vm: &Vm, templates: &Path) -> Result<Self, TemplateError> {
         let same = Path::new("/");
         let has_root = vm.node.as_ref().is_some_and(NodeFiles::root_is_in_memory);
         let (mut descriptors, template) = (3.., vm.template(same, has_root));
         let mut next = || descriptors.next().unwrap_or_default();
-        let plugs = template
+        let netdevs = template
             .nics
             .iter()
-            .map(|nic| if nic.has_tap() { Plug::Tap(next()) } else { Plug::Connected(next()) });
-        let made = start(&template, same, plugs.collect(), 3)?;
-        let mut all = Sha256::new();
-        for word in &made.argv {
-            all.update(word.as_encoded_bytes());
-            all.update([0]);
+            .map(|nic| if nic.has_tap() { Netdev::Tap(next()) } else { Netdev::Connected(next()) });
+        let qemu = template_invocation(&template, same, netdevs.collect(), 3)?;
+        let mut hasher = Sha256::new();
+        for word in &qemu.argv {
+            hasher.update(word.as_encoded_bytes());
+            hasher.update([0]);
         }
         let program = command::find(PROGRAM.name).unwrap_or_default();
         let files = [Some(&program), vm.kernel.as_ref(), vm.initrd.as_ref()].into_iter().flatten();
         for drive in &vm.drives {
-            all.update(size(drive)?.to_ne_bytes());
+            hasher.update(size(drive)?.to_ne_bytes());
         }
         let shared = vm.drives.iter().zip(&template.drives).filter(|(own, drive)| own == drive);
         for file in files.chain(shared.map(|(drive, _)| &drive.path)) {
@@ -112,10 +112,10 @@ impl Template {
             for number in
                 [found.dev(), found.ino(), found.len(), found.mtime() as u64, found.mtime_nsec() as u64]
             {
-                all.update(number.to_ne_bytes());
+                hasher.update(number.to_ne_bytes());
             }
         }
-        let digest: String = all.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest: String = hasher.finalize()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
         Ok(Self { dir: templates.join(format!("{}-{digest}", this_boot())), has_root })
     }
 
@@ -130,7 +130,7 @@ impl Template {
 
     /// Creates the template if it does not exist. Cancel-safe.
     pub(super) async fn ensure(&self, vm: &Vm) -> Result<(), TemplateError> {
-        if self.is_there() {
+        if self.touch() {
             return Ok(());
         }
         let templates = self.dir.parent().unwrap_or(Path::new("/"));
@@ -139,17 +139,17 @@ impl Template {
         let _lock = loop {
             match Lock::take(&path, Duration::ZERO).at("lock", &path)? {
                 Some(lock) => break lock,
-                None => sleep(PAUSE).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
-        if self.is_there() {
+        if self.touch() {
             return Ok(());
         }
         sweep(templates);
         let new = self.dir.with_extension("new");
         files::private_dir(&new).at("create", &new)?;
-        let made = make(vm, &vm.template(&new, self.has_root)).await;
-        match made {
+        let created = create(vm, &vm.template(&new, self.has_root)).await;
+        match created {
             Ok(()) => Ok(fs::rename(&new, &self.dir).at("rename", &new)?),
             Err(e) => {
                 let _ = fs::remove_dir_all(&new);
@@ -159,7 +159,7 @@ impl Template {
     }
 
     /// Returns whether the template exists, and marks it as recently used.
-    fn is_there(&self) -> bool {
+    fn touch(&self) -> bool {
         File::open(&self.dir).and_then(|dir| dir.set_modified(SystemTime::now())).is_ok()
     }
 
@@ -215,17 +215,17 @@ fn size(drive: &Drive) -> Result<u64, TemplateError> {
 }
 
 /// Loads a template's device state into a waiting QEMU and resumes the guest.
-pub(super) async fn go_on(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
-    qmp.execute(&without_memory(), PATIENCE).await?;
-    read(qmp, state).await?;
-    qmp.execute(&Cont {}, PATIENCE).await?;
+pub(super) async fn restore(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
+    qmp.execute(&without_memory(), TIMEOUT).await?;
+    load(qmp, state).await?;
+    qmp.execute(&Cont {}, TIMEOUT).await?;
     Ok(())
 }
 
 /// Loads a saved state from descriptor `state` into a waiting QEMU.
-pub(super) async fn read(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
-    qmp.execute(&MigrateIncoming { uri: format!("fd:{state}") }, PATIENCE).await?;
-    moved(qmp).await
+pub(super) async fn load(qmp: &Qmp, state: i32) -> Result<(), TemplateError> {
+    qmp.execute(&MigrateIncoming { uri: format!("fd:{state}") }, TIMEOUT).await?;
+    wait_for_migration(qmp).await
 }
 
 /// Returns the capability that excludes file-backed guest memory from the migration stream.
@@ -236,15 +236,15 @@ pub(super) fn without_memory() -> MigrateSetCapabilities {
 }
 
 /// Waits until a migration is complete.
-async fn moved(qmp: &Qmp) -> Result<(), TemplateError> {
+async fn wait_for_migration(qmp: &Qmp) -> Result<(), TemplateError> {
     loop {
-        let migration = qmp.execute(&QueryMigrate {}, PATIENCE).await?;
+        let migration = qmp.execute(&QueryMigrate {}, TIMEOUT).await?;
         match migration.status.as_deref() {
             Some("completed") => return Ok(()),
             Some("failed" | "cancelled") => {
                 return Err(TemplateError::Migration(migration.error_desc.unwrap_or_default()));
             }
-            _ => sleep(PAUSE).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -262,7 +262,7 @@ fn sweep(templates: &Path) {
         let is_used = entry
             .metadata()
             .and_then(|found| found.modified())
-            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < UNUSED));
+            .is_ok_and(|at| at.elapsed().is_ok_and(|age| age < MAX_UNUSED_AGE));
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name != "lock" && !(is_used && name.starts_with(&boot) && !name.ends_with(".new")) {
@@ -272,69 +272,69 @@ fn sweep(templates: &Path) {
 }
 
 /// Returns the QEMU invocation that boots a template in `dir`. `console` is a connected socket.
-fn start(template: &Vm, dir: &Path, plugs: Vec<Plug>, console: i32) -> Result<Invocation, TemplateError> {
-    let (console, start) = (Console::Connected(console), Start::Template(dir.join("memory")));
-    let facts = Facts { vhost: has_vhost(), plugs, console, start };
+fn template_invocation(template: &Vm, dir: &Path, netdevs: Vec<Netdev>, console: i32) -> Result<Invocation, TemplateError> {
+    let (console, start) = (Console::Connected(console), StartMode::Template(dir.join("memory")));
+    let facts = LaunchContext { vhost: has_vhost(), netdevs, console, start };
     Ok(invocation(template, &facts).map_err(Box::new)?)
 }
 
 /// Kills QEMU on drop, so that cancelling a template's creation stops it.
-struct Making(Tethered);
+struct KillOnDrop(SupervisedChild);
 
-impl Drop for Making {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.signal(Signal::KILL);
     }
 }
 
 /// Boots the template machine, waits until its node is ready for the snapshot, and saves it.
-async fn make(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
+async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     let dir = template.dir.as_path();
     let (mut console, theirs) = UnixStream::pair().at("create a template in", dir)?;
     let theirs = theirs.into_std().at("create a template in", dir)?;
-    for (own, stand_in) in vm.drives.iter().zip(&template.drives).filter(|(own, stand_in)| own != stand_in) {
+    for (own, placeholder) in vm.drives.iter().zip(&template.drives).filter(|(own, placeholder)| own != placeholder) {
         let blank =
-            File::create(&stand_in.path).and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
-        blank.at("create", &stand_in.path)?;
+            File::create(&placeholder.path).and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
+        blank.at("create", &placeholder.path)?;
     }
     // Use the same kind of netdev as the forks, because it determines which offloads the guest negotiates.
     let (mut keep, mut far_ends) = (vec![OwnedFd::from(theirs)], Vec::new());
     let console_end = keep[0].as_raw_fd();
-    let mut plugs = Vec::new();
+    let mut netdevs = Vec::new();
     for nic in &template.nics {
         let (end, far_end) = std::os::unix::net::UnixStream::pair().at("create a template in", dir)?;
         far_ends.push(far_end);
         let tap = nic.has_tap().then(links::open_idle_tap).transpose().at("create a tap for", dir)?;
         let number = tap.as_ref().map_or(end.as_raw_fd(), AsRawFd::as_raw_fd);
-        plugs.push(if tap.is_some() { Plug::Tap(number) } else { Plug::Connected(number) });
+        netdevs.push(if tap.is_some() { Netdev::Tap(number) } else { Netdev::Connected(number) });
         keep.push(tap.unwrap_or_else(|| end.into()));
     }
-    let made = start(template, dir, plugs, console_end)?;
-    let mut qemu = Making(launch(&made, dir, None, keep).await.map_err(Box::new)?);
-    let patience = backend::patience(Backend::Qemu, template.accelerator).agent;
-    let said = match timeout(patience, ready(&mut console)).await {
+    let command = template_invocation(template, dir, netdevs, console_end)?;
+    let mut qemu = KillOnDrop(launch(&command, dir, None, keep).await.map_err(Box::new)?);
+    let ready_timeout = backend::startup_timeouts(Backend::Qemu, template.accelerator).agent;
+    let output = match timeout(ready_timeout, ready(&mut console)).await {
         Ok(Ok(())) => None,
-        Ok(Err(said)) => Some(said),
-        Err(_) => Some(format!("timed out after {} s", patience.as_secs())),
+        Ok(Err(output)) => Some(output),
+        Err(_) => Some(format!("timed out after {} s", ready_timeout.as_secs())),
     };
-    if let Some(said) = said {
-        let log = last_words(dir);
-        let said: Vec<String> = [said, log].into_iter().filter(|text| !text.is_empty()).collect();
-        return Err(TemplateError::NotReady(match said.is_empty() {
+    if let Some(output) = output {
+        let log = log_tail(dir);
+        let output: Vec<String> = [output, log].into_iter().filter(|text| !text.is_empty()).collect();
+        return Err(TemplateError::NotReady(match output.is_empty() {
             true => "QEMU exited without any output; check whether the disk is full".to_owned(),
-            false => said.join("; "),
+            false => output.join("; "),
         }));
     }
-    let qmp = Qmp::connect(&dir.join(QMP_SOCKET), PATIENCE).await?;
-    qmp.execute(&Stop {}, PATIENCE).await?;
-    qmp.execute(&without_memory(), PATIENCE).await?;
+    let qmp = Qmp::connect(&dir.join(QMP_SOCKET), TIMEOUT).await?;
+    qmp.execute(&Stop {}, TIMEOUT).await?;
+    qmp.execute(&without_memory(), TIMEOUT).await?;
     save(&qmp, dir, STATE).await?;
-    qmp.execute(&Quit {}, PATIENCE).await?;
-    let _ = qemu.0.ended().await;
-    let stand_ins =
+    qmp.execute(&Quit {}, TIMEOUT).await?;
+    let _ = qemu.0.wait().await;
+    let placeholders =
         template.drives.iter().map(|drive| drive.path.as_path()).filter(|path| path.starts_with(dir));
-    let litter = [QMP_SOCKET, CONTROL_SOCKET, "qemu.log", SOCKET].map(|name| dir.join(name));
-    for path in stand_ins.chain(litter.iter().map(PathBuf::as_path)) {
+    let runtime_files = [QMP_SOCKET, CONTROL_SOCKET, "qemu.log", SOCKET].map(|name| dir.join(name));
+    for path in placeholders.chain(runtime_files.iter().map(PathBuf::as_path)) {
         let _ = fs::remove_file(path);
     }
     Ok(())
@@ -348,11 +348,11 @@ async fn ready(console: &mut UnixStream) -> Result<(), String> {
     let mut text = Vec::new();
     loop {
         let read = console.read_buf(&mut text).await.unwrap_or(0);
-        let said = |what: &str| text.windows(what.len()).any(|part| part == what.as_bytes());
-        if said(VmBoot::READY) {
+        let printed = |what: &str| text.windows(what.len()).any(|part| part == what.as_bytes());
+        if printed(VmBoot::READY) {
             return Ok(());
         }
-        if read == 0 || said(RESCUE) {
+        if read == 0 || printed(RESCUE) {
             return Err(String::from_utf8_lossy(&text[text.len().saturating_sub(500)..]).trim().to_owned());
         }
     }
@@ -380,9 +380,9 @@ pub(super) async fn save(qmp: &Qmp, dir: &Path, name: &str) -> Result<(), Templa
         state.flush().await
     };
     let write = async { Ok(write.await.at("write", &path)?) };
-    let tell = async {
-        qmp.execute(&Migrate { uri: format!("unix:{SOCKET}") }, PATIENCE).await?;
-        moved(qmp).await
+    let migrate = async {
+        qmp.execute(&Migrate { uri: format!("unix:{SOCKET}") }, TIMEOUT).await?;
+        wait_for_migration(qmp).await
     };
-    tokio::try_join!(write, tell).map(drop)
+    tokio::try_join!(write, migrate).map(drop)
 }

@@ -24,61 +24,61 @@ use stead_switch::{
 };
 
 /// The maximum number of frames read from one tap before switching to the other.
-const TURN: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// The switch port numbers of the two taps.
 const NODE: usize = 0;
 const NETWORK: usize = 1;
 
 /// A thread that forwards frames. It stops when this value is dropped.
 #[derive(Debug)]
-pub(super) struct Ferry {
-    orders: Sender<WireFaults>,
-    bell: Arc<OwnedFd>,
+pub(super) struct UserspaceNetem {
+    updates: Sender<WireFaults>,
+    wakeup: Arc<OwnedFd>,
 }
 
-impl Ferry {
+impl UserspaceNetem {
     /// Starts forwarding between the node-side and network-side taps. Their frames must have complete checksums.
     pub(super) fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
         for tap in [&node, &network] {
             fcntl_setfl(tap, OFlags::RDWR | OFlags::NONBLOCK)?;
         }
-        let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let (orders, taken) = channel();
-        let ferry = Self { orders, bell: Arc::clone(&bell) };
-        ferry.change(faults);
+        let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let (updates, taken) = channel();
+        let netem = Self { updates, wakeup: Arc::clone(&wakeup) };
+        netem.change(faults);
         let ends = [File::from(node), File::from(network)];
         // Use a different seed for each link, or all links would drop the same frames.
         let seed = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_nsec as u64;
         thread::Builder::new().name("netem".to_owned()).spawn(move || {
             // Forwarding fails once the taps are deleted, for example with the cluster's namespace.
-            let _ = carry(&ends, &bell, &taken, Switch::new(ends.len(), seed));
+            let _ = forward(&ends, &wakeup, &taken, Switch::new(ends.len(), seed));
         })?;
-        Ok(ferry)
+        Ok(netem)
     }
 
     pub(super) fn change(&self, faults: WireFaults) {
         // If the thread has failed, the supervisor notices the missing taps and starts a new one.
-        let _ = self.orders.send(faults);
-        self.ring();
+        let _ = self.updates.send(faults);
+        self.wake();
     }
 
-    fn ring(&self) {
-        let _ = rustix::io::write(&*self.bell, &1u64.to_ne_bytes());
+    fn wake(&self) {
+        let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
     }
 }
 
-impl Drop for Ferry {
+impl Drop for UserspaceNetem {
     fn drop(&mut self) {
         // Closing the channel makes the thread exit.
-        self.orders = channel().0;
-        self.ring();
+        self.updates = channel().0;
+        self.wake();
     }
 }
 
-fn carry(
+fn forward(
     ends: &[File; 2],
-    bell: &OwnedFd,
-    orders: &Receiver<WireFaults>,
+    wakeup: &OwnedFd,
+    updates: &Receiver<WireFaults>,
     mut switch: Switch,
 ) -> io::Result<()> {
     for _ in ends {
@@ -87,17 +87,17 @@ fn carry(
     let start = Instant::now();
     let mut buffer = vec![0; MAX_FRAME_BYTES];
     loop {
-        wait(ends, bell, switch.next_arrival().map(|at| at.saturating_sub(start.elapsed())))?;
-        let _ = rustix::io::read(bell, &mut [0; 8]);
+        wait(ends, wakeup, switch.next_arrival().map(|at| at.saturating_sub(start.elapsed())))?;
+        let _ = rustix::io::read(wakeup, &mut [0; 8]);
         loop {
-            match orders.try_recv() {
+            match updates.try_recv() {
                 Ok(faults) => change(&mut switch, faults, start.elapsed()),
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => return Ok(()),
             }
         }
         for port in [NODE, NETWORK] {
-            for _ in 0..TURN {
+            for _ in 0..BATCH_SIZE {
                 match (&ends[port]).read(&mut buffer) {
                     Ok(bytes) => switch.receive(port, &buffer[..bytes], start.elapsed()),
                     Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
@@ -109,24 +109,24 @@ fn carry(
         switch.advance(start.elapsed());
         while let Some(port) = switch.take_ready() {
             let waiting = switch.outbox(port);
-            while let Some(frame) = waiting.first() {
+            while let Some(frame) = waiting.front() {
                 // A tap that is down, or out of memory, drops the frame.
                 let _ = (&ends[port]).write(frame);
-                waiting.take_first();
+                waiting.pop_front();
             }
         }
     }
 }
 
 /// Waits for a frame, a fault update, or the time at which a delayed frame is due.
-fn wait(ends: &[File; 2], bell: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
+fn wait(ends: &[File; 2], wakeup: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
     let time =
         |left: Duration| Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
     let [node, network] = ends;
     let mut watched = [
         PollFd::new(node, PollFlags::IN),
         PollFd::new(network, PollFlags::IN),
-        PollFd::new(bell, PollFlags::IN),
+        PollFd::new(wakeup, PollFlags::IN),
     ];
     match poll(&mut watched, until.map(time).as_ref()) {
         Ok(_) | Err(Errno::INTR) => Ok(()),
@@ -166,10 +166,10 @@ mod tests {
     }
 
     #[test]
-    fn frames_cross_late_or_never_and_at_once_when_all_is_well() {
+    fn frames_are_delayed_dropped_or_passed_as_configured() {
         let ((mut node, a), (mut network, b)) = (pair(), pair());
         let late = Faults { delay_us: 50_000, ..Faults::default() };
-        let ferry = Ferry::start(a, b, WireFaults { from: late, to: Faults::default() }).unwrap();
+        let netem = UserspaceNetem::start(a, b, WireFaults { from: late, to: Faults::default() }).unwrap();
         let cross = |from: &mut File, to: &mut File, sent: Vec<u8>| {
             let began = Instant::now();
             from.write_all(&sent).unwrap();
@@ -181,13 +181,13 @@ mod tests {
         assert!(cross(&mut node, &mut network, frame(1, 2, 1)) >= Duration::from_millis(50));
         cross(&mut network, &mut node, frame(2, 1, 2));
         let down = Faults { down: true, ..Faults::default() };
-        ferry.change(WireFaults { from: down, to: Faults::default() });
+        netem.change(WireFaults { from: down, to: Faults::default() });
         // The thread applies updates before it reads later frames.
         node.write_all(&frame(1, 2, 3)).unwrap();
         cross(&mut network, &mut node, frame(2, 1, 4));
-        ferry.change(WireFaults::default());
+        netem.change(WireFaults::default());
         cross(&mut node, &mut network, frame(1, 2, 5));
-        drop(ferry);
+        drop(netem);
         assert_eq!(network.read(&mut [0; 100]).unwrap(), 0, "the thread did not close its sockets");
     }
 }

@@ -8,13 +8,13 @@ mod carrier;
 mod ferry;
 mod schedule;
 
-pub use carrier::{Carrier, HELPER};
-pub use schedule::{Schedule, Timed, Wire, WireFaults};
+pub use carrier::{ImpairmentBackend, HELPER};
+pub use schedule::{Schedule, TimedFault, Wire, WireFaults};
 
 use super::NetworkError;
 use crate::files::{self, Durability, Lock};
 use crate::{LinkError, netlink::Links};
-use carrier::Carried;
+use carrier::Impairment;
 use rustix::{
     process::{Pid, Signal, kill_process},
     time::{ClockId, clock_gettime},
@@ -31,10 +31,10 @@ use stead_model::format::{Format, Stored};
 use stead_os::{PathContext, chain};
 
 /// How long the supervisor may take to apply a change. It normally takes a few milliseconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval for rechecking links with faults. A userspace thread may fail, or a machine may start while its faults
 /// are being applied.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The faults currently applied to a network's links.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -57,13 +57,13 @@ pub struct WireState {
     pub wire: Wire,
     pub faults: WireFaults,
     /// The backend that applies the faults.
-    pub by: Carrier,
+    #[serde(rename = "by")] pub backend: ImpairmentBackend,
     /// The error, if the faults could not be applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
 
-fn wanted(dir: &Path) -> PathBuf {
+fn schedule_file(dir: &Path) -> PathBuf {
     dir.join("faults.json")
 }
 
@@ -91,7 +91,7 @@ pub fn since_boot() -> Duration {
 
 /// Reads the desired faults of a network's links.
 pub fn schedule(dir: &Path) -> Schedule {
-    files::read_json(&wanted(dir)).unwrap_or_default()
+    files::read_json(&schedule_file(dir)).unwrap_or_default()
 }
 
 /// Reads the applied faults that the supervisor last reported.
@@ -117,10 +117,10 @@ pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresSta
     let mut new = schedule(dir);
     change(&mut new);
     new.revision += 1;
-    let file = wanted(dir);
+    let file = schedule_file(dir);
     files::write_json(&file, &new, Durability::Volatile).at("write", &file)?;
     let _ = kill_process(supervisor, Signal::USR1);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let now = state(dir);
         if now.is_settled && now.revision >= new.revision {
@@ -135,17 +135,17 @@ pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresSta
 
 /// Applies a network's fault schedule. Runs in the network's supervisor.
 #[derive(Debug)]
-pub(super) struct Wires {
+pub(super) struct FaultController {
     dir: PathBuf,
     netns: OwnedFd,
-    carried: BTreeMap<Wire, Carried>,
+    impairments: BTreeMap<Wire, Impairment>,
     /// Whether the host's kernel has netem and tbf. Both are assumed to work until they fail.
     has_netem: bool,
     has_tbf: bool,
-    said: Option<WiresState>,
+    reported: Option<WiresState>,
 }
 
-impl Wires {
+impl FaultController {
     /// Creates the controller and restores any links that an earlier supervisor left impaired. Blocks.
     pub(super) fn new(dir: PathBuf, netns: OwnedFd) -> Self {
         let left = state(&dir);
@@ -153,85 +153,85 @@ impl Wires {
             // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
             let _ = carrier::restore(netns.as_fd(), &left.wire);
         }
-        Self { dir, netns, carried: BTreeMap::new(), has_netem: true, has_tbf: true, said: None }
+        Self { dir, netns, impairments: BTreeMap::new(), has_netem: true, has_tbf: true, reported: None }
     }
 
     /// Applies the faults that are due. Returns the time until the next check, or `None` if none is needed. Blocks.
     pub(super) fn converge(&mut self) -> Option<Duration> {
         let schedule = schedule(&self.dir);
         let now = since_boot();
-        let (wrong, next) = schedule.at(now);
-        let ends: Vec<Wire> = self.carried.keys().filter(|wire| !wrong.contains_key(wire)).cloned().collect();
+        let (active, next) = schedule.at(now);
+        let expired: Vec<Wire> = self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
         // Record the links before changing them, so that the next supervisor can restore them.
-        let intended = wrong.iter().map(|(wire, faults)| self.said_of(wire, *faults, None));
-        let leaving = ends.iter().map(|wire| self.said_of(wire, WireFaults::default(), None));
+        let intended = active.iter().map(|(wire, faults)| self.state_of(wire, *faults, None));
+        let leaving = expired.iter().map(|wire| self.state_of(wire, WireFaults::default(), None));
         let intent: Vec<WireState> = intended.chain(leaving).collect();
-        let said = self.said.iter().flat_map(|said| &said.wires);
-        let known: Vec<&Wire> = said.map(|said| &said.wire).collect();
+        let reported = self.reported.iter().flat_map(|reported| &reported.wires);
+        let known: Vec<&Wire> = reported.map(|reported| &reported.wire).collect();
         if intent.iter().any(|one| !known.contains(&&one.wire)) {
-            self.tell(WiresState { revision: schedule.revision, is_settled: false, wires: intent });
+            self.report(WiresState { revision: schedule.revision, is_settled: false, wires: intent });
         }
         let mut wires = Vec::new();
-        for wire in ends {
-            self.carried.remove(&wire);
+        for wire in expired {
+            self.impairments.remove(&wire);
             if let Err(e) = carrier::restore(self.netns.as_fd(), &wire) {
-                wires.push(self.said_of(&wire, WireFaults::default(), Some(chain(&e))));
+                wires.push(self.state_of(&wire, WireFaults::default(), Some(chain(&e))));
             }
         }
-        for (wire, faults) in wrong {
+        for (wire, faults) in active {
             let error = self.impair(&wire, faults).err().map(|e| chain(&e));
-            wires.push(self.said_of(&wire, faults, error));
+            wires.push(self.state_of(&wire, faults, error));
         }
-        self.tell(WiresState { revision: schedule.revision, is_settled: true, wires });
+        self.report(WiresState { revision: schedule.revision, is_settled: true, wires });
         let until = next.map(|next| next.saturating_sub(now));
-        match self.carried.is_empty() {
+        match self.impairments.is_empty() {
             true => until,
-            false => Some(until.unwrap_or(LOOK_EVERY).min(LOOK_EVERY)),
+            false => Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)),
         }
     }
 
-    fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), carrier::CarrierError> {
+    fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), carrier::ImpairmentError> {
         let ns = self.netns.as_fd();
-        let by = self.by(&faults);
-        if let Some(carried) = self.carried.get_mut(wire).filter(|carried| carried.by == by)
-            && carrier::is_carried(ns, wire, by)?
+        let by = self.backend_for(&faults);
+        if let Some(impairment) = self.impairments.get_mut(wire).filter(|impairment| impairment.by == by)
+            && carrier::is_in_effect(ns, wire, by)?
         {
-            return if carried.faults == faults { Ok(()) } else { carried.change(ns, wire, faults) };
+            return if impairment.faults == faults { Ok(()) } else { impairment.change(ns, wire, faults) };
         }
-        self.carried.remove(wire);
-        let carried = match carrier::carry(ns, wire, faults, by) {
+        self.impairments.remove(wire);
+        let impairment = match carrier::impair(ns, wire, faults, by) {
             // The kernel lacks the qdisc, or tc is not installed.
-            Err(carrier::CarrierError::Command(_)) if matches!(by, Carrier::Kernel | Carrier::Rate) => {
-                if by == Carrier::Kernel {
+            Err(carrier::ImpairmentError::Command(_)) if matches!(by, ImpairmentBackend::Netem | ImpairmentBackend::Tbf) => {
+                if by == ImpairmentBackend::Netem {
                     self.has_netem = false
                 } else {
                     self.has_tbf = false
                 }
-                carrier::carry(ns, wire, faults, self.by(&faults))?
+                carrier::impair(ns, wire, faults, self.backend_for(&faults))?
             }
-            carried => carried?,
+            impairment => impairment?,
         };
-        self.carried.insert(wire.clone(), carried);
+        self.impairments.insert(wire.clone(), impairment);
         Ok(())
     }
 
-    fn by(&self, faults: &WireFaults) -> Carrier {
+    fn backend_for(&self, faults: &WireFaults) -> ImpairmentBackend {
         match carrier::choose(faults, self.has_netem) {
-            Carrier::Rate if !self.has_tbf => Carrier::Process,
+            ImpairmentBackend::Tbf if !self.has_tbf => ImpairmentBackend::Userspace,
             by => by,
         }
     }
 
-    fn said_of(&self, wire: &Wire, faults: WireFaults, error: Option<String>) -> WireState {
-        let by = self.carried.get(wire).map_or(Carrier::Process, |carried| carried.by);
-        WireState { wire: wire.clone(), faults, by, error }
+    fn state_of(&self, wire: &Wire, faults: WireFaults, error: Option<String>) -> WireState {
+        let by = self.impairments.get(wire).map_or(ImpairmentBackend::Userspace, |impairment| impairment.by);
+        WireState { wire: wire.clone(), faults, backend: by, error }
     }
 
-    fn tell(&mut self, state: WiresState) {
-        if self.said.as_ref() != Some(&state) {
+    fn report(&mut self, state: WiresState) {
+        if self.reported.as_ref() != Some(&state) {
             // If this write fails, `change` times out and reports it.
             let _ = files::write_json(&self.dir.join("wires.json"), &state, Durability::Volatile);
-            self.said = Some(state);
+            self.reported = Some(state);
         }
     }
 }

@@ -44,7 +44,7 @@ impl WireFaults {
 /// A fault that is scheduled on the timeline.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Timed {
+pub struct TimedFault {
     pub wire: Wire,
     pub faults: WireFaults,
     /// The start time, in microseconds from the start of the timeline.
@@ -57,7 +57,7 @@ pub struct Timed {
     pub every_us: Option<u64>,
 }
 
-impl Timed {
+impl TimedFault {
     /// Returns whether the fault is active at `now_us` on the timeline, and when that next changes.
     fn at(&self, now_us: u64) -> (bool, Option<u64>) {
         let Some(since) = now_us.checked_sub(self.at_us) else { return (false, Some(self.at_us)) };
@@ -82,10 +82,10 @@ pub struct Schedule {
     pub revision: u64,
     /// Faults that stay in effect until they are cleared.
     #[serde(default)]
-    pub standing: Vec<(Wire, WireFaults)>,
+    #[serde(rename = "standing")] pub persistent: Vec<(Wire, WireFaults)>,
     /// Faults that start and end at scheduled times.
     #[serde(default)]
-    pub timeline: Vec<Timed>,
+    pub timeline: Vec<TimedFault>,
     /// The start of the timeline, in microseconds since the host booted. `None` means the timeline is not running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub began_us: Option<u64>,
@@ -99,34 +99,34 @@ impl Schedule {
     /// Returns the active faults of each link at `now` (time since boot), and when they next change.
     pub fn at(&self, now: Duration) -> (BTreeMap<Wire, WireFaults>, Option<Duration>) {
         let now_us = now.as_micros() as u64;
-        let mut wrong: BTreeMap<Wire, WireFaults> = self.standing.iter().cloned().collect();
+        let mut active: BTreeMap<Wire, WireFaults> = self.persistent.iter().cloned().collect();
         let mut next = None;
         for (began, timed) in
             self.began_us.iter().flat_map(|began| self.timeline.iter().map(move |t| (*began, t)))
         {
-            let (is_there, changes) = timed.at(now_us.saturating_sub(began));
-            if is_there {
-                let faults = wrong.entry(timed.wire.clone()).or_default();
+            let (is_active, changes) = timed.at(now_us.saturating_sub(began));
+            if is_active {
+                let faults = active.entry(timed.wire.clone()).or_default();
                 *faults = faults.with(&timed.faults);
             }
             let changes = changes.and_then(|at| at.checked_add(began)).map(Duration::from_micros);
             next = [next, changes].into_iter().flatten().min();
         }
-        wrong.retain(|_, faults| !faults.is_none());
-        (wrong, next)
+        active.retain(|_, faults| !faults.is_none());
+        (active, next)
     }
 
     /// Replaces a link's persistent faults.
     pub fn set(&mut self, wire: Wire, faults: WireFaults) {
-        self.standing.retain(|(other, _)| other.device != wire.device);
+        self.persistent.retain(|(other, _)| other.device != wire.device);
         if !faults.is_none() {
-            self.standing.push((wire, faults));
+            self.persistent.push((wire, faults));
         }
     }
 
     /// Returns a link's persistent faults.
-    pub fn standing(&self, wire: &Wire) -> WireFaults {
-        self.standing
+    pub fn persistent(&self, wire: &Wire) -> WireFaults {
+        self.persistent
             .iter()
             .find(|(other, _)| other.device == wire.device)
             .map(|(_, f)| *f)
@@ -150,8 +150,8 @@ mod tests {
     }
 
     #[test]
-    fn faults_come_and_go_and_come_again() {
-        let timed = |at: u64, lasts: Option<u64>, every: Option<u64>| Timed {
+    fn timed_faults_start_stop_and_repeat() {
+        let timed = |at: u64, lasts: Option<u64>, every: Option<u64>| TimedFault {
             wire: wire(1),
             faults: faults(7),
             at_us: at * 1_000_000,
@@ -162,8 +162,8 @@ mod tests {
         assert_eq!(schedule.at(s(12)), (BTreeMap::new(), None), "the timeline has not started");
         schedule.began_us = Some(100_000_000);
         let seen = |schedule: &Schedule, at: u64| {
-            let (wrong, next) = schedule.at(s(at));
-            (wrong.len(), next.map(|next| next.as_secs()))
+            let (active, next) = schedule.at(s(at));
+            (active.len(), next.map(|next| next.as_secs()))
         };
         for (at, want) in [
             (99, (0, Some(110))),
@@ -180,7 +180,7 @@ mod tests {
         assert_eq!(schedule.at(s(110)).0, BTreeMap::from([(wire(1), faults(7)), (wire(2), faults(3))]));
         assert_eq!(schedule.at(s(115)).0[&wire(1)], faults(3));
         schedule.set(wire(2), WireFaults::default());
-        assert_eq!((seen(&schedule, 115).0, schedule.standing(&wire(1))), (1, faults(3)));
+        assert_eq!((seen(&schedule, 115).0, schedule.persistent(&wire(1))), (1, faults(3)));
         schedule.timeline = vec![timed(1, None, None)];
         assert_eq!(seen(&schedule, 500), (1, None));
     }
@@ -188,11 +188,11 @@ mod tests {
     proptest! {
         /// The active faults never change before the reported next change.
         #[test]
-        fn changes_are_announced(
+        fn faults_change_only_at_the_reported_time(
             timeline in proptest::collection::vec((0u8..3, 0u64..40, proptest::option::of(1u64..9), proptest::option::of(1u64..9)), 0..6),
             now in 0u64..100,
         ) {
-            let timeline = timeline.into_iter().map(|(n, at_us, lasts_us, more)| Timed {
+            let timeline = timeline.into_iter().map(|(n, at_us, lasts_us, more)| TimedFault {
                 wire: wire(n),
                 faults: faults(u64::from(n) + 1),
                 at_us,
@@ -201,11 +201,11 @@ mod tests {
             });
             let schedule = Schedule { timeline: timeline.collect(), began_us: Some(0), ..Schedule::default() };
             let at = |us: u64| schedule.at(Duration::from_micros(us));
-            let (wrong, next) = at(now);
+            let (active, next) = at(now);
             let next = next.map_or(now + 50, |next| next.as_micros() as u64);
             prop_assert!(next > now);
             for later in now..next {
-                prop_assert_eq!(&at(later).0, &wrong, "{} to {}", now, later);
+                prop_assert_eq!(&at(later).0, &active, "{} to {}", now, later);
             }
         }
     }

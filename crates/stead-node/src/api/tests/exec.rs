@@ -5,12 +5,12 @@ use std::time::Duration;
 use stead_agent::{Event, ExecOutput};
 use stead_model::{
     Failure,
-    agent::{ExecExit, ExecRequest, Size},
+    agent::{ExecExit, ExecRequest, TerminalSize},
 };
 use stead_testkit::wait::eventually_async;
 
 /// Timeout for each piece of output.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn request(command: &[&str]) -> ExecRequest {
     ExecRequest {
@@ -21,53 +21,53 @@ fn request(command: &[&str]) -> ExecRequest {
     }
 }
 
-struct Heard {
+struct Output {
     stdout: String,
     stderr: String,
     exit: ExecExit,
 }
 
 /// Reads output until it equals `want`. A terminal can split a line into any number of frames.
-async fn begins_with(output: &mut ExecOutput, want: &str) {
-    let mut said = Vec::new();
-    while said.len() < want.len() {
-        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("output starts in time");
+async fn expect_output(output: &mut ExecOutput, want: &str) {
+    let mut received = Vec::new();
+    while received.len() < want.len() {
+        let next = tokio::time::timeout(TIMEOUT, output.next()).await.expect("output starts in time");
         match next.unwrap() {
-            Some(Event::Stdout(piece)) => said.extend_from_slice(&piece),
-            other => panic!("{other:?} after {said:?}"),
+            Some(Event::Stdout(piece)) => received.extend_from_slice(&piece),
+            other => panic!("{other:?} after {received:?}"),
         }
     }
-    assert_eq!(String::from_utf8(said).unwrap(), want);
+    assert_eq!(String::from_utf8(received).unwrap(), want);
 }
 
-async fn hear(output: &mut ExecOutput) -> Heard {
+async fn collect_output(output: &mut ExecOutput) -> Output {
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     loop {
-        let next = tokio::time::timeout(PATIENCE, output.next()).await.expect("more output arrives in time");
+        let next = tokio::time::timeout(TIMEOUT, output.next()).await.expect("more output arrives in time");
         match next.unwrap().unwrap() {
             Event::Stdout(data) => stdout.extend_from_slice(&data),
             Event::Stderr(data) => stderr.extend_from_slice(&data),
             Event::Exit(exit) => {
                 assert_eq!(output.next().await.unwrap(), None);
                 let text = |bytes| String::from_utf8(bytes).unwrap();
-                return Heard { stdout: text(stdout), stderr: text(stderr), exit };
+                return Output { stdout: text(stdout), stderr: text(stderr), exit };
             }
         }
     }
 }
 
-async fn run(node: &Node, request: &ExecRequest) -> Heard {
+async fn run(node: &Node, request: &ExecRequest) -> Output {
     let mut session = node.client.exec(request).await.unwrap();
     session.input().close_stdin().await.unwrap();
-    hear(session.output()).await
+    collect_output(session.output()).await
 }
 
-async fn sh(node: &Node, script: &str) -> Heard {
+async fn sh(node: &Node, script: &str) -> Output {
     run(node, &request(&["sh", "-c", script])).await
 }
 
 #[tokio::test]
-async fn codes_come_through() {
+async fn exit_codes_are_forwarded() {
     let node = node().await;
     for (script, code) in
         [("exit 0", 0), ("exit 3", 3), ("exit 255", 255), ("kill -TERM $$", 143), ("kill -9 $$", 137)]
@@ -77,7 +77,7 @@ async fn codes_come_through() {
 }
 
 #[tokio::test]
-async fn a_command_that_cannot_run_gives_the_reason() {
+async fn start_failure_reports_the_reason() {
     let node = node().await;
     let missing = run(&node, &request(&["no-such-command"])).await.exit;
     assert_eq!(missing, ExecExit { code: 127, error: Some("\"no-such-command\" not found".into()) });
@@ -96,15 +96,15 @@ async fn a_command_that_cannot_run_gives_the_reason() {
 }
 
 #[tokio::test]
-async fn outputs_stay_apart_and_the_environment_is_minimal() {
+async fn stdout_and_stderr_are_separate_and_environment_is_minimal() {
     let node = node().await;
-    let heard = sh(&node, "echo out; echo err >&2; exit 1").await;
-    assert_eq!((heard.stdout.as_str(), heard.stderr.as_str(), heard.exit.code), ("out\n", "err\n", 1));
+    let result = sh(&node, "echo out; echo err >&2; exit 1").await;
+    assert_eq!((result.stdout.as_str(), result.stderr.as_str(), result.exit.code), ("out\n", "err\n", 1));
     let mut with = request(&["sh", "-c", "env | cut -d= -f1 | sort | tr '\\n' ' '; echo $A; pwd; umask"]);
     with.environment = [("A".to_owned(), "b c".to_owned())].into();
     with.cwd = Some("/usr".into());
-    let heard = run(&node, &with).await;
-    assert_eq!(heard.stdout, "A HOME LANG LOGNAME PATH PWD USER b c\n/usr\n0022\n");
+    let result = run(&node, &with).await;
+    assert_eq!(result.stdout, "A HOME LANG LOGNAME PATH PWD USER b c\n/usr\n0022\n");
 }
 
 #[tokio::test]
@@ -132,16 +132,16 @@ async fn five_mebibytes_go_through_cat_unchanged() {
 }
 
 #[tokio::test]
-async fn all_output_comes_before_the_exit_however_fast_it_ends() {
+async fn all_output_precedes_the_exit_frame() {
     let node = node().await;
     for _ in 0..20 {
-        let heard = sh(&node, "head -c 60000 /dev/zero | tr '\\0' x; printf end >&2").await;
-        assert_eq!((heard.stdout.len(), heard.stderr.as_str()), (60_000, "end"));
+        let result = sh(&node, "head -c 60000 /dev/zero | tr '\\0' x; printf end >&2").await;
+        assert_eq!((result.stdout.len(), result.stderr.as_str()), (60_000, "end"));
     }
 }
 
 #[tokio::test]
-async fn a_command_that_does_not_read_its_input_still_ends() {
+async fn command_that_ignores_stdin_still_exits() {
     let node = node().await;
     let (mut input, mut output) =
         node.client.exec(&request(&["sh", "-c", "head -c 1 >/dev/null; echo done"])).await.unwrap().split();
@@ -149,24 +149,24 @@ async fn a_command_that_does_not_read_its_input_still_ends() {
         // This fails once the node closes the connection, but earlier output is still received.
         let _ = input.stdin(vec![b'x'; 5 << 20]).await;
     });
-    let heard = hear(&mut output).await;
-    assert_eq!((heard.stdout.as_str(), heard.exit.code), ("done\n", 0));
+    let result = collect_output(&mut output).await;
+    assert_eq!((result.stdout.as_str(), result.exit.code), ("done\n", 0));
     drop(output);
     feed.await.unwrap();
 }
 
 #[tokio::test]
-async fn background_processes_do_not_hold_the_client() {
+async fn background_processes_do_not_block_the_client() {
     let node = node().await;
-    let heard = sh(&node, "sleep 60 & echo started").await;
-    assert_eq!((heard.stdout.as_str(), heard.exit.code), ("started\n", 0));
+    let result = sh(&node, "sleep 60 & echo started").await;
+    assert_eq!((result.stdout.as_str(), result.exit.code), ("started\n", 0));
     // This also holds if they never stop writing.
-    for tty in [None, Some(Size { rows: 24, columns: 80 })] {
+    for tty in [None, Some(TerminalSize { rows: 24, columns: 80 })] {
         let talking =
             ExecRequest { tty, ..request(&["sh", "-c", "trap '' HUP; echo started; yes & exit 6"]) };
-        let heard = hear(node.client.exec(&talking).await.unwrap().output()).await;
-        assert!(heard.stdout.starts_with("started"), "{tty:?}");
-        assert_eq!(heard.exit.code, 6, "{tty:?}");
+        let result = collect_output(node.client.exec(&talking).await.unwrap().output()).await;
+        assert!(result.stdout.starts_with("started"), "{tty:?}");
+        assert_eq!(result.exit.code, 6, "{tty:?}");
     }
 }
 
@@ -187,14 +187,14 @@ async fn signals_reach_the_process_group() {
     // An invalid signal number is ignored.
     input.signal(200).await.unwrap();
     input.signal(10).await.unwrap();
-    let heard = hear(&mut output).await;
+    let result = collect_output(&mut output).await;
     // The signal also reached `sleep`, which is in the same group, and killed it.
-    assert!(heard.stdout.ends_with("caught\n"), "{:?}", heard.stdout);
-    assert_eq!(heard.exit.code, 9);
+    assert!(result.stdout.ends_with("caught\n"), "{:?}", result.stdout);
+    assert_eq!(result.exit.code, 9);
 }
 
 #[tokio::test]
-async fn a_command_ends_with_its_client() {
+async fn command_is_killed_when_client_disconnects() {
     let node = node().await;
     for (script, stdin) in [
         // The command never reads stdin, so the node stops reading frames. It must still detect the disconnect.
@@ -224,23 +224,23 @@ async fn a_command_ends_with_its_client() {
 }
 
 #[tokio::test]
-async fn a_terminal_is_one() {
+async fn tty_request_allocates_a_terminal() {
     let node = node().await;
     let mut tty = request(&["sh", "-c", "stty size; tty; echo err >&2; [ -t 0 ] && [ -t 1 ] && [ -t 2 ]"]);
-    tty.tty = Some(Size { rows: 33, columns: 101 });
+    tty.tty = Some(TerminalSize { rows: 33, columns: 101 });
     let mut session = node.client.exec(&tty).await.unwrap();
-    let heard = hear(session.output()).await;
-    let lines: Vec<&str> = heard.stdout.lines().collect();
-    assert_eq!(lines[0], "33 101", "{:?}", heard.stdout);
-    assert!(lines[1].starts_with("/dev/pts/"), "{:?}", heard.stdout);
-    assert_eq!((lines[2], heard.stderr.as_str(), heard.exit.code), ("err", "", 0));
+    let result = collect_output(session.output()).await;
+    let lines: Vec<&str> = result.stdout.lines().collect();
+    assert_eq!(lines[0], "33 101", "{:?}", result.stdout);
+    assert!(lines[1].starts_with("/dev/pts/"), "{:?}", result.stdout);
+    assert_eq!((lines[2], result.stderr.as_str(), result.exit.code), ("err", "", 0));
 }
 
 #[tokio::test]
-async fn a_terminal_resizes_interrupts_and_ends_its_input() {
+async fn terminal_supports_resize_interrupt_and_eof() {
     let node = node().await;
     let tty = |script: &str| ExecRequest {
-        tty: Some(Size { rows: 24, columns: 80 }),
+        tty: Some(TerminalSize { rows: 24, columns: 80 }),
         ..request(&["sh", "-c", script])
     };
     let (mut input, mut output) = node
@@ -249,10 +249,10 @@ async fn a_terminal_resizes_interrupts_and_ends_its_input() {
         .await
         .unwrap()
         .split();
-    begins_with(&mut output, "ready\r\n").await;
-    input.resize(Size { rows: 50, columns: 132 }).await.unwrap();
-    let heard = hear(&mut output).await;
-    assert_eq!((heard.stdout.as_str(), heard.exit.code), ("50 132\r\n", 0));
+    expect_output(&mut output, "ready\r\n").await;
+    input.resize(TerminalSize { rows: 50, columns: 132 }).await.unwrap();
+    let result = collect_output(&mut output).await;
+    assert_eq!((result.stdout.as_str(), result.exit.code), ("50 132\r\n", 0));
 
     // Three cases: a typed Ctrl-C, a signal frame, and Ctrl-D sent by closing stdin.
     for how in 0..3 {
@@ -262,18 +262,18 @@ async fn a_terminal_resizes_interrupts_and_ends_its_input() {
             _ => "echo ready; while :; do sleep 0.05; done",
         };
         let (mut input, mut output) = node.client.exec(&tty(script)).await.unwrap().split();
-        begins_with(&mut output, "ready\r\n").await;
+        expect_output(&mut output, "ready\r\n").await;
         match how {
             0 => input.stdin(&b"\x03"[..]).await.unwrap(),
             1 => input.signal(2).await.unwrap(),
             _ => input.close_stdin().await.unwrap(),
         }
-        assert_eq!(hear(&mut output).await.exit.code, if how == 2 { 5 } else { 130 });
+        assert_eq!(collect_output(&mut output).await.exit.code, if how == 2 { 5 } else { 130 });
     }
 }
 
 #[tokio::test]
-async fn commands_run_side_by_side_up_to_the_limit() {
+async fn commands_run_concurrently_up_to_the_limit() {
     let node = node().await;
     let mut sessions = Vec::new();
     for n in 0..32 {
@@ -287,8 +287,8 @@ async fn commands_run_side_by_side_up_to_the_limit() {
     for (n, mut s) in sessions.into_iter().enumerate().rev() {
         s.input().stdin(format!("hello {n}")).await.unwrap();
         s.input().close_stdin().await.unwrap();
-        let heard = hear(s.output()).await;
-        assert_eq!((heard.stdout, heard.exit.code), (format!("hello {n}"), n as i32));
+        let result = collect_output(s.output()).await;
+        assert_eq!((result.stdout, result.exit.code), (format!("hello {n}"), n as i32));
     }
     // The slots are released once the node sees the connections close.
     tokio::time::sleep(Duration::from_millis(200)).await;

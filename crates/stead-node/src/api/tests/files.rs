@@ -46,7 +46,7 @@ async fn get(node: &Node, path: &Path) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_tree_goes_there_and_back_unchanged() {
+async fn directory_tree_round_trips() {
     let node = node().await;
     let root = node.dir.path().canonicalize().unwrap();
     let tree = root.join("tree");
@@ -84,7 +84,7 @@ async fn a_tree_goes_there_and_back_unchanged() {
 }
 
 #[tokio::test]
-async fn one_file_a_link_and_files_of_proc() {
+async fn downloads_single_files_symlinks_and_proc_files() {
     let node = node().await;
     let read = |bytes: Vec<u8>| {
         let mut archive = tar::Archive::new(io::Cursor::new(bytes));
@@ -108,7 +108,7 @@ async fn one_file_a_link_and_files_of_proc() {
 }
 
 #[tokio::test]
-async fn hostile_tars_are_refused_and_leave_nothing_outside() {
+async fn malicious_archives_are_rejected_and_write_nothing_outside() {
     use EntryType::{Directory, Link, Regular, Symlink};
     let node = node().await;
     let root = node.dir.path().canonicalize().unwrap();
@@ -143,19 +143,19 @@ async fn hostile_tars_are_refused_and_leave_nothing_outside() {
         ("cannot read the tar", vec![b'x'; 5000]),
         ("cannot read the tar", tar(&[("f", Regular, None, &[b'x'; 5000])])[..3000].to_vec()),
     ];
-    for (n, (why, hostile)) in cases.into_iter().enumerate() {
+    for (n, (reason, hostile)) in cases.into_iter().enumerate() {
         let target = root.join(format!("target{n}"));
         fs::create_dir(&target).unwrap();
         symlink(&outside, target.join("found")).unwrap();
-        let error = put(&node, &target, &hostile).await.expect_err(why);
-        assert_eq!(code(&error), 400, "{why}: {error}");
-        assert!(error.to_string().contains(why), "{why}: {error}");
-        assert_eq!(fs::read_dir(&outside).unwrap().count(), 1, "{why}");
-        assert_eq!(fs::metadata(outside.join("file")).unwrap().nlink(), 1, "{why}");
+        let error = put(&node, &target, &hostile).await.expect_err(reason);
+        assert_eq!(code(&error), 400, "{reason}: {error}");
+        assert!(error.to_string().contains(reason), "{reason}: {error}");
+        assert_eq!(fs::read_dir(&outside).unwrap().count(), 1, "{reason}");
+        assert_eq!(fs::metadata(outside.join("file")).unwrap().nlink(), 1, "{reason}");
         let left = fs::read_dir(&target).unwrap().flatten();
         assert!(
             left.into_iter().all(|e| !e.file_name().to_string_lossy().starts_with(".stead-put")),
-            "{why}"
+            "{reason}"
         );
     }
     let target = root.join("absolute");
@@ -173,7 +173,7 @@ async fn hostile_tars_are_refused_and_leave_nothing_outside() {
 }
 
 #[tokio::test]
-async fn links_within_are_followed_and_hard_links_made() {
+async fn internal_symlinks_are_followed_and_hard_links_created() {
     use EntryType::{Directory, Link, Regular, Symlink};
     let node = node().await;
     let target = node.dir.path().join("t");
@@ -203,7 +203,7 @@ async fn links_within_are_followed_and_hard_links_made() {
 }
 
 #[tokio::test]
-async fn a_failing_sender_gets_an_error_and_leaves_no_half_file() {
+async fn failed_upload_leaves_no_partial_file() {
     let node = node().await;
     let whole = tar(&[("f", EntryType::Regular, None, &vec![b'x'; 1 << 20])]);
     struct Failing(io::Cursor<Vec<u8>>);
@@ -230,7 +230,7 @@ async fn a_failing_sender_gets_an_error_and_leaves_no_half_file() {
 }
 
 #[tokio::test]
-async fn an_early_refusal_arrives_although_much_data_follows() {
+async fn early_error_reaches_a_client_that_is_still_uploading() {
     let node = node().await;
     let target = node.dir.path().join("t");
     fs::create_dir(&target).unwrap();
@@ -242,7 +242,7 @@ async fn an_early_refusal_arrives_although_much_data_follows() {
 }
 
 #[tokio::test]
-async fn a_reader_that_leaves_frees_the_transfer() {
+async fn disconnect_releases_the_transfer_slot() {
     let node = node().await;
     let big = node.dir.path().join("big");
     fs::File::create(&big).unwrap().set_len(64 << 20).unwrap();

@@ -26,19 +26,19 @@ async fn connect(node: &Node) -> TlsStream<TcpStream> {
 }
 
 /// Sends raw bytes and returns the complete response.
-pub async fn whole(node: &Node, request: &[u8]) -> String {
+pub async fn raw_response(node: &Node, request: &[u8]) -> String {
     let mut stream = connect(node).await;
     let _ = stream.write_all(request).await;
-    let mut answer = Vec::new();
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut answer)).await.expect("a response arrives in time");
-    String::from_utf8(answer).unwrap()
+    let mut response = Vec::new();
+    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response)).await.expect("a response arrives in time");
+    String::from_utf8(response).unwrap()
 }
 
 /// Sends raw bytes and returns the response's status and body.
 async fn raw(node: &Node, request: &[u8]) -> (u16, String) {
-    let answer = whole(node, request).await;
-    let status = answer.split(' ').nth(1).map_or(0, |s| s.parse().unwrap());
-    (status, answer.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned())
+    let response = raw_response(node, request).await;
+    let status = response.split(' ').nth(1).map_or(0, |s| s.parse().unwrap());
+    (status, response.split_once("\r\n\r\n").map_or("", |(_, body)| body).to_owned())
 }
 
 pub fn head(line: &str, more: &str) -> Vec<u8> {
@@ -46,7 +46,7 @@ pub fn head(line: &str, more: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn wrong_requests_get_their_status_and_an_error_body() {
+async fn invalid_requests_get_an_error_status_and_body() {
     let node = node().await;
     for (line, more, want) in [
         ("GET /", "", 404),
@@ -79,7 +79,7 @@ async fn wrong_requests_get_their_status_and_an_error_body() {
 }
 
 #[tokio::test]
-async fn bodies_and_heads_are_bounded() {
+async fn body_and_header_sizes_are_limited() {
     let node = node().await;
     let mut chunked = head("POST /v1/reboot", "transfer-encoding: chunked\r\n");
     chunked.extend_from_slice(format!("{:x}\r\n", 70_000).as_bytes());
@@ -98,11 +98,11 @@ async fn upgraded(node: &Node) -> TlsStream<TcpStream> {
     let mut stream = connect(node).await;
     let request = b"POST /v1/exec HTTP/1.1\r\nhost: n1\r\nconnection: upgrade\r\nupgrade: stead-exec\r\n\r\n";
     stream.write_all(request).await.unwrap();
-    let mut answer = Vec::new();
-    while !answer.ends_with(b"\r\n\r\n") {
-        answer.push(stream.read_u8().await.unwrap());
+    let mut response = Vec::new();
+    while !response.ends_with(b"\r\n\r\n") {
+        response.push(stream.read_u8().await.unwrap());
     }
-    assert!(answer.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&answer));
+    assert!(response.starts_with(b"HTTP/1.1 101"), "{}", String::from_utf8_lossy(&response));
     stream
 }
 
@@ -130,7 +130,7 @@ async fn garbage_frames_end_the_session() {
 }
 
 #[tokio::test]
-async fn garbage_after_the_request_ends_the_command() {
+async fn garbage_after_the_request_kills_the_command() {
     let node = node().await;
     for garbage in [&b"\x09\x00\x00\x00\x00"[..], b"\x07\x00\x00\x00\x0a{\"code\":0}"] {
         let mut stream = upgraded(&node).await;

@@ -13,7 +13,7 @@ async fn text(mut chunks: Chunks) -> String {
 }
 
 #[tokio::test]
-async fn whole_logs_and_last_lines() {
+async fn reads_full_logs_and_tails() {
     let node = node().await;
     let dir = node.handle.log_dir();
     fs::write(dir.join("node.log"), "a\nb\nc\n").unwrap();
@@ -40,7 +40,7 @@ async fn only_services_have_logs() {
 }
 
 #[tokio::test]
-async fn followed_across_rotation() {
+async fn follows_across_rotation() {
     let node = node().await;
     let (log, rotated) = (node.handle.log_dir().join("s.log"), node.handle.log_dir().join("s.log.1"));
     fs::write(&log, "old\nlast\n").unwrap();
@@ -65,7 +65,7 @@ async fn followed_across_rotation() {
 }
 
 #[tokio::test]
-async fn a_follower_that_leaves_is_forgotten() {
+async fn log_is_closed_when_follower_disconnects() {
     let node = node().await;
     let log = node.handle.log_dir().join("node.log");
     fs::write(&log, "x\n").unwrap();

@@ -85,9 +85,9 @@ pub fn code(error: &ClientError) -> u16 {
 }
 
 #[tokio::test]
-async fn status_describes_the_node_and_keeps_its_connection() {
+async fn status_describes_the_node_and_reuses_the_connection() {
     let node = node().await;
-    node.handle.note(EventKind::Boot, "root mounted");
+    node.handle.event(EventKind::Boot, "root mounted");
     node.handle.set_phase(NodePhase::Running);
     node.handle.set_service(ServiceStatus {
         name: "ntp".into(),
@@ -129,21 +129,21 @@ impl Dial for CountingDialer {
 }
 
 #[tokio::test]
-async fn many_requests_are_answered_at_once() {
+async fn serves_concurrent_requests() {
     let node = node().await;
-    let asked: Vec<_> = (0..20)
+    let requests: Vec<_> = (0..20)
         .map(|_| {
             let client = node.client.clone();
             tokio::spawn(async move { client.status().await.map(|s| s.name) })
         })
         .collect();
-    for answer in asked {
-        assert_eq!(answer.await.unwrap().unwrap().as_str(), "n1");
+    for request in requests {
+        assert_eq!(request.await.unwrap().unwrap().as_str(), "n1");
     }
 }
 
 #[tokio::test]
-async fn a_restarted_node_is_found_again() {
+async fn client_reconnects_after_node_restart() {
     let ca = ca();
     let now = OffsetDateTime::now_utc();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -194,7 +194,7 @@ async fn a_restarted_node_is_found_again() {
 }
 
 #[tokio::test]
-async fn stops_are_passed_on_and_the_first_counts() {
+async fn first_stop_request_wins() {
     let node = node().await;
     let error = node.client.reboot(&StopRequest { deadline_s: 100_000 }).await.unwrap_err();
     assert_eq!(code(&error), 400);
@@ -204,7 +204,7 @@ async fn stops_are_passed_on_and_the_first_counts() {
 }
 
 #[tokio::test]
-async fn a_node_without_engine_says_so() {
+async fn engine_routes_return_404_without_an_engine() {
     let node = node().await;
     let error = node.client.engine().await.unwrap_err();
     assert_eq!(code(&error), 404);
@@ -220,7 +220,7 @@ async fn a_node_without_engine_says_so() {
 }
 
 #[tokio::test]
-async fn a_late_address_is_waited_for_and_a_taken_port_is_an_error() {
+async fn bind_waits_for_the_address_and_fails_on_a_used_port() {
     // This address is in TEST-NET-3, so no host has it.
     let late = super::bind("203.0.113.254:8484".parse().unwrap());
     assert!(tokio::time::timeout(Duration::from_millis(300), late).await.is_err());

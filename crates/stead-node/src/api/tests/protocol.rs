@@ -23,7 +23,7 @@ use tokio_rustls::TlsAcceptor;
 type Received = Arc<Mutex<Vec<String>>>;
 
 /// Starts a fake agent with real TLS. It sends the given responses in order, one per connection.
-async fn scripted_agent(answers: Vec<Vec<u8>>) -> (stead_agent::Client, Received) {
+async fn scripted_agent(responses: Vec<Vec<u8>>) -> (stead_agent::Client, Received) {
     let (ca, now) = (ca(), OffsetDateTime::now_utc());
     let identity = ca.issue_node(&name("n1"), &[], now).unwrap();
     let acceptor = TlsAcceptor::from(tls::server_config(&identity).unwrap());
@@ -32,7 +32,7 @@ async fn scripted_agent(answers: Vec<Vec<u8>>) -> (stead_agent::Client, Received
     let received = Received::default();
     let log = Arc::clone(&received);
     tokio::spawn(async move {
-        for answer in answers {
+        for response in responses {
             let (tcp, _) = listener.accept().await.unwrap();
             let mut stream = BufReader::new(acceptor.accept(tcp).await.unwrap());
             let mut head = String::new();
@@ -44,7 +44,7 @@ async fn scripted_agent(answers: Vec<Vec<u8>>) -> (stead_agent::Client, Received
             stream.read_exact(&mut body).await.unwrap();
             let path = head.split(' ').nth(1).unwrap();
             log.lock().unwrap().push(format!("{path}{}", String::from_utf8(body).unwrap()));
-            stream.write_all(&answer).await.unwrap();
+            stream.write_all(&response).await.unwrap();
             stream.flush().await.unwrap();
             // Closing with unread exec frames would reset the connection.
             tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
@@ -74,8 +74,8 @@ async fn the_status_of_a_protocol_1_agent_is_translated() {
 }
 
 #[tokio::test]
-async fn a_route_that_a_protocol_1_agent_lacks_is_reported_as_unsupported() {
-    let missing = |why: &str| http("404 Not Found", "", &format!(r#"{{"error":"{why}"}}"#));
+async fn route_missing_in_protocol_1_is_reported_as_unsupported() {
+    let missing = |reason: &str| http("404 Not Found", "", &format!(r#"{{"error":"{reason}"}}"#));
     let (agent, _) = scripted_agent(vec![missing("no such path in the agent API"), missing("no file")]).await;
     let error = agent.back_up().await.unwrap_err();
     assert!(matches!(error, ClientError::Unsupported { .. }), "{error:?}");
@@ -94,7 +94,7 @@ async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError
     }
     let engine = ok(r#"{"kind":"incus","state":"online"}"#);
     let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), engine, exec.to_vec(), ok("")]).await;
-    let request = RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, stays };
+    let request = RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, drain_only: stays };
     let result = agent.remove_member(&request).await;
     let received = received.lock().unwrap();
     (result, received.iter().filter_map(|r| r.strip_prefix("/v1/engine/remove")).map(str::to_owned).collect())
@@ -117,7 +117,7 @@ async fn options_that_a_protocol_1_agent_ignores_still_protect_instances() {
 
 #[tokio::test]
 async fn a_protocol_1_agent_replaces_a_lost_member_but_not_a_running_one() {
-    let refusal = |why: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {why}"}}"#));
+    let refusal = |reason: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {reason}"}}"#));
     let request =
         JoinTokenRequest { member: name("n2"), address: None, control_plane: false, replaces: true };
     let lost = refusal("that does not answer and still holds instance web: remove it first");
@@ -133,28 +133,28 @@ async fn a_protocol_1_agent_replaces_a_lost_member_but_not_a_running_one() {
 }
 
 #[tokio::test]
-async fn a_newer_agent_asks_for_an_upgrade() {
+async fn newer_agent_produces_an_upgrade_hint() {
     let newer = http("400 Bad Request", &format!("{PROTOCOL_HEADER}: {}\r\n", PROTOCOL + 1), "{}");
     let error = scripted_agent(vec![newer]).await.0.status().await.unwrap_err();
-    assert!(error.is_version() && error.to_string().ends_with("upgrade Stead"), "{error}");
+    assert!(error.is_version_mismatch() && error.to_string().ends_with("upgrade Stead"), "{error}");
 }
 
 #[tokio::test]
-async fn the_agent_answers_in_the_version_of_the_request_and_refuses_unknown_versions() {
+async fn agent_responds_in_the_requested_version_and_rejects_unknown_versions() {
     let node = node().await;
-    let says = |version: u32| format!("{PROTOCOL_HEADER}: {version}\r\n");
+    let version_header = |version: u32| format!("{PROTOCOL_HEADER}: {version}\r\n");
     for (line, header, status, version) in [
         ("GET /v1/status", String::new(), 200, PROTOCOL),
-        ("GET /v1/status", says(PROTOCOL), 200, PROTOCOL),
-        ("GET /v1/status", says(1), 200, 1),
-        ("GET /v1/nosuch", says(PROTOCOL), 404, PROTOCOL),
-        ("GET /v1/status", says(PROTOCOL + 1), 400, PROTOCOL),
-        ("GET /v1/status", says(0), 400, PROTOCOL),
+        ("GET /v1/status", version_header(PROTOCOL), 200, PROTOCOL),
+        ("GET /v1/status", version_header(1), 200, 1),
+        ("GET /v1/nosuch", version_header(PROTOCOL), 404, PROTOCOL),
+        ("GET /v1/status", version_header(PROTOCOL + 1), 400, PROTOCOL),
+        ("GET /v1/status", version_header(0), 400, PROTOCOL),
         ("GET /v1/status", format!("{PROTOCOL_HEADER}: many\r\n"), 400, PROTOCOL),
     ] {
-        let answer = super::http::whole(&node, &super::http::head(line, &header)).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {header}: {answer}");
-        assert!(answer.contains(&says(version)), "{answer}");
-        assert_eq!(status == 400, answer.contains("rebuild this node's image"), "{answer}");
+        let response = super::http::raw_response(&node, &super::http::head(line, &header)).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{line} {header}: {response}");
+        assert!(response.contains(&version_header(version)), "{response}");
+        assert_eq!(status == 400, response.contains("rebuild this node's image"), "{response}");
     }
 }

@@ -16,43 +16,43 @@ fn now() -> OffsetDateTime {
     OffsetDateTime::now_utc()
 }
 
-async fn refused(node: &Node, identity: Identity, what: &str) {
+async fn assert_rejected(node: &Node, identity: Identity, what: &str) {
     let error = client(&identity, node.address).status().await.expect_err(what);
     assert!(matches!(error, ClientError::Tls { .. }), "{what}: {error:?}");
     node.client.status().await.unwrap();
 }
 
 #[tokio::test]
-async fn strangers_are_refused() {
+async fn untrusted_clients_are_rejected() {
     let node = node().await;
     let good = node.ca.issue_client("good", now()).unwrap();
     client(&good, node.address).status().await.unwrap();
 
-    let foreign = ca();
+    let other_ca = ca();
     // This client trusts the cluster's CA, but its certificate comes from another CA with the same name.
-    let stranger = Identity { ca_pem: good.ca_pem.clone(), ..foreign.issue_client("good", now()).unwrap() };
-    refused(&node, stranger, "a client of another cluster's CA").await;
+    let peer = Identity { ca_pem: good.ca_pem.clone(), ..other_ca.issue_client("good", now()).unwrap() };
+    assert_rejected(&node, peer, "a client of another cluster's CA").await;
 
-    let past = now() - time_of_leaf() - Duration::from_secs(3600);
-    refused(&node, node.ca.issue_client("old", past).unwrap(), "an expired certificate").await;
+    let past = now() - leaf_validity() - Duration::from_secs(3600);
+    assert_rejected(&node, node.ca.issue_client("old", past).unwrap(), "an expired certificate").await;
     let future = now() + Duration::from_secs(30 * 3600);
-    refused(&node, node.ca.issue_client("new", future).unwrap(), "a certificate not yet valid").await;
-    refused(&node, node.ca.issue_node(&name("n2"), &[], now()).unwrap(), "a node's certificate as a client")
+    assert_rejected(&node, node.ca.issue_client("new", future).unwrap(), "a certificate not yet valid").await;
+    assert_rejected(&node, node.ca.issue_node(&name("n2"), &[], now()).unwrap(), "a node's certificate as a client")
         .await;
     let authority = Identity {
         ca_pem: good.ca_pem.clone(),
         certificate_pem: node.ca.certificate_pem().to_owned(),
         key_pem: node.ca.key_pem(),
     };
-    refused(&node, authority, "the CA's own certificate as a client").await;
+    assert_rejected(&node, authority, "the CA's own certificate as a client").await;
 }
 
-fn time_of_leaf() -> Duration {
+fn leaf_validity() -> Duration {
     Duration::try_from(stead_agent::pki::LEAF_VALIDITY).unwrap()
 }
 
 #[tokio::test]
-async fn without_a_certificate_there_is_no_answer() {
+async fn client_without_certificate_is_rejected() {
     let node = node().await;
     let identity = node.ca.issue_client("x", now()).unwrap();
     // Use the normal client configuration, minus the certificate.
@@ -84,7 +84,7 @@ impl rustls::client::ResolvesClientCert for NoCertificate {
 }
 
 #[tokio::test]
-async fn plain_http_gets_no_answer() {
+async fn plain_http_is_rejected() {
     let node = node().await;
     let mut tcp = TcpStream::connect(node.address).await.unwrap();
     tcp.write_all(b"GET /v1/status HTTP/1.1\r\nhost: n1\r\n\r\n").await.unwrap();
@@ -96,22 +96,22 @@ async fn plain_http_gets_no_answer() {
 }
 
 #[tokio::test]
-async fn silent_strangers_are_dropped_and_do_not_lock_clients_out() {
+async fn idle_handshakes_time_out_and_do_not_lock_out_clients() {
     let node = node().await;
     let mut silent = Vec::new();
     for _ in 0..super::super::MAX_HANDSHAKES {
         silent.push(TcpStream::connect(node.address).await.unwrap());
     }
     node.client.status().await.unwrap();
-    for stranger in &mut silent {
+    for peer in &mut silent {
         let end =
-            timeout(Duration::from_secs(60), stranger.read(&mut [0; 1])).await.expect("the connection is closed in time");
+            timeout(Duration::from_secs(60), peer.read(&mut [0; 1])).await.expect("the connection is closed in time");
         assert_eq!(end.unwrap_or(0), 0);
     }
 }
 
 #[tokio::test]
-async fn the_client_trusts_only_the_node_it_names() {
+async fn client_verifies_the_node_name() {
     let node = node().await;
     let good = node.ca.issue_client("good", now()).unwrap();
     let status = |identity: Identity, node_name: &str, address| {
@@ -125,10 +125,10 @@ async fn the_client_trusts_only_the_node_it_names() {
     let wrong = tls(status(good.clone(), "n2", node.address).await, "another node's name");
     assert!(format!("{wrong:?}").contains("NotValidForName"), "{wrong:?}");
 
-    let foreign = ca();
-    let impostor = serve_as(foreign.issue_node(&name("n1"), &[], now()).unwrap()).await;
+    let other_ca = ca();
+    let impostor = serve_as(other_ca.issue_node(&name("n1"), &[], now()).unwrap()).await;
     tls(status(good.clone(), "n1", impostor.0).await, "a server of another CA");
-    let old = now() - time_of_leaf() - Duration::from_secs(3600);
+    let old = now() - leaf_validity() - Duration::from_secs(3600);
     let expired = serve_as(node.ca.issue_node(&name("n1"), &[], old).unwrap()).await;
     tls(status(good.clone(), "n1", expired.0).await, "an expired server");
     let posing = serve_as(node.ca.issue_client("n1", now()).unwrap()).await;
@@ -136,24 +136,24 @@ async fn the_client_trusts_only_the_node_it_names() {
 }
 
 #[tokio::test]
-async fn a_ca_kept_as_pem_still_issues_for_its_cluster() {
+async fn ca_loaded_from_pem_issues_valid_certificates() {
     let node = node().await;
     let cluster = ClusterName::new("demo").unwrap();
     let kept = ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), &node.ca.key_pem()).unwrap();
     client(&kept.issue_client("later", now()).unwrap(), node.address).status().await.unwrap();
     let again = serve_as(kept.issue_node(&name("n1"), &["127.0.0.1".parse().unwrap()], now()).unwrap()).await;
     client(&node.ca.issue_client("x", now()).unwrap(), again.0).status().await.unwrap();
-    let foreign = ca();
-    assert!(ClusterCa::from_pem(&cluster, "garbage", &foreign.key_pem()).is_err());
+    let other_ca = ca();
+    assert!(ClusterCa::from_pem(&cluster, "garbage", &other_ca.key_pem()).is_err());
     assert!(ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), "garbage").is_err());
     assert!(
-        ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), &foreign.key_pem()).is_err(),
+        ClusterCa::from_pem(&cluster, node.ca.certificate_pem(), &other_ca.key_pem()).is_err(),
         "the key does not match the certificate"
     );
 }
 
 #[tokio::test]
-async fn a_silent_address_is_unreachable_not_untrusted() {
+async fn unresponsive_address_is_unreachable_not_untrusted() {
     let identity = ca().issue_client("x", now()).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

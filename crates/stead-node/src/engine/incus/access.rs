@@ -6,7 +6,7 @@ use stead_model::agent::{Access, AccessRequest};
 
 /// Adds the client's certificate to the engine's trust store if needed, and returns a client configuration with one
 /// remote.
-pub async fn give(client: &Client, request: &AccessRequest) -> Result<Access, IncusError> {
+pub async fn grant(client: &Client, request: &AccessRequest) -> Result<Access, IncusError> {
     let der = tls::certificate_from_pem(&request.certificate_pem)
         .map_err(engine("read the client's certificate"))?;
     client.trust_certificate(&request.client, &der).await.map_err(engine("trust the client"))?;
@@ -20,7 +20,7 @@ mod tests {
     use stead_incus::Dialect;
 
     #[test]
-    fn a_configuration_with_one_remote() {
+    fn client_config_has_one_remote() {
         let request = AccessRequest {
             cluster: "demo".parse().unwrap(),
             address: "127.0.0.1:4711".parse().unwrap(),

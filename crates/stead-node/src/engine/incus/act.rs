@@ -27,14 +27,14 @@ use stead_incus::{
 };
 
 /// Timeout for a TLS handshake with a member, which normally takes milliseconds.
-const HANDSHAKE: Duration = Duration::from_secs(3);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Poll interval for a new filesystem. mkfs takes tens of milliseconds, and the engine checks for the by-uuid link
 /// immediately afterwards, then only every 500 ms.
 const LINK_POLL: Duration = Duration::from_millis(3);
 
 /// Observing the engine or applying a step failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ActError {
+pub enum ApplyError {
     #[error(transparent)]
     Engine(#[from] Error),
     #[error("cannot {action} storage disk {device}")]
@@ -59,7 +59,7 @@ pub enum ActError {
     },
     /// A server that is not part of the cluster responds at a member's address.
     #[error("the certificate of {address} does not match the cluster fingerprint in the join token")]
-    Stranger {
+    CertificateMismatch {
         address: String,
     },
 }
@@ -70,7 +70,7 @@ pub async fn observe(
     server: &Server,
     device: Option<&Path>,
     directory: &Path,
-) -> Result<Observed, ActError> {
+) -> Result<Observed, ApplyError> {
     if server.environment.server_clustered {
         return Ok(Observed { clustered: true, config: server.config.clone(), ..Observed::default() });
     }
@@ -93,7 +93,7 @@ pub async fn observe(
     let (device, owned) = (device.map(Path::to_owned), directory.to_owned());
     let names = pools.iter().map(|p| p.name.clone()).collect();
     let Storage { disk, disk_unused, leftovers } =
-        blocking(move || look_at_storage(device, &owned, names)).await?;
+        blocking(move || inspect_storage(device, &owned, names)).await?;
     Ok(Observed {
         clustered: false,
         config: server.config.clone(),
@@ -116,11 +116,11 @@ struct Storage {
 }
 
 /// Probes the disk, mounting its pool if needed to check whether it was ever used. Blocks on I/O.
-fn look_at_storage(
+fn inspect_storage(
     device: Option<PathBuf>,
     directory: &Path,
     pools: Vec<String>,
-) -> Result<Storage, ActError> {
+) -> Result<Storage, ApplyError> {
     let leftovers = leftovers(directory, &pools);
     let mut disk_unused = false;
     let disk = match device {
@@ -128,7 +128,7 @@ fn look_at_storage(
         Some(device) => {
             let failed = |action| {
                 let device = device.clone();
-                move |source| ActError::Disk { action, device, source }
+                move |source| ApplyError::Disk { action, device, source }
             };
             let content = disk::probe(&device).map_err(failed("read"))?;
             if matches!(content, Content::Btrfs { .. }) && pools.is_empty() {
@@ -191,22 +191,22 @@ fn request(step: &Step) -> Option<Request> {
 }
 
 /// Applies one step.
-pub async fn apply(client: &Client, step: &Step) -> Result<(), ActError> {
+pub async fn apply(client: &Client, step: &Step) -> Result<(), ApplyError> {
     if let Step::RemoveLeftover { path } = step {
         let owned = path.clone();
         let removed = blocking(move || reset::remove_pool(&owned)).await;
-        return removed.map_err(|source| ActError::Leftover { path: path.clone(), source });
+        return removed.map_err(|source| ApplyError::Leftover { path: path.clone(), source });
     }
     if let Step::WipeDisk { device } = step {
-        let begun = tokio::time::Instant::now();
+        let start = tokio::time::Instant::now();
         loop {
             let owned = device.clone();
             match blocking(move || disk::wipe(&owned)).await {
-                Err(e) if e.kind() == ErrorKind::ResourceBusy && begun.elapsed() < disk::UNMOUNT => {
+                Err(e) if e.kind() == ErrorKind::ResourceBusy && start.elapsed() < disk::UNMOUNT_TIMEOUT => {
                     tokio::time::sleep(disk::UNMOUNT_POLL).await;
                 }
                 done => {
-                    return done.map_err(|source| ActError::Disk {
+                    return done.map_err(|source| ApplyError::Disk {
                         action: "wipe",
                         device: device.clone(),
                         source,
@@ -228,11 +228,11 @@ pub async fn apply(client: &Client, step: &Step) -> Result<(), ActError> {
 /// Creates the storage disk's by-uuid link as soon as it has a filesystem. Never returns; run it concurrently with the
 /// step that creates the pool.
 pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Infallible {
-    let unwanted = Arc::new(AtomicBool::new(false));
-    let _when_dropped = Flag(Arc::clone(&unwanted));
+    let cancelled = Arc::new(AtomicBool::new(false));
+    let _when_dropped = SetOnDrop(Arc::clone(&cancelled));
     let (device, dev) = (device.to_owned(), dev.to_owned());
     blocking(move || {
-        while !unwanted.load(Ordering::Relaxed) {
+        while !cancelled.load(Ordering::Relaxed) {
             if let Some(uuid) = disk::btrfs_uuid(&device) {
                 // Keep polling, because a wiped pool is reformatted with a new UUID.
                 let _ = disk::link_by_uuid(&uuid, &device, &dev);
@@ -245,9 +245,9 @@ pub async fn link_when_formatted(device: &Path, dev: &Path) -> std::convert::Inf
 }
 
 /// Sets a flag when dropped.
-struct Flag(Arc<AtomicBool>);
+struct SetOnDrop(Arc<AtomicBool>);
 
-impl Drop for Flag {
+impl Drop for SetOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -255,24 +255,24 @@ impl Drop for Flag {
 
 /// Fetches the cluster certificate from all members in the token concurrently. Returns the address and PEM certificate
 /// of the first one that matches the token's fingerprint.
-pub async fn cluster_certificate(token: &JoinToken) -> Result<(String, String), ActError> {
-    let mut asked: FuturesUnordered<_> = token
+pub async fn cluster_certificate(token: &JoinToken) -> Result<(String, String), ApplyError> {
+    let mut fetches: FuturesUnordered<_> = token
         .addresses
         .iter()
-        .map(|address| async move { (address, tls::fetch_certificate(address, HANDSHAKE).await) })
+        .map(|address| async move { (address, tls::fetch_certificate(address, HANDSHAKE_TIMEOUT).await) })
         .collect();
-    let (mut stranger, mut last) = (None, None);
-    while let Some((address, answer)) = asked.next().await {
-        match answer {
+    let (mut mismatch, mut last) = (None, None);
+    while let Some((address, result)) = fetches.next().await {
+        match result {
             Ok(der) if tls::fingerprint(&der).eq_ignore_ascii_case(&token.fingerprint) => {
                 return Ok((address.clone(), tls::certificate_to_pem(&der)));
             }
-            Ok(_) => stranger = Some(address.clone()),
+            Ok(_) => mismatch = Some(address.clone()),
             Err(e) => last = Some(e),
         }
     }
-    Err(match stranger {
-        Some(address) => ActError::Stranger { address },
-        None => ActError::Unreachable { addresses: token.addresses.join(", "), source: last },
+    Err(match mismatch {
+        Some(address) => ApplyError::CertificateMismatch { address },
+        None => ApplyError::Unreachable { addresses: token.addresses.join(", "), source: last },
     })
 }

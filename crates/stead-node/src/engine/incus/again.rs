@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep};
 /// Name of the list in the engine's state directory.
 const FILE: &str = "stead-running.json";
 /// The engine starts instances one after another. The node only steps in after an interval without progress.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Instances that are still stopped after this long are left stopped.
-const PATIENCE: Duration = Duration::from_secs(600);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for starting one instance.
-const START_PATIENCE: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An instance's project and name.
 type Id = (String, String);
@@ -30,17 +30,17 @@ fn id(instance: &Instance) -> Id {
 
 /// Returns whether an instance on this member was running before, is now stopped, and has no `boot.autostart` setting
 /// that overrides its last state.
-fn is_missed(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool {
-    let own_start = instance.expanded_config.get("boot.autostart").map_or("", String::as_str);
+fn needs_restart(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool {
+    let autostart = instance.expanded_config.get("boot.autostart").map_or("", String::as_str);
     instance.location == member
         && instance.status == "Stopped"
-        && matches!(own_start, "" | "last-state")
+        && matches!(autostart, "" | "last-state")
         && (instance.ran_last() || ran.contains(&id(instance)))
 }
 
 impl Incus {
     /// Records which of this member's instances are running.
-    pub(super) async fn note_running(&self, member: &str) -> Result<(), IncusError> {
+    pub(super) async fn record_running(&self, member: &str) -> Result<(), IncusError> {
         let all = self.client.instances().await.map_err(engine("list instances"))?;
         let runs = |i: &&Instance| i.location == member && i.status == "Running" && !i.ephemeral;
         let running: BTreeSet<Id> = all.iter().filter(runs).map(id).collect();
@@ -51,25 +51,25 @@ impl Incus {
     }
 
     /// Starts the instances that were running before the reboot and that the engine has not started.
-    pub(super) async fn run_again(&self) {
+    pub(super) async fn restart_missed(&self) {
         let path = self.directory.join(FILE);
         let ran: BTreeSet<Id> =
             fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        while self.last_seen().state != EngineState::Online {
-            sleep(LOOK).await;
+        while self.cached_status().state != EngineState::Online {
+            sleep(POLL_INTERVAL).await;
         }
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut missed: Option<BTreeSet<Id>> = None;
-        while Instant::now() < until {
-            if let Ok((member, all)) = self.instances_here().await {
-                let now: BTreeSet<Id> = all.iter().filter(|i| is_missed(i, &member, &ran)).map(id).collect();
+        while Instant::now() < deadline {
+            if let Ok((member, all)) = self.member_and_instances().await {
+                let now: BTreeSet<Id> = all.iter().filter(|i| needs_restart(i, &member, &ran)).map(id).collect();
                 let still = match &missed {
                     None => now,
                     Some(before) => {
                         let still: BTreeSet<Id> = before.intersection(&now).cloned().collect();
                         if still == *before {
                             for instance in &still {
-                                self.start_again(instance).await;
+                                self.restart_instance(instance).await;
                             }
                         }
                         still
@@ -80,7 +80,7 @@ impl Incus {
                 }
                 missed = Some(still);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         let _ = fs::remove_file(&path);
     }
@@ -88,24 +88,24 @@ impl Incus {
     /// Starts the previously running instances of a recovered pool, which the daemon did not know at startup.
     pub(super) async fn start_recovered(&self) {
         self.recovered.notified().await;
-        let Ok((member, all)) = self.instances_here().await else { return };
+        let Ok((member, all)) = self.member_and_instances().await else { return };
         let autostarts = |i: &Instance| {
             i.location == member
                 && i.expanded_config.get("boot.autostart").is_some_and(|value| value == "true")
         };
-        for instance in all.iter().filter(|i| autostarts(i) || is_missed(i, &member, &BTreeSet::new())) {
-            self.start_again(&id(instance)).await;
+        for instance in all.iter().filter(|i| autostarts(i) || needs_restart(i, &member, &BTreeSet::new())) {
+            self.restart_instance(&id(instance)).await;
         }
     }
 
-    async fn instances_here(&self) -> Result<(String, Vec<Instance>), stead_incus::Error> {
-        let member = self.ask_server().await?.environment.server_name;
+    async fn member_and_instances(&self) -> Result<(String, Vec<Instance>), stead_incus::Error> {
+        let member = self.get_server().await?.environment.server_name;
         Ok((member, self.client.instances().await?))
     }
 
-    async fn start_again(&self, (project, name): &Id) {
-        let started = self.client.set_instance_state(project, name, StateAction::Start, START_PATIENCE).await;
-        self.handle.note(
+    async fn restart_instance(&self, (project, name): &Id) {
+        let started = self.client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await;
+        self.handle.event(
             EventKind::Engine,
             match started {
                 Ok(()) => format!("engine: restarted instance {name}, which was running before"),
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_ran_here_and_stands_still_is_missed() {
+    fn only_previously_running_local_instances_are_restarted() {
         let instance = |name: &str, config: &[(&str, &str)]| Instance {
             name: name.into(),
             project: "default".into(),
@@ -131,7 +131,7 @@ mod tests {
             ..Instance::default()
         };
         let ran = BTreeSet::from([("default".to_owned(), "noted".to_owned())]);
-        let missed = |i: &Instance| is_missed(i, "a", &ran);
+        let missed = |i: &Instance| needs_restart(i, "a", &ran);
         assert!(missed(&instance("noted", &[])));
         assert!(missed(&instance("cut-short", &[(Instance::LAST_POWER, "RUNNING")])));
         assert!(!missed(&instance("stopped", &[(Instance::LAST_POWER, "STOPPED")])));

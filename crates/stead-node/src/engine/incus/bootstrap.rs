@@ -2,14 +2,14 @@
 //! point.
 
 use super::{
-    EAGER_POLL, Incus, IncusError, ONLINE_PATIENCE, WATCH_TIMEOUT, act,
+    FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, act,
     certificate::Certificate,
     chain, daemon, disk, engine, is_online,
     journal::Phase,
     plan,
     preseed::{self, Preseed},
     reset,
-    scalars::Readings,
+    scalars::ScalarRules,
     step,
 };
 use std::{
@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next
 /// attempt. Under emulation a daemon takes 30 s to start responding.
-const HALF_FORMED_PATIENCE: Duration = Duration::from_secs(45);
+const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a starting daemon is polled at the fast interval.
-const EAGER_TIME: Duration = Duration::from_secs(2);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(2);
 /// Initial and maximum backoff after a failure.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
@@ -39,26 +39,26 @@ impl Incus {
             (_, device) => Ok(device.filter(|_| self.recovery_source().is_none())),
         }
     }
-    fn wanted(&self, server: &Server, device: Option<&Path>) -> Result<Preseed, IncusError> {
+    fn desired_preseed(&self, server: &Server, device: Option<&Path>) -> Result<Preseed, IncusError> {
         let source = self.recovery_source().or(device).map(|d| d.to_string_lossy().into_owned());
-        let readings = Readings::of(self.client.dialect(), &server.environment.server_version);
-        Ok(preseed::wanted(&self.spec, source.as_deref(), readings)?)
+        let readings = ScalarRules::for_engine(self.client.dialect(), &server.environment.server_version);
+        Ok(preseed::desired(&self.spec, source.as_deref(), readings)?)
     }
 
     /// Records a pending first start, and discards the state of an interrupted one. Otherwise the daemon can hang on a
     /// half-created database, or treat a pool as created although its disk was never formatted.
     ///
     /// Call this before the daemon starts. Blocks on I/O.
-    pub(super) fn begin_anew_if_cut_short(&self) -> Result<(), IncusError> {
+    pub(super) fn reset_if_first_start_interrupted(&self) -> Result<(), IncusError> {
         let journal = |source| IncusError::Journal { directory: self.directory.clone(), source };
-        self.journal.note_first_start().map_err(journal)?;
+        self.journal.record_first_start().map_err(journal)?;
         let is_unused = match self.journal.read() {
             Phase::Starting => true,
             Phase::Initialising => self.has_no_data(),
             _ => false,
         };
         if is_unused && self.directory.join("database").exists() {
-            self.handle.note(EventKind::Engine, "engine: the first start was interrupted: starting over");
+            self.handle.event(EventKind::Engine, "engine: the first start was interrupted: starting over");
             reset::discard(&self.directory)?;
             self.journal.write(Phase::Starting).map_err(journal)?;
         }
@@ -74,23 +74,23 @@ impl Incus {
 
     /// Retries until the engine is a cluster member or is waiting for a join token.
     pub(super) async fn bootstrap(&self) {
-        let (mut pause, mut patience) = (RETRY.0, HALF_FORMED_PATIENCE);
+        let (mut pause, mut limit) = (RETRY.0, STALL_TIMEOUT);
         let mut last = String::new();
         loop {
-            match self.settle(&mut patience).await {
+            match self.try_bootstrap(&mut limit).await {
                 Ok(()) => return,
                 Err(e) => {
-                    let why = chain(&e);
-                    if why != last {
-                        self.handle.note(EventKind::Engine, format!("engine: {why}"));
-                        last.clone_from(&why);
+                    let reason = chain(&e);
+                    if reason != last {
+                        self.handle.event(EventKind::Engine, format!("engine: {reason}"));
+                        last.clone_from(&reason);
                     }
-                    if e.is_final() {
-                        self.set_refused(why);
+                    if e.is_permanent() {
+                        self.set_refused(reason);
                         // Retry quickly, so that `up` does not see a stale error after the operator fixes the cause.
                         pause = RETRY.0;
                     } else {
-                        self.set(EngineState::Failed, Some(why));
+                        self.set(EngineState::Failed, Some(reason));
                     }
                 }
             }
@@ -99,7 +99,7 @@ impl Incus {
         }
     }
 
-    async fn settle(&self, patience: &mut Duration) -> Result<(), IncusError> {
+    async fn try_bootstrap(&self, limit: &mut Duration) -> Result<(), IncusError> {
         let _forming = self.forming.lock().await;
         let version = self.journal.check_version();
         version.map_err(|source| IncusError::Journal { directory: self.directory.clone(), source })?;
@@ -107,39 +107,39 @@ impl Incus {
             let watch = async {
                 match self.journal.read() {
                     // A first start on empty state has no timeout, unless the daemon dies.
-                    Phase::Starting => daemon::interrupted_for_good(&self.directory, *patience).await,
-                    _ => daemon::comes_to_nothing(&self.directory, *patience).await,
+                    Phase::Starting => daemon::await_failure_after_exit(&self.directory, *limit).await,
+                    _ => daemon::await_failure(&self.directory, *limit).await,
                 }
             };
             let what = tokio::select! {
                 () = self.await_formed() => break,
                 what = watch => what,
             };
-            *patience *= 2;
+            *limit *= 2;
             self.handle
-                .note(EventKind::Engine, format!("engine: bootstrap was interrupted and the daemon {what}: starting over"));
-            self.put_away().await?;
+                .event(EventKind::Engine, format!("engine: bootstrap was interrupted and the daemon {what}: starting over"));
+            self.reset_engine().await?;
         }
         let server = self.await_api(Duration::MAX).await?;
         if server.environment.server_clustered {
             // For an established member, the status poller reports whether it is online.
             if self.is_unfinished() {
-                self.await_online(ONLINE_PATIENCE).await?;
+                self.await_online(ONLINE_TIMEOUT).await?;
                 if self.journal.read() == Phase::Initialising {
-                    self.take_steps(&server).await?;
+                    self.apply_init_plan(&server).await?;
                 }
             }
-            return self.joined().await;
+            return self.record_joined().await;
         }
         match (self.spec.role, self.journal.read()) {
             (_, Phase::Joining) => {
                 // The database may hold a partial join, and creating a new one takes only a second.
-                self.handle.note(EventKind::Engine, "engine: a join was interrupted: starting over");
-                self.put_away().await?;
+                self.handle.event(EventKind::Engine, "engine: a join was interrupted: starting over");
+                self.reset_engine().await?;
                 self.await_api(Duration::MAX).await?;
                 self.await_token().await
             }
-            (_, Phase::Member | Phase::Removed) => self.was_removed().await,
+            (_, Phase::Member | Phase::Removed) => self.record_removed().await,
             (EngineRole::Init, _) => self.initialise(&server).await,
             _ => self.await_token().await,
         }
@@ -147,7 +147,7 @@ impl Incus {
 
     async fn await_token(&self) -> Result<(), IncusError> {
         if self.journal.read() == Phase::Removed {
-            return self.was_removed().await;
+            return self.record_removed().await;
         }
         self.write_journal(Phase::Fresh).await?;
         self.set(EngineState::Waiting, Some("waiting for a join token".into()));
@@ -160,7 +160,7 @@ impl Incus {
     }
 
     /// Resets the engine to its initial state. The supervisor then restarts the daemon.
-    async fn put_away(&self) -> Result<(), IncusError> {
+    async fn reset_engine(&self) -> Result<(), IncusError> {
         // An init node only joins after it was removed, and must not then form a separate cluster.
         let then = match (self.spec.role, self.journal.read()) {
             (EngineRole::Init, Phase::Joining) => Phase::Removed,
@@ -172,9 +172,9 @@ impl Incus {
 
     /// Waits until the engine reports that it is either not clustered or an online member.
     async fn await_formed(&self) {
-        let began = Instant::now();
+        let start = Instant::now();
         loop {
-            if let Ok(server) = self.ask_server().await {
+            if let Ok(server) = self.get_server().await {
                 if !server.environment.server_clustered {
                     return;
                 }
@@ -183,40 +183,40 @@ impl Incus {
                 }
             }
             // A daemon that is still not ready is on a slow machine, where polling would slow it down further.
-            let pause = if began.elapsed() < EAGER_TIME { EAGER_POLL } else { EAGER_POLL * 10 };
+            let pause = if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
             sleep(pause).await;
         }
     }
 
     async fn initialise(&self, server: &Server) -> Result<(), IncusError> {
         self.set(EngineState::Forming, None);
-        self.take_steps(server).await?;
-        if let Err(why) = self.replace_cluster_certificate().await {
+        self.apply_init_plan(server).await?;
+        if let Err(reason) = self.replace_cluster_certificate().await {
             // The engine's own certificate also works, but its TLS handshakes cost more CPU.
-            self.handle.warn(format!("engine: cannot replace the cluster's certificate: {why}"));
+            self.handle.warn(format!("engine: cannot replace the cluster's certificate: {reason}"));
         }
-        self.await_online(ONLINE_PATIENCE).await?;
-        self.joined().await
+        self.await_online(ONLINE_TIMEOUT).await?;
+        self.record_joined().await
     }
 
     /// Applies the remaining steps that make this node the first member of a cluster.
-    async fn take_steps(&self, server: &Server) -> Result<(), IncusError> {
+    async fn apply_init_plan(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
-        let wanted = self.wanted(server, device.as_deref())?;
+        let wanted = self.desired_preseed(server, device.as_deref())?;
         let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("read the engine's state"))?;
         let steps = plan::init(&wanted, self.node.as_str(), &observed)?;
         if !observed.clustered {
             self.write_journal(Phase::Initialising).await?;
-            self.handle.note(EventKind::Engine, "engine: initialising");
+            self.handle.event(EventKind::Engine, "engine: initialising");
         }
         for s in &steps {
-            let done = self.beside_linking(device.as_deref(), act::apply(&self.client, s)).await;
+            let done = self.with_disk_link(device.as_deref(), act::apply(&self.client, s)).await;
             if let Err(e) = done {
                 let broken = matches!(s, plan::Step::Bootstrap { .. });
                 if broken {
-                    self.put_away().await?;
+                    self.reset_engine().await?;
                 }
                 return Err(IncusError::Step { action: action_of(s), source: e });
             }
@@ -226,20 +226,20 @@ impl Incus {
 
     /// Replaces the engine-generated cluster certificate with a P-256 one, before other members join.
     async fn replace_cluster_certificate(&self) -> Result<(), String> {
-        let made = Certificate::make(self.node.as_str()).map_err(|e| e.to_string())?;
-        let request = requests::cluster::set_certificate(&made.certificate_pem, &made.key_pem);
-        self.client.run(&request, WATCH_TIMEOUT).await.map(drop).map_err(|e| chain(&e))
+        let generated = Certificate::generate(self.node.as_str()).map_err(|e| e.to_string())?;
+        let request = requests::cluster::set_certificate(&generated.certificate_pem, &generated.key_pem);
+        self.client.run(&request, STATUS_TIMEOUT).await.map(drop).map_err(|e| chain(&e))
     }
 
     pub(super) async fn join_with(&self, server: &Server, text: &str) -> Result<(), IncusError> {
         let token = JoinToken::decode(text)?;
         if token.server_name != self.node.as_str() {
-            return Err(IncusError::OtherName { wanted: token.server_name, node: self.node.to_string() });
+            return Err(IncusError::OtherName { token_name: token.server_name, node: self.node.to_string() });
         }
         self.set(EngineState::Forming, None);
         let device = self.attached_device()?;
-        let wanted = self.wanted(server, device.as_deref())?;
-        let (_, certificate) = tokio::try_join!(self.clear_way(server), async {
+        let wanted = self.desired_preseed(server, device.as_deref())?;
+        let (_, certificate) = tokio::try_join!(self.clean_up_before_join(server), async {
             act::cluster_certificate(&token).await.map_err(step("find the cluster to join"))
         })?;
         let (cluster_address, cluster_certificate) = certificate;
@@ -255,23 +255,23 @@ impl Incus {
         };
         let before = self.journal.read();
         self.write_journal(Phase::Joining).await?;
-        self.handle.note(EventKind::Engine, "engine: joining");
+        self.handle.event(EventKind::Engine, "engine: joining");
         let joined = tokio::select! {
-            joined = self.beside_linking(device.as_deref(), self.client.join_cluster(&join)) => {
-                joined.map_err(|e| (left_by(&e), engine("join")(e)))
+            joined = self.with_disk_link(device.as_deref(), self.client.join_cluster(&join)) => {
+                joined.map_err(|e| (state_after(&e), engine("join")(e)))
             }
-            what = daemon::interrupted_for_good(&self.directory, HALF_FORMED_PATIENCE) => {
-                Err((Left::HalfFormed, IncusError::Interrupted { action: "join", what }))
+            what = daemon::await_failure_after_exit(&self.directory, STALL_TIMEOUT) => {
+                Err((AfterFailedJoin::HalfFormed, IncusError::Interrupted { action: "join", what }))
             }
         };
-        if let Err((left, e)) = joined {
-            let a_member = left == Left::Unknown && self.is_member_after_all().await;
-            match left {
-                _ if a_member => {}
-                Left::Untouched => self.write_journal(before).await?,
-                Left::Unknown | Left::HalfFormed => self.put_away().await?,
+        if let Err((outcome, e)) = joined {
+            let is_member = outcome == AfterFailedJoin::Unknown && self.joined_despite_error().await;
+            match outcome {
+                _ if is_member => {}
+                AfterFailedJoin::Untouched => self.write_journal(before).await?,
+                AfterFailedJoin::Unknown | AfterFailedJoin::HalfFormed => self.reset_engine().await?,
             }
-            if !a_member {
+            if !is_member {
                 return Err(e);
             }
         }
@@ -289,17 +289,17 @@ impl Incus {
     }
 
     /// Returns whether the engine becomes an online member although its join request got no response.
-    async fn is_member_after_all(&self) -> bool {
+    async fn joined_despite_error(&self) -> bool {
         tokio::select! {
             () = self.await_formed() => {
-                self.ask_server().await.is_ok_and(|s| s.environment.server_clustered)
+                self.get_server().await.is_ok_and(|s| s.environment.server_clustered)
             }
-            _ = daemon::comes_to_nothing(&self.directory, HALF_FORMED_PATIENCE) => false,
+            _ = daemon::await_failure(&self.directory, STALL_TIMEOUT) => false,
         }
     }
 
     /// Removes leftovers of an earlier attempt that would prevent a join.
-    async fn clear_way(&self, server: &Server) -> Result<(), IncusError> {
+    async fn clean_up_before_join(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
         let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
@@ -311,7 +311,7 @@ impl Incus {
     }
 
     /// Runs `work` while creating the storage disk's by-uuid link as soon as possible.
-    async fn beside_linking<T>(&self, device: Option<&Path>, work: impl Future<Output = T>) -> T {
+    async fn with_disk_link<T>(&self, device: Option<&Path>, work: impl Future<Output = T>) -> T {
         match device {
             None => work.await,
             Some(device) => tokio::select! {
@@ -322,15 +322,15 @@ impl Incus {
     }
 
     /// Waits until the API responds, and returns the server's description.
-    pub(super) async fn await_api(&self, patience: Duration) -> Result<Server, IncusError> {
-        let begun = Instant::now();
+    pub(super) async fn await_api(&self, limit: Duration) -> Result<Server, IncusError> {
+        let start = Instant::now();
         loop {
-            match self.ask_server().await {
+            match self.get_server().await {
                 Ok(server) => {
-                    self.learn(&server);
+                    self.record_server_info(&server);
                     return Ok(server);
                 }
-                Err(e) if begun.elapsed() > patience => {
+                Err(e) if start.elapsed() > limit => {
                     return Err(IncusError::Engine { action: "wait for the engine's API", source: e });
                 }
                 Err(Error::Timeout { .. }) if self.journal.read() == Phase::Member => {
@@ -338,25 +338,25 @@ impl Incus {
                 }
                 Err(_) => {}
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
-    pub(super) async fn await_online(&self, patience: Duration) -> Result<(), IncusError> {
+    pub(super) async fn await_online(&self, limit: Duration) -> Result<(), IncusError> {
         let wait = async {
             while !self.own_member().await.is_ok_and(|m| is_online(&m)) {
-                sleep(EAGER_POLL).await;
+                sleep(FAST_POLL_INTERVAL).await;
             }
         };
-        timeout(patience, wait)
+        timeout(limit, wait)
             .await
-            .map_err(|_| IncusError::Patience { what: "the member to come online", after: patience })
+            .map_err(|_| IncusError::Timeout { what: "the member to come online", after: limit })
     }
 }
 
 /// The state of this server after a failed join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Left {
+enum AfterFailedJoin {
     /// The join was rejected before anything changed.
     Untouched,
     /// The join request got no response.
@@ -365,19 +365,19 @@ enum Left {
     HalfFormed,
 }
 
-fn left_by(error: &Error) -> Left {
+fn state_after(error: &Error) -> AfterFailedJoin {
     match error {
-        Error::Api { .. } => Left::Untouched,
+        Error::Api { .. } => AfterFailedJoin::Untouched,
         Error::Operation { message, .. }
             if message.starts_with("Failed to setup cluster trust")
                 || message.starts_with("Failed to update cluster trust") =>
         {
-            Left::Untouched
+            AfterFailedJoin::Untouched
         }
         Error::Connect { .. } | Error::Http { .. } | Error::Timeout { .. } | Error::OutcomeUnknown { .. } => {
-            Left::Unknown
+            AfterFailedJoin::Unknown
         }
-        _ => Left::HalfFormed,
+        _ => AfterFailedJoin::HalfFormed,
     }
 }
 

@@ -19,7 +19,7 @@ pub(super) struct Certificate {
 impl Certificate {
     /// Generates a certificate for the server `name`. It never expires, because engines trust each other by
     /// fingerprint.
-    pub(super) fn make(name: &str) -> Result<Self, rcgen::Error> {
+    pub(super) fn generate(name: &str) -> Result<Self, rcgen::Error> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new([name.to_owned()])?;
         params.distinguished_name = DistinguishedName::new();
@@ -37,10 +37,10 @@ pub(super) fn ensure(directory: &Path, name: &str) -> io::Result<()> {
     if certificate.exists() || !directory.is_dir() {
         return Ok(());
     }
-    let made = Certificate::make(name).map_err(io::Error::other)?;
+    let generated = Certificate::generate(name).map_err(io::Error::other)?;
     // Write the certificate last, so that both files are regenerated after an interruption.
-    files::replace(&directory.join("server.key"), made.key_pem.as_bytes())?;
-    files::replace(&certificate, made.certificate_pem.as_bytes())
+    files::replace(&directory.join("server.key"), generated.key_pem.as_bytes())?;
+    files::replace(&certificate, generated.certificate_pem.as_bytes())
 }
 
 #[cfg(test)]
@@ -53,9 +53,9 @@ mod tests {
     #[test]
     fn tls_accepts_certificate_and_key() {
         for name in ["n", "node1", &"n".repeat(63)] {
-            let made = Certificate::make(name).unwrap();
-            let certificate = CertificateDer::from_pem_slice(made.certificate_pem.as_bytes()).unwrap();
-            let key = PrivateKeyDer::from_pem_slice(made.key_pem.as_bytes()).unwrap();
+            let generated = Certificate::generate(name).unwrap();
+            let certificate = CertificateDer::from_pem_slice(generated.certificate_pem.as_bytes()).unwrap();
+            let key = PrivateKeyDer::from_pem_slice(generated.key_pem.as_bytes()).unwrap();
             let provider = rustls::crypto::ring::default_provider();
             // This fails if the key does not match the certificate.
             rustls::sign::CertifiedKey::from_der(vec![certificate.clone()], key, &provider).unwrap();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_keeps_the_certificate_that_it_has() {
+    fn existing_certificate_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         ensure(&dir.path().join("none"), "node1").unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);

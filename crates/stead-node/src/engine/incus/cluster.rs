@@ -15,21 +15,21 @@ use stead_incus::{
 use tokio::time::{Instant, sleep};
 
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
-const PROBE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `nodes.state` value, in both engines, of a member that was accepted but has not finished joining.
 const PENDING: u8 = 1;
 
 /// Config key that marks a running instance during a restore, so that it is started again on its original member.
-const RETURNS: &str = "user.stead.returns";
+const RETURNING_KEY: &str = "user.stead.returns";
 /// A heartbeat younger than this shows that the member is up: the next one is due before the 20 s offline threshold.
 const FRESH_MS: u64 = 10_000;
 /// How long to wait for a heartbeat. They are sent every ten seconds.
-const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(60);
-const HEARTBEAT_PAUSE: Duration = Duration::from_millis(500);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
+const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Identifies a member by the name and address in the cluster file.
 #[derive(Debug, Clone, Copy)]
-pub struct Who<'a> {
+pub struct MemberRef<'a> {
     /// The node's name, which is also the member's unless it was renamed in the engine.
     pub name: &'a str,
     /// The address of the member's API.
@@ -46,9 +46,9 @@ pub enum Removal {
     Force,
 }
 
-impl Who<'_> {
+impl MemberRef<'_> {
     /// Finds the member by address, which never changes on its own, or else by name.
-    fn among(self, members: Vec<Member>) -> Option<Member> {
+    fn find_in(self, members: Vec<Member>) -> Option<Member> {
         let at = self.address.and_then(|address| members.iter().position(|m| is_at(m, address)));
         // A member with this name at another address is a different member that was renamed.
         let is_named =
@@ -73,41 +73,41 @@ fn address_of(member: &Member) -> Option<SocketAddr> {
 ///
 /// # Errors
 /// Fails if the member is alive, or still has instances.
-pub async fn make_way(client: &Client, who: Who<'_>, is_lost: bool) -> Result<(), IncusError> {
-    unpend(client, who.name).await?;
-    let Some(member) = who.among(members(client).await?) else { return Ok(()) };
+pub async fn remove_stale(client: &Client, target: MemberRef<'_>, is_lost: bool) -> Result<(), IncusError> {
+    remove_pending(client, target.name).await?;
+    let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
-    if let Some(sign) = sign_of_life(client, &member).await? {
+    if let Some(sign) = liveness_evidence(client, &member).await? {
         return Err(IncusError::AlreadyMember { member: name.to_owned(), sign });
     }
-    if !is_lost && let Some(holds) = holds(client, name).await? {
+    if !is_lost && let Some(holds) = first_instance(client, name).await? {
         return Err(IncusError::StaleMember { member: name.to_owned(), holds });
     }
     remove_now(client, name, true).await?;
     // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
-    let _ = leave::forget(client, name).await;
+    let _ = leave::clear_origin(client, name).await;
     Ok(())
 }
 
 /// Moves all instances off a member that is leaving permanently. Succeeds if the member does not exist.
 ///
 /// Anything that cannot be moved is reported before any instance is stopped.
-pub async fn empty(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
+pub async fn drain(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
     let members = members(client).await?;
-    match who.among(members.clone()) {
-        Some(member) => leave::empty(client, &member, &members).await,
+    match target.find_in(members.clone()) {
+        Some(member) => leave::drain(client, &member, &members).await,
         None => Ok(()),
     }
 }
 
 /// Removes a member. Succeeds if it does not exist.
-pub async fn remove(client: &Client, who: Who<'_>, how: Removal) -> Result<(), IncusError> {
-    unpend(client, who.name).await?;
+pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) -> Result<(), IncusError> {
+    remove_pending(client, target.name).await?;
     let members = members(client).await?;
-    let Some(member) = who.among(members.clone()) else { return Ok(()) };
+    let Some(member) = target.find_in(members.clone()) else { return Ok(()) };
     let name = member.server_name.as_str();
-    match how {
-        Removal::Evacuate => leave::empty(client, &member, &members).await?,
+    match removal {
+        Removal::Evacuate => leave::drain(client, &member, &members).await?,
         Removal::IfUnused => {
             let lost = instances_on(client, name).await?;
             if !lost.is_empty() {
@@ -116,31 +116,31 @@ pub async fn remove(client: &Client, who: Who<'_>, how: Removal) -> Result<(), I
         }
         Removal::Force => {}
     }
-    remove_now(client, name, how != Removal::Evacuate).await?;
+    remove_now(client, name, removal != Removal::Evacuate).await?;
     // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
-    let _ = leave::forget(client, name).await;
+    let _ = leave::clear_origin(client, name).await;
     Ok(())
 }
 
 /// Lists a member's instances from the cluster database. The API would contact the member, which may be offline.
 async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, IncusError> {
-    let question = requests::server::sql(
+    let query = requests::server::sql(
         "global",
         &format!(
             "SELECT instances.name FROM instances JOIN nodes ON nodes.id=instances.node_id WHERE nodes.name='{}'",
             quoted(member)
         ),
     );
-    let answer = patiently(|| client.fetch::<serde_json::Value>(&question)).await;
-    let answer = answer.map_err(engine("list the member's instances"))?;
-    let rows = answer.pointer("/Results/0/rows").and_then(|r| r.as_array()).into_iter().flatten();
+    let response = retry_transient(|| client.fetch::<serde_json::Value>(&query)).await;
+    let response = response.map_err(engine("list the member's instances"))?;
+    let rows = response.pointer("/Results/0/rows").and_then(|r| r.as_array()).into_iter().flatten();
     Ok(rows.filter_map(|row| Some(row.get(0)?.as_str()?.to_owned())).collect())
 }
 
 /// Restores an evacuated member and restarts the instances that were stopped to move them back. Does nothing if the
 /// member does not exist, and can be repeated after an interruption.
-pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
-    let Some(member) = who.among(members(client).await?) else { return Ok(()) };
+pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
+    let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
     let comes_from_here = |i: &Instance| i.config.get(leave::ORIGIN).is_some_and(|origin| origin == name);
     if member.status == "Evacuated" {
@@ -154,7 +154,7 @@ pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
         client.set_member_state(name, MemberAction::Restore).await.map_err(engine("restore the member"))?;
     }
     let returning =
-        |i: &Instance| i.config.contains_key(RETURNS) && (i.location == name || comes_from_here(i));
+        |i: &Instance| i.config.contains_key(RETURNING_KEY) && (i.location == name || comes_from_here(i));
     for instance in instances(client).await?.into_iter().filter(returning) {
         if instance.status == "Stopped" {
             if instance.location != name {
@@ -176,7 +176,7 @@ pub async fn restore(client: &Client, who: Who<'_>) -> Result<(), IncusError> {
 
 /// Sets or, with an empty value, clears [`RETURNING_KEY`] on an instance.
 async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), IncusError> {
-    let config = Config::from([(RETURNS.to_owned(), value.to_owned())]);
+    let config = Config::from([(RETURNING_KEY.to_owned(), value.to_owned())]);
     let devices = Devices::new();
     let marked = client.patch_instance(&instance.project, &instance.name, &config, &devices);
     marked.await.map_err(engine("mark an instance for restore"))
@@ -184,13 +184,13 @@ async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), I
 
 /// Waits for a fresh heartbeat from a member that may have just started. Until then, nothing can be moved to it.
 async fn wait_for_heartbeat(client: &Client, name: &str) {
-    let deadline = Instant::now() + HEARTBEAT_PATIENCE;
+    let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < deadline {
         let ages = client.heartbeat_ages().await.unwrap_or_default();
         if ages.get(name).is_some_and(|age_ms| *age_ms < FRESH_MS) {
             return;
         }
-        sleep(HEARTBEAT_PAUSE).await;
+        sleep(HEARTBEAT_POLL_INTERVAL).await;
     }
 }
 
@@ -207,14 +207,14 @@ async fn remove_now(client: &Client, name: &str, force: bool) -> Result<(), Incu
 
 /// Removes a pending member by first clearing its pending state in the database. The API neither lists nor removes
 /// pending members, yet their names and addresses stay reserved.
-async fn unpend(client: &Client, name: &str) -> Result<(), IncusError> {
+async fn remove_pending(client: &Client, name: &str) -> Result<(), IncusError> {
     let failed = || engine("check for a partially joined member");
-    let question = requests::server::sql(
+    let query = requests::server::sql(
         "global",
         &format!("SELECT name FROM nodes WHERE state={PENDING} AND name='{}'", quoted(name)),
     );
-    let answer = patiently(|| client.fetch::<serde_json::Value>(&question)).await.map_err(failed())?;
-    let rows = answer.pointer("/Results/0/rows").and_then(|r| r.as_array()).map_or(0, Vec::len);
+    let response = retry_transient(|| client.fetch::<serde_json::Value>(&query)).await.map_err(failed())?;
+    let rows = response.pointer("/Results/0/rows").and_then(|r| r.as_array()).map_or(0, Vec::len);
     if rows == 0 {
         return Ok(());
     }
@@ -222,23 +222,23 @@ async fn unpend(client: &Client, name: &str) -> Result<(), IncusError> {
         "global",
         &format!("UPDATE nodes SET state=0 WHERE state={PENDING} AND name='{}'", quoted(name)),
     );
-    patiently(|| client.fetch::<serde_json::Value>(&change)).await.map_err(failed())?;
+    retry_transient(|| client.fetch::<serde_json::Value>(&change)).await.map_err(failed())?;
     remove_now(client, name, true).await
 }
 
 /// Messages of transient errors: another writer holds the database, or the daemon has just started.
-const IN_A_MOMENT: [&str; 2] = ["database is locked", "isn't ready yet"];
+const TRANSIENT_ERRORS: [&str; 2] = ["database is locked", "isn't ready yet"];
 
 /// Retries a request for up to five seconds while it fails with a transient error.
-pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -> A) -> Result<T, Error> {
-    const TRIES: u32 = 20;
-    const PAUSE: Duration = Duration::from_millis(250);
+pub async fn retry_transient<T, A: Future<Output = Result<T, Error>>>(request: impl Fn() -> A) -> Result<T, Error> {
+    const ATTEMPTS: u32 = 20;
+    const RETRY_INTERVAL: Duration = Duration::from_millis(250);
     let mut tries = 1;
     loop {
-        match ask().await {
-            Err(e) if tries < TRIES && IN_A_MOMENT.iter().any(|said| e.to_string().contains(said)) => {
+        match request().await {
+            Err(e) if tries < ATTEMPTS && TRANSIENT_ERRORS.iter().any(|text| e.to_string().contains(text)) => {
                 tries += 1;
-                sleep(PAUSE).await;
+                sleep(RETRY_INTERVAL).await;
             }
             other => return other,
         }
@@ -246,7 +246,7 @@ pub async fn patiently<T, A: Future<Output = Result<T, Error>>>(ask: impl Fn() -
 }
 
 async fn members(client: &Client) -> Result<Vec<Member>, IncusError> {
-    patiently(|| client.members()).await.map_err(engine("list members"))
+    retry_transient(|| client.members()).await.map_err(engine("list members"))
 }
 
 /// Escapes text for an SQL string literal.
@@ -257,20 +257,20 @@ fn quoted(text: &str) -> String {
 /// Returns evidence that a member is alive, if any: it presents the cluster certificate, or it is unreachable but the
 /// cluster considers it online. Broken connections are retried, because a daemon that was just killed can accept
 /// connections without responding.
-async fn sign_of_life(client: &Client, member: &Member) -> Result<Option<String>, IncusError> {
+async fn liveness_evidence(client: &Client, member: &Member) -> Result<Option<String>, IncusError> {
     let address = member.url.trim_start_matches("https://");
-    let server = patiently(|| client.server()).await.map_err(engine("read this member's server info"))?.value;
-    let begun = Instant::now();
+    let server = retry_transient(|| client.server()).await.map_err(engine("read this member's server info"))?.value;
+    let start = Instant::now();
     loop {
-        match tls::fetch_certificate(address, PROBE).await {
+        match tls::fetch_certificate(address, PROBE_TIMEOUT).await {
             Ok(der) => {
-                let of_cluster = tls::fingerprint(&der) == server.environment.certificate_fingerprint;
-                return Ok(of_cluster.then(|| "responds with the cluster's certificate".to_owned()));
+                let matches_cluster = tls::fingerprint(&der) == server.environment.certificate_fingerprint;
+                return Ok(matches_cluster.then(|| "responds with the cluster's certificate".to_owned()));
             }
             Err(Error::Connect { source, .. }) if source.kind() == std::io::ErrorKind::ConnectionRefused => {
                 return Ok(None);
             }
-            Err(_) if begun.elapsed() < PROBE => sleep(PROBE / 40).await,
+            Err(_) if start.elapsed() < PROBE_TIMEOUT => sleep(PROBE_TIMEOUT / 40).await,
             Err(_) if member.status == "Offline" => return Ok(None),
             Err(e) => return Ok(Some(format!("the cluster considers it online ({})", chain(&e)))),
         }
@@ -278,7 +278,7 @@ async fn sign_of_life(client: &Client, member: &Member) -> Result<Option<String>
 }
 
 /// Describes the first instance on the member, if it has any.
-async fn holds(client: &Client, name: &str) -> Result<Option<String>, IncusError> {
+async fn first_instance(client: &Client, name: &str) -> Result<Option<String>, IncusError> {
     let instances = client.instances().await.map_err(engine("list instances"))?;
     Ok(instances.into_iter().find(|i| i.location == name).map(|i| format!("instance {}", i.name)))
 }
@@ -304,8 +304,8 @@ mod tests {
             ]
         };
         let found = |name: &str, address: Option<&str>| {
-            let who = Who { name, address: address.map(|a| a.parse().unwrap()) };
-            who.among(all()).map(|m| m.server_name)
+            let target = MemberRef { name, address: address.map(|a| a.parse().unwrap()) };
+            target.find_in(all()).map(|m| m.server_name)
         };
         assert_eq!(found("node2", Some("10.0.0.3:8443")).as_deref(), Some("node3"));
         assert_eq!(found("node3", Some("[fd00::4]:8443")).as_deref(), Some("node2"));

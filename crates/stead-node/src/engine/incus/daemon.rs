@@ -15,11 +15,11 @@ use stead_model::EngineFacts;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long to wait for a killed process. It exits within milliseconds unless it is stuck in the kernel on a dead disk.
-const DEATH: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of exits without an API response that counts as a crash loop.
-const DEATHS: usize = 3;
+const MAX_CRASHES: usize = 3;
 /// Well below the shortest restart delay, so that no restart is missed.
-const LOOK: Duration = Duration::from_millis(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the file name of a process's executable, or `None` if the process is exiting or inaccessible.
 pub fn executable(pid: i32) -> Option<String> {
@@ -42,13 +42,13 @@ fn facts(daemon: &str) -> Option<&'static EngineFacts> {
 /// Returns the PIDs of the engine whose state is in `directory`, even if their mount namespace has it at another path.
 pub fn running(directory: &Path) -> BTreeSet<i32> {
     let identity = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
-    let Some(ours) = identity(directory) else { return BTreeSet::new() };
+    let Some(own) = identity(directory) else { return BTreeSet::new() };
     fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .flatten()
         .filter_map(|e| e.file_name().to_str()?.parse().ok())
-        .filter(|pid| state_directory(*pid).is_some_and(|d| identity(&d) == Some(ours)))
+        .filter(|pid| state_directory(*pid).is_some_and(|d| identity(&d) == Some(own)))
         .filter(|pid| alive(*pid))
         .collect()
 }
@@ -58,11 +58,11 @@ fn state_directory(pid: i32) -> Option<PathBuf> {
     let name = executable(pid)?;
     let facts = facts(&name)?;
     let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
-    let said = environment
+    let configured = environment
         .split(|b| *b == 0)
         .find_map(|v| v.strip_prefix(facts.directory_variable?.as_bytes())?.strip_prefix(b"="))
         .filter(|v| !v.is_empty());
-    let path = said.map_or(Path::new(facts.directory), |v| Path::new(OsStr::from_bytes(v)));
+    let path = configured.map_or(Path::new(facts.directory), |v| Path::new(OsStr::from_bytes(v)));
     Some(Path::new(&format!("/proc/{pid}/root")).join(path.strip_prefix("/").ok()?))
 }
 
@@ -80,8 +80,8 @@ pub fn signal(pids: &BTreeSet<i32>, signal: Signal) {
 }
 
 /// Waits until all the processes have exited. On timeout, the error is a PID that is still alive.
-pub async fn await_death(pids: &BTreeSet<i32>) -> Result<(), i32> {
-    let deadline = Instant::now() + DEATH;
+pub async fn await_exit(pids: &BTreeSet<i32>) -> Result<(), i32> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
     while let Some(pid) = pids.iter().find(|p| alive(**p)) {
         if Instant::now() > deadline {
             return Err(*pid);
@@ -93,29 +93,29 @@ pub async fn await_death(pids: &BTreeSet<i32>) -> Result<(), i32> {
 
 /// Resolves once the daemon has exited `times` times. It does not check the API; a caller that gets a response drops
 /// this future.
-async fn died(directory: &Path, times: usize) {
+async fn await_crashes(directory: &Path, times: usize) {
     // Scanning /proc is slow on a host with many processes, and can block on kernel locks.
-    let look = || {
+    let scan = || {
         let directory = directory.to_owned();
         blocking(move || running(&directory))
     };
-    let mut deaths = Deaths::default();
-    while deaths.after(look().await) < times {
-        sleep(LOOK).await;
+    let mut exits = ExitCounter::default();
+    while exits.observe(scan().await) < times {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Counts daemon exits across successive samples of its PIDs.
 #[derive(Default)]
-struct Deaths {
+struct ExitCounter {
     last: BTreeSet<i32>,
     count: usize,
 }
 
-impl Deaths {
+impl ExitCounter {
     /// Records the current PIDs and returns the number of exits so far. The daemon has short-lived helpers, so it has
     /// only exited when none of its previous PIDs remain.
-    fn after(&mut self, now: BTreeSet<i32>) -> usize {
+    fn observe(&mut self, now: BTreeSet<i32>) -> usize {
         self.count += usize::from(!self.last.is_empty() && now.is_disjoint(&self.last));
         self.last = now;
         self.count
@@ -123,17 +123,17 @@ impl Deaths {
 }
 
 /// Resolves when the daemon is in a crash loop or `limit` has passed, and returns a description of the failure.
-pub async fn comes_to_nothing(directory: &Path, patience: Duration) -> &'static str {
-    match timeout(patience, died(directory, DEATHS)).await {
+pub async fn await_failure(directory: &Path, limit: Duration) -> &'static str {
+    match timeout(limit, await_crashes(directory, MAX_CRASHES)).await {
         Ok(()) => "crashes on every start",
         Err(_) => "makes no progress",
     }
 }
 
 /// Like [`await_failure`], but only starts counting after the daemon's first exit. Never resolves if it keeps running.
-pub async fn interrupted_for_good(directory: &Path, patience: Duration) -> &'static str {
-    died(directory, 1).await;
-    comes_to_nothing(directory, patience).await
+pub async fn await_failure_after_exit(directory: &Path, limit: Duration) -> &'static str {
+    await_crashes(directory, 1).await;
+    await_failure(directory, limit).await
 }
 
 /// Returns the PID of the process that listens on the engine's socket.
@@ -160,7 +160,7 @@ mod tests {
         }
         child
     }
-    fn end(mut child: Child) {
+    fn kill(mut child: Child) {
         child.kill().unwrap();
         child.wait().unwrap();
     }
@@ -170,37 +170,37 @@ mod tests {
 
     #[test]
     fn a_daemon_is_identified_by_its_state_directory() {
-        let (ours, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        assert!(running(ours.path()).is_empty());
-        let (a, b) = (engine(ours.path()), engine(other.path()));
-        assert_eq!(running(ours.path()), BTreeSet::from([pid(&a)]));
+        let (own, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        assert!(running(own.path()).is_empty());
+        let (a, b) = (engine(own.path()), engine(other.path()));
+        assert_eq!(running(own.path()), BTreeSet::from([pid(&a)]));
         assert_eq!(running(other.path()), BTreeSet::from([pid(&b)]));
-        assert!(running(&ours.path().join("none")).is_empty());
-        end(a);
-        assert!(running(ours.path()).is_empty());
-        end(b);
+        assert!(running(&own.path().join("none")).is_empty());
+        kill(a);
+        assert!(running(own.path()).is_empty());
+        kill(b);
     }
 
     #[test]
-    fn a_daemon_that_dies_at_every_start_is_noticed() {
+    fn exits_are_counted() {
         // A helper briefly outlives its daemon. A restart between two samples also counts as an exit.
         let seen: [&[i32]; 9] = [&[], &[1], &[1, 2], &[2], &[], &[], &[3], &[4], &[]];
-        let mut deaths = Deaths::default();
-        let counted = seen.map(|now| deaths.after(now.iter().copied().collect()));
+        let mut exits = ExitCounter::default();
+        let counted = seen.map(|now| exits.observe(now.iter().copied().collect()));
         assert_eq!(counted, [0, 0, 0, 0, 1, 1, 1, 2, 3]);
     }
 
     #[tokio::test]
-    async fn a_daemon_is_given_time_from_its_death_on() {
+    async fn timeout_starts_at_the_first_exit() {
         let dir = tempfile::tempdir().unwrap();
-        let watch = interrupted_for_good(dir.path(), LOOK * 8);
+        let watch = await_failure_after_exit(dir.path(), POLL_INTERVAL * 8);
         tokio::pin!(watch);
         let child = engine(dir.path());
         // Allow time for a /proc scan on a busy machine. An exit is only detected if the daemon was seen before.
-        assert!(timeout(LOOK * 160, &mut watch).await.is_err(), "the daemon has not exited yet");
-        end(child);
+        assert!(timeout(POLL_INTERVAL * 160, &mut watch).await.is_err(), "the daemon has not exited yet");
+        kill(child);
         let again = engine(dir.path());
         assert_eq!(timeout(Duration::from_secs(60), &mut watch).await, Ok("makes no progress"));
-        end(again);
+        kill(again);
     }
 }

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// How long to wait for the kernel to finish unmounting a killed node's pool.
-pub const UNMOUNT: Duration = Duration::from_secs(20);
+pub const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 pub const UNMOUNT_POLL: Duration = Duration::from_millis(30);
 
 /// All relevant signatures are in the first or last MiB of a device: btrfs, ext4, LVM, LUKS and GPT at the start, the
@@ -34,7 +34,7 @@ pub enum Content {
         label: String,
     },
     /// A btrfs filesystem whose mkfs was interrupted, so it was never used.
-    HalfMade,
+    Unfinished,
     /// The data disk of a node, or a disk that is mounted or has a mounted partition.
     System,
     Other,
@@ -87,7 +87,7 @@ fn is_system_disk(device: &Path) -> bool {
     let exclusive =
         OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits() as i32).open(device);
     exclusive.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
-        || matches!(crate::disks::look(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
+        || matches!(crate::disks::probe_device(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
 }
 
 /// Returns the UUID of the btrfs filesystem on the device, if any. Reads only 4 KiB.
@@ -107,7 +107,7 @@ fn btrfs(block: &[u8]) -> Option<Content> {
     match block.get(0x40..0x48)? {
         b"_BHRfS_M" => {}
         // mkfs.btrfs writes this temporary magic first and the real one last (BTRFS_MAGIC_TEMPORARY).
-        b"!BHRfS_M" => return Some(Content::HalfMade),
+        b"!BHRfS_M" => return Some(Content::Unfinished),
         _ => return None,
     }
     let hex: String = block.get(0x20..0x30)?.iter().map(|b| format!("{b:02x}")).collect();
@@ -150,24 +150,24 @@ pub fn is_unused_pool(device: &Path, scratch: &Path) -> io::Result<bool> {
     let point = scratch.join("stead-pool-check");
     fs::create_dir_all(&point)?;
     mount(device, &point, "btrfs", MountFlags::RDONLY, None)?;
-    let answer = only_directories(&point);
+    let result = only_directories(&point);
     unmount(&point, UnmountFlags::empty())?;
     let _ = fs::remove_dir(&point);
-    answer
+    result
 }
 
 /// Returns whether the storage disk is blank or holds a pool that was never used. Waits if a node that was just killed
 /// is still unmounting it.
 pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
-    let began = Instant::now();
+    let start = Instant::now();
     loop {
         let found = match probe(device)? {
-            Content::Blank | Content::HalfMade => return Ok(true),
+            Content::Blank | Content::Unfinished => return Ok(true),
             Content::Other | Content::System => return Ok(false),
             Content::Btrfs { .. } => is_unused_pool(device, scratch),
         };
         match found {
-            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && began.elapsed() < UNMOUNT => {
+            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && start.elapsed() < UNMOUNT_TIMEOUT => {
                 thread::sleep(UNMOUNT_POLL);
             }
             found => return found,
@@ -248,7 +248,7 @@ mod tests {
         let mut disk = OpenOptions::new().read(true).write(true).open(&file).unwrap();
         disk.seek(SeekFrom::Start(BTRFS_SUPERBLOCKS[0] + 0x40)).unwrap();
         disk.write_all(b"!").unwrap();
-        assert_eq!(probe(&file).unwrap(), Content::HalfMade);
+        assert_eq!(probe(&file).unwrap(), Content::Unfinished);
         assert_eq!(btrfs_uuid(&file), None);
         wipe_signatures(&mut disk, 200 << 20).unwrap();
         assert_eq!(probe(&file).unwrap(), Content::Blank);

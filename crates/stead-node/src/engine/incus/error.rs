@@ -19,7 +19,7 @@ pub enum IncusError {
     Step {
         action: &'static str,
         #[source]
-        source: act::ActError,
+        source: act::ApplyError,
     },
     #[error("invalid preseed")]
     Preseed(#[from] preseed::PreseedError),
@@ -45,10 +45,10 @@ pub enum IncusError {
     },
     #[error("cannot read the join token")]
     Token(#[from] stead_incus::token::TokenError),
-    #[error("the join token is for {wanted:?}, but this node is {node:?}")]
+    #[error("the join token is for {token_name:?}, but this node is {node:?}")]
     OtherName {
         /// The member name in the token.
-        wanted: String,
+        token_name: String,
         node: String,
     },
     /// A live member already has this name or address.
@@ -124,13 +124,13 @@ pub enum IncusError {
         "instance {instance} cannot be moved off {member}: project {project} is restricted to cluster \
          groups with no other online member"
     )]
-    NoPlace {
+    NoEligibleMember {
         instance: String,
         project: String,
         member: String,
     },
     #[error("timed out waiting for {what} after {} s", after.as_secs())]
-    Patience {
+    Timeout {
         what: &'static str,
         after: Duration,
     },
@@ -145,10 +145,10 @@ pub enum IncusError {
 
 impl IncusError {
     /// Returns whether retrying is pointless until the configuration or the disks change.
-    pub fn is_final(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         match self {
             Self::Preseed(_) | Self::NoDisk(_) | Self::Plan(_) => true,
-            Self::Step { source: act::ActError::Engine(e), .. } => e.is_refusal(),
+            Self::Step { source: act::ApplyError::Engine(e), .. } => e.is_refusal(),
             _ => false,
         }
     }

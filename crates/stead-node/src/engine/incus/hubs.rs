@@ -8,7 +8,7 @@ use super::{IncusError, LEADER, engine};
 use stead_incus::{Client, Tagged, requests, types::Member};
 
 /// Smallest cluster that gets hubs. In a smaller one, hubs would save no connections.
-const MEMBERS: usize = 5;
+const MIN_MEMBERS: usize = 5;
 /// Number of hubs. Two are needed, and the third allows one to restart.
 const HUBS: usize = 3;
 const HUB: &str = "event-hub";
@@ -17,9 +17,9 @@ const VOTER: &str = "database";
 
 /// Assigns the hub role if the cluster is large enough and has no hubs yet. Roles that an operator assigned are left
 /// unchanged.
-pub async fn appoint(client: &Client) -> Result<(), IncusError> {
+pub async fn assign(client: &Client) -> Result<(), IncusError> {
     let members = client.members().await.map_err(engine("list members"))?;
-    for name in chosen(&members) {
+    for name in choose_hubs(&members) {
         let Tagged { value, etag } = client.member(name).await.map_err(engine("read a member"))?;
         let mut put = value.writable();
         put.roles.retain(|r| r != LEADER);
@@ -31,9 +31,9 @@ pub async fn appoint(client: &Client) -> Result<(), IncusError> {
 }
 
 /// Returns the members that should become hubs.
-fn chosen(members: &[Member]) -> Vec<&str> {
+fn choose_hubs(members: &[Member]) -> Vec<&str> {
     let has = |m: &Member, role: &str| m.roles.iter().any(|r| r == role);
-    if members.len() < MEMBERS || members.iter().any(|m| has(m, HUB)) {
+    if members.len() < MIN_MEMBERS || members.iter().any(|m| has(m, HUB)) {
         return Vec::new();
     }
     members.iter().filter(|m| has(m, VOTER)).map(|m| m.server_name.as_str()).take(HUBS).collect()
@@ -56,10 +56,10 @@ mod tests {
             member("c", &["database"]),
             member("d", &["database"]),
         ];
-        assert!(chosen(&members).is_empty(), "a small cluster needs no hubs");
+        assert!(choose_hubs(&members).is_empty(), "a small cluster needs no hubs");
         members.push(member("e", &[]));
-        assert_eq!(chosen(&members), ["a", "c", "d"]);
+        assert_eq!(choose_hubs(&members), ["a", "c", "d"]);
         members[1].roles.push(HUB.to_owned());
-        assert!(chosen(&members).is_empty(), "an operator has already assigned a hub");
+        assert!(choose_hubs(&members).is_empty(), "an operator has already assigned a hub");
     }
 }

@@ -69,7 +69,7 @@ impl Journal {
         }
     }
     /// Records [`Phase::Starting`] if the engine has never been started. Call this while the engine is not running.
-    pub fn note_first_start(&self) -> io::Result<()> {
+    pub fn record_first_start(&self) -> io::Result<()> {
         let never_started = self.directory.is_dir() && !self.directory.join("database").exists();
         if never_started && self.read() == Phase::Fresh { self.write(Phase::Starting) } else { Ok(()) }
     }

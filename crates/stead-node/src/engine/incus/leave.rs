@@ -24,17 +24,17 @@ use stead_os::Program;
 use tokio::time::{Instant, sleep};
 
 /// Timeout for starting an instance.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a killed daemon to respond again.
-const DAEMON_PATIENCE: Duration = Duration::from_secs(60);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
 /// Grace period before a stopping instance is killed. The engines use the same value for evacuation.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Config key in which both engines record the member that an instance was evacuated from.
 pub const ORIGIN: &str = "volatile.evacuate.origin";
 
 /// Moves a member's instances to other members. Anything that cannot be moved is reported before any instance is
 /// stopped.
-pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Result<(), IncusError> {
+pub async fn drain(client: &Client, member: &Member, members: &[Member]) -> Result<(), IncusError> {
     let name = member.server_name.as_str();
     let projects = client.projects().await.map_err(engine("list projects"))?;
     let volumes = custom_volumes(client, name, &projects).await.map_err(engine("list volumes"))?;
@@ -42,17 +42,17 @@ pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Resu
         return Err(IncusError::HoldsVolumes { member: name.to_owned(), volumes: volumes.join(", ") });
     }
     let instances = client.instances().await.map_err(engine("list instances"))?;
-    let passing: Vec<&str> = instances
+    let ephemeral: Vec<&str> = instances
         .iter()
         .filter(|i| i.location == name && i.ephemeral && i.status != "Stopped")
         .map(|i| i.name.as_str())
         .collect();
-    if !passing.is_empty() {
-        return Err(IncusError::Ephemeral { member: name.to_owned(), instances: passing.join(", ") });
+    if !ephemeral.is_empty() {
+        return Err(IncusError::Ephemeral { member: name.to_owned(), instances: ephemeral.join(", ") });
     }
-    refuse_tied(client, name, &instances).await?;
-    for transfer in transfers(member, members, &instances, &projects)? {
-        carry_out(client, name, &transfer).await?;
+    check_movable(client, name, &instances).await?;
+    for transfer in plan_transfers(member, members, &instances, &projects)? {
+        apply_transfer(client, name, &transfer).await?;
     }
     if member.status != "Evacuated" {
         evacuate(client, name).await?;
@@ -61,7 +61,7 @@ pub async fn empty(client: &Client, member: &Member, members: &[Member]) -> Resu
 }
 
 /// Fails if a move would change or lose part of an instance, such as a host directory or its backups.
-async fn refuse_tied(client: &Client, member: &str, instances: &[Instance]) -> Result<(), IncusError> {
+async fn check_movable(client: &Client, member: &str, instances: &[Instance]) -> Result<(), IncusError> {
     let own: Vec<&Instance> = instances.iter().filter(|i| i.location == member).collect();
     if own.is_empty() {
         return Ok(());
@@ -107,7 +107,7 @@ struct Transfer {
 }
 
 /// Plans the moves that the engine's evacuation would skip or get wrong.
-fn transfers(
+fn plan_transfers(
     member: &Member,
     members: &[Member],
     instances: &[Instance],
@@ -128,7 +128,7 @@ fn transfers(
         }
         let Some(to) = others().filter(admitted).map(|m| m.server_name.as_str()).min_by_key(|m| load[m])
         else {
-            return Err(IncusError::NoPlace {
+            return Err(IncusError::NoEligibleMember {
                 instance: instance.name.clone(),
                 project: instance.project.clone(),
                 member: member.server_name.clone(),
@@ -147,12 +147,12 @@ fn transfers(
 }
 
 /// Stops and moves an instance. If it was running, starts it again, on the original member if the move fails.
-async fn carry_out(client: &Client, member: &str, transfer: &Transfer) -> Result<(), IncusError> {
+async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> Result<(), IncusError> {
     let Transfer { project, name, to, runs } = transfer;
-    let set = |action, patience| client.set_instance_state(project, name, action, patience);
-    if *runs && set(StateAction::Stop, STOP_PATIENCE).await.is_err() {
+    let set = |action, timeout| client.set_instance_state(project, name, action, timeout);
+    if *runs && set(StateAction::Stop, STOP_TIMEOUT).await.is_err() {
         // The instance either did not stop in time or was already stopped. The move reveals any real problem.
-        let _ = set(StateAction::Kill, STOP_PATIENCE).await;
+        let _ = set(StateAction::Kill, STOP_TIMEOUT).await;
     }
     let moved = client.move_instance(project, name, &Move::to(to)).await;
     if moved.is_ok() {
@@ -163,11 +163,11 @@ async fn carry_out(client: &Client, member: &str, transfer: &Transfer) -> Result
     if !*runs {
         return moved.map(drop).map_err(engine("move an instance to another member"));
     }
-    match (moved, set(StateAction::Start, START_PATIENCE).await) {
+    match (moved, set(StateAction::Start, START_TIMEOUT).await) {
         (Err(e), _) => Err(engine("move an instance to another member")(e)),
         (Ok(_), Ok(())) => Ok(()),
         (Ok(_), Err(source)) => {
-            let back = bring_back(client, member, project, name).await;
+            let back = move_back(client, member, project, name).await;
             Err(IncusError::Returned { instances: name.clone(), member: member.to_owned(), back, source })
         }
     }
@@ -181,11 +181,11 @@ async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
     let Err(source) = client.set_member_state(member, MemberAction::Evacuate).await else {
         // The engine starts frozen instances normally, so freeze them again.
         for Instance { project, name, .. } in ran.iter().filter(|i| i.status == "Frozen") {
-            let _ = client.set_instance_state(project, name, StateAction::Freeze, START_PATIENCE).await;
+            let _ = client.set_instance_state(project, name, StateAction::Freeze, START_TIMEOUT).await;
         }
         return Ok(());
     };
-    let (returned, back) = start_again(client, member, &ran).await;
+    let (returned, back) = restart_stopped(client, member, &ran).await;
     match returned.is_empty() {
         true => Err(engine("evacuate the member")(source)),
         false => Err(IncusError::Returned {
@@ -199,13 +199,13 @@ async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
 
 /// Starts each stopped instance in `ran` where it is now or, failing that, on its original member. Returns the names of
 /// the instances that had to move back, and whether all of them are running again.
-async fn start_again(client: &Client, member: &str, ran: &[Instance]) -> (Vec<String>, bool) {
+async fn restart_stopped(client: &Client, member: &str, ran: &[Instance]) -> (Vec<String>, bool) {
     // If the daemon crashed, wait for the supervisor to restart it.
-    let begun = Instant::now();
+    let start = Instant::now();
     let now = loop {
         match client.instances().await {
             Ok(all) => break all,
-            Err(_) if begun.elapsed() < DAEMON_PATIENCE => sleep(DAEMON_PATIENCE / 200).await,
+            Err(_) if start.elapsed() < DAEMON_TIMEOUT => sleep(DAEMON_TIMEOUT / 200).await,
             Err(_) => break Vec::new(),
         }
     };
@@ -213,9 +213,9 @@ async fn start_again(client: &Client, member: &str, ran: &[Instance]) -> (Vec<St
     for instance in now.iter().filter(|i| i.status == "Stopped") {
         let Instance { project, name, .. } = instance;
         let Some(before) = ran.iter().find(|r| (&r.project, &r.name) == (project, name)) else { continue };
-        let set = |action| client.set_instance_state(project, name, action, START_PATIENCE);
+        let set = |action| client.set_instance_state(project, name, action, START_TIMEOUT);
         if set(StateAction::Start).await.is_err() && instance.location != member {
-            back &= bring_back(client, member, project, name).await;
+            back &= move_back(client, member, project, name).await;
             returned.push(name.clone());
         }
         if before.status == "Frozen" {
@@ -226,16 +226,16 @@ async fn start_again(client: &Client, member: &str, ran: &[Instance]) -> (Vec<St
 }
 
 /// Moves a stopped instance back to `member` and starts it. Returns whether it started.
-async fn bring_back(client: &Client, member: &str, project: &str, name: &str) -> bool {
+async fn move_back(client: &Client, member: &str, project: &str, name: &str) -> bool {
     let _ = client.move_instance(project, name, &Move::to(member)).await;
-    client.set_instance_state(project, name, StateAction::Start, START_PATIENCE).await.is_ok()
+    client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await.is_ok()
 }
 
 /// Clears the evacuation origin of instances that came from a removed member. Otherwise restoring a new member with the
 /// same name would move them there.
 ///
 /// Tries every instance and returns the first error.
-pub async fn forget(client: &Client, member: &str) -> Result<(), IncusError> {
+pub async fn clear_origin(client: &Client, member: &str) -> Result<(), IncusError> {
     let failed = || engine("clear the evacuation origin of instances");
     let all = client.instances().await.map_err(failed())?;
     let mut outcome = Ok(());
@@ -255,11 +255,11 @@ pub async fn forget(client: &Client, member: &str) -> Result<(), IncusError> {
 
 /// Returns the directories that failed copies left in this member's pools, which would block its removal. Only call
 /// this on an empty member, where no copy can be in progress.
-pub fn remnants(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn copy_leftovers(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for pool in entries(&directory.join("storage-pools"))? {
-        for folder in copies::PARENTS {
-            let all = entries(&pool.join(folder))?;
+        for dir in copies::PARENTS {
+            let all = entries(&pool.join(dir))?;
             found.extend(all.into_iter().filter(|path| path.to_str().is_some_and(copies::is_of_a_copy)));
         }
     }
@@ -274,8 +274,8 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the commands that delete a leftover directory.
-pub fn removal(remnant: &Path) -> Vec<Program> {
-    let commands = remnant.to_str().map(copies::removal).into_iter().flatten();
+pub fn removal_commands(leftover: &Path) -> Vec<Program> {
+    let commands = leftover.to_str().map(copies::removal).into_iter().flatten();
     commands.map(|argv| Program::new(argv[0]).args(&argv[1..])).collect()
 }
 
@@ -286,7 +286,7 @@ mod tests {
     use stead_testkit::fake::{Fake, Usage};
 
     #[tokio::test]
-    async fn instances_run_again_after_a_failed_evacuation_and_forget_a_member_that_is_gone() {
+    async fn failed_evacuation_restarts_instances_and_origin_is_cleared() {
         let fake = Fake::cluster(Dialect::Incus, 2).start();
         for name in ["ran", "rested"] {
             let new = NewInstance { name: name.into(), ..NewInstance::default() };
@@ -295,9 +295,9 @@ mod tests {
         let client = fake.client();
         let mut ran = client.instances().await.unwrap();
         ran.retain(|i| i.status == "Running");
-        client.set_instance_state("default", "ran", StateAction::Stop, START_PATIENCE).await.unwrap();
-        assert_eq!(start_again(&client, "node1", &ran).await, (Vec::new(), true));
-        let status = |name: &str| fake.whereabouts("default", name).unwrap().1;
+        client.set_instance_state("default", "ran", StateAction::Stop, START_TIMEOUT).await.unwrap();
+        assert_eq!(restart_stopped(&client, "node1", &ran).await, (Vec::new(), true));
+        let status = |name: &str| fake.location_and_status("default", name).unwrap().1;
         assert_eq!((status("ran").as_str(), status("rested").as_str()), ("Running", "Stopped"));
 
         evacuate(&client, "node1").await.unwrap();
@@ -306,9 +306,9 @@ mod tests {
             all.iter().filter(|i| i.config.contains_key(ORIGIN)).count()
         };
         assert_eq!(origins().await, 2);
-        forget(&client, "node2").await.unwrap();
+        clear_origin(&client, "node2").await.unwrap();
         assert_eq!(origins().await, 2);
-        forget(&client, "node1").await.unwrap();
+        clear_origin(&client, "node1").await.unwrap();
         assert_eq!(origins().await, 0);
     }
 
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_engine_moves_what_may_go_anywhere() {
+    fn only_restricted_or_evacuated_instances_are_moved_individually() {
         let member = |name: &str, status: &str, group: &str| Member {
             server_name: name.into(),
             status: status.into(),
@@ -345,11 +345,11 @@ mod tests {
         ];
         let planned = |leaving: &Member, others: &[Member]| {
             let members = [std::slice::from_ref(leaving), others].concat();
-            transfers(leaving, &members, &instances, &projects).map(|all| {
-                let said = all
+            plan_transfers(leaving, &members, &instances, &projects).map(|all| {
+                let lines = all
                     .iter()
                     .map(|t| format!("{} to {}{}", t.name, t.to, if t.runs { ", runs" } else { "" }));
-                said.collect::<Vec<_>>()
+                lines.collect::<Vec<_>>()
             })
         };
         let others =
@@ -374,26 +374,26 @@ mod tests {
         let mut members = client.members().await.unwrap();
         members.iter_mut().filter(|m| m.server_name == "node2").for_each(|m| m.status = "Evacuated".into());
         let leaving = members.iter().find(|m| m.server_name == "node2").unwrap();
-        empty(&client, leaving, &members).await.unwrap();
-        assert_ne!(fake.whereabouts("default", "late").unwrap().0, "node2");
+        drain(&client, leaving, &members).await.unwrap();
+        assert_ne!(fake.location_and_status("default", "late").unwrap().0, "node2");
 
         // Stopping an ephemeral instance would delete it.
         let new = NewInstance { name: "passing".into(), ephemeral: true, ..NewInstance::default() };
         fake.put_instance("default", "node1", &new, true, Usage::default());
         let leaving = members.iter().find(|m| m.server_name == "node1").unwrap();
-        let error = empty(&client, leaving, &members).await.unwrap_err();
+        let error = drain(&client, leaving, &members).await.unwrap_err();
         assert!(error.to_string().contains("passing"), "{error}");
-        assert_eq!(fake.whereabouts("default", "passing").unwrap(), ("node1".into(), "Running".into()));
+        assert_eq!(fake.location_and_status("default", "passing").unwrap(), ("node1".into(), "Running".into()));
     }
 
     #[test]
-    fn only_folders_of_copies_are_remnants() {
+    fn only_copy_directories_are_leftovers() {
         let dir = tempfile::tempdir().unwrap();
         let containers = dir.path().join("storage-pools/local/containers");
         for name in ["migration.123", "migration.1_web", "migration.", "web", "p_migration.1"] {
             fs::create_dir_all(containers.join(name)).unwrap();
         }
-        assert_eq!(remnants(dir.path()).unwrap(), [containers.join("migration.123")]);
-        assert!(remnants(&dir.path().join("none")).unwrap().is_empty());
+        assert_eq!(copy_leftovers(dir.path()).unwrap(), [containers.join("migration.123")]);
+        assert!(copy_leftovers(&dir.path().join("none")).unwrap().is_empty());
     }
 }

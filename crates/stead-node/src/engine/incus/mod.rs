@@ -24,9 +24,9 @@ mod reset;
 mod rest;
 mod scalars;
 
-use super::{Engine, EngineError, Work};
+use super::{Engine, EngineError, EngineFuture};
 use crate::{blocking::blocking, chain, command, handle::Handle, services::Supervisor};
-use cluster::{Removal, Who};
+use cluster::{Removal, MemberRef};
 pub use error::IncusError;
 use journal::{Journal, Phase};
 use std::{
@@ -52,28 +52,28 @@ use tokio::{
 };
 
 /// Poll interval while the engine starts or forms a cluster, where latency matters and requests are cheap.
-const EAGER_POLL: Duration = Duration::from_millis(4);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// Poll interval in the steady state.
-const WATCH_POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between polls is at least this many times the last poll's duration. Each poll queries the cluster
 /// database, which would otherwise saturate emulated members.
-const REST: u32 = 15;
+const POLL_BACKOFF_FACTOR: u32 = 15;
 /// Poll interval while a restarted member comes back online, which rolling updates wait for.
-const RETURN_POLL: Duration = Duration::from_millis(20);
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long after startup that interval is used. A member that takes longer is waiting for other members.
-const RETURN_PATIENCE: Duration = Duration::from_secs(30);
+const REJOIN_PERIOD: Duration = Duration::from_secs(30);
 /// Timeout for reading the engine's state. A healthy engine takes milliseconds; one without quorum never responds.
-const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request for the current status waits for a join in progress. Together with two engine requests, this fits
 /// the agent API's ten-second timeout.
-const LOOK_PATIENCE: Duration = Duration::from_secs(3);
+const JOIN_WAIT: Duration = Duration::from_secs(3);
 /// How long `join` waits for the API of an engine that is still starting.
-const START_PATIENCE: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for a new member to come online. That happens with its first heartbeat, which takes at most ten
 /// seconds.
-const ONLINE_PATIENCE: Duration = Duration::from_secs(30);
+const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for deleting the leftovers of a failed copy.
-const SWEEP_PATIENCE: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name that a server reports before it has one in the cluster.
 const UNNAMED: &str = "none";
@@ -84,7 +84,7 @@ const LEADER: &str = "database-leader";
 fn engine(action: &'static str) -> impl FnOnce(Error) -> IncusError {
     move |source| IncusError::Engine { action, source }
 }
-fn step(action: &'static str) -> impl FnOnce(act::ActError) -> IncusError {
+fn step(action: &'static str) -> impl FnOnce(act::ApplyError) -> IncusError {
     move |source| IncusError::Step { action, source }
 }
 
@@ -108,9 +108,9 @@ pub struct Incus {
     /// Held while another member is removed or restored, which may outlive the request.
     removing: AsyncMutex<()>,
     /// Held while instances are being stopped, so that a repeated request waits for the first to finish.
-    resting: AsyncMutex<()>,
+    stopping: AsyncMutex<()>,
     /// Whether the instances have been stopped on request.
-    has_rested: AtomicBool,
+    instances_stopped: AtomicBool,
     /// Signalled when the instances of a recovered pool can be started.
     recovered: Notify,
 }
@@ -132,8 +132,8 @@ impl Incus {
                 version: None,
                 detail: None,
                 certificate: None,
-                leads: false,
-                refused: false,
+                is_leader: false,
+                failed_permanently: false,
             }),
             journal: Journal::new(&directory),
             client: Client::new(dialect, Endpoint::Unix(socket.clone()))?,
@@ -146,16 +146,16 @@ impl Incus {
             sys: "/sys".into(),
             forming: AsyncMutex::new(()),
             removing: AsyncMutex::new(()),
-            resting: AsyncMutex::new(()),
-            has_rested: AtomicBool::new(false),
+            stopping: AsyncMutex::new(()),
+            instances_stopped: AtomicBool::new(false),
             recovered: Notify::new(),
         }))
     }
 
     /// Prepares for the daemon's start: records a first start, writes the certificate and links the storage disk.
     /// Blocks on I/O.
-    fn make_ready(&self) {
-        if let Err(e) = self.begin_anew_if_cut_short() {
+    fn prepare_state(&self) {
+        if let Err(e) = self.reset_if_first_start_interrupted() {
             self.handle.warn(format!("engine: cannot prepare the first start: {}", chain(&e)));
         }
         if let Err(e) = self.prepare_recovery() {
@@ -175,10 +175,10 @@ impl Incus {
     }
 
     /// Bootstraps the engine and then monitors it until the node stops.
-    async fn run(&self) {
+    async fn manage(&self) {
         let work = async {
             self.bootstrap().await;
-            tokio::join!(self.watch(), self.keep_memory_free(), self.run_again(), self.start_recovered());
+            tokio::join!(self.poll_status(), self.relieve_memory_pressure(), self.restart_missed(), self.start_recovered());
         };
         tokio::select! {
             () = work => {}
@@ -187,63 +187,63 @@ impl Incus {
     }
 
     /// Refreshes the status forever.
-    async fn watch(&self) {
-        let begun = Instant::now();
+    async fn poll_status(&self) {
+        let start = Instant::now();
         loop {
             if self.is_unfinished() && self.forming.try_lock().is_ok() {
                 // A join failed and the engine could not be reset.
                 self.bootstrap().await;
             }
-            let asked = Instant::now();
-            self.look().await;
-            let took = asked.elapsed();
-            let pause = match self.last_seen().state {
-                EngineState::Offline if begun.elapsed() < RETURN_PATIENCE => RETURN_POLL.max(took),
-                EngineState::Online => WATCH_POLL.max(took * REST),
-                _ => WATCH_POLL,
+            let polled_at = Instant::now();
+            self.try_refresh().await;
+            let took = polled_at.elapsed();
+            let pause = match self.cached_status().state {
+                EngineState::Offline if start.elapsed() < REJOIN_PERIOD => REJOIN_POLL_INTERVAL.max(took),
+                EngineState::Online => POLL_INTERVAL.max(took * POLL_BACKOFF_FACTOR),
+                _ => POLL_INTERVAL,
             };
             sleep(pause).await;
         }
     }
 
-    fn last_seen(&self) -> EngineStatus {
+    fn cached_status(&self) -> EngineStatus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    async fn seen_now(&self) -> EngineStatus {
-        if let Ok(_settled) = timeout(LOOK_PATIENCE, self.forming.lock()).await {
-            self.look_now().await;
+    async fn fresh_status(&self) -> EngineStatus {
+        if let Ok(_settled) = timeout(JOIN_WAIT, self.forming.lock()).await {
+            self.refresh().await;
         }
-        self.last_seen()
+        self.cached_status()
     }
 
-    async fn token_for(&self, request: &JoinTokenRequest) -> Result<Token, IncusError> {
+    async fn create_join_token(&self, request: &JoinTokenRequest) -> Result<Token, IncusError> {
         let JoinTokenRequest { member, address, control_plane: _, replaces } = request;
-        let who = Who { name: member.as_str(), address: *address };
-        cluster::make_way(&self.client, who, *replaces).await?;
+        let target = MemberRef { name: member.as_str(), address: *address };
+        cluster::remove_stale(&self.client, target, *replaces).await?;
         let token = self.client.join_token(member.as_str()).await.map_err(engine("request a join token"))?;
         Ok(Token { token: token.encode() })
     }
 
-    async fn join_by(&self, token: &Token) -> Result<EngineStatus, IncusError> {
+    async fn join_with_token(&self, token: &Token) -> Result<EngineStatus, IncusError> {
         let _forming = self.forming.lock().await;
-        let server = self.await_api(START_PATIENCE).await?;
+        let server = self.await_api(START_TIMEOUT).await?;
         if !server.environment.server_clustered {
             let joined = self.join_with(&server, &token.token).await;
             if let Err(e) = joined {
                 self.set(EngineState::Waiting, Some(format!("the last join failed: {}", chain(&e))));
-                self.handle.note(EventKind::Engine, format!("engine: join failed: {}", chain(&e)));
+                self.handle.event(EventKind::Engine, format!("engine: join failed: {}", chain(&e)));
                 return Err(e);
             }
         }
-        self.await_online(ONLINE_PATIENCE).await?;
-        self.joined().await?;
-        if let Err(e) = hubs::appoint(&self.client).await {
+        self.await_online(ONLINE_TIMEOUT).await?;
+        self.record_joined().await?;
+        if let Err(e) = hubs::assign(&self.client).await {
             // Not fatal: joins are merely slower without hubs, and the next join retries.
             self.handle.warn(format!("engine: cannot assign event hubs: {}", chain(&e)));
         }
-        self.look_now().await;
-        Ok(self.last_seen())
+        self.refresh().await;
+        Ok(self.cached_status())
     }
 
     async fn instances(&self) -> Result<Vec<InstanceStatus>, IncusError> {
@@ -265,14 +265,14 @@ impl Incus {
     /// Deletes the leftovers of failed copies from this member's pools. The member must be empty.
     async fn sweep_pools(&self) {
         let directory = self.directory.clone();
-        let found = blocking(move || leave::remnants(&directory)).await;
-        let remnants = found.unwrap_or_else(|e| {
+        let found = blocking(move || leave::copy_leftovers(&directory)).await;
+        let leftovers = found.unwrap_or_else(|e| {
             self.handle.warn(format!("engine: cannot scan the storage pools for leftovers of failed copies: {e}"));
             Vec::new()
         });
-        for remnant in remnants {
-            for program in leave::removal(&remnant) {
-                if let Err(e) = command::run(&program, SWEEP_PATIENCE, self.handle.reaper()).await {
+        for leftover in leftovers {
+            for program in leave::removal_commands(&leftover) {
+                if let Err(e) = command::run(&program, CLEANUP_TIMEOUT, self.handle.reaper()).await {
                     self.handle.warn(format!("engine: cannot delete the leftovers of a failed copy: {}", chain(&e)));
                 }
             }
@@ -283,8 +283,8 @@ impl Incus {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         s.state = state;
         s.detail = detail;
-        s.leads = false;
-        s.refused = false;
+        s.is_leader = false;
+        s.failed_permanently = false;
     }
 
     /// Sets the status of an online or evacuated member.
@@ -292,17 +292,17 @@ impl Incus {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         s.state = state;
         s.detail = None;
-        s.leads = member.roles.iter().any(|r| r == LEADER);
-        s.refused = false;
+        s.is_leader = member.roles.iter().any(|r| r == LEADER);
+        s.failed_permanently = false;
     }
 
     /// Reports a failure that retrying cannot fix.
-    fn set_refused(&self, why: String) {
-        self.set(EngineState::Failed, Some(why));
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).refused = true;
+    fn set_refused(&self, reason: String) {
+        self.set(EngineState::Failed, Some(reason));
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).failed_permanently = true;
     }
 
-    fn learn(&self, server: &Server) {
+    fn record_server_info(&self, server: &Server) {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let e = &server.environment;
         s.version = Some(e.server_version.clone()).filter(|v| !v.is_empty());
@@ -321,38 +321,38 @@ impl Incus {
         disk::find(self.spec.storage_disk.as_deref()?, &self.dev, &self.sys)
     }
 
-    async fn ask_server(&self) -> Result<Server, Error> {
-        self.client.fetch(&requests::server::get().within(WATCH_TIMEOUT)).await
+    async fn get_server(&self) -> Result<Server, Error> {
+        self.client.fetch(&requests::server::get().within(STATUS_TIMEOUT)).await
     }
 
     async fn own_member(&self) -> Result<Member, Error> {
-        let called = async |name: &str| {
-            self.client.fetch::<Member>(&requests::cluster::member(name).within(WATCH_TIMEOUT)).await
+        let get_member = async |name: &str| {
+            self.client.fetch::<Member>(&requests::cluster::member(name).within(STATUS_TIMEOUT)).await
         };
-        let found = match called(self.node.as_str()).await {
+        let found = match get_member(self.node.as_str()).await {
             Ok(member) if cluster::is_at(&member, self.spec.address) => return Ok(member),
             Err(e) if !e.is_not_found() => return Err(e),
             found => found,
         };
-        match self.ask_server().await?.environment.server_name.as_str() {
+        match self.get_server().await?.environment.server_name.as_str() {
             // Bootstrap was interrupted before the server got its name in the cluster, and it will never get one.
             UNNAMED if found.is_err() => found,
             // The member was renamed in the engine, so use the name that the server reports.
-            name => called(name).await,
+            name => get_member(name).await,
         }
     }
 
-    async fn joined(&self) -> Result<(), IncusError> {
+    async fn record_joined(&self) -> Result<(), IncusError> {
         if self.journal.read() != Phase::Member {
             self.write_journal(Phase::Member).await?;
-            self.handle.note(EventKind::Engine, "engine: online as a cluster member");
+            self.handle.event(EventKind::Engine, "engine: online as a cluster member");
         }
         self.finish_recovery().await
     }
 
-    async fn was_removed(&self) -> Result<(), IncusError> {
+    async fn record_removed(&self) -> Result<(), IncusError> {
         if self.journal.read() != Phase::Removed {
-            self.handle.note(EventKind::Engine, "engine: no longer a member of its cluster");
+            self.handle.event(EventKind::Engine, "engine: no longer a member of its cluster");
             self.write_journal(Phase::Removed).await?;
         }
         self.set(EngineState::Waiting, Some("removed from its cluster; waiting for a join token".into()));
@@ -360,36 +360,36 @@ impl Incus {
     }
 
     /// Refreshes the status, unless the membership is changing.
-    async fn look(&self) {
+    async fn try_refresh(&self) {
         if let Ok(_settled) = self.forming.try_lock() {
-            self.look_now().await;
+            self.refresh().await;
         }
     }
 
-    async fn look_now(&self) {
-        match self.ask_server().await {
+    async fn refresh(&self) {
+        match self.get_server().await {
             Err(Error::Connect { .. }) => {
                 self.set(EngineState::Starting, Some("the engine is not running".into()));
             }
             Err(e) => self.set(EngineState::Offline, Some(chain(&e))),
             Ok(server) => {
-                self.learn(&server);
+                self.record_server_info(&server);
                 if server.environment.server_clustered {
-                    self.look_at_member().await;
+                    self.refresh_member().await;
                 } else if matches!(self.journal.read(), Phase::Member | Phase::Removed) {
-                    if let Err(e) = self.was_removed().await {
+                    if let Err(e) = self.record_removed().await {
                         self.set(EngineState::Failed, Some(chain(&e)));
                     }
-                } else if self.last_seen().state != EngineState::Waiting {
+                } else if self.cached_status().state != EngineState::Waiting {
                     self.set(EngineState::Waiting, Some("waiting for a join token".into()));
                 }
             }
         }
     }
 
-    async fn look_at_member(&self) {
+    async fn refresh_member(&self) {
         match self.own_member().await {
-            Ok(m) if is_online(&m) => match self.joined().await {
+            Ok(m) if is_online(&m) => match self.record_joined().await {
                 // Without the recovered pool, the member's instances would have no data.
                 Err(e) if self.recovery_source().is_some() => self.set(EngineState::Failed, Some(chain(&e))),
                 joined => {
@@ -411,80 +411,80 @@ fn is_online(member: &Member) -> bool {
 }
 
 impl Engine for Incus {
-    fn prepare(self: Arc<Self>) -> Work<'static, ()> {
-        Box::pin(blocking(move || self.make_ready()))
+    fn prepare(self: Arc<Self>) -> EngineFuture<'static, ()> {
+        Box::pin(blocking(move || self.prepare_state()))
     }
-    fn settle(self: Arc<Self>, _: Supervisor) -> Work<'static, ()> {
-        Box::pin(async move { self.run().await })
+    fn run(self: Arc<Self>, _: Supervisor) -> EngineFuture<'static, ()> {
+        Box::pin(async move { self.manage().await })
     }
     fn status(&self) -> EngineStatus {
-        self.last_seen()
+        self.cached_status()
     }
-    fn status_now(&self) -> Work<'_, EngineStatus> {
-        Box::pin(self.seen_now())
+    fn status_now(&self) -> EngineFuture<'_, EngineStatus> {
+        Box::pin(self.fresh_status())
     }
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> Work<'a, Result<Token, EngineError>> {
-        Box::pin(async { self.token_for(request).await.map_err(EngineError::new) })
+    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>> {
+        Box::pin(async { self.create_join_token(request).await.map_err(EngineError::new) })
     }
-    fn join<'a>(&'a self, request: &'a JoinRequest) -> Work<'a, Result<EngineStatus, EngineError>> {
-        Box::pin(async { self.join_by(&request.token).await.map_err(EngineError::new) })
+    fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>> {
+        Box::pin(async { self.join_with_token(&request.token).await.map_err(EngineError::new) })
     }
-    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> Work<'a, Result<(), EngineError>> {
+    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let _one_at_a_time = self.removing.lock().await;
-            let who = Who { name: request.member.as_str(), address: request.address };
-            if request.stays {
-                cluster::empty(&self.client, who).await.map_err(EngineError::new)?;
+            let target = MemberRef { name: request.member.as_str(), address: request.address };
+            if request.drain_only {
+                cluster::drain(&self.client, target).await.map_err(EngineError::new)?;
                 if request.member == self.node {
                     self.sweep_pools().await;
                 }
                 return Ok(());
             }
-            let how = match (request.force, request.if_unused) {
+            let removal = match (request.force, request.if_unused) {
                 (false, _) => Removal::Evacuate,
                 (true, true) => Removal::IfUnused,
                 (true, false) => Removal::Force,
             };
-            cluster::remove(&self.client, who, how).await.map_err(EngineError::new)
+            cluster::remove(&self.client, target, removal).await.map_err(EngineError::new)
         })
     }
-    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> Work<'a, Result<(), EngineError>> {
+    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let _one_at_a_time = self.removing.lock().await;
-            let who = Who { name: request.member.as_str(), address: request.address };
-            cluster::restore(&self.client, who).await.map_err(EngineError::new)
+            let target = MemberRef { name: request.member.as_str(), address: request.address };
+            cluster::restore(&self.client, target).await.map_err(EngineError::new)
         })
     }
-    fn rest(&self) -> Work<'_, Result<(), EngineError>> {
+    fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(async {
-            let _one_at_a_time = self.resting.lock().await;
-            let server = self.ask_server().await.map_err(engine("read this member's server info"));
+            let _one_at_a_time = self.stopping.lock().await;
+            let server = self.get_server().await.map_err(engine("read this member's server info"));
             let member = server.map_err(EngineError::new)?.environment.server_name;
-            self.note_running(&member).await.map_err(EngineError::new)?;
-            self.has_rested.store(true, Ordering::Relaxed);
-            rest::instances_of(&self.client, &member).await.map_err(EngineError::new)
+            self.record_running(&member).await.map_err(EngineError::new)?;
+            self.instances_stopped.store(true, Ordering::Relaxed);
+            rest::stop_instances(&self.client, &member).await.map_err(EngineError::new)
         })
     }
-    fn end(&self) -> Work<'_, Result<(), EngineError>> {
+    fn before_shutdown(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(async {
-            if self.has_rested.load(Ordering::Relaxed) || self.last_seen().state != EngineState::Online {
+            if self.instances_stopped.load(Ordering::Relaxed) || self.cached_status().state != EngineState::Online {
                 return Ok(());
             }
-            let server = self.ask_server().await.map_err(engine("read this member's server info"));
+            let server = self.get_server().await.map_err(engine("read this member's server info"));
             let member = server.map_err(EngineError::new)?.environment.server_name;
-            self.note_running(&member).await.map_err(EngineError::new)
+            self.record_running(&member).await.map_err(EngineError::new)
         })
     }
-    fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>> {
+    fn workloads(&self) -> EngineFuture<'_, Result<Vec<InstanceStatus>, EngineError>> {
         Box::pin(async { self.instances().await.map_err(EngineError::new) })
     }
-    fn trust_token<'a>(&'a self, client: &'a str) -> Work<'a, Result<Token, EngineError>> {
+    fn trust_token<'a>(&'a self, client: &'a str) -> EngineFuture<'a, Result<Token, EngineError>> {
         Box::pin(async {
             let token = self.client.trust_token(client).await.map_err(engine("request a trust token"));
             Ok(Token { token: token.map_err(EngineError::new)?.encode() })
         })
     }
-    fn access<'a>(&'a self, request: &'a AccessRequest) -> Work<'a, Result<Access, EngineError>> {
-        Box::pin(async { access::give(&self.client, request).await.map_err(EngineError::new) })
+    fn access<'a>(&'a self, request: &'a AccessRequest) -> EngineFuture<'a, Result<Access, EngineError>> {
+        Box::pin(async { access::grant(&self.client, request).await.map_err(EngineError::new) })
     }
 }

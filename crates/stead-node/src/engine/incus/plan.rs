@@ -64,12 +64,12 @@ pub enum PlanError {
         "storage disk {0} contains data that is not a pool of this engine, and was left unchanged: specify \
          a blank disk for the pool in the cluster file"
     )]
-    DiskForeign(PathBuf),
+    DiskHasOtherData(PathBuf),
     #[error(
         "storage disk {0} holds this node's state or system, and was left unchanged: specify another disk \
          for the pool in the cluster file"
     )]
-    DiskOfNode(PathBuf),
+    DiskUsedByNode(PathBuf),
     #[error(
         "storage disk {0} contains a pool with data that this engine has no record of, and was left \
          unchanged: specify a blank disk for the pool in the cluster file"
@@ -96,24 +96,24 @@ pub enum PlanError {
 /// Cluster-wide settings come last, and are all that is planned for a server that is already clustered. The engines
 /// lose them if they are set earlier, and LXD and Incus up to 6.0.4 fail on `cluster.offline_threshold` because there
 /// are no heartbeats to reset.
-pub fn init(wanted: &Preseed, member: &str, observed: &Observed) -> Result<Vec<Step>, PlanError> {
-    let (of_cluster, config) = changed(&wanted.config, &observed.config)
+pub fn init(desired: &Preseed, member: &str, observed: &Observed) -> Result<Vec<Step>, PlanError> {
+    let (cluster_wide, config) = changed(&desired.config, &observed.config)
         .into_iter()
-        .partition::<Config, _>(|(key, _)| preseed::is_of_cluster(key));
+        .partition::<Config, _>(|(key, _)| preseed::is_cluster_setting(key));
     let set = |config: Config| (!config.is_empty()).then_some(Step::SetConfig { config });
     if observed.clustered {
-        return Ok(set(of_cluster).into_iter().collect());
+        return Ok(set(cluster_wide).into_iter().collect());
     }
     let mut steps: Vec<Step> = set(config).into_iter().collect();
     // Use the same order as `incus admin init`: the default project's networks, projects, then other networks.
     remove_leftovers(observed, &mut steps)?;
-    plan_networks(wanted, observed, true, &mut steps);
-    plan_projects(wanted, observed, &mut steps);
-    plan_networks(wanted, observed, false, &mut steps);
-    plan_pools(wanted, observed, &mut steps)?;
-    plan_profiles(wanted, observed, &mut steps);
+    plan_networks(desired, observed, true, &mut steps);
+    plan_projects(desired, observed, &mut steps);
+    plan_networks(desired, observed, false, &mut steps);
+    plan_pools(desired, observed, &mut steps)?;
+    plan_profiles(desired, observed, &mut steps);
     steps.push(Step::Bootstrap { member: member.to_owned() });
-    steps.extend(set(of_cluster));
+    steps.extend(set(cluster_wide));
     Ok(steps)
 }
 
@@ -138,7 +138,7 @@ pub fn before_join(observed: &Observed) -> Result<Vec<Step>, PlanError> {
     }
     if let Some(disk) = &observed.disk {
         // Deleting an unused pool leaves its filesystem on the disk.
-        make_blank(disk, observed.disk_unused || !observed.pools.is_empty(), &mut steps)?;
+        plan_wipe(disk, observed.disk_unused || !observed.pools.is_empty(), &mut steps)?;
     }
     Ok(steps)
 }
@@ -153,29 +153,29 @@ fn remove_leftovers(observed: &Observed, steps: &mut Vec<Step>) -> Result<(), Pl
     Ok(())
 }
 
-fn make_blank(disk: &Disk, unused: bool, steps: &mut Vec<Step>) -> Result<(), PlanError> {
+fn plan_wipe(disk: &Disk, unused: bool, steps: &mut Vec<Step>) -> Result<(), PlanError> {
     match &disk.content {
         Content::Blank => {}
-        Content::HalfMade => steps.push(Step::WipeDisk { device: disk.device.clone() }),
+        Content::Unfinished => steps.push(Step::WipeDisk { device: disk.device.clone() }),
         Content::Btrfs { .. } if unused => steps.push(Step::WipeDisk { device: disk.device.clone() }),
         Content::Btrfs { .. } => return Err(PlanError::DiskInUse(disk.device.clone())),
-        Content::System => return Err(PlanError::DiskOfNode(disk.device.clone())),
-        Content::Other => return Err(PlanError::DiskForeign(disk.device.clone())),
+        Content::System => return Err(PlanError::DiskUsedByNode(disk.device.clone())),
+        Content::Other => return Err(PlanError::DiskHasOtherData(disk.device.clone())),
     }
     Ok(())
 }
 
 /// Returns the desired settings that differ from the current ones.
-fn changed(wanted: &Config, found: &Config) -> Config {
-    wanted
+fn changed(desired: &Config, found: &Config) -> Config {
+    desired
         .iter()
         .filter(|(k, v)| found.get(*k).map_or("", String::as_str) != v.as_str())
         .map(|(k, v)| (k.clone(), v.clone()))
         .collect()
 }
 
-fn plan_pools(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) -> Result<(), PlanError> {
-    for pool in &wanted.storage_pools {
+fn plan_pools(desired: &Preseed, observed: &Observed, steps: &mut Vec<Step>) -> Result<(), PlanError> {
+    for pool in &desired.storage_pools {
         match observed.pools.iter().find(|p| p.name == pool.name) {
             Some(found) if found.driver != pool.driver => {
                 return Err(PlanError::PoolDriver {
@@ -196,7 +196,7 @@ fn plan_pools(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) -> R
                 if let Some(disk) = &observed.disk
                     && pool.config.get("source").is_some_and(|s| disk.device.as_os_str() == s.as_str())
                 {
-                    make_blank(disk, observed.disk_unused, steps)?;
+                    plan_wipe(disk, observed.disk_unused, steps)?;
                 }
                 steps.push(Step::CreatePool {
                     name: pool.name.clone(),
@@ -210,8 +210,8 @@ fn plan_pools(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) -> R
     Ok(())
 }
 
-fn plan_networks(wanted: &Preseed, observed: &Observed, default_project: bool, steps: &mut Vec<Step>) {
-    for n in wanted.networks.iter().filter(|n| (n.project == "default") == default_project) {
+fn plan_networks(desired: &Preseed, observed: &Observed, default_project: bool, steps: &mut Vec<Step>) {
+    for n in desired.networks.iter().filter(|n| (n.project == "default") == default_project) {
         let (project, name) = (n.project.clone(), n.name.clone());
         match observed.networks.iter().find(|(p, f)| *p == project && f.name == name) {
             Some((_, found)) => {
@@ -231,8 +231,8 @@ fn plan_networks(wanted: &Preseed, observed: &Observed, default_project: bool, s
     }
 }
 
-fn plan_projects(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
-    for p in &wanted.projects {
+fn plan_projects(desired: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
+    for p in &desired.projects {
         match observed.projects.iter().find(|f| f.name == p.name) {
             Some(found) => {
                 let config = changed(&p.config, &found.config);
@@ -249,13 +249,13 @@ fn plan_projects(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
     }
 }
 
-fn plan_profiles(wanted: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
-    for p in &wanted.profiles {
+fn plan_profiles(desired: &Preseed, observed: &Observed, steps: &mut Vec<Step>) {
+    for p in &desired.profiles {
         let (project, name) = (p.project.clone(), p.name.clone());
         // Every project is created with a `default` profile, which may not exist yet at planning time.
-        let born_with_project = name == "default";
+        let is_implicit = name == "default";
         match observed.profiles.iter().find(|(q, f)| *q == project && f.name == name) {
-            None if !born_with_project => steps.push(Step::CreateProfile {
+            None if !is_implicit => steps.push(Step::CreateProfile {
                 project,
                 name,
                 config: p.config.clone(),

@@ -1,5 +1,5 @@
 use super::*;
-use crate::engine::incus::{preseed, preseed::PreseedError, scalars::Readings};
+use crate::engine::incus::{preseed, preseed::PreseedError, scalars::ScalarRules};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use stead_model::{
@@ -20,8 +20,8 @@ fn spec(preseed: Value) -> EngineSpec {
     }
 }
 
-fn wanted(spec: &EngineSpec, source: Option<&str>) -> Result<Preseed, PreseedError> {
-    preseed::wanted(spec, source, Readings::of(stead_incus::Dialect::Incus, "6.0.4"))
+fn desired(spec: &EngineSpec, source: Option<&str>) -> Result<Preseed, PreseedError> {
+    preseed::desired(spec, source, ScalarRules::for_engine(stead_incus::Dialect::Incus, "6.0.4"))
 }
 
 /// A fresh server: no pool, and an empty `default` profile.
@@ -121,7 +121,7 @@ fn blank_disk() -> Option<Disk> {
 
 #[test]
 fn a_fresh_server_with_a_disk() {
-    let wanted = wanted(&spec(Value::Null), Some("/dev/vdb")).unwrap();
+    let wanted = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
     let steps = init(&wanted, "node1", &Observed { disk: blank_disk(), ..untouched() }).unwrap();
     insta::assert_json_snapshot!(steps, @r#"
     [
@@ -173,8 +173,8 @@ fn a_fresh_server_with_a_disk() {
 }
 
 #[test]
-fn a_clustered_server_is_left_alone() {
-    let wanted = wanted(&spec(Value::Null), None).unwrap();
+fn clustered_server_needs_no_steps() {
+    let wanted = desired(&spec(Value::Null), None).unwrap();
     let o = Observed { clustered: true, ..untouched() };
     assert!(init(&wanted, "node1", &o).unwrap().is_empty());
     assert!(before_join(&o).unwrap().is_empty());
@@ -182,7 +182,7 @@ fn a_clustered_server_is_left_alone() {
 
 #[test]
 fn data_is_never_wiped() {
-    let wanted = wanted(&spec(Value::Null), Some("/dev/vdb")).unwrap();
+    let wanted = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
     let with = |content, disk_unused| Observed {
         disk: Some(Disk { device: "/dev/vdb".into(), content }),
         disk_unused,
@@ -193,14 +193,14 @@ fn data_is_never_wiped() {
         assert!(init(&wanted, "node1", &o).is_err());
         assert!(before_join(&o).is_err());
     }
-    for o in [with(pool(), true), with(Content::HalfMade, false)] {
+    for o in [with(pool(), true), with(Content::Unfinished, false)] {
         let steps = init(&wanted, "node1", &o).unwrap();
         assert!(steps.contains(&Step::WipeDisk { device: "/dev/vdb".into() }));
     }
 }
 
 #[test]
-fn what_a_failed_join_left_goes_first() {
+fn failed_join_leftovers_are_removed_first() {
     let mut o = Observed { disk: blank_disk(), ..untouched() };
     apply(
         &mut o,
@@ -224,8 +224,8 @@ fn what_a_failed_join_left_goes_first() {
 }
 
 #[test]
-fn leftovers_go_unless_they_hold_files() {
-    let wanted = wanted(&spec(Value::Null), None).unwrap();
+fn leftovers_are_removed_unless_they_hold_files() {
+    let wanted = desired(&spec(Value::Null), None).unwrap();
     let mut o = Observed { leftovers: vec![("/x/default".into(), false)], ..untouched() };
     let remove = Step::RemoveLeftover { path: "/x/default".into() };
     assert!(init(&wanted, "node1", &o).unwrap().contains(&remove));
@@ -238,7 +238,7 @@ fn leftovers_go_unless_they_hold_files() {
 fn another_driver_is_an_error() {
     let mut o = untouched();
     o.pools.push(StoragePool { name: "default".into(), driver: "zfs".into(), ..StoragePool::default() });
-    let wanted = wanted(&spec(Value::Null), None).unwrap();
+    let wanted = desired(&spec(Value::Null), None).unwrap();
     assert!(matches!(init(&wanted, "node1", &o), Err(PlanError::PoolDriver { .. })));
 }
 
@@ -271,7 +271,7 @@ proptest! {
     /// After power cuts at arbitrary steps, the next plan completes and gives the same result as an uninterrupted run.
     #[test]
     fn every_interruption_is_recovered(user in any_preseed(), disk: bool, cuts in prop::collection::vec(0usize..12, 0..4)) {
-        let wanted = wanted(&spec(user), disk.then_some("/dev/vdb")).unwrap();
+        let wanted = desired(&spec(user), disk.then_some("/dev/vdb")).unwrap();
         let fresh = || Observed { disk: if disk { blank_disk() } else { None }, ..untouched() };
         let mut straight = fresh();
         for step in init(&wanted, "node1", &straight).unwrap() {

@@ -2,7 +2,7 @@
 //!
 //! The format is that of `incus admin init --preseed`.
 
-use super::scalars::Readings;
+use super::scalars::ScalarRules;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ const MEMBER_SERVER_KEYS: [&str; 8] = [
 ];
 
 /// Returns whether a server setting configures clustering itself.
-pub fn is_of_cluster(key: &str) -> bool {
+pub fn is_cluster_setting(key: &str) -> bool {
     key.starts_with("cluster.") && !MEMBER_SERVER_KEYS.contains(&key)
 }
 
@@ -152,7 +152,7 @@ pub fn generated(spec: &EngineSpec, source: Option<&str>) -> Value {
 }
 
 /// Merges the user's preseed over the generated one and converts scalars as this engine's `admin init` would.
-pub fn wanted(spec: &EngineSpec, source: Option<&str>, readings: Readings) -> Result<Preseed, PreseedError> {
+pub fn desired(spec: &EngineSpec, source: Option<&str>, readings: ScalarRules) -> Result<Preseed, PreseedError> {
     let mut merged = readings.apply(merge(generated(spec, source), spec.preseed.clone()));
     if let Value::Object(map) = &mut merged {
         map.retain(|_, v| !v.is_null());
@@ -265,11 +265,11 @@ mod tests {
     }
 
     fn read(spec: &EngineSpec, source: Option<&str>) -> Result<Preseed, PreseedError> {
-        wanted(spec, source, Readings::of(stead_incus::Dialect::Incus, "6.0.4"))
+        desired(spec, source, ScalarRules::for_engine(stead_incus::Dialect::Incus, "6.0.4"))
     }
 
     #[test]
-    fn generated_alone() {
+    fn generated_preseed_without_user_settings() {
         let p = read(&spec(Value::Null), Some("/dev/vdb")).unwrap();
         assert_eq!(p.config["core.https_address"], "10.0.0.1:8443");
         assert_eq!(p.config["cluster.https_address"], "10.0.0.1:8443");
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_wins_key_by_key() {
+    fn user_settings_override_by_key() {
         let user = json!({
             "config": { "images.auto_update_interval": 0, "core.https_address": null },
             "storage_pools": [{ "name": "fast", "driver": "dir" }],
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn other_drivers_and_types_replace_whole() {
+    fn different_driver_or_type_replaces_the_object() {
         let user = json!({
             "storage_pools": [{ "name": "default", "driver": "zfs", "config": { "size": "5GiB" } }],
             "profiles": [{ "name": "default", "devices": { "eth0": { "type": "nic", "network": "lan" } } }],
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn other_formats_are_refused() {
+    fn invalid_preseeds_are_rejected() {
         assert!(read(&spec(json!({ "storagepools": [] })), None).is_err());
         assert!(read(&spec(json!([1])), None).is_err());
     }
@@ -348,6 +348,6 @@ mod tests {
             prop_assert_eq!(merge(once.clone(), over), once);
         }
         #[test]
-        fn any_user_preseed_is_answered(user in any_json()) { let _ = read(&spec(user), None); }
+        fn arbitrary_preseed_never_panics(user in any_json()) { let _ = read(&spec(user), None); }
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! [`RECOVERY_DIRECTORY`] exists until recovery is complete. Every step is idempotent, and none deletes data.
 
-use super::{Incus, IncusError, cluster::patiently, disk, engine, journal::Phase, preseed, reset};
+use super::{Incus, IncusError, cluster::retry_transient, disk, engine, journal::Phase, preseed, reset};
 use crate::{blocking::blocking, chain, mounts};
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::{Value, json};
@@ -67,7 +67,7 @@ impl Incus {
             // This is not an engine's pool. Bootstrap reports the error.
             return Ok(unmount(MOUNT, UnmountFlags::empty())?);
         }
-        self.handle.note(
+        self.handle.event(
             EventKind::Engine,
             "engine: the storage disk has a pool with data, which will be recovered",
         );
@@ -91,7 +91,7 @@ impl Incus {
         let Some(device) = self.recovery_source().and_then(|_| self.device()) else { return Ok(()) };
         let failed = |source| IncusError::Recovery { device: device.clone(), source };
         let uuid = disk::btrfs_uuid(&device).ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))?;
-        let member = self.ask_server().await.map_err(engine("read this member's server info"))?.environment.server_name;
+        let member = self.get_server().await.map_err(engine("read this member's server info"))?.environment.server_name;
         let own = format!("(SELECT id FROM nodes WHERE name='{}')", member.replace('\'', "''"));
         self.sql(&format!(
             "UPDATE storage_pools_config SET value='{uuid}' WHERE value='{PLACEHOLDER}' AND node_id={own}"
@@ -101,11 +101,11 @@ impl Incus {
         blocking(move || mount_pool(&disk, &directory).and_then(|()| link_instances(&directory, dialect)))
             .await
             .map_err(failed)?;
-        self.take_back_records(&own).await?;
-        if let Err(why) = self.import_unknown().await {
+        self.reclaim_records(&own).await?;
+        if let Err(reason) = self.import_unknown().await {
             let admin = if dialect == Dialect::Lxd { "lxd" } else { "incus admin" };
             self.handle.warn_unmet(format!(
-                "some instances in pool {POOL} are intact but not imported: {why}; fix this, then run `{admin} recover` on this node"
+                "some instances in pool {POOL} are intact but not imported: {reason}; fix this, then run `{admin} recover` on this node"
             ));
         }
         let marker = self.marker();
@@ -116,13 +116,13 @@ impl Incus {
             fs::remove_dir(marker)
         });
         cleaned.await.map_err(failed)?;
-        self.handle.note(EventKind::Engine, "engine: recovered the pool on the storage disk");
+        self.handle.event(EventKind::Engine, "engine: recovered the pool on the storage disk");
         self.recovered.notify_one();
         Ok(())
     }
 
     /// Moves the records from the placeholder member to the member with ID `own`, then deletes the placeholder.
-    async fn take_back_records(&self, own: &str) -> Result<(), IncusError> {
+    async fn reclaim_records(&self, own: &str) -> Result<(), IncusError> {
         let parked = format!("name='{}{PARKED_SUFFIX}'", self.node);
         let tables = self.sql("SELECT name FROM sqlite_master WHERE type='table'").await?;
         let tables = tables.pointer("/Results/0/rows").and_then(Value::as_array).cloned().unwrap_or_default();
@@ -144,7 +144,7 @@ impl Incus {
         let call = async |action: &str| {
             let pools = json!({ "pools": [{ "name": POOL, "driver": "btrfs" }] });
             let request = Request::post(format!("/internal/recover/{action}"), &pools).within(IMPORT_TIMEOUT);
-            patiently(|| self.client.fetch::<Value>(&request)).await.map_err(|e| chain(&e))
+            retry_transient(|| self.client.fetch::<Value>(&request)).await.map_err(|e| chain(&e))
         };
         let found = call("validate").await?;
         let list = |key: &str| found[key].as_array().map_or(&[][..], Vec::as_slice);
@@ -160,7 +160,7 @@ impl Incus {
 
     async fn sql(&self, query: &str) -> Result<Value, IncusError> {
         let request = requests::server::sql("global", query);
-        patiently(|| self.client.fetch(&request)).await.map_err(engine("recover the pool's database records"))
+        retry_transient(|| self.client.fetch(&request)).await.map_err(engine("recover the pool's database records"))
     }
 }
 
@@ -200,7 +200,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_and_snapshots_get_the_links_of_their_engine() {
+    fn instances_and_snapshots_get_dialect_specific_links() {
         for (dialect, snapshots) in [(Dialect::Incus, "containers-snapshots"), (Dialect::Lxd, "snapshots")] {
             let dir = tempfile::tempdir().unwrap();
             let pool = dir.path().join("storage-pools/default");

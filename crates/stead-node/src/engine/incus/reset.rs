@@ -51,7 +51,7 @@ pub async fn reset(socket: &Path, directory: &Path) -> Result<(), ResetError> {
     let (socket, owned) = (socket.to_owned(), directory.to_owned());
     let (stopped, discarded) = blocking(move || stop_and_discard(&socket, &owned)).await?;
     daemon::signal(&stopped, Signal::KILL);
-    daemon::await_death(&stopped).await.map_err(ResetError::Alive)?;
+    daemon::await_exit(&stopped).await.map_err(ResetError::Alive)?;
     discarded?;
     let pools = directory.join("storage-pools");
     blocking(move || {
@@ -71,7 +71,7 @@ fn stop_and_discard(
             return Err(ResetError::InUse(pool));
         }
     }
-    refuse_strangers(socket)?;
+    check_socket_owner(socket)?;
     // Use SIGSTOP: the daemon must not write while its files are removed, and a killed one would be restarted. Repeat
     // if a new process appeared, because it may have opened the old database.
     let mut stopped = BTreeSet::new();
@@ -98,7 +98,7 @@ pub fn entries(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Fails if a process other than an engine listens on the engine's socket.
-fn refuse_strangers(socket: &Path) -> Result<(), ResetError> {
+fn check_socket_owner(socket: &Path) -> Result<(), ResetError> {
     let Ok(pid) = daemon::listener(socket) else { return Ok(()) };
     let pid = pid.as_raw_nonzero().get();
     match daemon::executable(pid) {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kills_nothing_but_an_engine() {
+    async fn only_kills_engine_processes() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("unix.socket");
         let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();

@@ -13,41 +13,41 @@ use stead_incus::{
 };
 
 /// Number of instances that are stopped concurrently.
-const AT_ONCE: usize = 8;
+const CONCURRENCY: usize = 8;
 /// Default shutdown timeout, which `boot.host_shutdown_timeout` overrides.
-const STOP_PATIENCE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stops a member's instances in descending `boot.stop.priority` order and marks them to start with the engine.
 /// Instances that fail to stop are left to the daemon.
-pub async fn instances_of(client: &Client, member: &str) -> Result<(), IncusError> {
+pub async fn stop_instances(client: &Client, member: &str) -> Result<(), IncusError> {
     let all = client.instances().await.map_err(engine("list instances"))?;
-    for (_, turn) in turns(all, member) {
-        let stops = turn.into_iter().map(|instance| stop(client, instance));
-        let _: Vec<Result<(), Error>> = stream::iter(stops).buffer_unordered(AT_ONCE).collect().await;
+    for (_, batch) in stop_order(all, member) {
+        let stops = batch.into_iter().map(|instance| stop(client, instance));
+        let _: Vec<Result<(), Error>> = stream::iter(stops).buffer_unordered(CONCURRENCY).collect().await;
     }
     Ok(())
 }
 
 /// Groups the instances to stop by priority. Skips ephemeral instances, which would be deleted, and instances with
 /// another `boot.host_shutdown_action`, which the daemon handles.
-fn turns(all: Vec<Instance>, member: &str) -> BTreeMap<Reverse<i64>, Vec<Instance>> {
-    let says = |i: &Instance, key: &str| i.expanded_config.get(key).cloned().unwrap_or_default();
-    let mut turns = BTreeMap::<_, Vec<_>>::new();
+fn stop_order(all: Vec<Instance>, member: &str) -> BTreeMap<Reverse<i64>, Vec<Instance>> {
+    let setting = |i: &Instance, key: &str| i.expanded_config.get(key).cloned().unwrap_or_default();
+    let mut batches = BTreeMap::<_, Vec<_>>::new();
     for instance in all {
-        let shuts_down = matches!(says(&instance, "boot.host_shutdown_action").as_str(), "" | "stop");
+        let shuts_down = matches!(setting(&instance, "boot.host_shutdown_action").as_str(), "" | "stop");
         if instance.location == member && instance.status == "Running" && !instance.ephemeral && shuts_down {
-            let priority = says(&instance, "boot.stop.priority").parse().unwrap_or(0);
-            turns.entry(Reverse(priority)).or_default().push(instance);
+            let priority = setting(&instance, "boot.stop.priority").parse().unwrap_or(0);
+            batches.entry(Reverse(priority)).or_default().push(instance);
         }
     }
-    turns
+    batches
 }
 
 async fn stop(client: &Client, instance: Instance) -> Result<(), Error> {
     let Instance { project, name, .. } = &instance;
-    let said = instance.expanded_config.get("boot.host_shutdown_timeout").and_then(|s| s.parse().ok());
-    let patience = said.map_or(STOP_PATIENCE, Duration::from_secs);
-    client.set_instance_state(project, name, StateAction::Stop, patience).await?;
+    let configured = instance.expanded_config.get("boot.host_shutdown_timeout").and_then(|s| s.parse().ok());
+    let timeout = configured.map_or(STOP_TIMEOUT, Duration::from_secs);
+    client.set_instance_state(project, name, StateAction::Stop, timeout).await?;
     let runs_again = Config::from([(Instance::LAST_POWER.to_owned(), "RUNNING".to_owned())]);
     client.patch_instance(project, name, &runs_again, &Devices::new()).await
 }
@@ -59,7 +59,7 @@ mod tests {
     use stead_testkit::fake::{Fake, Usage};
 
     #[test]
-    fn instances_stop_in_their_order() {
+    fn instances_stop_in_priority_order() {
         let instance = |name: &str, location: &str, config: &[(&str, &str)]| Instance {
             name: name.into(),
             location: location.into(),
@@ -75,24 +75,24 @@ mod tests {
             Instance { ephemeral: true, ..instance("passing", "a", &[]) },
             Instance { status: "Stopped".into(), ..instance("idle", "a", &[]) },
         ];
-        let order: Vec<String> = turns(all, "a").into_values().flatten().map(|i| i.name).collect();
+        let order: Vec<String> = stop_order(all, "a").into_values().flatten().map(|i| i.name).collect();
         assert_eq!(order, ["front", "web"]);
     }
 
     #[tokio::test]
-    async fn what_rests_is_to_run_again() {
+    async fn stopped_instances_are_marked_to_restart() {
         let fake = Fake::cluster(Dialect::Incus, 2).start();
         for (name, member) in [("here", "node1"), ("there", "node2")] {
             let new = NewInstance { name: name.into(), ..NewInstance::default() };
             fake.put_instance("default", member, &new, true, Usage::default());
         }
         let client = fake.client();
-        instances_of(&client, "node1").await.unwrap();
+        stop_instances(&client, "node1").await.unwrap();
         let found = client.instance("default", "here").await.unwrap().value;
         assert_eq!(
             (found.status.as_str(), found.config[Instance::LAST_POWER].as_str()),
             ("Stopped", "RUNNING")
         );
-        assert_eq!(fake.whereabouts("default", "there").unwrap().1, "Running");
+        assert_eq!(fake.location_and_status("default", "there").unwrap().1, "Running");
     }
 }

@@ -5,11 +5,11 @@
 
 use serde_json::{Map, Value};
 use stead_incus::Dialect;
-use stead_model::preseed::Written;
+use stead_model::preseed::RawScalar;
 
 /// How the scalars in one section are decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reading {
+enum Decoding {
     /// The text is kept as written.
     Text,
     /// YAML 1.1, with numbers formatted by Go's `%v`.
@@ -20,20 +20,20 @@ enum Reading {
 
 /// How one engine version decodes each section of a preseed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Readings {
+pub struct ScalarRules {
     /// Server settings.
-    server: Reading,
+    server: Decoding,
     /// Settings of pools, networks, projects and profiles.
-    config: Reading,
+    config: Decoding,
     /// Settings of devices.
-    devices: Reading,
+    devices: Decoding,
 }
 
-impl Readings {
+impl ScalarRules {
     /// Returns the rules for an engine version. Incus decodes settings as untyped values since 6.18, and devices since
     /// 6.20.
-    pub fn of(dialect: Dialect, version: &str) -> Self {
-        use Reading::{Text, Yaml11, Yaml12};
+    pub fn for_engine(dialect: Dialect, version: &str) -> Self {
+        use Decoding::{Text, Yaml11, Yaml12};
         let mut numbers = version.split(['.', '-', '~']).map(|n| n.parse::<u32>().unwrap_or(0));
         let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
         match dialect {
@@ -49,56 +49,56 @@ impl Readings {
         let Value::Object(sections) = &mut preseed else { return preseed };
         for (key, section) in sections.iter_mut() {
             match section {
-                Value::Object(settings) if key == "config" => settle(settings, self.server),
-                Value::Array(things) => things.iter_mut().for_each(|thing| self.thing(thing)),
+                Value::Object(settings) if key == "config" => convert_all(settings, self.server),
+                Value::Array(objects) => objects.iter_mut().for_each(|thing| self.apply_to_object(thing)),
                 _ => {}
             }
         }
         preseed
     }
 
-    fn thing(self, thing: &mut Value) {
+    fn apply_to_object(self, thing: &mut Value) {
         let Value::Object(fields) = thing else { return };
         for (key, field) in fields.iter_mut() {
             match (key.as_str(), field) {
-                ("config", Value::Object(settings)) => settle(settings, self.config),
+                ("config", Value::Object(settings)) => convert_all(settings, self.config),
                 ("devices", Value::Object(devices)) => {
                     for device in devices.values_mut().filter_map(Value::as_object_mut) {
-                        settle(device, self.devices);
+                        convert_all(device, self.devices);
                     }
                 }
-                (_, field) => settle_one(field, Reading::Text),
+                (_, field) => convert(field, Decoding::Text),
             }
         }
     }
 }
 
-fn settle(settings: &mut Map<String, Value>, reading: Reading) {
-    settings.values_mut().for_each(|value| settle_one(value, reading));
+fn convert_all(settings: &mut Map<String, Value>, decoding: Decoding) {
+    settings.values_mut().for_each(|value| convert(value, decoding));
 }
 
 /// Converts one scalar. Other values are left for deserialization to reject, which reports their key.
-fn settle_one(value: &mut Value, reading: Reading) {
+fn convert(value: &mut Value, decoding: Decoding) {
     if !value.is_null()
-        && let Ok(written) = serde_json::from_value::<Written>(value.clone())
+        && let Ok(written) = serde_json::from_value::<RawScalar>(value.clone())
     {
-        *value = Value::String(sent(&written, reading));
+        *value = Value::String(to_engine_string(&written, decoding));
     }
 }
 
-fn sent(written: &Written, reading: Reading) -> String {
+fn to_engine_string(written: &RawScalar, decoding: Decoding) -> String {
     let text = written.as_str();
-    let read = match (written, reading) {
-        (Written::Text(_), _) | (_, Reading::Text) => None,
-        (Written::Plain(_), _) => read(text, reading),
+    let read = match (written, decoding) {
+        (RawScalar::Text(_), _) | (_, Decoding::Text) => None,
+        (RawScalar::Plain(_), _) => parse_scalar(text, decoding),
     };
     match read {
         None => text.to_owned(),
         Some(Scalar::Bool(b)) => b.to_string(),
         Some(Scalar::Int(n)) => n.to_string(),
-        Some(Scalar::Float(f)) => match whole(f).filter(|_| reading == Reading::Yaml12) {
+        Some(Scalar::Float(f)) => match as_integer(f).filter(|_| decoding == Decoding::Yaml12) {
             Some(n) => n.to_string(),
-            None => shortest(f),
+            None => format_like_go(f),
         },
     }
 }
@@ -112,15 +112,15 @@ enum Scalar {
 
 /// Parses an unquoted scalar as a boolean or number. Dates stay strings: LXD sends them unchanged, and Incus rejects
 /// them since 6.18.
-fn read(text: &str, reading: Reading) -> Option<Scalar> {
+fn parse_scalar(text: &str, decoding: Decoding) -> Option<Scalar> {
     let is = |words: &[&str]| {
         let capital = |w: &str| w[..1].to_uppercase() + &w[1..];
         words.iter().any(|w| text == *w || text == capital(w) || text == w.to_uppercase())
     };
-    if is(&["true"]) || (reading == Reading::Yaml11 && is(&["y", "yes", "on"])) {
+    if is(&["true"]) || (decoding == Decoding::Yaml11 && is(&["y", "yes", "on"])) {
         return Some(Scalar::Bool(true));
     }
-    if is(&["false"]) || (reading == Reading::Yaml11 && is(&["n", "no", "off"])) {
+    if is(&["false"]) || (decoding == Decoding::Yaml11 && is(&["n", "no", "off"])) {
         return Some(Scalar::Bool(false));
     }
     match text {
@@ -166,13 +166,13 @@ fn float(text: &str) -> Option<f64> {
 }
 
 /// Returns `f` as an integer if it is whole and fits in an `i64`.
-fn whole(f: f64) -> Option<i64> {
+fn as_integer(f: f64) -> Option<i64> {
     let range = -9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0;
     (range.contains(&f) && f.fract() == 0.0).then_some(f as i64)
 }
 
 /// Formats like Go's `%v`: the shortest exact digits, with an exponent at 10^6 and above or below 10^-4.
-fn shortest(f: f64) -> String {
+fn format_like_go(f: f64) -> String {
     if f.is_nan() {
         return "NaN".to_owned();
     }
@@ -266,11 +266,11 @@ mod tests {
     ];
 
     #[test]
-    fn scalars_are_sent_as_the_engines_tool_sends_them() {
+    fn scalars_match_admin_init() {
         for &(text, lxd, incus7) in MEASURED {
             let server = |dialect, version| {
-                let preseed = json!({ "config": { "a": Written::plain(text.into()), "b": text } });
-                let settled = Readings::of(dialect, version).apply(preseed);
+                let preseed = json!({ "config": { "a": RawScalar::plain(text.into()), "b": text } });
+                let settled = ScalarRules::for_engine(dialect, version).apply(preseed);
                 assert_eq!(settled["config"]["b"], text, "quoted");
                 settled["config"]["a"].as_str().unwrap().to_owned()
             };
@@ -281,8 +281,8 @@ mod tests {
     }
 
     #[test]
-    fn each_section_is_read_in_its_own_way() {
-        let plain = |text: &str| Written::plain(text.into());
+    fn each_section_has_its_own_rules() {
+        let plain = |text: &str| RawScalar::plain(text.into());
         let preseed = json!({
             "config": { "a": plain("010") },
             "profiles": [{
@@ -291,7 +291,7 @@ mod tests {
             }],
         });
         let sent = |dialect, version| {
-            let p = Readings::of(dialect, version).apply(preseed.clone());
+            let p = ScalarRules::for_engine(dialect, version).apply(preseed.clone());
             let profile = &p["profiles"][0];
             assert_eq!(profile["description"], "1.50");
             assert_eq!((&profile["config"]["b"], &profile["devices"]["eth0"]), (&Value::Null, &Value::Null));

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kubeconfig_refers_to_the_clients_own_key() {
+    fn kubeconfig_refers_to_the_clients_key_file() {
         let request = AccessRequest {
             cluster: "demo".parse().unwrap(),
             address: "127.0.0.1:4711".parse().unwrap(),

@@ -29,17 +29,17 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 /// Timeout for connecting, including the TLS handshake.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a response. A busy API server takes a second or two.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum response size, in bytes. It must fit the pod list of a large cluster.
-const MAX_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE: usize = 64 << 20;
 /// Maximum size of a watch event, in bytes. etcd rejects objects over 1.5 MiB.
 const MAX_EVENT: usize = 4 << 20;
 /// Watches are restarted after this many seconds, so that a dead server is eventually detected.
 const WATCH_SECONDS: u32 = 240;
 /// Delay before a watch is restarted.
-const WATCH_PAUSE: Duration = Duration::from_millis(500);
+const WATCH_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request failed.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +53,7 @@ pub enum ApiError {
         message: String,
     },
     #[error("no response from {address} to {method} {path}")]
-    NoAnswer {
+    NoResponse {
         method: Method,
         path: String,
         address: SocketAddr,
@@ -72,7 +72,7 @@ impl ApiError {
             _ => None,
         }
     }
-    pub fn is_missing(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         self.code() == Some(404)
     }
 }
@@ -93,19 +93,19 @@ pub type Credentials = fn() -> Result<Identity, (PathBuf, io::Error)>;
 
 /// A client for one server. Clones share one idle connection.
 #[derive(Clone)]
-pub struct Api {
+pub struct ApiClient {
     address: SocketAddr,
     credentials: Credentials,
     idle: Arc<Mutex<Option<Sender>>>,
 }
 
-impl std::fmt::Debug for Api {
+impl std::fmt::Debug for ApiClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "ApiClient({})", self.address)
     }
 }
 
-impl Api {
+impl ApiClient {
     /// Creates a client. The server's certificate must be valid for `address`.
     pub fn new(address: SocketAddr, credentials: Credentials) -> Self {
         Self { address, credentials, idle: Arc::default() }
@@ -152,32 +152,32 @@ impl Api {
         media: &str,
     ) -> Result<Value, ApiError> {
         let body = document.map(|d| Bytes::from(d.to_string())).unwrap_or_default();
-        let kept = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let again = kept.is_some() && method == Method::GET;
+        let pooled = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let can_retry = pooled.is_some() && method == Method::GET;
         let exchange = async |sender: Option<Sender>| {
             let mut sender = match sender.filter(|s| !s.is_closed()) {
                 Some(sender) => sender,
                 None => self.connect(&method, path).await?,
             };
-            let answer = self.send(&mut sender, &method, path, body.clone(), media).await?;
-            let value = self.read(answer, &method, path).await?;
+            let response = self.send(&mut sender, &method, path, body.clone(), media).await?;
+            let value = self.read(response, &method, path).await?;
             *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
             Ok(value)
         };
-        match exchange(kept).await {
+        match exchange(pooled).await {
             // The server may have closed the idle connection.
-            Err(ApiError::NoAnswer { .. }) if again => exchange(None).await,
+            Err(ApiError::NoResponse { .. }) if can_retry => exchange(None).await,
             done => done,
         }
     }
 
-    fn no_answer(
+    fn no_response(
         &self,
         method: &Method,
         path: &str,
     ) -> impl FnOnce(Box<dyn std::error::Error + Send + Sync>) -> ApiError + use<> {
         let (method, path, address) = (method.clone(), path.to_owned(), self.address);
-        move |source| ApiError::NoAnswer { method, path, address, source }
+        move |source| ApiError::NoResponse { method, path, address, source }
     }
 
     async fn connect(&self, method: &Method, path: &str) -> Result<Sender, ApiError> {
@@ -196,10 +196,10 @@ impl Api {
             tokio::spawn(connection);
             Ok(sender)
         };
-        let connected: Result<io::Result<Sender>, _> = timeout(CONNECT_PATIENCE, connecting).await;
+        let connected: Result<io::Result<Sender>, _> = timeout(CONNECT_TIMEOUT, connecting).await;
         connected
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-            .map_err(|e| self.no_answer(method, path)(e.into()))
+            .map_err(|e| self.no_response(method, path)(e.into()))
     }
 
     async fn send(
@@ -219,50 +219,50 @@ impl Api {
         if !media.is_empty() {
             request = request.header(header::CONTENT_TYPE, media);
         }
-        let request = request.body(Full::new(body)).map_err(|e| self.no_answer(method, path)(e.into()))?;
-        match timeout(ANSWER_PATIENCE, sender.send_request(request)).await {
-            Ok(answer) => answer.map_err(|e| self.no_answer(method, path)(e.into())),
-            Err(late) => Err(self.no_answer(method, path)(late.into())),
+        let request = request.body(Full::new(body)).map_err(|e| self.no_response(method, path)(e.into()))?;
+        match timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await {
+            Ok(response) => response.map_err(|e| self.no_response(method, path)(e.into())),
+            Err(elapsed) => Err(self.no_response(method, path)(elapsed.into())),
         }
     }
 
     /// Reads the response body as JSON. Returns `null` for other content, such as that of `/readyz`.
-    async fn read(&self, answer: Response<Incoming>, method: &Method, path: &str) -> Result<Value, ApiError> {
-        let code = answer.status();
-        let whole = timeout(ANSWER_PATIENCE, Limited::new(answer.into_body(), MAX_ANSWER).collect()).await;
-        let text = match whole {
-            Ok(body) => body.map_err(self.no_answer(method, path))?.to_bytes(),
-            Err(late) => return Err(self.no_answer(method, path)(late.into())),
+    async fn read(&self, response: Response<Incoming>, method: &Method, path: &str) -> Result<Value, ApiError> {
+        let code = response.status();
+        let collected = timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), MAX_RESPONSE).collect()).await;
+        let text = match collected {
+            Ok(body) => body.map_err(self.no_response(method, path))?.to_bytes(),
+            Err(elapsed) => return Err(self.no_response(method, path)(elapsed.into())),
         };
         let document = serde_json::from_slice::<Value>(&text).unwrap_or_default();
         if code.is_success() {
             return Ok(document);
         }
-        let said = document["message"].as_str().or(document["error"].as_str()).map(str::to_owned);
+        let reported = document["message"].as_str().or(document["error"].as_str()).map(str::to_owned);
         let message =
-            said.unwrap_or_else(|| String::from_utf8_lossy(&text).trim().chars().take(300).collect());
+            reported.unwrap_or_else(|| String::from_utf8_lossy(&text).trim().chars().take(300).collect());
         let (method, path) = (method.clone(), path.to_owned());
         Err(ApiError::Status { method, path, code: code.as_u16(), message })
     }
 
     /// Lists and watches a collection forever, retrying on errors. Calls `on_change` with all items initially and after
     /// each change. `selector` is a query such as `fieldSelector=…`, or empty.
-    pub async fn follow(&self, list: &str, selector: &str, mut see: impl FnMut(&Items) + Send) {
+    pub async fn list_and_watch(&self, list: &str, selector: &str, mut on_change: impl FnMut(&Items) + Send) {
         loop {
             if let Ok(mut items) = self.list(list, selector).await {
-                see(&items);
+                on_change(&items);
                 // Returns when the server closes the watch or the resource version has expired.
-                let _ = self.watch(list, selector, &mut items, &mut see).await;
+                let _ = self.watch(list, selector, &mut items, &mut on_change).await;
             }
-            sleep(WATCH_PAUSE).await;
+            sleep(WATCH_RETRY_INTERVAL).await;
         }
     }
 
     async fn list(&self, list: &str, selector: &str) -> Result<Items, ApiError> {
         let path = if selector.is_empty() { list.to_owned() } else { format!("{list}?{selector}") };
-        let mut answer = self.get(&path).await?;
-        let version = answer["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
-        let all = match answer["items"].take() {
+        let mut response = self.get(&path).await?;
+        let version = response["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+        let all = match response["items"].take() {
             Value::Array(items) => items,
             _ => Vec::new(),
         };
@@ -274,7 +274,7 @@ impl Api {
         list: &str,
         selector: &str,
         items: &mut Items,
-        see: &mut (impl FnMut(&Items) + Send),
+        on_change: &mut (impl FnMut(&Items) + Send),
     ) -> Result<(), ApiError> {
         let and = if selector.is_empty() { "" } else { "&" };
         let version = &items.version;
@@ -283,20 +283,20 @@ impl Api {
         );
         let method = Method::GET;
         let mut sender = self.connect(&method, &path).await?;
-        let answer = self.send(&mut sender, &method, &path, Bytes::new(), "").await?;
-        if !answer.status().is_success() {
-            return self.read(answer, &method, &path).await.map(drop);
+        let response = self.send(&mut sender, &method, &path, Bytes::new(), "").await?;
+        if !response.status().is_success() {
+            return self.read(response, &method, &path).await.map(drop);
         }
-        let mut body = answer.into_body();
+        let mut body = response.into_body();
         let mut text: Vec<u8> = Vec::new();
-        let patience = Duration::from_secs(u64::from(WATCH_SECONDS) + 30);
-        while let Ok(Some(frame)) = timeout(patience, body.frame()).await {
-            let frame = frame.map_err(|e| self.no_answer(&method, &path)(e.into()))?;
+        let idle_timeout = Duration::from_secs(u64::from(WATCH_SECONDS) + 30);
+        while let Ok(Some(frame)) = timeout(idle_timeout, body.frame()).await {
+            let frame = frame.map_err(|e| self.no_response(&method, &path)(e.into()))?;
             text.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
             let mut changed = false;
             while let Some(end) = text.iter().position(|b| *b == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
-                match items.take(&line) {
+                match items.apply_event(&line) {
                     Some(change) => changed |= change,
                     None => return Ok(()),
                 }
@@ -305,7 +305,7 @@ impl Api {
                 return Ok(());
             }
             if changed {
-                see(items);
+                on_change(items);
             }
         }
         Ok(())
@@ -321,19 +321,19 @@ pub struct Items {
 
 impl Items {
     /// Applies a watch event. Returns whether the items changed, or `None` if the watch must be restarted.
-    fn take(&mut self, line: &[u8]) -> Option<bool> {
+    fn apply_event(&mut self, line: &[u8]) -> Option<bool> {
         let mut event: Value = serde_json::from_slice(line).ok()?;
         let object = event["object"].take();
         let uid = object["metadata"]["uid"].as_str().map(str::to_owned);
-        let is_it = |item: &Value| item["metadata"]["uid"].as_str() == uid.as_deref();
+        let is_same = |item: &Value| item["metadata"]["uid"].as_str() == uid.as_deref();
         match event["type"].as_str()? {
             "BOOKMARK" => Some(false),
             "DELETED" => {
-                self.all.retain(|item| !is_it(item));
+                self.all.retain(|item| !is_same(item));
                 Some(true)
             }
             "ADDED" | "MODIFIED" => {
-                match self.all.iter_mut().find(|item| is_it(item)) {
+                match self.all.iter_mut().find(|item| is_same(item)) {
                     Some(item) => *item = object,
                     None => self.all.push(object),
                 }
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_list_follows_its_events() {
+    fn items_track_watch_events() {
         let mut items = Items::default();
         let event = |kind: &str, uid: &str, n: u32| {
             format!(r#"{{"type":"{kind}","object":{{"metadata":{{"uid":"{uid}"}},"n":{n}}}}}"#)
@@ -363,9 +363,9 @@ mod tests {
             ("DELETED", "a", 3, Some(true), "2"),
             ("ERROR", "", 0, None, "2"),
         ] {
-            assert_eq!(items.take(event(kind, uid, n).as_bytes()), changed, "{kind} {uid}");
+            assert_eq!(items.apply_event(event(kind, uid, n).as_bytes()), changed, "{kind} {uid}");
             assert_eq!(items.all.iter().map(|i| i["n"].to_string()).collect::<String>(), now, "{kind} {uid}");
         }
-        assert_eq!(items.take(b"half a li"), None);
+        assert_eq!(items.apply_event(b"half a li"), None);
     }
 }

@@ -9,11 +9,11 @@
 //! after a power loss. `replaced/` is kept until the next restore.
 
 use super::{
-    API_PATIENCE, Member,
+    API_TIMEOUT, Member,
     components::{self, ETCD_PORTS},
     error::KubernetesError,
     install,
-    memory::{Memory, Phase},
+    memory::{Membership, Phase},
     now, paths, pki,
 };
 use crate::{blocking::blocking, command::run, files};
@@ -47,11 +47,11 @@ impl Member {
     pub(super) async fn back_up(&self) -> Result<(), KubernetesError> {
         self.admin()?;
         let keys = blocking(install::keys).await?;
-        let folder = self.directory.join(BACKUP);
-        let snapshot = folder.join(SNAPSHOT);
+        let dir = self.directory.join(BACKUP);
+        let snapshot = dir.join(SNAPSHOT);
         blocking(move || {
-            renew(&folder)?;
-            write_keys(&folder, &keys)
+            recreate_dir(&dir)?;
+            write_keys(&dir, &keys)
         })
         .await?;
         let pki = paths::PKI;
@@ -62,43 +62,43 @@ impl Member {
             .arg(format!("--key={pki}/apiserver-etcd-client.key"))
             .args(["snapshot", "save"])
             .arg(&snapshot);
-        self.tool("save an etcd snapshot", &save).await
+        self.run_tool("save an etcd snapshot", &save).await
     }
 
     /// Restores the cluster from the backup, with this node as its only member. Returns once the API server responds.
-    pub(super) async fn begin_from_backup(self: &Arc<Self>) -> Result<(), KubernetesError> {
+    pub(super) async fn restore_from_backup(self: &Arc<Self>) -> Result<(), KubernetesError> {
         self.admin()?;
         {
             let _forming = self.forming.lock().await;
-            self.prepare_backup().await?;
-            self.remember(Memory {
+            self.prepare_restore().await?;
+            self.save_membership(Membership {
                 phase: Phase::Restoring,
                 control_plane: true,
-                alone: true,
-                ..Memory::default()
+                single_control_plane: true,
+                ..Membership::default()
             })
             .await?;
             self.stop_all().await;
         }
-        if timeout(API_PATIENCE, self.begin()).await.is_ok() {
+        if timeout(API_TIMEOUT, self.bootstrap()).await.is_ok() {
             return Ok(());
         }
         let me = Arc::clone(self);
-        tokio::spawn(async move { me.begin().await });
-        let (what, why) = ("the restored control plane to start", self.last_seen().detail);
-        Err(KubernetesError::Late { what, patience: API_PATIENCE, why })
+        tokio::spawn(async move { me.bootstrap().await });
+        let (what, reason) = ("the restored control plane to start", self.cached_status().detail);
+        Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason })
     }
 
     /// Prepares the new database and keys in `next/` without touching the running cluster.
-    async fn prepare_backup(&self) -> Result<(), KubernetesError> {
+    async fn prepare_restore(&self) -> Result<(), KubernetesError> {
         let (backup, next) = (self.directory.join(BACKUP), self.directory.join(NEXT));
-        let (folder, old, to) = (next.clone(), self.directory.join(REPLACED), next.clone());
+        let (dir, old, to) = (next.clone(), self.directory.join(REPLACED), next.clone());
         let keys = backup.join(KEYS);
         let keys = blocking(move || {
             let text = fs::read(&keys).map_err(|e| (keys.clone(), e))?;
             let keys: pki::ClusterKeys = format::decode(text).map_err(|e| (keys, e.into()))?;
-            remove(&folder)?;
-            renew(&old)?;
+            remove(&dir)?;
+            recreate_dir(&old)?;
             // A node that was never a member has no keys.
             if let Ok(present) = install::keys() {
                 write_keys(&old, &present)?;
@@ -107,7 +107,7 @@ impl Member {
         })
         .await?;
         let context = self.context(true);
-        let member = context.database_member();
+        let member = context.etcd_member();
         let peer = member.split_once('=').map_or(member.as_str(), |(_, peer)| peer);
         // Clients must not mistake resource versions from the old database for newer ones. Bump the revision by the
         // current time in milliseconds, which grows faster than etcd's writes, even across repeated restores.
@@ -121,39 +121,39 @@ impl Member {
             .arg(format!("--bump-revision={revisions}"))
             .arg("--mark-compacted")
             .arg(format!("--data-dir={}", next.display()));
-        self.tool("restore the etcd snapshot", &make).await?;
+        self.run_tool("restore the etcd snapshot", &make).await?;
         Ok(blocking(move || write_keys(&to, &keys)).await?)
     }
 
     /// Replaces the database and keys with the prepared ones, then starts the control plane.
-    pub(super) async fn take_backup(self: &Arc<Self>, memory: Memory) -> Result<(), KubernetesError> {
+    pub(super) async fn finish_restore(self: &Arc<Self>, membership: Membership) -> Result<(), KubernetesError> {
         let directory = self.directory.clone();
-        blocking(move || take(&directory)).await?;
-        self.forget_services().await;
-        let memory = Memory { phase: Phase::Member, ..memory };
-        self.remember(memory.clone()).await?;
-        self.come_back(memory).await
+        blocking(move || install_prepared(&directory)).await?;
+        self.flush_proxy_rules().await;
+        let membership = Membership { phase: Phase::Member, ..membership };
+        self.save_membership(membership.clone()).await?;
+        self.resume(membership).await
     }
 
     /// Discards this node's membership because its cluster is being restored on another node.
     pub(super) async fn leave(&self) -> Result<(), KubernetesError> {
         let _forming = self.forming.lock().await;
         self.stop_all().await;
-        self.forget().await?;
-        self.forget_services().await;
-        self.wait_for_ticket("the node was reset; waiting for a join token");
+        self.discard_state().await?;
+        self.flush_proxy_rules().await;
+        self.wait_for_token("the node was reset; waiting for a join token");
         Ok(())
     }
 
     /// Deletes kube-proxy's nftables rules. kube-proxy would otherwise treat the old cluster's rules as up to date.
-    async fn forget_services(&self) {
+    async fn flush_proxy_rules(&self) {
         for family in ["ip", "ip6"] {
             let remove = Program::new("nft").args(["delete", "table", family, "kube-proxy"]);
             let _ = run(&remove, COPY_TIMEOUT, self.handle.reaper()).await;
         }
     }
 
-    async fn tool(&self, action: &'static str, program: &Program) -> Result<(), KubernetesError> {
+    async fn run_tool(&self, action: &'static str, program: &Program) -> Result<(), KubernetesError> {
         let ran = run(program, COPY_TIMEOUT, self.handle.reaper()).await;
         ran.map_err(|source| KubernetesError::Program { action, source })
     }
@@ -161,45 +161,45 @@ impl Member {
 
 /// Moves this node's database to `replaced/`, or deletes it if `keep` is false. Blocks on I/O.
 pub fn set_aside(directory: &Path, keep: bool) -> Result<(), (PathBuf, io::Error)> {
-    let database = directory.join(components::DATABASE).join(DATABASE);
+    let database = directory.join(components::ETCD).join(DATABASE);
     if !keep || !database.exists() {
         return remove(&database);
     }
     let old = directory.join(REPLACED);
-    renew(&old)?;
+    recreate_dir(&old)?;
     fs::rename(&database, old.join(DATABASE)).map_err(|e| (database, e))
 }
 
 /// Removes a directory tree if it exists.
-fn remove(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
-    match fs::remove_dir_all(folder) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err((folder.to_owned(), e)),
+fn remove(dir: &Path) -> Result<(), (PathBuf, io::Error)> {
+    match fs::remove_dir_all(dir) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err((dir.to_owned(), e)),
         _ => Ok(()),
     }
 }
 
 /// Replaces a directory with an empty one of mode 0700.
-fn renew(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
-    remove(folder)?;
-    DirBuilder::new().mode(0o700).create(folder).map_err(|e| (folder.to_owned(), e))
+fn recreate_dir(dir: &Path) -> Result<(), (PathBuf, io::Error)> {
+    remove(dir)?;
+    DirBuilder::new().mode(0o700).create(dir).map_err(|e| (dir.to_owned(), e))
 }
 
-fn write_keys(folder: &Path, keys: &pki::ClusterKeys) -> Result<(), (PathBuf, io::Error)> {
-    let path = folder.join(KEYS);
+fn write_keys(dir: &Path, keys: &pki::ClusterKeys) -> Result<(), (PathBuf, io::Error)> {
+    let path = dir.join(KEYS);
     let text = format::encode(keys).map(|json| json.to_string().into_bytes()).map_err(io::Error::from);
     text.and_then(|text| files::replace(&path, &text)).map_err(|e| (path, e))
 }
 
 /// Installs the prepared database and keys. Can be repeated after an interruption. It works on the state directory
 /// rather than the bind mounts, because a rename cannot cross mounts.
-fn take(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
+fn install_prepared(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let next = directory.join(NEXT);
     let path = next.join(KEYS);
     let text = fs::read(&path).map_err(|e| (path.clone(), e))?;
     let keys: pki::ClusterKeys = format::decode(text).map_err(|e| (path, e.into()))?;
-    let folder = directory.join(components::DATABASE);
-    move_in(&next.join(DATABASE), &folder.join(DATABASE), &directory.join(REPLACED).join(DATABASE))
-        .map_err(|e| (folder, e))?;
+    let dir = directory.join(components::ETCD);
+    move_in(&next.join(DATABASE), &dir.join(DATABASE), &directory.join(REPLACED).join(DATABASE))
+        .map_err(|e| (dir, e))?;
     install::write(&install::cluster_keys(&keys))
 }
 
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_database_is_replaced_whenever_it_is_cut_short() {
+    fn database_swap_resumes_after_interruption() {
         for cut in 0..3 {
             let dir = tempfile::tempdir().unwrap();
             let paths = ["next", "place", "old"].map(|n| dir.path().join(n).join("member"));

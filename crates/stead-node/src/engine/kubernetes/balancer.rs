@@ -15,7 +15,7 @@ use tokio::{
 };
 
 /// Timeout for connecting to one control plane. On a LAN this takes a millisecond.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -36,7 +36,7 @@ pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAdd
                 tokio::spawn(async move {
                     if let Some((server, target)) = connect(&order).await {
                         found.send_if_modified(|l| l.replace(target) != Some(target));
-                        carry(client, server).await;
+                        forward(client, server).await;
                     } else {
                         // Reset the connection, because a normal close would look like an empty response.
                         let _ = client.set_zero_linger();
@@ -58,14 +58,14 @@ fn order(targets: &[SocketAddr], last: Option<SocketAddr>) -> Vec<SocketAddr> {
 
 async fn connect(order: &[SocketAddr]) -> Option<(TcpStream, SocketAddr)> {
     for target in order {
-        if let Ok(Ok(server)) = timeout(CONNECT_PATIENCE, TcpStream::connect(target)).await {
+        if let Ok(Ok(server)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(target)).await {
             return Some((server, *target));
         }
     }
     None
 }
 
-async fn carry(mut client: TcpStream, mut server: TcpStream) {
+async fn forward(mut client: TcpStream, mut server: TcpStream) {
     use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     // A control plane that loses power does not close its connections.
@@ -82,7 +82,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[test]
-    fn the_own_control_plane_comes_first_then_the_last_that_answered() {
+    fn local_control_plane_comes_first_then_the_last_reachable() {
         let [own, a, b]: [SocketAddr; 3] =
             ["127.0.0.1:6443", "10.0.0.2:6443", "10.0.0.3:6443"].map(|t| t.parse().unwrap());
         assert_eq!(order(&[a, b], None), [a, b]);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_go_to_one_that_answers() {
+    async fn connections_go_to_a_reachable_target() {
         let dead = {
             let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
             closed.local_addr().unwrap()

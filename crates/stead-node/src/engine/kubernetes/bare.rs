@@ -8,8 +8,8 @@
 //! kube-proxy and joins the pod network.
 
 use super::{
-    EAGER_POLL, IMPORT_TIMEOUT, Kubernetes, Member, WATCH_POLL,
-    api::Api,
+    FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Kubernetes, Member, POLL_INTERVAL,
+    api::ApiClient,
     components,
     error::{KubernetesError, api as failed},
     install, kubeadm, paths, surroundings,
@@ -33,48 +33,48 @@ use stead_os::Program;
 use tokio::time::sleep;
 
 /// The user's kubeadm configuration.
-const DOCUMENTS: &str = "/run/kubeadm.yaml";
+const CONFIG_FILE: &str = "/run/kubeadm.yaml";
 /// The file that names the kubeadm command to run.
-const WORD: &str = "/run/kubeadm-run";
-const WORDS: [&str; 2] = ["init", "join"];
+const COMMAND_FILE: &str = "/run/kubeadm-run";
+const COMMANDS: [&str; 2] = ["init", "join"];
 /// Default pod subnet.
 const POD_SUBNET: &str = "10.244.0.0/16";
 
 /// What the two files request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Asked {
+enum KubeadmRequest {
     /// At least one file is missing or incomplete.
     Nothing,
     /// An unsupported command.
     Unknown(String),
-    Run { word: &'static str, documents: String },
+    Run { command: &'static str, documents: String },
 }
 
-fn asked(word: Option<String>, documents: Option<String>) -> Asked {
-    let (Some(word), Some(documents)) = (word, documents) else { return Asked::Nothing };
-    match (word.trim(), WORDS.iter().find(|w| **w == word.trim())) {
+fn parse_request(command: Option<String>, documents: Option<String>) -> KubeadmRequest {
+    let (Some(command), Some(documents)) = (command, documents) else { return KubeadmRequest::Nothing };
+    match (command.trim(), COMMANDS.iter().find(|w| **w == command.trim())) {
         // The file is still being written.
-        ("", _) => Asked::Nothing,
-        (_, Some(word)) => Asked::Run { word, documents },
-        (other, None) => Asked::Unknown(other.chars().take(80).collect()),
+        ("", _) => KubeadmRequest::Nothing,
+        (_, Some(command)) => KubeadmRequest::Run { command, documents },
+        (other, None) => KubeadmRequest::Unknown(other.chars().take(80).collect()),
     }
 }
 
 /// Adds the settings that this machine needs to the user's configuration. `version` is the installed Kubernetes
 /// version, and `addresses` holds at most one known address per family.
-fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr]) {
-    let own = if word == "init" { "InitConfiguration" } else { "JoinConfiguration" };
-    let wanted = if word == "init" { &[own, "ClusterConfiguration"][..] } else { &[own] };
+fn apply_defaults(all: &mut Translated, command: &str, version: &str, addresses: &[IpAddr]) {
+    let own = if command == "init" { "InitConfiguration" } else { "JoinConfiguration" };
+    let wanted = if command == "init" { &[own, "ClusterConfiguration"][..] } else { &[own] };
     for kind in wanted {
-        if all.of(kind).is_none() {
+        if all.find(kind).is_none() {
             all.documents.push(json!({ "apiVersion": VERSION, "kind": kind }));
         }
     }
-    if let Some(cluster) = all.of("ClusterConfiguration")
+    if let Some(cluster) = all.find("ClusterConfiguration")
         // Images from another repository contain their own binaries.
         && cluster["imageRepository"].is_null()
     {
-        kubeadm::bring_programs(cluster);
+        kubeadm::use_node_binaries(cluster);
         cluster["proxy"] = json!({ "disabled": true });
         if cluster["networking"]["podSubnet"].is_null() {
             cluster["networking"]["podSubnet"] = POD_SUBNET.into();
@@ -90,7 +90,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
             ));
         }
     }
-    if let Some(own) = all.of(own) {
+    if let Some(own) = all.find(own) {
         let registration = &mut own["nodeRegistration"];
         if registration["criSocket"].is_null() {
             registration["criSocket"] = format!("unix://{}", paths::RUNTIME).into();
@@ -113,7 +113,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
             }
         }
         // Without an advertise address, kubeadm would require a default route.
-        let endpoint = match word {
+        let endpoint = match command {
             "init" => Some(&mut own["localAPIEndpoint"]),
             _ if own["controlPlane"].is_object() => Some(&mut own["controlPlane"]["localAPIEndpoint"]),
             _ => None,
@@ -131,7 +131,7 @@ fn complete(all: &mut Translated, word: &str, version: &str, addresses: &[IpAddr
 
 /// Returns the kubeadm patches for this machine: the etcd pod's binary mount and the kubelet's host settings.
 fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
-    let program = kubeadm::program(components::DATABASE);
+    let program = kubeadm::binary_mount(components::ETCD);
     let mount = json!({ "name": program["name"], "mountPath": program["mountPath"], "readOnly": true });
     let volume = json!({
         "name": program["name"], "hostPath": { "path": program["hostPath"], "type": program["pathType"] },
@@ -148,16 +148,16 @@ fn patches(may_protect: bool) -> [(&'static str, Value); 2] {
 
 /// Settings that a joined machine reads from its cluster.
 #[derive(Debug, Clone, PartialEq, Default)]
-struct Learned {
+struct ClusterSettings {
     pods: Vec<ipnet::IpNet>,
     /// Whether each node must run its own kube-proxy.
     own_proxy: bool,
 }
 
 /// Extracts the settings from kubeadm's stored `ClusterConfiguration`.
-fn learned(cluster: &Value) -> Learned {
+fn cluster_settings(cluster: &Value) -> ClusterSettings {
     let pods = cluster["networking"]["podSubnet"].as_str().unwrap_or_default();
-    Learned {
+    ClusterSettings {
         pods: pods.split(',').filter_map(|range| range.trim().parse().ok()).collect(),
         own_proxy: cluster["proxy"]["disabled"] == true,
     }
@@ -177,7 +177,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
     let own: Vec<IpAddr> =
         interfaces.first().into_iter().flat_map(|i| &i.addresses).map(|a| a.addr()).collect();
     let families = [true, false].map(|v4| own.iter().find(|a| a.is_ipv4() == v4).copied());
-    let part = KubernetesSpec {
+    let settings = KubernetesSpec {
         control_plane: false,
         bootstrap: Bootstrap::Kubeadm,
         addresses: families.into_iter().flatten().collect(),
@@ -201,7 +201,7 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         storage_disk: None,
         preseed: Value::Null,
         pressure: None,
-        kubernetes: Some(Box::new(part)),
+        kubernetes: Some(Box::new(settings)),
     };
     let name = handle.spec().name.clone();
     let Some(Kubernetes(member)) = Kubernetes::new(spec, name, handle.clone()) else { return };
@@ -219,13 +219,13 @@ pub async fn serve(handle: Handle, services: Supervisor) {
         loop {
             member.wait_until_set_up().await;
             let me = Arc::clone(&member);
-            member.keep(async move { me.take_part().await });
+            member.spawn_task(async move { me.join_pod_network().await });
             // `kubeadm reset` removes this file.
             while Path::new(paths::KUBELET_CONFIG).exists() {
-                sleep(WATCH_POLL).await;
+                sleep(POLL_INTERVAL).await;
             }
             member.stop_all().await;
-            handle.note(EventKind::Engine, "kubernetes: kubeadm has reset this machine");
+            handle.event(EventKind::Engine, "kubernetes: kubeadm has reset this machine");
         }
     };
     tokio::select! {
@@ -237,28 +237,28 @@ pub async fn serve(handle: Handle, services: Supervisor) {
 impl Member {
     /// Runs kubeadm on request, and returns once the kubelet is running, even if kubeadm was run manually.
     async fn wait_until_set_up(&self) {
-        let mut last = Asked::Nothing;
-        while !self.start_written_kubelet().await {
+        let mut last = KubeadmRequest::Nothing;
+        while !self.start_kubelet_if_configured().await {
             let read = |path| fs::read_to_string(path).ok();
-            let asked = blocking(move || asked(read(WORD), read(DOCUMENTS))).await;
+            let asked = blocking(move || parse_request(read(COMMAND_FILE), read(CONFIG_FILE))).await;
             // A request that was invalid or failed is not retried until it changes.
             if asked == last {
-                sleep(EAGER_POLL * 4).await;
+                sleep(FAST_POLL_INTERVAL * 4).await;
                 continue;
             }
             match &asked {
-                Asked::Nothing => {}
-                Asked::Unknown(word) => {
+                KubeadmRequest::Nothing => {}
+                KubeadmRequest::Unknown(command) => {
                     self.handle.warn(format!(
-                        "{WORD}: unknown command {word:?}, expected one of {}; waiting for the file to change",
-                        WORDS.join(", ")
+                        "{COMMAND_FILE}: unknown command {command:?}, expected one of {}; waiting for the file to change",
+                        COMMANDS.join(", ")
                     ));
                 }
-                Asked::Run { word, documents } => {
-                    self.handle.note(EventKind::Engine, format!("kubernetes: kubeadm {word}"));
-                    match self.run_once(word, documents).await {
+                KubeadmRequest::Run { command, documents } => {
+                    self.handle.event(EventKind::Engine, format!("kubernetes: kubeadm {command}"));
+                    match self.run_once(command, documents).await {
                         Ok(()) => {
-                            self.handle.note(EventKind::Engine, format!("kubernetes: kubeadm {word} finished"))
+                            self.handle.event(EventKind::Engine, format!("kubernetes: kubeadm {command} finished"))
                         }
                         Err(e) => self.handle.warn(format!("{}; see {}", chain(&e), paths::KUBEADM_LOG)),
                     }
@@ -272,28 +272,28 @@ impl Member {
         }
     }
 
-    async fn run_once(&self, word: &str, documents: &str) -> Result<(), KubernetesError> {
+    async fn run_once(&self, command: &str, documents: &str) -> Result<(), KubernetesError> {
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
         let mut all = translate(self.read_yaml(documents).await?);
         let version = self.version().await?;
-        complete(&mut all, word, &version, &self.part.addresses);
+        apply_defaults(&mut all, command, &version, &self.spec.addresses);
         for note in &all.notes {
-            self.handle.warn(format!("{DOCUMENTS}: {note}"));
+            self.handle.warn(format!("{CONFIG_FILE}: {note}"));
         }
-        self.name_images(&version).await?;
-        self.write(vec![(paths::KUBEADM_ASKED.into(), kubeadm::written(&all.documents))]).await?;
-        self.kubeadm(&[word, "--config", paths::KUBEADM_ASKED], true).await
+        self.tag_images(&version).await?;
+        self.write_files(vec![(paths::KUBEADM_USER_CONFIG.into(), kubeadm::to_yaml_stream(&all.documents))]).await?;
+        self.kubeadm(&[command, "--config", paths::KUBEADM_USER_CONFIG], true).await
     }
 
     /// Parses YAML documents with kubectl, so that they are read exactly as Kubernetes reads them.
     async fn read_yaml(&self, text: &str) -> Result<Vec<Value>, KubernetesError> {
-        self.write(vec![(paths::KUBEADM_ASKED.into(), text.to_owned())]).await?;
+        self.write_files(vec![(paths::KUBEADM_USER_CONFIG.into(), text.to_owned())]).await?;
         // An empty local patch converts the documents to JSON.
         let read = [
             "patch",
             "--local",
             "--filename",
-            paths::KUBEADM_ASKED,
+            paths::KUBEADM_USER_CONFIG,
             "--type=merge",
             "--patch={}",
             "--output=json",
@@ -303,7 +303,7 @@ impl Member {
             read.map_err(|source| KubernetesError::Program { action: "parse the kubeadm configuration", source })?;
         let documents: Result<Vec<Value>, _> =
             serde_json::Deserializer::from_str(&read).into_iter().collect();
-        documents.map_err(|e| KubernetesError::File { path: paths::KUBEADM_ASKED.into(), source: e.into() })
+        documents.map_err(|e| KubernetesError::File { path: paths::KUBEADM_USER_CONFIG.into(), source: e.into() })
     }
 
     /// Reads a kubeconfig that kubeadm wrote.
@@ -319,26 +319,26 @@ impl Member {
 
     /// Writes the kubeadm patches. When running kubeadm manually, pass their directory with `--patches`.
     async fn write_patches(&self) -> Result<(), KubernetesError> {
-        let patches = patches(self.may_protect)
+        let patches = patches(self.can_adjust_oom)
             .map(|(name, patch)| (format!("{}/{name}", paths::KUBEADM_PATCHES), format!("{patch:#}\n")));
-        self.write(patches.into()).await
+        self.write_files(patches.into()).await
     }
 
     /// Starts kube-proxy and joins the pod network, if the cluster leaves that to its nodes.
-    async fn take_part(self: Arc<Self>) {
+    async fn join_pod_network(self: Arc<Self>) {
         loop {
-            match self.try_to_take_part().await {
+            match self.try_join_pod_network().await {
                 Ok(()) => return,
                 // The API server may be starting, possibly on this machine.
                 Err(KubernetesError::Api { .. } | KubernetesError::File { .. }) => {
-                    sleep(EAGER_POLL * 10).await
+                    sleep(FAST_POLL_INTERVAL * 10).await
                 }
                 Err(e) => return self.handle.warn(format!("kubernetes: cannot start kube-proxy: {}", chain(&e))),
             }
         }
     }
 
-    async fn try_to_take_part(self: &Arc<Self>) -> Result<(), KubernetesError> {
+    async fn try_join_pod_network(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let config = format!("{}/kubelet.conf", paths::ETC);
         if !Path::new(&config).exists() {
             // The kubelet writes this file once it has its certificate.
@@ -347,32 +347,32 @@ impl Member {
         // A host name implies an external load balancer, so this is not a Stead-style cluster.
         let Some(server) = server(&self.kubeconfig("kubelet.conf").await?) else { return Ok(()) };
         self.control_planes.send_replace(vec![server]);
-        let api = Api::new(server, install::kubelet);
+        let api = ApiClient::new(server, install::kubelet);
         let stored = api.get("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await;
         let stored = stored.map_err(failed("read the kubeadm configuration"))?;
         let stored = stored["data"]["ClusterConfiguration"].as_str().unwrap_or_default();
-        let learned = learned(self.read_yaml(stored).await?.first().unwrap_or(&Value::Null));
+        let learned = cluster_settings(self.read_yaml(stored).await?.first().unwrap_or(&Value::Null));
         if !learned.own_proxy {
             return Ok(());
         }
-        let part = KubernetesSpec {
+        let settings = KubernetesSpec {
             pod_network: if learned.pods.is_empty() { PodNetwork::None } else { PodNetwork::Bridge },
             pod_cidrs: learned.pods,
-            ..self.part.clone()
+            ..self.spec.clone()
         };
-        let me = Arc::new(Self { part, ..Self::clone(self) });
+        let me = Arc::new(Self { spec: settings, ..Self::clone(self) });
         if Path::new(&format!("{}/kube-apiserver.yaml", paths::STATIC_PODS)).exists() {
             // On a control plane, run the CSR approver, since nothing else approves the nodes' requests.
             let administrator = self.kubeconfig("admin.conf").await?;
-            self.write(install::admin_of(&administrator)).await?;
-            let (me, api) = (Arc::clone(&me), Api::new(server, install::admin));
-            self.keep(async move { me.sign(api).await });
+            self.write_files(install::admin_from_kubeconfig(&administrator)).await?;
+            let (me, api) = (Arc::clone(&me), ApiClient::new(server, install::admin));
+            self.spawn_task(async move { me.run_csr_approver(api).await });
         }
         me.renew_proxy().await?;
-        me.write(vec![install::proxy_config(), me.context(false).proxy_file()]).await?;
-        me.add(me.context(false).proxy().into_iter().collect());
-        me.follow_cluster();
-        self.handle.note(EventKind::Engine, "kubernetes: joined the pod network");
+        me.write_files(vec![install::proxy_config(), me.context(false).proxy_file()]).await?;
+        me.add_services(me.context(false).proxy().into_iter().collect());
+        me.start_node_controllers();
+        self.handle.event(EventKind::Engine, "kubernetes: joined the pod network");
         Ok(())
     }
 }
@@ -382,12 +382,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_files_ask_for_kubeadm() {
-        let both = |word: &str| asked(Some(word.into()), Some("d".into()));
-        assert_eq!(both("init\n"), Asked::Run { word: "init", documents: "d".into() });
-        assert_eq!(both("upgrade"), Asked::Unknown("upgrade".into()));
-        assert_eq!(both(""), Asked::Nothing);
-        assert_eq!(asked(Some("join".into()), None), Asked::Nothing);
+    fn two_files_request_a_kubeadm_run() {
+        let both = |command: &str| parse_request(Some(command.into()), Some("d".into()));
+        assert_eq!(both("init\n"), KubeadmRequest::Run { command: "init", documents: "d".into() });
+        assert_eq!(both("upgrade"), KubeadmRequest::Unknown("upgrade".into()));
+        assert_eq!(both(""), KubeadmRequest::Nothing);
+        assert_eq!(parse_request(Some("join".into()), None), KubeadmRequest::Nothing);
     }
 
     #[test]
@@ -396,20 +396,20 @@ mod tests {
             "apiVersion": "kubeadm.k8s.io/v1beta2", "kind": "ClusterConfiguration", "clusterName": "linuxkit",
             "kubernetesVersion": "v1.18.2",
         })]);
-        complete(&mut all, "init", "v1.37.2", &["10.0.0.2".parse().unwrap(), "fd88::2".parse().unwrap()]);
+        apply_defaults(&mut all, "init", "v1.37.2", &["10.0.0.2".parse().unwrap(), "fd88::2".parse().unwrap()]);
         assert_eq!(
             all.notes,
             ["ClusterConfiguration.kubernetesVersion: this machine has v1.37.2, not v1.18.2"]
         );
-        insta::assert_snapshot!(kubeadm::written(&all.documents));
+        insta::assert_snapshot!(kubeadm::to_yaml_stream(&all.documents));
     }
 
     #[test]
-    fn images_from_elsewhere_have_their_own_programs() {
+    fn custom_image_repository_gets_no_binary_mounts() {
         let cluster = json!({ "apiVersion": VERSION, "kind": "ClusterConfiguration", "imageRepository": "example.org/k8s" });
         let mut all = translate(vec![cluster]);
-        complete(&mut all, "init", "v1.37.2", &[]);
-        let cluster = all.of("ClusterConfiguration").unwrap();
+        apply_defaults(&mut all, "init", "v1.37.2", &[]);
+        let cluster = all.find("ClusterConfiguration").unwrap();
         assert!(
             cluster["apiServer"].is_null()
                 && cluster["proxy"].is_null()
@@ -418,12 +418,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_learns_of_its_cluster() {
-        let learned = learned(&json!({
+    fn cluster_settings_and_server_are_parsed() {
+        let learned = cluster_settings(&json!({
             "networking": { "podSubnet": "10.244.0.0/16,fd00::/56" }, "proxy": { "disabled": true },
         }));
         assert_eq!((learned.pods.len(), learned.own_proxy), (2, true));
-        assert_eq!(super::learned(&Value::Null), Learned::default());
+        assert_eq!(super::cluster_settings(&Value::Null), ClusterSettings::default());
         let server = |address: &str| server(&json!({ "clusters": [{ "cluster": { "server": address } }] }));
         assert_eq!(server("https://10.0.0.2:6443"), Some("10.0.0.2:6443".parse().unwrap()));
         assert_eq!(server("https://[fd88::2]:6443/"), Some("[fd88::2]:6443".parse().unwrap()));

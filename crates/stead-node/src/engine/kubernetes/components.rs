@@ -27,16 +27,16 @@ pub const BRIDGE: &str = "cni0";
 /// etcd's client and peer ports.
 pub const ETCD_PORTS: (u16, u16) = (2379, 2380);
 /// Service names, in shutdown order.
-pub const ALL: [&str; 8] = [IMAGES, PROXY, KUBELET, SCHEDULER, CONTROLLERS, API, DATABASE, RUNTIME];
+pub const ALL: [&str; 8] = [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD, RUNTIME];
 pub const RUNTIME: &str = "containerd";
-pub const DATABASE: &str = "etcd";
-pub const API: &str = "kube-apiserver";
-pub const CONTROLLERS: &str = "kube-controller-manager";
+pub const ETCD: &str = "etcd";
+pub const API_SERVER: &str = "kube-apiserver";
+pub const CONTROLLER_MANAGER: &str = "kube-controller-manager";
 pub const SCHEDULER: &str = "kube-scheduler";
 pub const KUBELET: &str = "kubelet";
 pub const PROXY: &str = "kube-proxy";
 /// The cluster's built-in image registry.
-const IMAGES: &str = "registry";
+const REGISTRY: &str = "registry";
 
 /// Open file limit of all components.
 const NOFILE: u64 = 1_048_576;
@@ -51,9 +51,9 @@ pub struct Context<'a> {
     pub spec: &'a KubernetesSpec,
     /// Whether this is the only control plane. Leader election is then disabled, so that a restarted controller need
     /// not wait for its own lease to expire.
-    pub alone: bool,
+    pub single_control_plane: bool,
     /// Whether OOM scores can be lowered, which requires CAP_SYS_RESOURCE.
-    pub may_protect: bool,
+    pub can_adjust_oom: bool,
 }
 
 /// A file's path and contents. The file is only readable by root.
@@ -90,8 +90,8 @@ impl Context<'_> {
     }
 
     /// Builds a component's service, with the user's arguments overriding the defaults.
-    fn service(&self, name: &str, component: Component, ours: Arguments, after: &[&str]) -> Service {
-        let mut all = ours;
+    fn service(&self, name: &str, component: Component, defaults: Arguments, after: &[&str]) -> Service {
+        let mut all = defaults;
         if let Some(options) = self.spec.components.get(&component) {
             all.extend(options.arguments.iter().map(|(name, value)| (name.clone(), value.0.clone())));
         }
@@ -106,11 +106,11 @@ impl Context<'_> {
     }
 
     /// Merges the user's configuration over the defaults, key by key.
-    fn configured(&self, component: Component, mut ours: Value) -> String {
+    fn configured(&self, component: Component, mut defaults: Value) -> String {
         if let Some(options) = self.spec.components.get(&component) {
-            merge(&mut ours, &options.configuration);
+            merge(&mut defaults, &options.configuration);
         }
-        format!("{ours:#}\n")
+        format!("{defaults:#}\n")
     }
 
     /// Returns the containerd service. Containers keep running when it stops.
@@ -162,7 +162,7 @@ config_path = "{REGISTRIES}"
 bin_dir = "/opt/cni/bin"
 conf_dir = "/etc/cni/net.d"
 "#,
-            restricted = !self.may_protect
+            restricted = !self.can_adjust_oom
         );
         ("/etc/containerd/config.toml".into(), text)
     }
@@ -171,13 +171,13 @@ conf_dir = "/etc/cni/net.d"
     /// `authority` is the registry's CA.
     pub fn registry_host_files(&self, authority: &str) -> Vec<ConfigFile> {
         let Some(Registry { port, address }) = &self.spec.registry else { return Vec::new() };
-        let folder = format!("{REGISTRIES}/localhost:{port}");
+        let dir = format!("{REGISTRIES}/localhost:{port}");
         let text = format!(
-            "server = \"https://{address}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{folder}/ca.crt\"\n\
+            "server = \"https://{address}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{dir}/ca.crt\"\n\
              client = \"{}\"\n",
             install::current("kubelet-client")
         );
-        vec![(format!("{folder}/hosts.toml"), text), (format!("{folder}/ca.crt"), authority.to_owned())]
+        vec![(format!("{dir}/hosts.toml"), text), (format!("{dir}/ca.crt"), authority.to_owned())]
     }
 
     /// Returns the built-in registry's service and files, if this node hosts it. It serves with the node's certificate
@@ -204,7 +204,7 @@ conf_dir = "/etc/cni/net.d"
         let service = Service {
             cgroup: Some("systemreserved/registry".into()),
             ready: Some(Readiness::TcpPort(address.port())),
-            ..service(IMAGES, command.into(), &[])
+            ..service(REGISTRY, command.into(), &[])
         };
         let files = vec![
             (path, format!("{document:#}\n")),
@@ -216,10 +216,10 @@ conf_dir = "/etc/cni/net.d"
 
     /// Returns the etcd service. `members` is the `--initial-cluster` value, and `joins` is true if the other members
     /// are already running.
-    pub fn database(&self, members: &str, joins: bool) -> Service {
+    pub fn etcd(&self, members: &str, joins: bool) -> Service {
         let (own, pki) = (self.address(), format!("{}/etcd", paths::PKI));
         let loopback = IpAddr::from([127, 0, 0, 1]);
-        let ours = arguments([
+        let defaults = arguments([
             ("name", self.node.to_string()),
             ("data-dir", paths::ETCD.into()),
             ("listen-client-urls", joined([url(loopback, ETCD_PORTS.0), url(own, ETCD_PORTS.0)])),
@@ -241,19 +241,19 @@ conf_dir = "/etc/cni/net.d"
         ]);
         Service {
             ready: Some(Readiness::TcpPort(ETCD_PORTS.0)),
-            ..self.service(DATABASE, Component::Etcd, ours, &[])
+            ..self.service(ETCD, Component::Etcd, defaults, &[])
         }
     }
 
     /// Returns this node's `name=url` entry for `--initial-cluster`.
-    pub fn database_member(&self) -> String {
+    pub fn etcd_member(&self) -> String {
         format!("{}={}", self.node, url(self.address(), ETCD_PORTS.1))
     }
 
     /// Returns the kube-apiserver service.
-    pub fn api(&self) -> Service {
+    pub fn api_server(&self) -> Service {
         let pki = paths::PKI;
-        let ours = arguments([
+        let defaults = arguments([
             ("advertise-address", self.address().to_string()),
             ("secure-port", API_PORT.to_string()),
             ("allow-privileged", "true".into()),
@@ -294,7 +294,7 @@ conf_dir = "/etc/cni/net.d"
         ]);
         Service {
             ready: Some(Readiness::TcpPort(API_PORT)),
-            ..self.service(API, Component::Apiserver, ours, &[DATABASE])
+            ..self.service(API_SERVER, Component::Apiserver, defaults, &[ETCD])
         }
     }
 
@@ -330,10 +330,10 @@ conf_dir = "/etc/cni/net.d"
     }
 
     /// Returns the kube-controller-manager service.
-    pub fn controllers(&self) -> Service {
+    pub fn controller_manager(&self) -> Service {
         let pki = paths::PKI;
-        let mut ours = self.client_arguments("controller-manager");
-        ours.extend(arguments([
+        let mut defaults = self.client_arguments("controller-manager");
+        defaults.extend(arguments([
             ("allocate-node-cidrs", "true".into()),
             ("cluster-cidr", joined(&self.spec.pod_cidrs)),
             ("service-cluster-ip-range", joined(&self.spec.service_cidrs)),
@@ -362,15 +362,15 @@ conf_dir = "/etc/cni/net.d"
             )
         }) {
             let single = if self.spec.pod_cidrs.len() == 1 { "node-cidr-mask-size" } else { name };
-            ours.insert(single.to_owned(), size.max(range.prefix_len()).to_string());
+            defaults.insert(single.to_owned(), size.max(range.prefix_len()).to_string());
         }
-        self.service(CONTROLLERS, Component::ControllerManager, ours, &[API])
+        self.service(CONTROLLER_MANAGER, Component::ControllerManager, defaults, &[API_SERVER])
     }
 
     /// Returns the kube-scheduler service.
     pub fn scheduler(&self) -> Service {
-        let ours = self.client_arguments("scheduler");
-        self.service(SCHEDULER, Component::Scheduler, ours, &[API])
+        let defaults = self.client_arguments("scheduler");
+        self.service(SCHEDULER, Component::Scheduler, defaults, &[API_SERVER])
     }
 
     fn client_arguments(&self, name: &str) -> Arguments {
@@ -380,14 +380,14 @@ conf_dir = "/etc/cni/net.d"
             ("authentication-kubeconfig", own.clone()),
             ("authorization-kubeconfig", own),
             ("bind-address", "127.0.0.1".into()),
-            ("leader-elect", (!self.alone).to_string()),
+            ("leader-elect", (!self.single_control_plane).to_string()),
             ("profiling", "false".into()),
         ])
     }
 
     /// Returns the kubelet service.
     pub fn kubelet(&self) -> Service {
-        let mut ours = arguments([
+        let mut defaults = arguments([
             ("config", format!("{}/kubelet.json", paths::ETC)),
             ("kubeconfig", format!("{}/kubelet.conf", paths::ETC)),
             ("cert-dir", paths::KUBELET_PKI.into()),
@@ -398,9 +398,9 @@ conf_dir = "/etc/cni/net.d"
         let own = self.spec.labels.iter().filter(|(key, _)| !is_restricted(key));
         let labels = joined(own.map(|(key, value)| format!("{key}={value}")));
         if !labels.is_empty() {
-            ours.insert("node-labels".into(), labels);
+            defaults.insert("node-labels".into(), labels);
         }
-        self.service(KUBELET, Component::Kubelet, ours, &[RUNTIME])
+        self.service(KUBELET, Component::Kubelet, defaults, &[RUNTIME])
     }
 
     /// Returns the kubelet's configuration file.
@@ -435,7 +435,7 @@ conf_dir = "/etc/cni/net.d"
         if !self.spec.taints.is_empty() {
             document["registerWithTaints"] = self.spec.taints.iter().map(taint).collect();
         }
-        if !self.may_protect {
+        if !self.can_adjust_oom {
             document["oomScoreAdj"] = 0.into();
         }
         (format!("{}/kubelet.json", paths::ETC), self.configured(Component::Kubelet, document))
@@ -443,8 +443,8 @@ conf_dir = "/etc/cni/net.d"
 
     /// Returns the kube-proxy service, or `None` if the network plugin replaces it.
     pub fn proxy(&self) -> Option<Service> {
-        let ours = arguments([("config", format!("{}/kube-proxy.json", paths::ETC))]);
-        (self.spec.proxy != ProxyMode::None).then(|| self.service(PROXY, Component::Proxy, ours, &[]))
+        let defaults = arguments([("config", format!("{}/kube-proxy.json", paths::ETC))]);
+        (self.spec.proxy != ProxyMode::None).then(|| self.service(PROXY, Component::Proxy, defaults, &[]))
     }
 
     /// Returns kube-proxy's configuration file.
@@ -462,7 +462,7 @@ conf_dir = "/etc/cni/net.d"
             "metricsBindAddress": "127.0.0.1:10249",
             "mode": self.spec.proxy,
         });
-        if !self.may_protect {
+        if !self.can_adjust_oom {
             document["oomScoreAdj"] = 0.into();
         }
         (format!("{}/kube-proxy.json", paths::ETC), self.configured(Component::Proxy, document))
@@ -477,8 +477,8 @@ conf_dir = "/etc/cni/net.d"
             return None;
         }
         let subnets: Vec<Value> = ranges.iter().map(|range| json!([{ "subnet": range }])).collect();
-        let everywhere = |range: &ipnet::IpNet| if range.addr().is_ipv4() { "0.0.0.0/0" } else { "::/0" };
-        let routes: Vec<Value> = ranges.iter().map(|range| json!({ "dst": everywhere(range) })).collect();
+        let default_route = |range: &ipnet::IpNet| if range.addr().is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+        let routes: Vec<Value> = ranges.iter().map(|range| json!({ "dst": default_route(range) })).collect();
         // Keep the allocations in /run, because all pods are recreated after a reboot.
         let ipam = json!({ "type": "host-local", "ranges": subnets, "routes": routes, "dataDir": "/run/cni/networks" });
         let link = if bridged {
@@ -565,7 +565,7 @@ mod tests {
     fn with<T>(more: Value, act: impl FnOnce(Context<'_>) -> T) -> T {
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
         let context =
-            Context { node: &node, cluster: &cluster, spec: &spec(more), alone: true, may_protect: false };
+            Context { node: &node, cluster: &cluster, spec: &spec(more), single_control_plane: true, can_adjust_oom: false };
         act(context)
     }
 
@@ -574,9 +574,9 @@ mod tests {
         with(json!({}), |c| {
             let all = [
                 c.runtime(),
-                c.database(&c.database_member(), false),
-                c.api(),
-                c.controllers(),
+                c.etcd(&c.etcd_member(), false),
+                c.api_server(),
+                c.controller_manager(),
                 c.scheduler(),
                 c.kubelet(),
             ];
@@ -619,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_has_the_last_word() {
+    fn user_settings_override_the_defaults() {
         let more = json!({
             "components": {
                 "apiserver": { "arguments": { "profiling": "true", "v": "2" } },
@@ -629,7 +629,7 @@ mod tests {
             "taints": ["gpu=true:NoSchedule"],
         });
         with(more, |c| {
-            let command = c.api().command;
+            let command = c.api_server().command;
             assert!(
                 command.contains(&"--profiling=true".to_owned()) && command.contains(&"--v=2".to_owned())
             );
@@ -644,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dns_has_the_tenth_address_of_each_family() {
+    fn dns_uses_the_tenth_address_of_each_family() {
         with(json!({}), |c| {
             assert_eq!(c.dns(), ["10.96.0.10".parse::<IpAddr>().unwrap(), "fd99:96::a".parse().unwrap()]);
         });

@@ -4,8 +4,8 @@
 //! therefore written straight into containerd's content store and only registered with it. They need no verification,
 //! because they come from the same image as the node's binaries.
 
-use super::{EAGER_POLL, IMPORT_TIMEOUT, Member, error::KubernetesError, paths};
-use crate::{blocking::blocking, chain, command::run_on, files};
+use super::{FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member, error::KubernetesError, paths};
+use crate::{blocking::blocking, chain, command::run_with_input, files};
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
     fs::{self, File},
@@ -34,15 +34,15 @@ struct Layer {
     content: File,
 }
 
-fn files_in(folder: &str) -> impl Iterator<Item = PathBuf> {
-    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+fn files_in(dir: &str) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 impl Member {
     /// Imports all bundled images. Their layers are only unpacked when a pod uses them.
-    pub(super) async fn import(self: Arc<Self>) {
+    pub(super) async fn import_images(self: Arc<Self>) {
         while !Path::new(paths::RUNTIME).exists() {
-            sleep(EAGER_POLL / 5).await;
+            sleep(FAST_POLL_INTERVAL / 5).await;
         }
         // Remove partial files left by a power loss. containerd's garbage collection stops at a name that is not a
         // hash.
@@ -67,31 +67,31 @@ impl Member {
 
     async fn import_one(&self, archive: PathBuf) -> Result<(), KubernetesError> {
         let path = archive.clone();
-        let laid_out = blocking(move || lay_out(&archive, Path::new(CONTENT))).await;
-        let (image, layers) = laid_out.map_err(|source| match source.kind() {
+        let extracted = blocking(move || extract_layers(&archive, Path::new(CONTENT))).await;
+        let (image, layers) = extracted.map_err(|source| match source.kind() {
             io::ErrorKind::StorageFull => KubernetesError::File { path: CONTENT.into(), source },
             _ => KubernetesError::File { path, source },
         })?;
         // Import the image first, because containerd garbage-collects unreferenced content.
-        self.tell_runtime(&["images", "import", "--local", "--no-unpack", "-"], image).await?;
+        self.run_ctr(&["images", "import", "--local", "--no-unpack", "-"], image).await?;
         for Layer { hash, size, content } in layers {
             let size = format!("--expected-size={size}");
             let digest = format!("--expected-digest=sha256:{hash}");
-            self.tell_runtime(&["content", "ingest", &size, &digest, &format!("layer-{hash}")], content)
+            self.run_ctr(&["content", "ingest", &size, &digest, &format!("layer-{hash}")], content)
                 .await?;
         }
         Ok(())
     }
 
-    async fn tell_runtime(&self, arguments: &[&str], input: File) -> Result<(), KubernetesError> {
+    async fn run_ctr(&self, arguments: &[&str], input: File) -> Result<(), KubernetesError> {
         let ctr = Program::new("ctr").arg("--namespace=k8s.io").args(arguments);
-        let told: Result<(), CommandError> = run_on(&ctr, input, IMPORT_TIMEOUT, self.handle.reaper()).await;
-        told.map_err(|source| KubernetesError::Program { action: "import a container image", source })
+        let result: Result<(), CommandError> = run_with_input(&ctr, input, IMPORT_TIMEOUT, self.handle.reaper()).await;
+        result.map_err(|source| KubernetesError::Program { action: "import a container image", source })
     }
 }
 
 /// Copies an archive's layers into `content`. Returns the archive without its layers, and the layers. Blocks on I/O.
-fn lay_out(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
+fn extract_layers(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
     let (mut source, mut layers) = (File::open(archive)?, Vec::new());
     let mut rest = tar::Builder::new(File::from(memfd_create("image", MemfdFlags::CLOEXEC)?));
     for entry in tar::Archive::new(File::open(archive)?).entries_with_seek()? {
@@ -103,16 +103,16 @@ fn lay_out(archive: &Path, content: &Path) -> io::Result<(File, Vec<Layer>)> {
             rest.append_data(&mut header, &path, &mut entry)?;
             continue;
         };
-        let place = content.join(hash);
+        let blob = content.join(hash);
         // containerd can delete unregistered blobs at any time, so keep the file open.
         let content = loop {
-            if let Ok(there) = File::open(&place)
-                && there.metadata()?.len() == size
+            if let Ok(existing) = File::open(&blob)
+                && existing.metadata()?.len() == size
             {
-                break there;
+                break existing;
             }
             source.seek(SeekFrom::Start(entry.raw_file_position()))?;
-            files::replace_by(&place, |file| match io::copy(&mut (&source).take(size), file)? {
+            files::replace_with(&blob, |file| match io::copy(&mut (&source).take(size), file)? {
                 copied if copied == size => Ok(()),
                 _ => Err(io::ErrorKind::UnexpectedEof.into()),
             })?;
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_put_where_the_runtime_looks() {
+    fn layers_are_written_to_the_content_store() {
         let dir = tempfile::tempdir().unwrap();
         let (file, content) = (dir.path().join("a.tar"), dir.path().join("content"));
         let layer: Vec<u8> = (0..LAYER_BYTES + 7).map(|n| (n % 251) as u8).collect();
@@ -152,7 +152,7 @@ mod tests {
         fs::create_dir(&content).unwrap();
         fs::write(content.join("bb"), "half").unwrap();
         for _ in 0..2 {
-            let (rest, mut layers) = lay_out(&file, &content).unwrap();
+            let (rest, mut layers) = extract_layers(&file, &content).unwrap();
             let mut rest = tar::Archive::new(rest);
             let names = rest.entries().unwrap().map(|e| e.unwrap().path().unwrap().into_owned());
             assert_eq!(names.collect::<Vec<_>>(), ["index.json", "blobs/sha256/aa"].map(PathBuf::from));
@@ -164,12 +164,12 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_archive_leaves_nothing() {
+    fn damaged_archive_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let (file, content) = (dir.path().join("a.tar"), dir.path().join("content"));
         archive(&file, &vec![1; 2 << 20]);
         File::options().write(true).open(&file).unwrap().set_len(1 << 20).unwrap();
-        assert!(lay_out(&file, &content).is_err());
+        assert!(extract_layers(&file, &content).is_err());
         assert_eq!(fs::read_dir(content).unwrap().count(), 0);
     }
 }

@@ -1,20 +1,20 @@
 //! Drains a node like `kubectl drain`: cordons it, then evicts its pods while respecting PodDisruptionBudgets.
 
-use super::api::{Api, ApiError, Patch};
+use super::api::{ApiClient, ApiError, Patch};
 use serde_json::{Value, json};
 use std::time::Duration;
 use stead_model::NodeName;
 use tokio::time::{Instant, sleep};
 
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The controller manager's leader lease, which is renewed every two seconds.
-const CONTROLLERS: &str =
+const CONTROLLER_LEASE: &str =
     "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/kube-controller-manager";
 /// How long to wait for a controller manager to become leader.
-const CONTROLLERS_PATIENCE: Duration = Duration::from_secs(40);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time that a new leader needs to sync its caches.
-const STEADY: Duration = Duration::from_secs(3);
+const LEADER_SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// A node could not be drained.
 #[derive(Debug, thiserror::Error)]
@@ -26,37 +26,37 @@ pub enum DrainError {
         source: ApiError,
     },
     /// A disruption budget or slow termination kept pods on the node.
-    #[error("{node} is cordoned but still has pods after {} s: {pods}{}", patience.as_secs(), because(why))]
-    Late {
+    #[error("{node} is cordoned but still has pods after {} s: {pods}{}", timeout.as_secs(), because(reason))]
+    Timeout {
         node: NodeName,
-        patience: Duration,
+        timeout: Duration,
         /// The names of up to five remaining pods.
         pods: String,
         /// The API server's reason for rejecting an eviction, if any.
-        why: Option<String>,
+        reason: Option<String>,
     },
 }
 
-fn because(why: &Option<String>) -> String {
-    why.as_ref().map(|w| format!(" ({w})")).unwrap_or_default()
+fn because(reason: &Option<String>) -> String {
+    reason.as_ref().map(|w| format!(" ({w})")).unwrap_or_default()
 }
 
 /// Returns the API path of a Node.
-pub fn path(node: &NodeName) -> String {
+pub fn node_path(node: &NodeName) -> String {
     format!("/api/v1/nodes/{node}")
 }
 
 /// Cordons or uncordons a node. Succeeds if the node does not exist.
-pub async fn schedule(api: &Api, node: &NodeName, allowed: bool) -> Result<(), ApiError> {
+pub async fn set_schedulable(api: &ApiClient, node: &NodeName, allowed: bool) -> Result<(), ApiError> {
     let change = json!({ "spec": { "unschedulable": if allowed { Value::Null } else { true.into() } } });
-    match api.patch(&path(node), Patch::Merge, &change).await {
-        Err(e) if e.is_missing() => Ok(()),
+    match api.patch(&node_path(node), Patch::Merge, &change).await {
+        Err(e) if e.is_not_found() => Ok(()),
         done => done.map(drop),
     }
 }
 
 /// Lists what would be lost with a node: claims whose volume exists only there, and pods without a controller.
-pub async fn only_there(api: &Api, node: &NodeName) -> Result<Vec<String>, ApiError> {
+pub async fn node_local_data(api: &ApiClient, node: &NodeName) -> Result<Vec<String>, ApiError> {
     let volumes = api.get("/api/v1/persistentvolumes").await?;
     let pods = api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await?;
     let items = |list: &Value| list["items"].as_array().cloned().unwrap_or_default();
@@ -70,7 +70,7 @@ fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> 
     };
     // Selector terms are ORed and their conditions ANDed. A volume is node-local if every term has a condition that
     // matches only this node.
-    let is_there = |volume: &&Value| {
+    let is_local = |volume: &&Value| {
         let only = |c: &Value| c["operator"] == "In" && c["values"] == json!([node]);
         let only_here = |term: &Value| {
             let lists = ["matchExpressions", "matchFields"].map(|list| term[list].as_array());
@@ -81,33 +81,33 @@ fn lost_with(node: &NodeName, volumes: &[Value], pods: &[Value]) -> Vec<String> 
             && terms.is_some_and(|all| !all.is_empty() && all.iter().all(only_here))
     };
     let claims =
-        volumes.iter().filter(is_there).map(|v| format!("volume of {}", name(&v["spec"]["claimRef"])));
-    let alone = pods.iter().filter(|pod| is_to_leave(pod, false) && !is_to_leave(pod, true));
-    claims.chain(alone.map(|pod| format!("pod {}", name(&pod["metadata"])))).collect()
+        volumes.iter().filter(is_local).map(|v| format!("volume of {}", name(&v["spec"]["claimRef"])));
+    let unmanaged = pods.iter().filter(|pod| should_evict(pod, false) && !should_evict(pod, true));
+    claims.chain(unmanaged.map(|pod| format!("pod {}", name(&pod["metadata"])))).collect()
 }
 
 /// Returns whether a pod must be evicted. DaemonSet pods, static pods and finished pods stay. A pod without a
 /// controller would not be recreated, so it also stays if the node `comes_back`.
-fn is_to_leave(pod: &Value, comes_back: bool) -> bool {
+fn should_evict(pod: &Value, comes_back: bool) -> bool {
     let owners = pod["metadata"]["ownerReferences"].as_array();
     if comes_back && owners.is_none_or(Vec::is_empty) {
         return false;
     }
     let of_daemon = owners.is_some_and(|o| o.iter().any(|o| o["kind"] == "DaemonSet"));
     let mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
-    let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
-    !of_daemon && !mirror && !ended
+    let finished = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+    !of_daemon && !mirror && !finished
 }
 
 /// Requests a pod's eviction. Fails with status 429 while a disruption budget forbids it.
-pub async fn evict(api: &Api, pod: &Value) -> Result<Value, ApiError> {
-    let (space, name) = (&pod["metadata"]["namespace"], &pod["metadata"]["name"]);
+pub async fn evict(api: &ApiClient, pod: &Value) -> Result<Value, ApiError> {
+    let (namespace, name) = (&pod["metadata"]["namespace"], &pod["metadata"]["name"]);
     let eviction = json!({
-        "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "namespace": space, "name": name },
+        "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "namespace": namespace, "name": name },
     });
     let path = format!(
         "/api/v1/namespaces/{}/pods/{}/eviction",
-        space.as_str().unwrap_or_default(),
+        namespace.as_str().unwrap_or_default(),
         name.as_str().unwrap_or_default()
     );
     api.post(&path, &eviction).await
@@ -117,59 +117,59 @@ pub async fn evict(api: &Api, pod: &Value) -> Result<Value, ApiError> {
 ///
 /// After the leader's node stops, failover takes about 15 s. Services are not updated in that time and would keep
 /// routing to evicted pods.
-pub async fn await_controllers(api: &Api) {
-    let until = Instant::now() + CONTROLLERS_PATIENCE;
+pub async fn await_controllers(api: &ApiClient) {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
     let mut seen: Option<Value> = None;
     let mut since = Instant::now();
-    while Instant::now() < until {
-        if let Ok(mut lease) = api.get(CONTROLLERS).await {
+    while Instant::now() < deadline {
+        if let Ok(mut lease) = api.get(CONTROLLER_LEASE).await {
             let now = lease["spec"].take();
             let before = seen.replace(now.clone()).unwrap_or_default();
             if before["holderIdentity"] != now["holderIdentity"] {
                 since = Instant::now();
-            } else if before["renewTime"] != now["renewTime"] && since.elapsed() > STEADY {
+            } else if before["renewTime"] != now["renewTime"] && since.elapsed() > LEADER_SETTLE_TIME {
                 return;
             }
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Cordons a node and evicts its pods. `comes_back` means that the node is only being restarted. On failure the node
 /// stays cordoned.
 pub async fn drain(
-    api: &Api,
+    api: &ApiClient,
     node: &NodeName,
     comes_back: bool,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), DrainError> {
     let failed = |source| DrainError::Api { node: node.clone(), source };
-    schedule(api, node, false).await.map_err(failed)?;
-    let until = Instant::now() + patience;
+    set_schedulable(api, node, false).await.map_err(failed)?;
+    let deadline = Instant::now() + timeout;
     let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
     loop {
         let found = api.get(&list).await.map_err(failed)?;
         let pods: Vec<&Value> =
-            found["items"].as_array().into_iter().flatten().filter(|p| is_to_leave(p, comes_back)).collect();
+            found["items"].as_array().into_iter().flatten().filter(|p| should_evict(p, comes_back)).collect();
         if pods.is_empty() {
             return Ok(());
         }
-        let mut why = None;
+        let mut reason = None;
         for pod in pods.iter().filter(|p| p["metadata"]["deletionTimestamp"].is_null()) {
             match evict(api, pod).await {
                 Ok(_) => {}
-                Err(e) if e.is_missing() => {}
+                Err(e) if e.is_not_found() => {}
                 // A disruption budget currently forbids the eviction.
-                Err(ApiError::Status { code: 429, message, .. }) => why = Some(message),
+                Err(ApiError::Status { code: 429, message, .. }) => reason = Some(message),
                 Err(e) => return Err(failed(e)),
             }
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             let names = pods.iter().filter_map(|p| p["metadata"]["name"].as_str());
             let pods = names.take(5).collect::<Vec<_>>().join(", ");
-            return Err(DrainError::Late { node: node.clone(), patience, pods, why });
+            return Err(DrainError::Timeout { node: node.clone(), timeout, pods, reason });
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_alone_has_is_named() {
+    fn node_local_volumes_and_unmanaged_pods_are_listed() {
         let volume = |claim: &str, node: &str| {
             let term = json!({ "matchExpressions": [{ "key": "kubernetes.io/hostname", "operator": "In", "values": [node] }] });
             json!({ "spec": {
@@ -200,14 +200,14 @@ mod tests {
     }
 
     #[test]
-    fn daemons_and_ended_pods_stay() {
+    fn daemonset_static_and_finished_pods_are_not_evicted() {
         let pod = |owner: &str, phase: &str| json!({ "metadata": { "ownerReferences": [{ "kind": owner }] }, "status": { "phase": phase } });
-        let alone = json!({ "status": { "phase": "Pending" } });
-        assert!(is_to_leave(&pod("ReplicaSet", "Running"), true) && is_to_leave(&alone, false));
-        assert!(!is_to_leave(&alone, true), "an unmanaged pod would be lost");
-        assert!(!is_to_leave(&pod("DaemonSet", "Running"), false));
-        assert!(!is_to_leave(&pod("Job", "Succeeded"), false));
+        let unmanaged = json!({ "status": { "phase": "Pending" } });
+        assert!(should_evict(&pod("ReplicaSet", "Running"), true) && should_evict(&unmanaged, false));
+        assert!(!should_evict(&unmanaged, true), "an unmanaged pod would be lost");
+        assert!(!should_evict(&pod("DaemonSet", "Running"), false));
+        assert!(!should_evict(&pod("Job", "Succeeded"), false));
         let own = json!({ "metadata": { "annotations": { "kubernetes.io/config.mirror": "x" } } });
-        assert!(!is_to_leave(&own, false));
+        assert!(!should_evict(&own, false));
     }
 }

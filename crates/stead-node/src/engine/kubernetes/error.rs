@@ -1,6 +1,6 @@
 //! Errors of the Kubernetes engine.
 
-use super::{api::ApiError, drain::DrainError, manifests::ManifestError, pki::PkiError, ticket::TicketError};
+use super::{api::ApiError, drain::DrainError, manifests::ManifestError, pki::PkiError, ticket::JoinTokenError};
 use std::{io, path::PathBuf, time::Duration};
 use stead_model::{ClusterName, NodeName};
 use stead_os::CommandError;
@@ -24,7 +24,7 @@ pub enum KubernetesError {
         source: io::Error,
     },
     #[error("cannot join the cluster")]
-    Ticket(#[from] TicketError),
+    JoinToken(#[from] JoinTokenError),
     #[error(transparent)]
     Drain(#[from] DrainError),
     /// Removing the node would lose data.
@@ -32,7 +32,7 @@ pub enum KubernetesError {
         "removing {node} would lose resources that exist only on it: {what}. Move or delete them with \
          kubectl, then run the command again"
     )]
-    OnlyThere {
+    NodeLocalData {
         node: NodeName,
         /// A list of volumes and pods.
         what: String,
@@ -45,38 +45,38 @@ pub enum KubernetesError {
         #[source]
         source: CommandError,
     },
-    #[error("`{command}` failed: {said}")]
+    #[error("`{command}` failed: {output}")]
     Kubeadm {
         command: String,
         /// The last lines of kubeadm's output.
-        said: String,
+        output: String,
     },
     #[error("{0} is a worker: send this request to a control plane")]
     Worker(String),
-    #[error("timed out waiting for {what} after {} s{}", patience.as_secs(), last(why))]
-    Late {
+    #[error("timed out waiting for {what} after {} s{}", timeout.as_secs(), reason_suffix(reason))]
+    Timeout {
         what: &'static str,
-        patience: Duration,
+        timeout: Duration,
         /// The last error or status observed.
-        why: Option<String>,
+        reason: Option<String>,
     },
     /// A component crashes repeatedly.
     #[error("{service} keeps crashing: see `stead logs {cluster} {node} {service}`")]
-    Ends {
+    CrashLoop {
         service: &'static str,
         cluster: ClusterName,
         node: NodeName,
     },
     /// etcd crashes repeatedly, or its data is missing.
     #[error(
-        "etcd does not start on this control plane ({why}): check its log, and restore a backup if the \
+        "etcd does not start on this control plane ({reason}): check its log, and restore a backup if the \
          database is damaged"
     )]
-    Database {
-        why: String,
+    EtcdFailed {
+        reason: String,
     },
     #[error("{path} has only {free_mib} MiB free, which is too little for etcd: delete files or enlarge the disk")]
-    Full {
+    DiskFull {
         path: PathBuf,
         free_mib: u64,
     },
@@ -85,15 +85,15 @@ pub enum KubernetesError {
     Occupied {
         directory: PathBuf,
     },
-    #[error("this node is a {is}, but its spec makes it a {should}: remove it from the cluster before changing its role")]
-    Part {
-        is: &'static str,
-        should: &'static str,
+    #[error("this node is a {current}, but its spec makes it a {requested}: remove it from the cluster before changing its role")]
+    RoleChanged {
+        current: &'static str,
+        requested: &'static str,
     },
 }
 
-fn last(why: &Option<String>) -> String {
-    why.as_ref().map(|w| format!(": {w}")).unwrap_or_default()
+fn reason_suffix(reason: &Option<String>) -> String {
+    reason.as_ref().map(|w| format!(": {w}")).unwrap_or_default()
 }
 
 impl From<(PathBuf, io::Error)> for KubernetesError {

@@ -1,6 +1,6 @@
 //! Manages etcd membership through its JSON gateway.
 
-use super::api::{Api, ApiError};
+use super::api::{ApiClient, ApiError};
 use serde_json::{Value, json};
 
 /// An etcd member.
@@ -16,7 +16,7 @@ pub struct Member {
     pub learner: bool,
 }
 
-fn members_of(answer: &Value) -> Vec<Member> {
+fn parse_members(response: &Value) -> Vec<Member> {
     let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
     let member = |m: &Value| Member {
         id: text(&m["ID"]),
@@ -24,16 +24,16 @@ fn members_of(answer: &Value) -> Vec<Member> {
         peer: text(&m["peerURLs"][0]),
         learner: m["isLearner"].as_bool().unwrap_or(false),
     };
-    answer["members"].as_array().into_iter().flatten().map(member).collect()
+    response["members"].as_array().into_iter().flatten().map(member).collect()
 }
 
 /// Lists the members. Fails without quorum.
-pub async fn members(api: &Api) -> Result<Vec<Member>, ApiError> {
-    Ok(members_of(&api.post("/v3/cluster/member/list", &json!({})).await?))
+pub async fn members(api: &ApiClient) -> Result<Vec<Member>, ApiError> {
+    Ok(parse_members(&api.post("/v3/cluster/member/list", &json!({})).await?))
 }
 
 /// Removes a member. Fails if the cluster would lose quorum.
-pub async fn remove(api: &Api, member: &Member) -> Result<(), ApiError> {
+pub async fn remove(api: &ApiClient, member: &Member) -> Result<(), ApiError> {
     api.post("/v3/cluster/member/remove", &json!({ "ID": member.id })).await.map(drop)
 }
 
@@ -42,20 +42,20 @@ pub async fn remove(api: &Api, member: &Member) -> Result<(), ApiError> {
 ///
 /// # Errors
 /// Fails while another learner exists or members are unhealthy.
-pub async fn add(api: &Api, name: &str, peer: &str) -> Result<(String, String), ApiError> {
+pub async fn add(api: &ApiClient, name: &str, peer: &str) -> Result<(String, String), ApiError> {
     for old in members(api).await?.iter().filter(|m| m.name == name || m.peer == peer) {
         remove(api, old).await?;
     }
-    let answer =
+    let response =
         api.post("/v3/cluster/member/add", &json!({ "peerURLs": [peer], "isLearner": true })).await?;
-    let all = members_of(&answer);
+    let all = parse_members(&response);
     let entry = |m: &Member| format!("{}={}", if m.peer == peer { name } else { &m.name }, m.peer);
     let members = all.iter().map(entry).collect::<Vec<_>>().join(",");
-    Ok((answer["member"]["ID"].as_str().unwrap_or_default().to_owned(), members))
+    Ok((response["member"]["ID"].as_str().unwrap_or_default().to_owned(), members))
 }
 
 /// Promotes a learner to a voting member. Fails until it has caught up.
-pub async fn promote(api: &Api, id: &str) -> Result<(), ApiError> {
+pub async fn promote(api: &ApiClient, id: &str) -> Result<(), ApiError> {
     api.post("/v3/cluster/member/promote", &json!({ "ID": id })).await.map(drop)
 }
 
@@ -64,14 +64,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_as_the_gateway_lists_them() {
-        let answer = json!({ "members": [
+    fn parses_the_gateways_member_list() {
+        let response = json!({ "members": [
             { "ID": "10276657743932975437", "name": "node1", "peerURLs": ["https://10.0.0.2:2380"] },
             { "ID": "7", "peerURLs": ["https://10.0.0.3:2380"], "isLearner": true },
         ] });
-        let [one, two] = members_of(&answer).try_into().unwrap();
+        let [one, two] = parse_members(&response).try_into().unwrap();
         assert_eq!((one.name.as_str(), one.learner), ("node1", false));
         assert_eq!((two.name.as_str(), two.learner, two.peer.as_str()), ("", true, "https://10.0.0.3:2380"));
-        assert!(members_of(&Value::Null).is_empty());
+        assert!(parse_members(&Value::Null).is_empty());
     }
 }

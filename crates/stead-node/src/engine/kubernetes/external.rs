@@ -23,11 +23,11 @@ const DISCARD: u16 = 9;
 
 /// The load balancer work for one node.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct ExternalPlan {
+pub struct LoadBalancerPlan {
     /// The addresses that this node holds.
     pub own: BTreeSet<IpAddr>,
     /// Status patches that assign addresses, by API path. Empty except on the leading control plane.
-    pub given: Vec<(String, Value)>,
+    pub assignments: Vec<(String, Value)>,
 }
 
 /// The address ranges that Services may use.
@@ -48,7 +48,7 @@ pub fn plan(
     slices: &[Value],
     own: &NodeName,
     ranges: &Ranges,
-) -> ExternalPlan {
+) -> LoadBalancerPlan {
     let Ranges { pool, network, machines } = ranges;
     // Otherwise any user who can create a Service could hijack the address of a node or the host.
     let of_nodes = nodes.iter().flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
@@ -62,53 +62,53 @@ pub fn plan(
     if ready.is_empty() {
         ready = nodes.iter().filter(serves).filter_map(name).collect();
     }
-    let gives = leads(nodes, own);
+    let assigns = is_leader(nodes, own);
     let mut taken: BTreeMap<IpAddr, usize> = BTreeMap::new();
-    for (i, service) in services.iter().enumerate().filter(|(_, s)| is_ours(s)) {
+    for (i, service) in services.iter().enumerate().filter(|(_, s)| is_managed(s)) {
         taken.extend(ingress(service).into_iter().filter(|a| is_in(pool, a)).map(|a| (a, i)));
     }
-    let mut plan = ExternalPlan::default();
+    let mut plan = LoadBalancerPlan::default();
     // Each address with its preferred nodes. An empty set means any node.
     let mut addresses: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
     for (i, service) in services.iter().enumerate() {
-        let near = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
+        let preferred = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
         let external = service["spec"]["externalIPs"].as_array().into_iter().flatten();
         let external = external.filter_map(parsed).filter(|a| is_in(network, a) && !machines.contains(a));
-        addresses.extend(external.map(|a| (a, near.clone())));
-        if !is_ours(service) {
+        addresses.extend(external.map(|a| (a, preferred.clone())));
+        if !is_managed(service) {
             continue;
         }
         let has = ingress(service);
-        let mut wanted: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
+        let mut desired: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
         for family in service["spec"]["ipFamilies"].as_array().into_iter().flatten() {
             let v4 = family == "IPv4";
-            if wanted.iter().any(|a| a.is_ipv4() == v4) {
+            if desired.iter().any(|a| a.is_ipv4() == v4) {
                 continue;
             }
-            let asked = parsed(&service["spec"]["loadBalancerIP"]).filter(|a| is_in(pool, a));
+            let requested = parsed(&service["spec"]["loadBalancerIP"]).filter(|a| is_in(pool, a));
             let ranges = pool.iter().filter(|range| range.addr().is_ipv4() == v4);
-            let free = asked.into_iter().chain(ranges.flat_map(IpNet::hosts));
+            let free = requested.into_iter().chain(ranges.flat_map(IpNet::hosts));
             if let Some(address) = free.into_iter().find(|a| a.is_ipv4() == v4 && !taken.contains_key(a)) {
                 taken.insert(address, i);
-                wanted.push(address);
+                desired.push(address);
             }
         }
-        addresses.extend(wanted.iter().filter(|a| has.contains(a)).map(|a| (*a, near.clone())));
-        if gives && wanted != has {
+        addresses.extend(desired.iter().filter(|a| has.contains(a)).map(|a| (*a, preferred.clone())));
+        if assigns && desired != has {
             let text = |key: &str| service["metadata"][key].as_str().unwrap_or_default().to_owned();
             let path = format!("/api/v1/namespaces/{}/services/{}/status", text("namespace"), text("name"));
-            let ingress: Vec<Value> = wanted.iter().map(|a| json!({ "ip": a })).collect();
-            plan.given.push((path, json!({ "status": { "loadBalancer": { "ingress": ingress } } })));
+            let ingress: Vec<Value> = desired.iter().map(|a| json!({ "ip": a })).collect();
+            plan.assignments.push((path, json!({ "status": { "loadBalancer": { "ingress": ingress } } })));
         }
     }
-    let answers = |(address, near): (IpAddr, BTreeSet<&str>)| {
-        let mut able: Vec<&str> = ready.iter().copied().filter(|n| near.contains(n)).collect();
-        if able.is_empty() {
-            able.clone_from(&ready);
+    let if_owned = |(address, preferred): (IpAddr, BTreeSet<&str>)| {
+        let mut eligible: Vec<&str> = ready.iter().copied().filter(|n| preferred.contains(n)).collect();
+        if eligible.is_empty() {
+            eligible.clone_from(&ready);
         }
-        (answering(&able, &address) == Some(own.as_str())).then_some(address)
+        (owner(&eligible, &address) == Some(own.as_str())).then_some(address)
     };
-    plan.own = addresses.into_iter().filter_map(answers).collect();
+    plan.own = addresses.into_iter().filter_map(if_owned).collect();
     plan
 }
 
@@ -119,9 +119,9 @@ pub fn is_local(service: &Value) -> bool {
 
 /// Returns the nodes that have a ready pod of a Service.
 fn nodes_with_pods<'a>(service: &Value, slices: &'a [Value]) -> BTreeSet<&'a str> {
-    let (own, space) = (&service["metadata"]["name"], &service["metadata"]["namespace"]);
+    let (own, namespace) = (&service["metadata"]["name"], &service["metadata"]["namespace"]);
     let slices = slices.iter().filter(|s| {
-        s["metadata"]["labels"]["kubernetes.io/service-name"] == *own && s["metadata"]["namespace"] == *space
+        s["metadata"]["labels"]["kubernetes.io/service-name"] == *own && s["metadata"]["namespace"] == *namespace
     });
     let endpoints = slices.flat_map(|s| s["endpoints"].as_array().into_iter().flatten());
     endpoints.filter(|e| e["conditions"]["ready"] != false).filter_map(|e| e["nodeName"].as_str()).collect()
@@ -132,9 +132,9 @@ fn name(node: &Value) -> Option<&str> {
 }
 
 /// Returns whether this node performs cluster-wide tasks, as the first ready control plane by name.
-pub fn leads(nodes: &[Value], own: &NodeName) -> bool {
-    let able = nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
-    able.filter_map(name).min() == Some(own.as_str())
+pub fn is_leader(nodes: &[Value], own: &NodeName) -> bool {
+    let eligible = nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
+    eligible.filter_map(name).min() == Some(own.as_str())
 }
 
 /// Returns whether a Node or pod has the Ready condition.
@@ -144,7 +144,7 @@ pub fn is_ready(resource: &Value) -> bool {
 }
 
 /// Returns whether a Service is a LoadBalancer without a `loadBalancerClass`.
-fn is_ours(service: &Value) -> bool {
+fn is_managed(service: &Value) -> bool {
     service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
 }
 
@@ -162,7 +162,7 @@ fn is_in(ranges: &[IpNet], address: &IpAddr) -> bool {
 }
 
 /// Picks an address's node by rendezvous hashing, so that a node failure only moves that node's addresses.
-fn answering<'a>(ready: &[&'a str], address: &IpAddr) -> Option<&'a str> {
+fn owner<'a>(ready: &[&'a str], address: &IpAddr) -> Option<&'a str> {
     ready.iter().copied().max_by_key(|node| (rank(node, address), *node))
 }
 
@@ -178,12 +178,12 @@ fn rank(node: &str, address: &IpAddr) -> u64 {
 ///
 /// For IPv4, `unused` is an unassigned address on the same network. Sending to it makes the kernel broadcast an ARP
 /// request from `address`.
-pub fn announce(address: IpAddr, elsewhere: Option<IpAddr>, mac: MacAddress, link: u32) -> io::Result<()> {
+pub fn announce(address: IpAddr, unused: Option<IpAddr>, mac: MacAddress, link: u32) -> io::Result<()> {
     match address {
         IpAddr::V4(_) => {
             let socket = UdpSocket::bind(SocketAddr::new(address, 0))?;
-            if let Some(elsewhere) = elsewhere {
-                socket.send_to(&[], SocketAddr::new(elsewhere, DISCARD))?;
+            if let Some(unused) = unused {
+                socket.send_to(&[], SocketAddr::new(unused, DISCARD))?;
             }
         }
         IpAddr::V6(address) => {
@@ -195,8 +195,8 @@ pub fn announce(address: IpAddr, elsewhere: Option<IpAddr>, mac: MacAddress, lin
             )?;
             sockopt::set_ipv6_multicast_hops(&socket, 255)?;
             rustix::net::bind(&socket, &SocketAddrV6::new(address, 0, 0, 0))?;
-            let everybody = SocketAddrV6::new(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1), 0, 0, link);
-            sendto(&socket, &advertisement(address, mac), SendFlags::empty(), &everybody)?;
+            let all_nodes = SocketAddrV6::new(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1), 0, 0, link);
+            sendto(&socket, &advertisement(address, mac), SendFlags::empty(), &all_nodes)?;
         }
     }
     Ok(())
@@ -231,10 +231,10 @@ mod tests {
             "status": { "loadBalancer": { "ingress": ingress } },
         })
     }
-    fn made(services: &[Value], nodes: &[Value], own: &str) -> ExternalPlan {
-        made_with(services, nodes, &[], own)
+    fn plan_for(services: &[Value], nodes: &[Value], own: &str) -> LoadBalancerPlan {
+        plan_with_slices(services, nodes, &[], own)
     }
-    fn made_with(services: &[Value], nodes: &[Value], slices: &[Value], own: &str) -> ExternalPlan {
+    fn plan_with_slices(services: &[Value], nodes: &[Value], slices: &[Value], own: &str) -> LoadBalancerPlan {
         let ranges = Ranges {
             pool: ["10.88.0.240/29", "fd88::f000/124"].map(|p| p.parse().unwrap()).into(),
             network: ["10.88.0.0/24", "fd88::/64"].map(|p| p.parse().unwrap()).into(),
@@ -244,15 +244,15 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_machines_are_nobodys() {
+    fn services_cannot_take_machine_addresses() {
         let mut nodes = [node("node1", "True", true)];
         nodes[0]["status"]["addresses"] = json!([{ "type": "InternalIP", "address": "10.88.0.2" }]);
         let services = [json!({ "spec": { "externalIPs": ["10.88.0.1", "10.88.0.2", "10.88.0.100"] } })];
-        assert_eq!(made(&services, &nodes, "node1").own, ["10.88.0.100".parse().unwrap()].into());
+        assert_eq!(plan_for(&services, &nodes, "node1").own, ["10.88.0.100".parse().unwrap()].into());
     }
 
     #[test]
-    fn a_node_with_pods_answers_for_a_local_service() {
+    fn local_service_is_held_by_a_node_with_its_pods() {
         let nodes: Vec<Value> = (1..=3).map(|n| node(&format!("node{n}"), "True", n == 1)).collect();
         let services: Vec<Value> = (0..4)
             .map(|n| {
@@ -270,18 +270,18 @@ mod tests {
         let slices: Vec<Value> = (0..4)
             .flat_map(|n| [slice(&format!("s{n}"), "node2", true), slice(&format!("s{n}"), "node1", false)])
             .collect();
-        assert_eq!(made_with(&services, &nodes, &slices, "node2").own.len(), 4);
+        assert_eq!(plan_with_slices(&services, &nodes, &slices, "node2").own.len(), 4);
         // If the Service has no pods, any node may hold the address.
-        let all = ["node1", "node2", "node3"].map(|n| made_with(&services, &nodes, &[], n).own.len());
+        let all = ["node1", "node2", "node3"].map(|n| plan_with_slices(&services, &nodes, &[], n).own.len());
         assert_eq!(all.iter().sum::<usize>(), 4);
     }
 
     #[test]
-    fn a_cordoned_node_gives_its_addresses_away() {
+    fn cordoned_node_gives_up_its_addresses() {
         let services = [service("a", &["IPv4"], &["10.88.0.241"])];
         let mut nodes = [node("node1", "True", true), node("node2", "True", false)];
         let holder = |nodes: &[Value]| {
-            let holds = |name: &str| !made(&services, nodes, name).own.is_empty();
+            let holds = |name: &str| !plan_for(&services, nodes, name).own.is_empty();
             ["node1", "node2"].iter().position(|name| holds(name)).unwrap()
         };
         let first = holder(&nodes);
@@ -292,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn nobody_answers_before_connections_get_through_it() {
+    fn node_holds_no_address_until_it_can_forward() {
         let services = [service("a", &["IPv4"], &["10.88.0.241"]), service("b", &["IPv4"], &["10.88.0.242"])];
         let mut nodes = [node("node1", "True", true), node("node2", "True", false)];
         for late in [json!("false"), Value::Null] {
             nodes[1]["metadata"]["annotations"][SERVES] = late;
-            assert_eq!(made(&services, &nodes, "node1").own.len(), 2);
-            assert!(made(&services, &nodes, "node2").own.is_empty());
+            assert_eq!(plan_for(&services, &nodes, "node1").own.len(), 2);
+            assert!(plan_for(&services, &nodes, "node2").own.is_empty());
         }
     }
 
@@ -310,8 +310,8 @@ mod tests {
             service("b", &["IPv4"], &["10.88.0.241"]),
             service("c", &["IPv4"], &[]),
         ];
-        let plan = made(&services, &nodes, "node1");
-        let given: Vec<String> = plan.given.iter().map(|(path, change)| format!("{path} {change}")).collect();
+        let plan = plan_for(&services, &nodes, "node1");
+        let given: Vec<String> = plan.assignments.iter().map(|(path, change)| format!("{path} {change}")).collect();
         let status = |s: &str, ips: &str| {
             format!(
                 "/api/v1/namespaces/default/services/{s}/status {{\"status\":{{\"loadBalancer\":{{\"ingress\":[{ips}]}}}}}}"
@@ -324,20 +324,20 @@ mod tests {
                 status("c", r#"{"ip":"10.88.0.243"}"#),
             ]
         );
-        assert!(made(&services, &nodes, "node2").given.is_empty(), "a worker assigns no addresses");
+        assert!(plan_for(&services, &nodes, "node2").assignments.is_empty(), "a worker assigns no addresses");
         // If two Services have the same address, the later one keeps it and the other gets a new one.
         services[2] = service("c", &["IPv4"], &["10.88.0.241"]);
-        assert_eq!(made(&services, &nodes, "node1").given.len(), 2);
+        assert_eq!(plan_for(&services, &nodes, "node1").assignments.len(), 2);
     }
 
     #[test]
-    fn one_ready_node_answers_for_each_address() {
+    fn each_address_is_held_by_one_ready_node() {
         let mut nodes: Vec<Value> = (1..=3).map(|n| node(&format!("node{n}"), "True", n == 1)).collect();
         let names = ["node1", "node2", "node3"];
         let all: Vec<String> = (0..8).map(|n| format!("10.88.0.{}", 240 + n)).collect();
         let mut services: Vec<Value> = all.iter().map(|a| service(a, &["IPv4"], &[a])).collect();
         services.push(json!({ "spec": { "externalIPs": ["10.88.0.100", "192.0.2.1"] } }));
-        let owned = |nodes: &[Value]| names.map(|n| made(&services, nodes, n).own);
+        let owned = |nodes: &[Value]| names.map(|n| plan_for(&services, nodes, n).own);
         let before = owned(&nodes);
         assert_eq!(before.iter().map(BTreeSet::len).sum::<usize>(), 9, "{before:?}");
         nodes[1] = node("node2", "Unknown", false);

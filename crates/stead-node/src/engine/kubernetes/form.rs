@@ -1,13 +1,13 @@
 //! Makes a node a cluster member: by forming a new cluster, by joining with a token, or by resuming after a reboot.
 
 use super::{
-    API_PATIENCE, EAGER_POLL, Member, READY_PATIENCE, RETRY_PAUSE, STOP_PATIENCE, WATCH_POLL, balancer,
-    components, database,
+    API_TIMEOUT, FAST_POLL_INTERVAL, Member, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT, POLL_INTERVAL, balancer,
+    components, etcd_client,
     error::KubernetesError,
     etcd, install, kubeadm,
-    memory::{Memory, Phase},
-    network, now, own_api, paths, pki, repair, surroundings,
-    ticket::Ticket,
+    memory::{Membership, Phase},
+    network, now, local_api_server, paths, pki, repair, surroundings,
+    ticket::JoinToken,
 };
 use crate::{blocking::blocking, chain, services::Supervisor};
 use std::{
@@ -30,7 +30,7 @@ use tokio::{
 const NFT_ATTEMPTS: u32 = 5;
 /// How long a member's Node may be missing before it registers again. A node that is being removed stops sooner than
 /// this.
-const DELETED_PATIENCE: Duration = Duration::from_secs(20);
+const REREGISTER_DELAY: Duration = Duration::from_secs(20);
 
 impl Member {
     /// Bootstraps and monitors the node until it stops.
@@ -44,27 +44,27 @@ impl Member {
             if let Err(e) = self.start_runtime().await {
                 self.handle.warn(chain(&e));
             }
-            self.begin().await;
+            self.bootstrap().await;
             let (mut health, mut registered) = (repair::Health::default(), Instant::now());
             loop {
                 if let Ok(settled) = self.forming.try_lock() {
-                    if let Err(e) = self.check_database(&mut health) {
+                    if let Err(e) = self.check_etcd(&mut health) {
                         drop(settled);
                         self.handle.warn(format!("kubernetes: {}", chain(&e)));
                         self.stop_all().await;
-                        self.begin().await;
+                        self.bootstrap().await;
                         continue;
                     }
-                    self.look().await;
+                    self.refresh().await;
                     if !self.is_deleted() {
                         registered = Instant::now();
-                    } else if registered.elapsed() > DELETED_PATIENCE {
+                    } else if registered.elapsed() > REREGISTER_DELAY {
                         self.register_again().await;
                         registered = Instant::now();
                     }
                 }
-                let forms = matches!(self.last_seen().state, EngineState::Forming | EngineState::Serving);
-                sleep(if forms { EAGER_POLL } else { WATCH_POLL }).await;
+                let is_forming = matches!(self.cached_status().state, EngineState::Forming | EngineState::Serving);
+                sleep(if is_forming { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
             }
         };
         tokio::select! {
@@ -75,14 +75,14 @@ impl Member {
 
     /// Restarts the kubelet so that it registers again after its Node was deleted.
     async fn register_again(self: &Arc<Self>) {
-        self.handle.note(EventKind::Engine, "kubernetes: the Node object was deleted; registering again");
+        self.handle.event(EventKind::Engine, "kubernetes: the Node object was deleted; registering again");
         self.restart_kubelet().await;
         // Restore the annotation and labels that the kubelet does not set.
         let me = Arc::clone(self);
-        self.keep(async move {
-            me.offer_to_serve().await;
-            if me.part.control_plane {
-                me.label().await;
+        self.spawn_task(async move {
+            me.advertise_when_ready().await;
+            if me.spec.control_plane {
+                me.label_node().await;
             }
         });
     }
@@ -91,10 +91,10 @@ impl Member {
     pub(super) async fn start_runtime(self: &Arc<Self>) -> Result<(), KubernetesError> {
         let context = self.context(true);
         let mut files = vec![context.runtime_file()];
-        files.extend(context.registry_host_files(self.operators().unwrap_or_default()));
-        self.write(files).await?;
-        self.add(vec![context.runtime()]);
-        tokio::spawn(Arc::clone(self).import());
+        files.extend(context.registry_host_files(self.operator_ca().unwrap_or_default()));
+        self.write_files(files).await?;
+        self.add_services(vec![context.runtime()]);
+        tokio::spawn(Arc::clone(self).import_images());
         let port = components::LOCAL_API_PORT;
         let listener = balancer::listen(port).await;
         let path = || PathBuf::from(format!("port {port}"));
@@ -104,195 +104,195 @@ impl Member {
     }
 
     /// Resumes the existing membership, forms a new cluster, or waits for a join token. Retries until it succeeds.
-    pub(super) async fn begin(self: &Arc<Self>) {
+    pub(super) async fn bootstrap(self: &Arc<Self>) {
         loop {
             let _forming = self.forming.lock().await;
-            let begun = async {
-                let memory = self.recall().await?;
-                match (memory.phase, self.role) {
-                    (Phase::Member, _) => self.come_back(memory).await,
-                    (Phase::Restoring, _) => self.take_backup(memory).await,
-                    (_, EngineRole::Init) => self.form().await,
+            let attempt = async {
+                let membership = self.load_membership().await?;
+                match (membership.phase, self.role) {
+                    (Phase::Member, _) => self.resume(membership).await,
+                    (Phase::Restoring, _) => self.finish_restore(membership).await,
+                    (_, EngineRole::Init) => self.form_cluster().await,
                     (Phase::Forming, _) => {
-                        self.forget().await?;
-                        self.wait_for_ticket("waiting for a join token");
+                        self.discard_state().await?;
+                        self.wait_for_token("waiting for a join token");
                         Ok(())
                     }
                     (Phase::Fresh, _) => {
-                        self.wait_for_ticket("waiting for a join token");
+                        self.wait_for_token("waiting for a join token");
                         Ok(())
                     }
                 }
             };
-            let Err(e) = begun.await else { return };
+            let Err(e) = attempt.await else { return };
             self.set(EngineState::Failed, Some(chain(&e)));
-            self.handle.note(EventKind::Engine, format!("kubernetes: {}", chain(&e)));
+            self.handle.event(EventKind::Engine, format!("kubernetes: {}", chain(&e)));
             self.stop_all().await;
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    pub(super) fn wait_for_ticket(&self, why: &str) {
-        self.set(EngineState::Waiting, Some(why.to_owned()));
+    pub(super) fn wait_for_token(&self, reason: &str) {
+        self.set(EngineState::Waiting, Some(reason.to_owned()));
     }
 
     /// Forms a new cluster with this control plane.
-    pub(super) async fn form(self: &Arc<Self>) -> Result<(), KubernetesError> {
+    pub(super) async fn form_cluster(self: &Arc<Self>) -> Result<(), KubernetesError> {
         self.set(EngineState::Forming, Some("forming a new cluster".into()));
-        if self.recall().await?.phase == Phase::Fresh && Path::new(paths::ETCD).join("member").exists() {
+        if self.load_membership().await?.phase == Phase::Fresh && Path::new(paths::ETCD).join("member").exists() {
             return Err(KubernetesError::Occupied { directory: paths::ETCD.into() });
         }
-        self.forget().await?;
-        let memory = Memory { phase: Phase::Forming, control_plane: true, alone: true, ..Memory::default() };
-        self.remember(memory.clone()).await?;
+        self.discard_state().await?;
+        let membership = Membership { phase: Phase::Forming, control_plane: true, single_control_plane: true, ..Membership::default() };
+        self.save_membership(membership.clone()).await?;
         let mut random = [0; 32];
         // A request this small is never short; see getrandom(2).
         let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
         filled.map_err(|e| KubernetesError::File { path: "/dev/urandom".into(), source: e.into() })?;
         let keys = pki::ClusterKeys::create(random, now())?;
         let context = self.context(true);
-        let members = context.database_member();
-        self.control_plane(&keys, &members, None, true).await?;
-        self.remember(Memory { phase: Phase::Member, ..memory }).await?;
-        self.handle.note(EventKind::Engine, "kubernetes: formed a new cluster");
+        let members = context.etcd_member();
+        self.start_control_plane(&keys, &members, None, true).await?;
+        self.save_membership(Membership { phase: Phase::Member, ..membership }).await?;
+        self.handle.event(EventKind::Engine, "kubernetes: formed a new cluster");
         self.start_node().await
     }
 
     /// Starts the components of an existing member.
-    pub(super) async fn come_back(self: &Arc<Self>, memory: Memory) -> Result<(), KubernetesError> {
+    pub(super) async fn resume(self: &Arc<Self>, membership: Membership) -> Result<(), KubernetesError> {
         let part = |control_plane| if control_plane { "control plane" } else { "worker" };
-        if memory.control_plane != self.part.control_plane {
-            return Err(KubernetesError::Part {
-                is: part(memory.control_plane),
-                should: part(self.part.control_plane),
+        if membership.control_plane != self.spec.control_plane {
+            return Err(KubernetesError::RoleChanged {
+                current: part(membership.control_plane),
+                requested: part(self.spec.control_plane),
             });
         }
         self.set(EngineState::Starting, Some("resuming as a cluster member".into()));
-        if memory.control_plane {
+        if membership.control_plane {
             let keys = blocking(install::keys).await?;
-            self.control_planes.send_replace(targets(true, &memory.control_planes));
-            let members = self.context(memory.alone).database_member();
+            self.control_planes.send_replace(api_targets(true, &membership.control_planes));
+            let members = self.context(membership.single_control_plane).etcd_member();
             // Without its data, etcd would form a new cluster.
-            let started = match !memory.replacing && repair::has_database() {
-                true => self.control_plane(&keys, &members, None, memory.alone).await,
-                false => Err(KubernetesError::Database { why: "its data directory is empty".into() }),
+            let started = match !membership.replacing && repair::has_database() {
+                true => self.start_control_plane(&keys, &members, None, membership.single_control_plane).await,
+                false => Err(KubernetesError::EtcdFailed { reason: "its data directory is empty".into() }),
             };
             match started {
-                Err(KubernetesError::Database { .. }) if !memory.alone => {
-                    self.replace_database(keys, memory).await?;
+                Err(KubernetesError::EtcdFailed { .. }) if !membership.single_control_plane => {
+                    self.resync_etcd(keys, membership).await?;
                 }
                 started => started?,
             }
         } else {
-            self.control_planes.send_replace(memory.control_planes);
+            self.control_planes.send_replace(membership.control_planes);
             let expired = blocking(|| match fs::read_to_string(install::current("kubelet-client")) {
                 Ok(pem) => pki::is_expired(&pem, now()),
                 Err(_) => true,
             });
             if expired.await {
-                self.forget().await?;
-                self.wait_for_ticket("the node's certificates expired while it was off; waiting for a join token");
+                self.discard_state().await?;
+                self.wait_for_token("the node's certificates expired while it was off; waiting for a join token");
                 return Ok(());
             }
         }
-        self.write(network::last(&self.context(true)).into_iter().collect()).await?;
+        self.write_files(network::previous_cni_file(&self.context(true)).into_iter().collect()).await?;
         self.start_node().await
     }
 
     /// Starts a control plane and returns once its API server is ready. `joins` is the join token if other control
     /// planes exist.
-    pub(super) async fn control_plane(
+    pub(super) async fn start_control_plane(
         self: &Arc<Self>,
         keys: &pki::ClusterKeys,
         members: &str,
-        joins: Option<&Ticket>,
-        alone: bool,
+        joins: Option<&JoinToken>,
+        single_control_plane: bool,
     ) -> Result<(), KubernetesError> {
-        let context = self.context(alone);
+        let context = self.context(single_control_plane);
         let joining = joins.is_some();
-        let files = install::control_plane(keys, &context, self.operators(), now())?;
-        let mut files = self.fitted(files, alone);
+        let files = install::control_plane(keys, &context, self.operator_ca(), now())?;
+        let mut files = self.adapt_files(files, single_control_plane);
         files.extend(install::node(
-            &install::identity(keys, &self.node, &self.part.addresses, now())?,
+            &install::identity(keys, &self.node, &self.spec.addresses, now())?,
             &self.node,
         ));
         files.extend(context.api_files());
-        self.write(files).await?;
-        self.learn(&keys.ca.certificate);
-        self.add(vec![context.database(members, joining)]);
+        self.write_files(files).await?;
+        self.record_ca(&keys.ca.certificate);
+        self.add_services(vec![context.etcd(members, joining)]);
         if let Some((ticket, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {
             self.promote(ticket, &own.learner).await?;
             // This member now votes, so its data must be kept: a two-member etcd would lose quorum without it.
             let control_planes = ticket.control_planes.clone();
-            let memory =
-                Memory { phase: Phase::Member, control_plane: true, control_planes, ..Memory::default() };
-            self.remember(memory).await?;
+            let membership =
+                Membership { phase: Phase::Member, control_plane: true, control_planes, ..Membership::default() };
+            self.save_membership(membership).await?;
         }
         // Send clients to the other control planes until this one is ready.
-        if !alone {
-            self.refuse_clients(true).await;
+        if !single_control_plane {
+            self.block_api_clients(true).await;
         }
-        self.start_api(&context, alone).await?;
+        self.start_api(&context, single_control_plane).await?;
         let api = self.admin()?;
-        let until = Instant::now() + API_PATIENCE;
+        let deadline = Instant::now() + API_TIMEOUT;
         let mut health = repair::Health::default();
-        let ends = || self.handle.service(components::API).map_or(0, |s| s.restarts);
-        let before = ends();
+        let restarts = || self.handle.service(components::API_SERVER).map_or(0, |s| s.restarts);
+        let before = restarts();
         while let Err(e) = api.get("/readyz").await {
-            self.check_database(&mut health)?;
-            if ends().saturating_sub(before) >= repair::ENDS {
+            self.check_etcd(&mut health)?;
+            if restarts().saturating_sub(before) >= repair::MAX_RESTARTS {
                 let (cluster, node) = (self.handle.spec().cluster.clone(), self.node.clone());
-                return Err(KubernetesError::Ends { service: components::API, cluster, node });
+                return Err(KubernetesError::CrashLoop { service: components::API_SERVER, cluster, node });
             }
-            let why = chain(&e);
-            if Instant::now() > until {
+            let reason = chain(&e);
+            if Instant::now() > deadline {
                 let what = "the API server to become ready";
-                return Err(KubernetesError::Late { what, patience: API_PATIENCE, why: Some(why) });
+                return Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason: Some(reason) });
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
         // Unblock even a single control plane, since the rule may remain from when there were more.
-        self.refuse_clients(false).await;
-        self.control_planes.send_modify(|all| *all = targets(true, all));
+        self.block_api_clients(false).await;
+        self.control_planes.send_modify(|all| *all = api_targets(true, all));
         self.start_controllers(&context);
         if self.role == EngineRole::Init {
             let me = Arc::clone(self);
-            self.keep(async move { me.set_up().await });
+            self.spawn_task(async move { me.apply_manifests_with_retry().await });
         }
         let me = Arc::clone(self);
-        self.keep(async move { me.sign(api).await });
+        self.spawn_task(async move { me.run_csr_approver(api).await });
         Ok(())
     }
 
     /// Blocks or unblocks remote connections to this node's API server. A server that has just started denies all
     /// requests, which clients treat as final, whereas a refused connection makes them try another control plane.
-    async fn refuse_clients(&self, refuse: bool) {
+    async fn block_api_clients(&self, refuse: bool) {
         // Retry, so that a briefly overloaded host does not leave clients locked out.
         for _ in 0..NFT_ATTEMPTS {
-            match network::refuse_clients(refuse, self.handle.reaper()).await {
+            match network::block_api_clients(refuse, self.handle.reaper()).await {
                 Ok(()) => return,
                 Err(e) => self.handle.warn(format!("kubernetes: {}", chain(&e))),
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
     /// Promotes the new etcd learner, retrying until it has caught up.
-    pub(super) async fn promote(&self, ticket: &Ticket, learner: &str) -> Result<(), KubernetesError> {
-        let until = Instant::now() + READY_PATIENCE;
-        let mut why = None;
+    pub(super) async fn promote(&self, join: &JoinToken, learner: &str) -> Result<(), KubernetesError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let mut reason = None;
         loop {
-            for control_plane in &ticket.control_planes {
-                match etcd::promote(&database(*control_plane), learner).await {
+            for control_plane in &join.control_planes {
+                match etcd::promote(&etcd_client(*control_plane), learner).await {
                     Ok(()) => return Ok(()),
-                    Err(e) => why = Some(chain(&e)),
+                    Err(e) => reason = Some(chain(&e)),
                 }
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let what = "the new etcd member to catch up";
-                return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why });
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason });
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
@@ -302,104 +302,104 @@ impl Member {
         if let Some((service, files)) =
             self.handle.spec().agent.as_ref().and_then(|identity| context.registry(identity))
         {
-            self.write(files).await?;
-            self.add(vec![service]);
+            self.write_files(files).await?;
+            self.add_services(vec![service]);
         }
-        self.write(vec![context.proxy_file()]).await?;
+        self.write_files(vec![context.proxy_file()]).await?;
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
-        self.add(context.proxy().into_iter().collect());
-        self.follow_cluster();
-        if self.part.control_plane {
+        self.add_services(context.proxy().into_iter().collect());
+        self.start_node_controllers();
+        if self.spec.control_plane {
             let me = Arc::clone(self);
-            self.keep(async move { me.label().await });
+            self.spawn_task(async move { me.label_node().await });
         }
         self.start_kubelet(&context).await
     }
 
     /// Starts the controllers that run on every member.
-    pub(super) fn follow_cluster(self: &Arc<Self>) {
+    pub(super) fn start_node_controllers(self: &Arc<Self>) {
         let viewer = self.viewer.clone();
         let (nodes, seen) = watch::channel(Vec::new());
         let api = viewer.clone();
-        self.keep(async move {
-            api.follow("/api/v1/nodes", "", |items| drop(nodes.send(items.all.clone()))).await
+        self.spawn_task(async move {
+            api.list_and_watch("/api/v1/nodes", "", |items| drop(nodes.send(items.all.clone()))).await
         });
-        if self.part.control_plane {
+        if self.spec.control_plane {
             let (me, lists) = (Arc::clone(self), seen.clone());
-            self.keep(async move { me.spread_dns(lists).await });
+            self.spawn_task(async move { me.spread_dns(lists).await });
         }
         let me = Arc::clone(self);
         let (api, lists) = (viewer.clone(), seen.clone());
-        self.keep(async move { me.serve_outside(api, lists).await });
+        self.spawn_task(async move { me.run_load_balancer(api, lists).await });
         let me = Arc::clone(self);
-        self.keep(async move { me.offer_to_serve().await });
+        self.spawn_task(async move { me.advertise_when_ready().await });
         let me = Arc::clone(self);
-        self.keep(async move { me.connect_pods(seen).await });
+        self.spawn_task(async move { me.sync_pod_network(seen).await });
         let me = Arc::clone(self);
-        self.keep(async move { me.follow_control_planes(viewer).await });
+        self.spawn_task(async move { me.track_control_planes(viewer).await });
         let me = Arc::clone(self);
-        self.keep(async move { me.renew().await });
+        self.spawn_task(async move { me.renew_certificates().await });
     }
 
-    pub(super) async fn join_by(self: &Arc<Self>, token: &Token) -> Result<EngineStatus, KubernetesError> {
+    pub(super) async fn join_with_token(self: &Arc<Self>, token: &Token) -> Result<EngineStatus, KubernetesError> {
         let _forming = self.forming.lock().await;
-        if self.recall().await?.phase != Phase::Member {
-            let ticket = Ticket::decode(token, &self.node, self.part.control_plane)?;
-            if let Err(e) = self.join_with(&ticket).await {
+        if self.load_membership().await?.phase != Phase::Member {
+            let join = JoinToken::decode(token, &self.node, self.spec.control_plane)?;
+            if let Err(e) = self.join_with(&join).await {
                 self.stop_all().await;
-                if self.recall().await?.phase == Phase::Member {
+                if self.load_membership().await?.phase == Phase::Member {
                     // The node already votes in etcd, so keep its state and restart it as a member.
                     let me = Arc::clone(self);
-                    tokio::spawn(async move { me.begin().await });
+                    tokio::spawn(async move { me.bootstrap().await });
                     return Err(e);
                 }
-                self.forget().await?;
-                self.handle.note(EventKind::Engine, format!("kubernetes: join failed: {}", chain(&e)));
-                self.wait_for_ticket(&format!("the last join failed: {}", chain(&e)));
+                self.discard_state().await?;
+                self.handle.event(EventKind::Engine, format!("kubernetes: join failed: {}", chain(&e)));
+                self.wait_for_token(&format!("the last join failed: {}", chain(&e)));
                 return Err(e);
             }
-            self.handle.note(EventKind::Engine, "kubernetes: joined the cluster");
+            self.handle.event(EventKind::Engine, "kubernetes: joined the cluster");
         }
         self.await_ready().await?;
-        Ok(self.last_seen())
+        Ok(self.cached_status())
     }
 
-    pub(super) async fn join_with(self: &Arc<Self>, ticket: &Ticket) -> Result<(), KubernetesError> {
+    pub(super) async fn join_with(self: &Arc<Self>, join: &JoinToken) -> Result<(), KubernetesError> {
         self.set(EngineState::Forming, Some("joining".into()));
-        let part = self.part.control_plane;
-        let memory = Memory {
+        let is_control_plane = self.spec.control_plane;
+        let membership = Membership {
             phase: Phase::Forming,
-            control_plane: part,
-            control_planes: ticket.control_planes.clone(),
-            ..Memory::default()
+            control_plane: is_control_plane,
+            control_planes: join.control_planes.clone(),
+            ..Membership::default()
         };
-        self.remember(memory.clone()).await?;
-        self.control_planes.send_replace(ticket.control_planes.clone());
-        match &ticket.control_plane {
-            Some(own) => self.control_plane(&own.keys, &own.members, Some(ticket), false).await?,
+        self.save_membership(membership.clone()).await?;
+        self.control_planes.send_replace(join.control_planes.clone());
+        match &join.control_plane {
+            Some(own) => self.start_control_plane(&own.keys, &own.members, Some(join), false).await?,
             None => {
-                self.learn(&ticket.identity.ca);
-                self.write(install::node(&ticket.identity, &self.node)).await?;
+                self.record_ca(&join.identity.ca);
+                self.write_files(install::node(&join.identity, &self.node)).await?;
             }
         }
         self.start_node().await?;
         self.await_ready().await?;
-        self.remember(Memory { phase: Phase::Member, ..memory }).await
+        self.save_membership(Membership { phase: Phase::Member, ..membership }).await
     }
 
     pub(super) async fn await_ready(&self) -> Result<(), KubernetesError> {
-        let until = Instant::now() + READY_PATIENCE;
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
-            self.look().await;
-            let seen = self.last_seen();
+            self.refresh().await;
+            let seen = self.cached_status();
             if matches!(seen.state, EngineState::Online | EngineState::Evacuated) {
                 return Ok(());
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let what = "the node to become ready";
-                return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why: seen.detail });
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason: seen.detail });
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
@@ -411,28 +411,28 @@ impl Member {
         if let Some(services) = self.services.get() {
             let names: Vec<&str> =
                 components::ALL.into_iter().filter(|n| *n != components::RUNTIME).collect();
-            services.stop_some(&names, std::time::Instant::now() + STOP_PATIENCE).await;
+            services.stop_some(&names, std::time::Instant::now() + STOP_TIMEOUT).await;
         }
-        self.stop_the_rest().await;
+        self.stop_static_pods().await;
     }
 
     /// Deletes the certificates, configuration and database of an unused membership. Pod directories are kept, because
     /// they may contain mounts.
-    pub(super) async fn forget(&self) -> Result<(), KubernetesError> {
+    pub(super) async fn discard_state(&self) -> Result<(), KubernetesError> {
         let emptied = blocking(|| {
-            for folder in [paths::ETC, paths::ETCD, paths::KUBELET_PKI] {
-                empty(Path::new(folder)).map_err(|e| (PathBuf::from(folder), e))?;
+            for dir in [paths::ETC, paths::ETCD, paths::KUBELET_PKI] {
+                clear_dir(Path::new(dir)).map_err(|e| (PathBuf::from(dir), e))?;
             }
-            kubeadm::forget()
+            kubeadm::remove_kubelet_config()
         });
         emptied.await?;
-        self.remember(Memory::default()).await
+        self.save_membership(Membership::default()).await
     }
 }
 
 /// Deletes a directory's contents.
-pub(super) fn empty(folder: &Path) -> std::io::Result<()> {
-    let entries = match fs::read_dir(folder) {
+pub(super) fn clear_dir(dir: &Path) -> std::io::Result<()> {
+    let entries = match fs::read_dir(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
@@ -448,7 +448,7 @@ pub(super) fn empty(folder: &Path) -> std::io::Result<()> {
 }
 
 /// Returns the API load balancer's targets, with the local API server first if `own` is set.
-pub(super) fn targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
+pub(super) fn api_targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
     let rest = others.iter().filter(|o| !o.ip().is_loopback()).copied();
-    own.then(own_api).into_iter().chain(rest).collect()
+    own.then(local_api_server).into_iter().chain(rest).collect()
 }

@@ -176,7 +176,7 @@ pub fn proxy_config() -> ConfigFile {
 }
 
 /// Extracts the administrator's certificate and key from a kubeconfig that embeds them, as kubeadm's does.
-pub fn admin_of(config: &Value) -> Vec<ConfigFile> {
+pub fn admin_from_kubeconfig(config: &Value) -> Vec<ConfigFile> {
     use base64::{Engine as _, engine::general_purpose::STANDARD};
     let user = &config["users"][0]["user"];
     let content = |key: &str| {
@@ -243,7 +243,7 @@ pub fn viewer() -> Result<Identity, (PathBuf, io::Error)> {
 }
 
 /// Reads the etcd client identity on a control plane.
-pub fn database() -> Result<Identity, (PathBuf, io::Error)> {
+pub fn etcd_client() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("etcd/ca", "apiserver-etcd-client")
 }
 

@@ -2,15 +2,15 @@
 //! manifests.
 
 use super::{
-    APPLY_TIMEOUT, EAGER_POLL, LOOK_PATIENCE, Member, READY_PATIENCE, RENEWAL_POLL, RENEWAL_RETRY,
-    RETRY_PAUSE,
-    api::{self, Api, Items, Patch},
+    APPLY_TIMEOUT, FAST_POLL_INTERVAL, STATUS_TIMEOUT, Member, READY_TIMEOUT, RENEWAL_POLL, RENEWAL_RETRY,
+    RETRY_INTERVAL,
+    api::{self, ApiClient, Items, Patch},
     components, drain,
     error::{KubernetesError, api as failed},
     external,
-    form::targets,
+    form::api_targets,
     install, manifests,
-    memory::{Memory, Phase},
+    memory::{Membership, Phase},
     network, now, paths, pki, signing,
 };
 use crate::{
@@ -42,24 +42,24 @@ use tokio::{
 /// Maximum size of kube-proxy's health response, in bytes.
 const MAX_HEALTH: u64 = 64 << 10;
 /// Timeout for notifying the other nodes that this one is stopping.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(1);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Member {
     /// Keeps the pod network in sync with the cluster's Nodes.
-    pub(super) async fn connect_pods(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub(super) async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
-        let mut network = network::Network::default();
+        let mut network = network::PodNetworkState::default();
         loop {
             let planned = network::plan(&nodes.borrow_and_update(), &self.node);
-            let mut wanted = match self.part.pod_network {
+            let mut desired = match self.spec.pod_network {
                 PodNetwork::Bridge => planned,
                 // A network plugin manages the routes.
                 PodNetwork::None => network::PodNetworkPlan::default(),
             };
             // A node on another network cannot be a next hop, so skip its routes.
-            wanted.keep_on_link(&self.network().collect::<Vec<_>>());
-            wanted.reach_services(&self.part);
-            let done = network.apply(&wanted, &self.context(true), &link, &self.handle).await;
+            desired.retain_on_link(&self.node_addresses().collect::<Vec<_>>());
+            desired.add_service_routes(&self.spec);
+            let done = network.apply(&desired, &self.context(true), &link, &self.handle).await;
             if let Err(e) = &done {
                 self.handle.warn(network::describe(e));
             }
@@ -70,25 +70,25 @@ impl Member {
                         return;
                     }
                 }
-                Err(_) => drop(timeout(RETRY_PAUSE, changed).await),
+                Err(_) => drop(timeout(RETRY_INTERVAL, changed).await),
             }
         }
     }
 
     /// Holds this node's share of the load balancer addresses. On the leader, also assigns them to Services.
-    pub(super) async fn serve_outside(&self, api: Api, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub(super) async fn run_load_balancer(&self, api: ApiClient, mut nodes: watch::Receiver<Vec<Value>>) {
         let (services, mut seen) = watch::channel(Vec::new());
-        let follow = api.follow("/api/v1/services", "", |items| drop(services.send(items.all.clone())));
+        let follow = api.list_and_watch("/api/v1/services", "", |items| drop(services.send(items.all.clone())));
         // EndpointSlices are numerous, so only watch them once a Service needs them.
         let (slices, mut pods) = watch::channel(Vec::new());
         let mut local = seen.clone();
         let follow_pods = async {
             let _ = local.wait_for(|all: &Vec<Value>| all.iter().any(external::is_local)).await;
             let list = "/apis/discovery.k8s.io/v1/endpointslices";
-            api.follow(list, "", |items| drop(slices.send(items.all.clone()))).await;
+            api.list_and_watch(list, "", |items| drop(slices.send(items.all.clone()))).await;
         };
         let ranges = self.ranges();
-        let mut able = self.able.subscribe();
+        let mut can_forward = self.can_forward.subscribe();
         let answer = async {
             let mut own = BTreeSet::new();
             loop {
@@ -96,22 +96,22 @@ impl Member {
                     changed = seen.changed() => if changed.is_err() { return },
                     changed = nodes.changed() => if changed.is_err() { return },
                     changed = pods.changed() => if changed.is_err() { return },
-                    changed = able.changed() => if changed.is_err() { return },
+                    changed = can_forward.changed() => if changed.is_err() { return },
                 }
                 let plan = {
                     let (services, nodes) = (seen.borrow_and_update(), nodes.borrow_and_update());
                     external::plan(&services, &nodes, &pods.borrow_and_update(), &self.node, &ranges)
                 };
                 // The annotation may be left over from before a reboot, so also check the local state.
-                let wanted = if *able.borrow_and_update() { plan.own } else { BTreeSet::new() };
-                if let Err(e) = self.answer_for(&mut own, &wanted).await {
+                let desired = if *can_forward.borrow_and_update() { plan.own } else { BTreeSet::new() };
+                if let Err(e) = self.sync_addresses(&mut own, &desired).await {
                     self.handle.warn(format!("kubernetes: cannot update the load balancer addresses: {}", chain(&e)));
                 }
-                if plan.given.is_empty() {
+                if plan.assignments.is_empty() {
                     continue;
                 }
                 let Ok(admin) = self.admin() else { continue };
-                for (path, change) in &plan.given {
+                for (path, change) in &plan.assignments {
                     if let Err(e) = admin.patch(path, Patch::Merge, change).await {
                         self.handle.warn(format!("kubernetes: {}", chain(&e)));
                     }
@@ -126,118 +126,118 @@ impl Member {
         let spec = &self.handle.spec().network;
         let gateways = spec.interfaces.iter().flat_map(|i| i.routes.iter().filter_map(|r| r.via));
         let machines = spec.hosts.values().flatten().chain(&spec.nameservers).copied().chain(gateways);
-        let network: Vec<IpNet> = self.network().map(|a| a.trunc()).collect();
+        let network: Vec<IpNet> = self.node_addresses().map(|a| a.trunc()).collect();
         // The host has the first address.
         let hosts = network.iter().filter_map(|n| match n {
             IpNet::V4(v4) => v4.hosts().next().map(IpAddr::from),
             IpNet::V6(v6) => Some(Ipv6Addr::from(u128::from(v6.network()) + 1).into()),
         });
         let machines = machines.chain(hosts).collect();
-        external::Ranges { pool: self.part.load_balancer_cidrs.clone(), network, machines }
+        external::Ranges { pool: self.spec.load_balancer_cidrs.clone(), network, machines }
     }
 
     /// Marks this node as able to hold load balancer addresses once kube-proxy has written its rules. The Node becomes
     /// Ready before that.
-    pub(super) async fn offer_to_serve(&self) {
-        self.able.send_replace(false);
-        let api = self.registrar();
+    pub(super) async fn advertise_when_ready(&self) {
+        self.can_forward.send_replace(false);
+        let api = self.node_client();
         // Clear an annotation that may be left over from before a power loss.
-        while self.say_whether_it_serves(&api, false).await.is_err_and(|e| !e.is_missing()) {
-            sleep(EAGER_POLL).await;
+        while self.set_serves_annotation(&api, false).await.is_err_and(|e| !e.is_not_found()) {
+            sleep(FAST_POLL_INTERVAL).await;
         }
         // Give up eventually, because the cluster file may have moved kube-proxy's health endpoint.
-        let until = Instant::now() + READY_PATIENCE;
-        while self.part.proxy != ProxyMode::None && Instant::now() < until {
-            let proxies = proxies().await;
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while self.spec.proxy != ProxyMode::None && Instant::now() < deadline {
+            let proxies = proxy_health().await;
             let family = |range: &IpNet| if range.addr().is_ipv4() { "IPv4" } else { "IPv6" };
-            if self.part.service_cidrs.iter().all(|range| proxies[family(range)].is_object()) {
+            if self.spec.service_cidrs.iter().all(|range| proxies[family(range)].is_object()) {
                 break;
             }
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
-        self.able.send_replace(true);
+        self.can_forward.send_replace(true);
         // The Node does not exist until the kubelet has registered.
-        while self.say_whether_it_serves(&api, true).await.is_err() {
-            sleep(EAGER_POLL).await;
+        while self.set_serves_annotation(&api, true).await.is_err() {
+            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
     /// Hands this node's load balancer addresses over to other nodes before it stops.
     pub(super) async fn hand_over(&self) {
-        let api = self.registrar();
+        let api = self.node_client();
         // If this fails, the others take over once the Node is no longer Ready.
-        let _ = timeout(HAND_OVER_PATIENCE, self.say_whether_it_serves(&api, false)).await;
+        let _ = timeout(HANDOVER_TIMEOUT, self.set_serves_annotation(&api, false)).await;
     }
 
     /// Returns a client that may modify this node's Node object.
-    fn registrar(&self) -> Api {
+    fn node_client(&self) -> ApiClient {
         self.admin().unwrap_or_else(|_| {
-            Api::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::kubelet)
+            ApiClient::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::kubelet)
         })
     }
 
-    async fn say_whether_it_serves(&self, api: &Api, serves: bool) -> Result<(), api::ApiError> {
+    async fn set_serves_annotation(&self, api: &ApiClient, serves: bool) -> Result<(), api::ApiError> {
         let change = json!({ "metadata": { "annotations": { external::SERVES: serves.to_string() } } });
-        api.patch(&drain::path(&self.node), Patch::Merge, &change).await.map(drop)
+        api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await.map(drop)
     }
 
     /// Returns this node's addresses on the cluster network, with their prefix lengths.
-    pub(super) fn network(&self) -> impl Iterator<Item = IpNet> {
+    pub(super) fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
         self.handle.spec().network.interfaces.first().into_iter().flat_map(|i| i.addresses.iter().copied())
     }
 
     /// Adds and removes load balancer addresses on the first interface so that `own` matches `desired`.
-    pub(super) async fn answer_for(
+    pub(super) async fn sync_addresses(
         &self,
         own: &mut BTreeSet<IpAddr>,
-        wanted: &BTreeSet<IpAddr>,
+        desired: &BTreeSet<IpAddr>,
     ) -> Result<(), NetworkError> {
-        if own == wanted {
+        if own == desired {
             return Ok(());
         }
         let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
         let netlink = Netlink::open()?;
         let links = netlink.links().await?;
         let link = links.iter().find(|l| l.name == name).ok_or(NetworkError::NoLink(name))?;
-        for address in own.difference(wanted) {
+        for address in own.difference(desired) {
             netlink.remove_address(link.index, IpNet::from(*address)).await;
         }
-        for address in wanted.difference(own) {
+        for address in desired.difference(own) {
             netlink.add_service_address(link.index, *address).await?;
             // The last address of a network is rarely assigned to a host.
-            let elsewhere = self.network().find_map(|n| match n {
+            let unused = self.node_addresses().find_map(|n| match n {
                 IpNet::V4(v4) if n.contains(address) => {
                     Some(IpAddr::from((u32::from(v4.broadcast()) - 1).to_be_bytes()))
                 }
                 _ => None,
             });
             let (address, index, mac) = (*address, link.index, link.mac.unwrap_or(MacAddress([0; 6])));
-            if let Err(e) = blocking(move || external::announce(address, elsewhere, mac, index)).await {
+            if let Err(e) = blocking(move || external::announce(address, unused, mac, index)).await {
                 self.handle.warn(format!("kubernetes: cannot announce {address}: {e}"));
             }
         }
-        own.clone_from(wanted);
+        own.clone_from(desired);
         Ok(())
     }
 
     /// Keeps the list of control planes in sync with the endpoints of the `kubernetes` Service.
-    pub(super) async fn follow_control_planes(&self, api: Api) {
+    pub(super) async fn track_control_planes(&self, api: ApiClient) {
         let list = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
         let selector = "labelSelector=kubernetes.io/service-name%3Dkubernetes";
         let (found, mut seen) = watch::channel(Vec::new());
-        let follow = api.follow(list, selector, |items| drop(found.send(control_planes(items))));
+        let follow = api.list_and_watch(list, selector, |items| drop(found.send(control_planes(items))));
         let keep = async {
             while seen.changed().await.is_ok() {
                 let all = seen.borrow_and_update().clone();
                 if all.is_empty() {
                     continue;
                 }
-                self.control_planes.send_replace(targets(self.part.control_plane, &all));
-                if let Ok(memory) = self.recall().await
+                self.control_planes.send_replace(api_targets(self.spec.control_plane, &all));
+                if let Ok(memory) = self.load_membership().await
                     && memory.phase == Phase::Member
                     && memory.control_planes != all
                 {
-                    let _ = self.remember(Memory { control_planes: all, ..memory }).await;
+                    let _ = self.save_membership(Membership { control_planes: all, ..memory }).await;
                 }
             }
         };
@@ -245,30 +245,30 @@ impl Member {
     }
 
     /// Sets the labels on this control plane's Node that the kubelet may not set itself.
-    pub(super) async fn label(&self) {
+    pub(super) async fn label_node(&self) {
         let mut labels = json!({ "node-role.kubernetes.io/control-plane": "" });
-        for (key, value) in self.part.labels.iter().filter(|(key, _)| components::is_restricted(key)) {
+        for (key, value) in self.spec.labels.iter().filter(|(key, _)| components::is_restricted(key)) {
             labels[key] = value.as_str().into();
         }
         let change = json!({ "metadata": { "labels": labels } });
         loop {
             if let Ok(api) = self.admin()
-                && api.patch(&drain::path(&self.node), Patch::Merge, &change).await.is_ok()
+                && api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await.is_ok()
             {
                 return;
             }
-            sleep(EAGER_POLL * 4).await;
+            sleep(FAST_POLL_INTERVAL * 4).await;
         }
     }
 
     /// Applies the built-in manifests and then the user's, retrying until it succeeds.
-    pub(super) async fn set_up(&self) {
+    pub(super) async fn apply_manifests_with_retry(&self) {
         loop {
             match self.apply_manifests().await {
-                Ok(()) => return self.handle.note(EventKind::Engine, "kubernetes: manifests applied"),
+                Ok(()) => return self.handle.event(EventKind::Engine, "kubernetes: manifests applied"),
                 Err(e) => self.handle.warn(format!("kubernetes: {}", chain(&e))),
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -277,10 +277,10 @@ impl Member {
         for resource in manifests::read(&self.context(true))? {
             manifests::apply(&api, &resource).await?;
         }
-        for (name, text) in &self.part.manifests {
+        for (name, text) in &self.spec.manifests {
             // Avoid the `manifests` directory, from which a kubeadm kubelet creates static pods.
             let path = format!("{}/applied/{name}", paths::ETC);
-            self.write(vec![(path.clone(), text.clone())]).await?;
+            self.write_files(vec![(path.clone(), text.clone())]).await?;
             let apply = Program::new("kubectl")
                 .args(["apply", "--server-side", "--force-conflicts", "--filename", path.as_str()])
                 .env("KUBECONFIG", format!("{}/admin.conf", paths::ETC));
@@ -291,13 +291,13 @@ impl Member {
     }
 
     /// Approves the nodes' requests for kubelet serving certificates and kube-proxy certificates.
-    pub(super) async fn sign(&self, api: Api) {
+    pub(super) async fn run_csr_approver(&self, api: ApiClient) {
         let (requests, mut seen) = watch::channel(Vec::new());
-        let follow = api.follow(signing::REQUESTS, "", |items| drop(requests.send(items.all.clone())));
+        let follow = api.list_and_watch(signing::REQUESTS, "", |items| drop(requests.send(items.all.clone())));
         let decide = async {
             while seen.changed().await.is_ok() {
                 let all = seen.borrow_and_update().clone();
-                if let Err(e) = decide(&api, all).await {
+                if let Err(e) = review_requests(&api, all).await {
                     self.handle.warn(format!("kubernetes: {}", chain(&e)));
                 }
             }
@@ -307,22 +307,22 @@ impl Member {
 
     /// Renews this node's certificates after half of their lifetime. The components reload them, and the kubelet
     /// rotates its own.
-    pub(super) async fn renew(&self) {
+    pub(super) async fn renew_certificates(&self) {
         loop {
             let due = blocking(|| match install::viewer() {
-                Ok(identity) => pki::is_due(&identity.certificate_pem, now()),
+                Ok(identity) => pki::needs_renewal(&identity.certificate_pem, now()),
                 Err(_) => true,
             });
             if !due.await {
                 sleep(RENEWAL_POLL).await;
                 continue;
             }
-            let renewed = match self.part.control_plane {
+            let renewed = match self.spec.control_plane {
                 true => self.renew_control_plane().await,
                 false => self.renew_proxy().await,
             };
             match renewed {
-                Ok(()) => self.handle.note(EventKind::Engine, "kubernetes: certificates renewed"),
+                Ok(()) => self.handle.event(EventKind::Engine, "kubernetes: certificates renewed"),
                 // The API server may not be up yet, if the certificate expired while the node was off.
                 Err(e) => {
                     self.handle.warn(format!("kubernetes: {}", chain(&e)));
@@ -334,54 +334,54 @@ impl Member {
 
     pub(super) async fn renew_control_plane(&self) -> Result<(), KubernetesError> {
         let keys = blocking(install::keys).await?;
-        let files = install::control_plane(&keys, &self.context(true), self.operators(), now())?;
-        let mut files = self.fitted(files, self.recall().await?.alone);
+        let files = install::control_plane(&keys, &self.context(true), self.operator_ca(), now())?;
+        let mut files = self.adapt_files(files, self.load_membership().await?.single_control_plane);
         files.extend(install::proxy(&install::identity(&keys, &self.node, &[], now())?.proxy));
-        self.write(files).await?;
+        self.write_files(files).await?;
         self.certificates_changed().await;
         Ok(())
     }
 
     pub(super) async fn renew_proxy(&self) -> Result<(), KubernetesError> {
-        let api = Api::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::kubelet);
-        let (key, request) = signing::ask_for_proxy(&self.node)?;
-        let asked = api.post(signing::REQUESTS, &request).await.map_err(failed("request a certificate"))?;
+        let api = ApiClient::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::kubelet);
+        let (key, request) = signing::proxy_csr(&self.node)?;
+        let created = api.post(signing::REQUESTS, &request).await.map_err(failed("request a certificate"))?;
         let path =
-            format!("{}/{}", signing::REQUESTS, asked["metadata"]["name"].as_str().unwrap_or_default());
-        let until = Instant::now() + READY_PATIENCE;
+            format!("{}/{}", signing::REQUESTS, created["metadata"]["name"].as_str().unwrap_or_default());
+        let deadline = Instant::now() + READY_TIMEOUT;
         loop {
             let seen = api.get(&path).await.map_err(failed("read the certificate signing request"))?;
             if let Some(certificate) = seen["status"]["certificate"].as_str() {
                 use base64::{Engine as _, engine::general_purpose::STANDARD};
                 let pem = STANDARD.decode(certificate).unwrap_or_default();
                 let pair = pki::Pair { certificate: String::from_utf8_lossy(&pem).into_owned(), key };
-                return self.write(install::proxy(&pair)).await;
+                return self.write_files(install::proxy(&pair)).await;
             }
-            if Instant::now() > until {
+            if Instant::now() > deadline {
                 let what = "the certificate signing request to be signed";
-                return Err(KubernetesError::Late { what, patience: READY_PATIENCE, why: None });
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason: None });
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
 /// Returns kube-proxy's health by address family. It has an `IPv4` or `IPv6` entry once it has written that family's
 /// rules.
-async fn proxies() -> Value {
-    let ask = async {
+async fn proxy_health() -> Value {
+    let request = async {
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, components::PROXY_HEALTH_PORT)).await?;
         stream.write_all(b"GET /livez HTTP/1.0\r\n\r\n").await?;
-        let mut answer = String::new();
-        stream.take(MAX_HEALTH).read_to_string(&mut answer).await?;
-        Ok::<_, std::io::Error>(answer)
+        let mut response = String::new();
+        stream.take(MAX_HEALTH).read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
     };
-    let answer = timeout(LOOK_PATIENCE, ask).await.ok().and_then(Result::ok).unwrap_or_default();
-    let body = answer.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+    let response = timeout(STATUS_TIMEOUT, request).await.ok().and_then(Result::ok).unwrap_or_default();
+    let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     serde_json::from_str::<Value>(body).unwrap_or_default()["status"].take()
 }
 
-pub(super) async fn decide(api: &Api, requests: Vec<Value>) -> Result<(), api::ApiError> {
+pub(super) async fn review_requests(api: &ApiClient, requests: Vec<Value>) -> Result<(), api::ApiError> {
     let open = |r: &Value| r["status"]["conditions"].as_array().is_none_or(Vec::is_empty);
     let open: Vec<Value> = requests.into_iter().filter(open).collect();
     if open.is_empty() {
@@ -395,8 +395,8 @@ pub(super) async fn decide(api: &Api, requests: Vec<Value>) -> Result<(), api::A
             signing::REQUESTS,
             request["metadata"]["name"].as_str().unwrap_or_default()
         );
-        let verdict = signing::judge(&request, &nodes);
-        if let Some(decided) = signing::decided(request, &verdict) {
+        let verdict = signing::review(&request, &nodes);
+        if let Some(decided) = signing::with_verdict(request, &verdict) {
             match api.put(&path, &decided).await {
                 // Another control plane has already handled the request.
                 Err(e) if matches!(e.code(), Some(404 | 409)) => {}

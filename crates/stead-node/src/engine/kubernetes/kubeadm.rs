@@ -5,14 +5,14 @@
 //! expects. Nothing is downloaded, unpacked or held in memory twice.
 
 use super::{
-    EAGER_POLL, IMPORT_TIMEOUT, Member,
+    FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member,
     components::{self, ConfigFile, Context, ETCD_PORTS, LOCAL_API_PORT},
     error::KubernetesError,
     paths,
 };
 use crate::{
     blocking::blocking,
-    command::{output, run, wait_bounded},
+    command::{output, run, wait_with_timeout},
 };
 use serde_json::{Value, json};
 use std::{
@@ -30,24 +30,24 @@ use stead_os::Program;
 use tokio::time::sleep;
 
 /// kubeadm itself waits up to four minutes each for the control plane and the kubelet.
-const KUBEADM_PATIENCE: Duration = Duration::from_secs(600);
+const KUBEADM_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number of lines of kubeadm's output to include in an error.
 const SHOWN_LINES: usize = 3;
-pub const DOCUMENTS: &str = "kubeadm.k8s.io/v1beta4";
+pub const API_VERSION: &str = "kubeadm.k8s.io/v1beta4";
 /// The image repository of the images bundled with every node.
 pub const REPOSITORY: &str = "localhost";
 /// The image into which the binaries are mounted.
-const CARRIER: &str = "localhost/toolbox:1";
+const TOOLBOX_IMAGE: &str = "localhost/toolbox:1";
 /// The sandbox image.
 const PAUSE: &str = "localhost/pause:1";
 /// The control plane components that run as static pods: their key in `ClusterConfiguration`, and their binary.
-const PARTS: [(&str, &str); 3] = [
-    ("apiServer", components::API),
-    ("controllerManager", components::CONTROLLERS),
+const STATIC_POD_COMPONENTS: [(&str, &str); 3] = [
+    ("apiServer", components::API_SERVER),
+    ("controllerManager", components::CONTROLLER_MANAGER),
     ("scheduler", components::SCHEDULER),
 ];
 /// Arguments that kubeadm already sets to equivalent values, so they are left out of `extraArgs`.
-const KUBEADMS: [&str; 38] = [
+const KUBEADM_MANAGED_ARGS: [&str; 38] = [
     "advertise-address",
     "allocate-node-cidrs",
     "allow-privileged",
@@ -89,7 +89,7 @@ const KUBEADMS: [&str; 38] = [
 ];
 
 /// Returns the volume that mounts one of the node's binaries into its pod.
-pub fn program(name: &str) -> Value {
+pub fn binary_mount(name: &str) -> Value {
     json!({
         "name": "program", "hostPath": format!("/usr/bin/{name}"), "mountPath": format!("/usr/local/bin/{name}"),
         "readOnly": true, "pathType": "File",
@@ -97,26 +97,26 @@ pub fn program(name: &str) -> Value {
 }
 
 /// Modifies a `ClusterConfiguration` so that the control plane runs the node's own binaries.
-pub fn bring_programs(cluster: &mut Value) {
+pub fn use_node_binaries(cluster: &mut Value) {
     cluster["imageRepository"] = REPOSITORY.into();
-    for (key, name) in PARTS {
+    for (key, name) in STATIC_POD_COMPONENTS {
         match &mut cluster[key]["extraVolumes"] {
-            Value::Array(all) => all.push(program(name)),
-            none => *none = json!([program(name)]),
+            Value::Array(all) => all.push(binary_mount(name)),
+            none => *none = json!([binary_mount(name)]),
         }
     }
 }
 
 /// Serializes documents as a YAML stream. JSON is valid YAML.
-pub fn written(documents: &[Value]) -> String {
+pub fn to_yaml_stream(documents: &[Value]) -> String {
     documents.iter().map(|d| format!("{d:#}\n")).collect::<Vec<_>>().join("---\n")
 }
 
 /// Converts a service's arguments that match the filter to kubeadm's `extraArgs` format.
-fn arguments(service: &Service, passes: impl Fn(&str) -> bool) -> Value {
+fn arguments(service: &Service, include: impl Fn(&str) -> bool) -> Value {
     let pairs = service.command.iter().filter_map(|a| a.strip_prefix("--")?.split_once('='));
     pairs
-        .filter(|(name, _)| passes(name))
+        .filter(|(name, _)| include(name))
         .map(|(name, value)| json!({ "name": name, "value": value }))
         .collect()
 }
@@ -129,19 +129,19 @@ impl Context<'_> {
         let ranges = |all: &[ipnet::IpNet]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let part = |service: &Service, component: Component| {
             let users = spec.components.get(&component).map(|o| &o.arguments);
-            let passes =
-                |name: &str| !KUBEADMS.contains(&name) || users.is_some_and(|u| u.contains_key(name));
-            json!({ "extraArgs": arguments(service, passes) })
+            let include =
+                |name: &str| !KUBEADM_MANAGED_ARGS.contains(&name) || users.is_some_and(|u| u.contains_key(name));
+            json!({ "extraArgs": arguments(service, include) })
         };
         let own = json!({
-            "apiVersion": DOCUMENTS, "kind": "InitConfiguration",
+            "apiVersion": API_VERSION, "kind": "InitConfiguration",
             "localAPIEndpoint": { "advertiseAddress": self.address(), "bindPort": API_PORT },
             "nodeRegistration": self.registration(),
             "skipPhases": ["preflight"],
         });
         let pki = paths::PKI;
         let mut all = json!({
-            "apiVersion": DOCUMENTS, "kind": "ClusterConfiguration",
+            "apiVersion": API_VERSION, "kind": "ClusterConfiguration",
             "clusterName": self.cluster, "kubernetesVersion": version,
             "networking": {
                 "podSubnet": ranges(&spec.pod_cidrs), "serviceSubnet": ranges(&spec.service_cidrs), "dnsDomain": DOMAIN,
@@ -151,8 +151,8 @@ impl Context<'_> {
                 "endpoints": [format!("https://127.0.0.1:{}", ETCD_PORTS.0)], "caFile": format!("{pki}/etcd/ca.crt"),
                 "certFile": format!("{pki}/apiserver-etcd-client.crt"), "keyFile": format!("{pki}/apiserver-etcd-client.key"),
             } },
-            "apiServer": part(&self.api(), Component::Apiserver),
-            "controllerManager": part(&self.controllers(), Component::ControllerManager),
+            "apiServer": part(&self.api_server(), Component::Apiserver),
+            "controllerManager": part(&self.controller_manager(), Component::ControllerManager),
             "scheduler": part(&self.scheduler(), Component::Scheduler),
             // The node provides both, just as it does without kubeadm.
             "dns": { "disabled": true }, "proxy": { "disabled": true },
@@ -165,20 +165,20 @@ impl Context<'_> {
             { "name": "configuration", "hostPath": paths::ETC, "mountPath": paths::ETC, "readOnly": true, "pathType": "Directory" },
             { "name": "audit", "hostPath": AUDIT, "mountPath": AUDIT, "pathType": "DirectoryOrCreate" },
         ]);
-        bring_programs(&mut all);
+        use_node_binaries(&mut all);
         let mut kubelet: Value = serde_json::from_str(&self.kubelet_file().1).unwrap_or_default();
         kubelet["staticPodPath"] = paths::STATIC_PODS.into();
         if let Some(kubelet) = kubelet.as_object_mut() {
             // This configuration is shared by all nodes, but taints are per node.
             kubelet.remove("registerWithTaints");
         }
-        (paths::KUBEADM_INIT.into(), written(&[own, all, kubelet]))
+        (paths::KUBEADM_INIT.into(), to_yaml_stream(&[own, all, kubelet]))
     }
 
     /// Returns the configuration for `kubeadm join`.
     pub fn kubeadm_join(&self) -> ConfigFile {
         let mut own = json!({
-            "apiVersion": DOCUMENTS, "kind": "JoinConfiguration",
+            "apiVersion": API_VERSION, "kind": "JoinConfiguration",
             "nodeRegistration": self.registration(),
             // The node's certificates came with the join token.
             "discovery": { "file": { "kubeConfigPath": format!("{}/kubelet.conf", paths::ETC) } },
@@ -188,7 +188,7 @@ impl Context<'_> {
             let endpoint = json!({ "advertiseAddress": self.address(), "bindPort": API_PORT });
             own["controlPlane"] = json!({ "localAPIEndpoint": endpoint });
         }
-        (paths::KUBEADM_JOIN.into(), written(&[own]))
+        (paths::KUBEADM_JOIN.into(), to_yaml_stream(&[own]))
     }
 
     fn registration(&self) -> Value {
@@ -201,7 +201,7 @@ impl Context<'_> {
     }
 
     /// Returns the kubelet service with the flags that kubeadm wrote.
-    pub fn kubelet_of_kubeadm(&self, flags: &str) -> Service {
+    pub fn kubelet_from_kubeadm(&self, flags: &str) -> Service {
         let mut service = self.kubelet();
         let etc = paths::ETC;
         service.command.truncate(1);
@@ -259,15 +259,15 @@ pub fn embed(files: &mut Vec<ConfigFile>, server: &str) {
 
 /// Returns the API address for `admin.conf`, normally the local load balancer. kubeadm publishes the first control
 /// plane's value to joining machines, so that one must be reachable from them.
-pub fn administrators_api(context: &Context<'_>, alone: bool) -> String {
-    match alone {
+pub fn admin_server_url(context: &Context<'_>, single_control_plane: bool) -> String {
+    match single_control_plane {
         false => format!("https://127.0.0.1:{LOCAL_API_PORT}"),
         true => format!("https://{}", std::net::SocketAddr::new(context.address(), API_PORT)),
     }
 }
 
 /// Returns the last error lines of kubeadm's output, or its last lines if it has no errors.
-fn last_words(log: &str) -> String {
+fn error_summary(log: &str) -> String {
     let lines: Vec<&str> = log.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
     let errors: Vec<&str> =
         lines.iter().filter(|l| l.starts_with("error") || l.starts_with("[ERROR")).copied().collect();
@@ -279,26 +279,26 @@ impl Member {
     /// Returns the version of kubeadm, which matches that of the other Kubernetes binaries.
     pub(super) async fn version(&self) -> Result<String, KubernetesError> {
         let program = Program::new("kubeadm").args(["version", "--output=short"]);
-        let said = output(&program, IMPORT_TIMEOUT, self.handle.reaper()).await;
-        let said =
-            said.map_err(|source| KubernetesError::Program { action: "get the kubeadm version", source })?;
-        Ok(said.trim().to_owned())
+        let text = output(&program, IMPORT_TIMEOUT, self.handle.reaper()).await;
+        let text =
+            text.map_err(|source| KubernetesError::Program { action: "get the kubeadm version", source })?;
+        Ok(text.trim().to_owned())
     }
 
     /// Tags the bundled images with the names that kubeadm expects.
-    pub(super) async fn name_images(&self, version: &str) -> Result<(), KubernetesError> {
+    pub(super) async fn tag_images(&self, version: &str) -> Result<(), KubernetesError> {
         let failed = |source| KubernetesError::Program { action: "tag images for kubeadm", source };
-        let asked = json!({
-            "apiVersion": DOCUMENTS, "kind": "ClusterConfiguration", "kubernetesVersion": version, "imageRepository": REPOSITORY,
+        let config = json!({
+            "apiVersion": API_VERSION, "kind": "ClusterConfiguration", "kubernetesVersion": version, "imageRepository": REPOSITORY,
         });
-        self.write(vec![(paths::KUBEADM_IMAGES.into(), written(&[asked]))]).await?;
+        self.write_files(vec![(paths::KUBEADM_IMAGES.into(), to_yaml_stream(&[config]))]).await?;
         let list =
             Program::new("kubeadm").args(["config", "images", "list", "--config", paths::KUBEADM_IMAGES]);
         let names = output(&list, IMPORT_TIMEOUT, self.handle.reaper()).await.map_err(failed)?;
         let (pause, others): (Vec<&str>, Vec<&str>) =
             names.split_whitespace().partition(|n| n.contains("/pause:"));
         let programs = others.into_iter().filter(|n| !n.contains("/coredns:")).collect();
-        for (image, names) in [(PAUSE, pause), (CARRIER, programs)] {
+        for (image, names) in [(PAUSE, pause), (TOOLBOX_IMAGE, programs)] {
             let tag = Program::new("ctr")
                 .args(["--namespace=k8s.io", "images", "tag", "--local", "--force", image])
                 .args(names);
@@ -314,36 +314,36 @@ impl Member {
         let failed = |source| KubernetesError::File { path: paths::KUBEADM_LOG.into(), source };
         let mut log = fs::OpenOptions::new();
         let log = log.append(true).create(true).mode(0o600).open(paths::KUBEADM_LOG).map_err(failed)?;
-        let begun = log.metadata().map_or(0, |m| m.len());
+        let log_start = log.metadata().map_or(0, |m| m.len());
         let not_run = |source| KubernetesError::Program { action: "run kubeadm", source };
         let mut command = program.command().map_err(not_run)?;
         command.stdout(log.try_clone().map_err(failed)?).stderr(log);
         let running = self.handle.reaper().spawn(&mut command);
-        let running = running.map_err(|e| not_run(program.not_run("start", e)))?;
-        let mut ended = pin!(wait_bounded(running, KUBEADM_PATIENCE));
-        let mut wanted = sets_up;
+        let running = running.map_err(|e| not_run(program.io_error("start", e)))?;
+        let mut exited = pin!(wait_with_timeout(running, KUBEADM_TIMEOUT));
+        let mut needs_kubelet = sets_up;
         let exit = loop {
             tokio::select! {
-                exit = &mut ended => break exit,
-                () = sleep(EAGER_POLL), if wanted => wanted = !self.start_written_kubelet().await,
+                exit = &mut exited => break exit,
+                () = sleep(FAST_POLL_INTERVAL), if needs_kubelet => needs_kubelet = !self.start_kubelet_if_configured().await,
             }
         };
         if exit.is_some_and(|exit| exit.success()) {
-            if wanted {
-                self.start_written_kubelet().await;
+            if needs_kubelet {
+                self.start_kubelet_if_configured().await;
             }
             return Ok(());
         }
-        let said = blocking(move || fs::read(paths::KUBEADM_LOG)).await.unwrap_or_default();
-        let said = said.get(usize::try_from(begun).unwrap_or_default()..).unwrap_or_default();
+        let text = blocking(move || fs::read(paths::KUBEADM_LOG)).await.unwrap_or_default();
+        let text = text.get(usize::try_from(log_start).unwrap_or_default()..).unwrap_or_default();
         Err(KubernetesError::Kubeadm {
             command: program.line(),
-            said: last_words(&String::from_utf8_lossy(said)),
+            output: error_summary(&String::from_utf8_lossy(text)),
         })
     }
 
     /// Starts the kubelet if kubeadm has written its configuration. Returns whether it did.
-    pub(super) async fn start_written_kubelet(&self) -> bool {
+    pub(super) async fn start_kubelet_if_configured(&self) -> bool {
         let flags = blocking(|| match Path::new(paths::KUBELET_CONFIG).exists() {
             true => fs::read_to_string(paths::KUBELET_FLAGS),
             false => Err(io::ErrorKind::NotFound.into()),
@@ -353,23 +353,23 @@ impl Member {
         if !flags.ends_with('\n') {
             return false;
         }
-        self.add(vec![self.context(true).kubelet_of_kubeadm(&flags)]);
+        self.add_services(vec![self.context(true).kubelet_from_kubeadm(&flags)]);
         true
     }
 
     /// Removes all pods on this node, so that none outlives a discarded membership.
     pub(super) async fn remove_pods(&self) {
-        self.containers(&["pods", "--quiet"], &["rmp", "--force"]).await;
+        self.crictl_each(&["pods", "--quiet"], &["rmp", "--force"]).await;
     }
 
     /// Restarts the controller manager and the scheduler, which only read their embedded certificates at startup.
-    pub(super) async fn restart_readers(&self) {
-        let names = format!("--name=^({}|{})$", components::CONTROLLERS, components::SCHEDULER);
-        self.containers(&["ps", "--quiet", &names], &["stop"]).await;
+    pub(super) async fn restart_controller_pods(&self) {
+        let names = format!("--name=^({}|{})$", components::CONTROLLER_MANAGER, components::SCHEDULER);
+        self.crictl_each(&["ps", "--quiet", &names], &["stop"]).await;
     }
 
     /// Runs a crictl command on every container or pod that the `list` command prints.
-    async fn containers(&self, list: &[&str], act: &[&str]) {
+    async fn crictl_each(&self, list: &[&str], act: &[&str]) {
         let tool = |arguments: &[&str]| {
             let endpoint = format!("unix://{}", paths::RUNTIME);
             Program::new("crictl").args(arguments).env("CONTAINER_RUNTIME_ENDPOINT", endpoint)
@@ -385,7 +385,7 @@ impl Member {
 }
 
 /// Deletes the kubelet configuration that kubeadm wrote. Blocks on I/O.
-pub fn forget() -> Result<(), (PathBuf, io::Error)> {
+pub fn remove_kubelet_config() -> Result<(), (PathBuf, io::Error)> {
     for path in [paths::KUBELET_CONFIG, paths::KUBELET_FLAGS] {
         match fs::remove_file(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err((path.into(), e)),
@@ -409,7 +409,7 @@ mod tests {
         }))
         .unwrap();
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
-        act(Context { node: &node, cluster: &cluster, spec: &spec, alone: true, may_protect: false })
+        act(Context { node: &node, cluster: &cluster, spec: &spec, single_control_plane: true, can_adjust_oom: false })
     }
 
     #[test]
@@ -422,14 +422,14 @@ mod tests {
 
     #[test]
     fn the_kubelet_has_the_arguments_that_kubeadm_wrote() {
-        let kubelet = with(|c| c.kubelet_of_kubeadm("KUBELET_KUBEADM_ARGS=\"--node-ip=10.0.0.2 --v=2\"\n"));
+        let kubelet = with(|c| c.kubelet_from_kubeadm("KUBELET_KUBEADM_ARGS=\"--node-ip=10.0.0.2 --v=2\"\n"));
         assert_eq!(kubelet.command.len(), 6);
         assert_eq!(kubelet.command[4..], ["--node-ip=10.0.0.2", "--v=2"]);
-        assert_eq!(with(|c| c.kubelet_of_kubeadm("KUBELET_KUBEADM_ARGS=\"\"\n")).command.len(), 4);
+        assert_eq!(with(|c| c.kubelet_from_kubeadm("KUBELET_KUBEADM_ARGS=\"\"\n")).command.len(), 4);
     }
 
     #[test]
-    fn kubeconfigs_have_their_certificates_within() {
+    fn kubeconfigs_embed_their_certificates() {
         let paths = ["/p/ca.crt", "/p/admin.crt", "/p/admin.key"];
         let config = components::kubeconfig("https://a", paths[0], "u", paths[1], paths[2]);
         let mut files: Vec<ConfigFile> = paths.map(|p| (p.to_owned(), p.to_owned())).into();
@@ -444,8 +444,8 @@ mod tests {
     }
 
     #[test]
-    fn an_error_has_kubeadms_last_words() {
-        assert_eq!(last_words("[init] a\n\nerror: b\nTo see the stack trace\n"), "error: b");
-        assert_eq!(last_words("a\nb\nc\nd\n"), "b; c; d");
+    fn error_summary_prefers_error_lines() {
+        assert_eq!(error_summary("[init] a\n\nerror: b\nTo see the stack trace\n"), "error: b");
+        assert_eq!(error_summary("a\nb\nc\nd\n"), "b; c; d");
     }
 }

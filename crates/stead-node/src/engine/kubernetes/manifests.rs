@@ -2,7 +2,7 @@
 //! image.
 
 use super::{
-    api::{Api, ApiError, Patch},
+    api::{ApiClient, ApiError, Patch},
     components::Context,
     paths,
 };
@@ -45,8 +45,8 @@ pub enum ManifestError {
 
 impl ManifestError {
     /// Returns whether the API server did not respond.
-    pub fn had_no_answer(&self) -> bool {
-        matches!(self, Self::Apply(_, ApiError::NoAnswer { .. }))
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Apply(_, ApiError::NoResponse { .. }))
     }
 }
 
@@ -96,7 +96,7 @@ pub fn administrator(user: &str) -> Value {
 }
 
 /// Applies one resource with server-side apply.
-pub async fn apply(api: &Api, resource: &Value) -> Result<(), ManifestError> {
+pub async fn apply(api: &ApiClient, resource: &Value) -> Result<(), ManifestError> {
     let path = path(resource).unwrap_or_default();
     api.patch(&path, Patch::Apply, resource).await.map(drop).map_err(|e| ManifestError::Apply(path, e))
 }
@@ -116,11 +116,11 @@ fn values(context: &Context<'_>) -> [(&'static str, String); 4] {
 
 /// Returns the built-in resources followed by the image's manifests, sorted by file name. Blocks on I/O.
 pub fn read(context: &Context<'_>) -> Result<Vec<Value>, ManifestError> {
-    let folder = PathBuf::from(paths::MANIFESTS);
-    let mut files = match fs::read_dir(&folder) {
+    let dir = PathBuf::from(paths::MANIFESTS);
+    let mut files = match fs::read_dir(&dir) {
         Ok(entries) => entries.flatten().map(|e| e.path()).collect::<Vec<_>>(),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
-        Err(e) => return Err(ManifestError::Read(folder, e)),
+        Err(e) => return Err(ManifestError::Read(dir, e)),
     };
     files.retain(|f| f.extension().is_some_and(|e| e == "json"));
     files.sort();
@@ -137,8 +137,8 @@ pub fn read(context: &Context<'_>) -> Result<Vec<Value>, ManifestError> {
             _ => vec![document],
         };
         if let Some(unknown) = resources.iter().find(|r| path(r).is_none()) {
-            let why = format!("kind {} is not supported in an image's manifests", unknown["kind"]);
-            return Err(ManifestError::Content(file, why));
+            let reason = format!("kind {} is not supported in an image's manifests", unknown["kind"]);
+            return Err(ManifestError::Content(file, reason));
         }
         all.extend(resources);
     }

@@ -28,7 +28,7 @@ pub enum Phase {
 
 /// The stored membership record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, Default)]
-pub struct Memory {
+pub struct Membership {
     pub phase: Phase,
     /// Whether the node joined as a control plane.
     #[serde(default)]
@@ -38,36 +38,36 @@ pub struct Memory {
     pub control_planes: Vec<SocketAddr>,
     /// Whether this is the only control plane.
     #[serde(default)]
-    pub alone: bool,
+    #[serde(rename = "alone")] pub single_control_plane: bool,
     /// Whether this node's etcd data is being replaced with a copy from the other members.
     #[serde(default)]
     pub replacing: bool,
 }
 
-impl Stored for Memory {
+impl Stored for Membership {
     const FORMAT: Format = Format::new("Kubernetes membership record");
 }
 
 #[derive(Debug, Clone)]
-pub struct MemoryFile(PathBuf);
+pub struct MembershipFile(PathBuf);
 
-impl MemoryFile {
+impl MembershipFile {
     pub fn new(directory: &Path) -> Self {
         Self(directory.join(FILE))
     }
 
     /// Reads the record, which is [`Phase::Fresh`] if the file does not exist. A damaged file is an error, because the
     /// state next to it may be in use.
-    pub fn read(&self) -> io::Result<Memory> {
+    pub fn read(&self) -> io::Result<Membership> {
         match fs::read(&self.0) {
             Ok(text) => Ok(format::decode(text)?),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Memory::default()),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(Membership::default()),
             Err(e) => Err(e),
         }
     }
 
     /// Replaces the file atomically and syncs it to disk.
-    pub fn write(&self, memory: &Memory) -> io::Result<()> {
-        files::replace(&self.0, &serde_json::to_vec_pretty(&format::encode(memory)?)?)
+    pub fn write(&self, membership: &Membership) -> io::Result<()> {
+        files::replace(&self.0, &serde_json::to_vec_pretty(&format::encode(membership)?)?)
     }
 }

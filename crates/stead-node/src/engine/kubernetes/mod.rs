@@ -38,14 +38,14 @@ mod start;
 mod surroundings;
 mod ticket;
 
-use super::{Engine, EngineError, Work};
+use super::{Engine, EngineError, EngineFuture};
 use crate::{blocking::blocking, handle::Handle, services::Supervisor};
-use api::Api;
+use api::ApiClient;
 pub use bare::serve as serve_bare;
 use components::Context;
 pub use error::KubernetesError;
 use error::api as failed;
-use memory::{Memory, MemoryFile};
+use memory::{Membership, MembershipFile};
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -67,21 +67,21 @@ use tokio::{
 };
 
 /// Poll interval while the node is forming or joining.
-const EAGER_POLL: Duration = Duration::from_millis(50);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Poll interval for a member's status.
-const WATCH_POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for one status check.
-const LOOK_PATIENCE: Duration = Duration::from_secs(3);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a new API server to become ready. It takes seconds on two idle CPUs and minutes under emulation.
-const API_PATIENCE: Duration = Duration::from_secs(300);
+const API_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a new node to become ready.
-const READY_PATIENCE: Duration = Duration::from_secs(120);
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for draining a node.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(120);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before a failed operation is retried.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Grace period for stopping components, for example after a failed join.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for importing an image, which takes at most a second on an idle machine.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for `kubectl apply` of one user manifest.
@@ -99,17 +99,17 @@ pub struct Kubernetes(Arc<Member>);
 #[derive(Debug, Clone)]
 struct Member {
     role: EngineRole,
-    part: KubernetesSpec,
+    spec: KubernetesSpec,
     node: NodeName,
     handle: Handle,
     directory: PathBuf,
-    memory: MemoryFile,
-    may_protect: bool,
+    membership: MembershipFile,
+    can_adjust_oom: bool,
     /// Clients of the local API server as administrator, of any API server for reading Nodes and Services, and of the
     /// local etcd member.
-    administrator: Api,
-    viewer: Api,
-    database: Api,
+    administrator: ApiClient,
+    viewer: ApiClient,
+    etcd: ApiClient,
     state: Arc<Mutex<EngineStatus>>,
     /// Held while this node's own membership changes.
     forming: Arc<AsyncMutex<()>>,
@@ -121,12 +121,12 @@ struct Member {
     /// Whether the bundled container images have been imported.
     imported: watch::Sender<bool>,
     /// Whether this node can forward Service traffic.
-    able: watch::Sender<bool>,
+    can_forward: watch::Sender<bool>,
     /// Background tasks that run while the node is a member.
     tasks: Arc<Mutex<Vec<AbortHandle>>>,
 }
 
-fn own_api() -> SocketAddr {
+fn local_api_server() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, API_PORT).into()
 }
 
@@ -141,43 +141,43 @@ impl Kubernetes {
         let directory = PathBuf::from(facts.directory);
         Some(Self(Arc::new(Member {
             role: spec.role,
-            part: *spec.kubernetes?,
+            spec: *spec.kubernetes?,
             node,
             handle,
-            memory: MemoryFile::new(&directory),
+            membership: MembershipFile::new(&directory),
             directory,
-            may_protect: surroundings::may_protect(),
-            administrator: Api::new(own_api(), install::admin),
-            viewer: Api::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::viewer),
-            database: database(own_api()),
+            can_adjust_oom: surroundings::can_adjust_oom(),
+            administrator: ApiClient::new(local_api_server(), install::admin),
+            viewer: ApiClient::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::viewer),
+            etcd: etcd_client(local_api_server()),
             state: Arc::new(Mutex::new(EngineStatus {
                 kind: facts.kind,
                 state: EngineState::Starting,
                 version: None,
                 detail: None,
                 certificate: None,
-                leads: false,
-                refused: false,
+                is_leader: false,
+                failed_permanently: false,
             })),
             forming: Arc::default(),
             changing: Arc::default(),
             services: OnceLock::new(),
             control_planes: watch::Sender::default(),
             imported: watch::Sender::new(false),
-            able: watch::Sender::new(false),
+            can_forward: watch::Sender::new(false),
             tasks: Arc::default(),
         })))
     }
 }
 
 impl Member {
-    fn context(&self, alone: bool) -> Context<'_> {
+    fn context(&self, single_control_plane: bool) -> Context<'_> {
         let cluster = &self.handle.spec().cluster;
-        Context { node: &self.node, cluster, spec: &self.part, alone, may_protect: self.may_protect }
+        Context { node: &self.node, cluster, spec: &self.spec, single_control_plane, can_adjust_oom: self.can_adjust_oom }
     }
 
     /// Returns the CA that signs the operators' certificates.
-    fn operators(&self) -> Option<&str> {
+    fn operator_ca(&self) -> Option<&str> {
         self.handle.spec().agent.as_ref().map(|a| a.ca_pem.as_str())
     }
 
@@ -185,44 +185,44 @@ impl Member {
         let mut s = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         s.state = state;
         s.detail = detail;
-        s.refused = false;
+        s.failed_permanently = false;
     }
 
-    fn last_seen(&self) -> EngineStatus {
+    fn cached_status(&self) -> EngineStatus {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn add(&self, services: Vec<stead_model::recipe::Service>) {
+    fn add_services(&self, services: Vec<stead_model::recipe::Service>) {
         if let Some(supervisor) = self.services.get() {
             supervisor.add(services);
         }
     }
 
     /// Spawns a background task that is aborted when the components are stopped.
-    fn keep(&self, task: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_task(&self, task: impl Future<Output = ()> + Send + 'static) {
         let handle = tokio::spawn(task).abort_handle();
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(handle);
     }
 
-    async fn remember(&self, memory: Memory) -> Result<(), KubernetesError> {
-        let file = self.memory.clone();
-        let written = blocking(move || file.write(&memory)).await;
+    async fn save_membership(&self, membership: Membership) -> Result<(), KubernetesError> {
+        let file = self.membership.clone();
+        let written = blocking(move || file.write(&membership)).await;
         written.map_err(|source| KubernetesError::File { path: self.directory.clone(), source })
     }
 
-    async fn recall(&self) -> Result<Memory, KubernetesError> {
-        let file = self.memory.clone();
+    async fn load_membership(&self) -> Result<Membership, KubernetesError> {
+        let file = self.membership.clone();
         let read = blocking(move || file.read()).await;
         read.map_err(|source| KubernetesError::File { path: self.directory.clone(), source })
     }
 
-    async fn write(&self, files: Vec<components::ConfigFile>) -> Result<(), KubernetesError> {
+    async fn write_files(&self, files: Vec<components::ConfigFile>) -> Result<(), KubernetesError> {
         Ok(blocking(move || install::write(&files)).await?)
     }
 
     /// Returns an administrator client for the local API server. Fails on a worker.
-    fn admin(&self) -> Result<Api, KubernetesError> {
-        match self.part.control_plane {
+    fn admin(&self) -> Result<ApiClient, KubernetesError> {
+        match self.spec.control_plane {
             true => Ok(self.administrator.clone()),
             false => Err(KubernetesError::Worker(self.node.to_string())),
         }
@@ -230,65 +230,65 @@ impl Member {
 }
 
 /// Returns a client for the etcd member on a control plane.
-fn database(control_plane: SocketAddr) -> Api {
-    Api::new(SocketAddr::new(control_plane.ip(), components::ETCD_PORTS.0), install::database)
+fn etcd_client(control_plane: SocketAddr) -> ApiClient {
+    ApiClient::new(SocketAddr::new(control_plane.ip(), components::ETCD_PORTS.0), install::etcd_client)
 }
 
 impl Engine for Kubernetes {
-    fn prepare(self: Arc<Self>) -> Work<'static, ()> {
+    fn prepare(self: Arc<Self>) -> EngineFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
-    fn settle(self: Arc<Self>, services: Supervisor) -> Work<'static, ()> {
+    fn run(self: Arc<Self>, services: Supervisor) -> EngineFuture<'static, ()> {
         Box::pin(Arc::clone(&self.0).run(services))
     }
     fn status(&self) -> EngineStatus {
-        self.0.last_seen()
+        self.0.cached_status()
     }
-    fn status_now(&self) -> Work<'_, EngineStatus> {
-        Box::pin(self.0.seen_now())
+    fn status_now(&self) -> EngineFuture<'_, EngineStatus> {
+        Box::pin(self.0.fresh_status())
     }
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> Work<'a, Result<Token, EngineError>> {
-        Box::pin(async { self.0.ticket_for(request).await.map_err(EngineError::new) })
+    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>> {
+        Box::pin(async { self.0.create_join_token(request).await.map_err(EngineError::new) })
     }
-    fn join<'a>(&'a self, request: &'a JoinRequest) -> Work<'a, Result<EngineStatus, EngineError>> {
-        Box::pin(async { self.0.join_by(&request.token).await.map_err(EngineError::new) })
+    fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>> {
+        Box::pin(async { self.0.join_with_token(&request.token).await.map_err(EngineError::new) })
     }
-    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> Work<'a, Result<(), EngineError>> {
+    fn remove<'a>(&'a self, request: &'a RemoveMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async { self.0.remove_node(request).await.map_err(EngineError::new) })
     }
-    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> Work<'a, Result<(), EngineError>> {
+    fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let restored = async {
                 let api = self.0.admin()?;
-                drain::schedule(&api, &request.member, true).await.map_err(failed("uncordon the node"))
+                drain::set_schedulable(&api, &request.member, true).await.map_err(failed("uncordon the node"))
             };
             restored.await.map_err(EngineError::new)
         })
     }
-    fn back_up(&self) -> Work<'_, Result<(), EngineError>> {
+    fn back_up(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(async { self.0.back_up().await.map_err(EngineError::new) })
     }
-    fn reset<'a>(&'a self, request: &'a ResetRequest) -> Work<'a, Result<(), EngineError>> {
+    fn reset<'a>(&'a self, request: &'a ResetRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let reset = match request.from_backup {
-                true => self.0.begin_from_backup().await,
+                true => self.0.restore_from_backup().await,
                 false => self.0.leave().await,
             };
             reset.map_err(EngineError::new)
         })
     }
-    fn workloads(&self) -> Work<'_, Result<Vec<InstanceStatus>, EngineError>> {
+    fn workloads(&self) -> EngineFuture<'_, Result<Vec<InstanceStatus>, EngineError>> {
         Box::pin(async { self.0.pods().await.map_err(EngineError::new) })
     }
-    fn access<'a>(&'a self, request: &'a AccessRequest) -> Work<'a, Result<Access, EngineError>> {
-        Box::pin(async { self.0.give_access(request).await.map_err(EngineError::new) })
+    fn access<'a>(&'a self, request: &'a AccessRequest) -> EngineFuture<'a, Result<Access, EngineError>> {
+        Box::pin(async { self.0.grant_access(request).await.map_err(EngineError::new) })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use requests::{judge, pod};
+    use requests::{engine_state, pod_status};
     use serde_json::{Value, json};
 
     fn node(ready: &str, unschedulable: bool) -> Result<Value, (bool, String)> {
@@ -299,9 +299,9 @@ mod tests {
     }
 
     #[test]
-    fn the_state_follows_the_node() {
+    fn engine_state_follows_the_node_object() {
         use EngineState::{Evacuated, Forming, Offline, Online, Serving};
-        let of = |looked, last, control_plane| judge(looked, last, control_plane).0;
+        let of = |looked, last, control_plane| engine_state(looked, last, control_plane).0;
         assert_eq!(of(node("True", false), Forming, false), Online);
         assert_eq!(of(node("True", true), Online, false), Evacuated);
         assert_eq!(of(node("False", false), Forming, true), Serving);
@@ -309,17 +309,17 @@ mod tests {
         assert_eq!(of(node("Unknown", false), Online, false), Offline);
         assert_eq!(of(Err((true, String::new())), Forming, true), Serving);
         assert_eq!(of(Err((false, String::new())), Online, true), Offline);
-        assert_eq!(judge(node("False", false), Forming, true).1.as_deref(), Some("no network"));
+        assert_eq!(engine_state(node("False", false), Forming, true).1.as_deref(), Some("no network"));
     }
 
     #[test]
-    fn a_pod_says_what_keeps_it() {
+    fn pod_status_shows_the_waiting_reason() {
         let status = json!({
             "metadata": { "namespace": "kube-system", "name": "dns" }, "spec": { "nodeName": "node1" },
             "status": { "phase": "Pending", "podIPs": [{ "ip": "10.244.0.2" }],
                 "containerStatuses": [{ "state": { "waiting": { "reason": "ErrImagePull" } } }] },
         });
-        let pod = pod(&status);
+        let pod = pod_status(&status);
         assert_eq!((pod.name.as_str(), pod.state.as_str()), ("kube-system/dns", "ErrImagePull"));
         assert_eq!(pod.addresses, ["10.244.0.2"]);
     }

@@ -55,14 +55,14 @@ pub struct PodNetworkPlan {
 impl PodNetworkPlan {
     /// Drops routes whose gateway is outside `networks`. An empty list keeps all routes, because a DHCP interface has
     /// no addresses in its spec.
-    pub fn keep_on_link(&mut self, networks: &[IpNet]) {
+    pub fn retain_on_link(&mut self, networks: &[IpNet]) {
         let is_on_link = |via: IpAddr| networks.is_empty() || networks.iter().any(|n| n.contains(&via));
         self.routes.retain(|(_, via)| via.is_none_or(is_on_link));
     }
 
     /// Adds routes to the service CIDRs, which a control plane needs for webhooks. Without a default route, packets
     /// would be rejected before kube-proxy can rewrite them.
-    pub fn reach_services(&mut self, spec: &KubernetesSpec) {
+    pub fn add_service_routes(&mut self, spec: &KubernetesSpec) {
         if spec.proxy != ProxyMode::None {
             self.routes.extend(spec.service_cidrs.iter().map(|range| (*range, None)));
         }
@@ -80,9 +80,9 @@ pub fn plan(nodes: &[Value], own: &NodeName) -> PodNetworkPlan {
         if node["metadata"]["name"] == own.as_str() {
             plan.own = ranges;
         } else {
-            let way =
+            let gateway =
                 |range: &IpNet| addresses.iter().find(|a| a.is_ipv4() == range.addr().is_ipv4()).copied();
-            plan.routes.extend(ranges.iter().filter_map(|range| Some((*range, Some(way(range)?)))));
+            plan.routes.extend(ranges.iter().filter_map(|range| Some((*range, Some(gateway(range)?)))));
         }
         plan.nodes.extend(addresses);
     }
@@ -113,27 +113,27 @@ fn rules(spec: &KubernetesSpec, plan: &PodNetworkPlan) -> String {
 
 /// The pod network state that has been applied on this node.
 #[derive(Debug, Default)]
-pub struct Network {
-    done: PodNetworkPlan,
+pub struct PodNetworkState {
+    applied: PodNetworkPlan,
     netlink: Option<Netlink>,
 }
 
-impl Network {
+impl PodNetworkState {
     /// Applies the differences between `desired` and the current state. `link` is the node's interface on the cluster
     /// network. Whatever fails is retried on the next call.
     pub async fn apply(
         &mut self,
-        wanted: &PodNetworkPlan,
+        desired: &PodNetworkPlan,
         context: &Context<'_>,
         link: &str,
         handle: &Handle,
     ) -> Result<(), PodNetworkError> {
-        if *wanted == self.done {
+        if *desired == self.applied {
             return Ok(());
         }
-        if wanted.own != self.done.own
-            && !wanted.own.is_empty()
-            && let Some((path, text)) = context.pod_network_file(&wanted.own, surroundings::sees_bridged())
+        if desired.own != self.applied.own
+            && !desired.own.is_empty()
+            && let Some((path, text)) = context.pod_network_file(&desired.own, surroundings::has_br_netfilter())
         {
             let file = |source| PodNetworkError::File(path.clone(), source);
             if fs::read(&path).is_ok_and(|old| old != text.as_bytes()) {
@@ -143,23 +143,23 @@ impl Network {
                 let _ = run(&remove, NFT_TIMEOUT, handle.reaper()).await;
             }
             files::replace(Path::new(&path), text.as_bytes()).map_err(file)?;
-            let ranges = serde_json::to_vec(&wanted.own).unwrap_or_default();
+            let ranges = serde_json::to_vec(&desired.own).unwrap_or_default();
             files::replace(Path::new(paths::POD_RANGES), &ranges).map_err(file)?;
         }
-        if wanted.routes != self.done.routes {
-            self.route(wanted, link).await?;
+        if desired.routes != self.applied.routes {
+            self.route(desired, link).await?;
         }
-        if wanted.own != self.done.own || wanted.nodes != self.done.nodes {
+        if desired.own != self.applied.own || desired.nodes != self.applied.nodes {
             let file = |source| PodNetworkError::File(RULES.into(), source);
-            files::replace(Path::new(RULES), rules(context.spec, wanted).as_bytes()).map_err(file)?;
+            files::replace(Path::new(RULES), rules(context.spec, desired).as_bytes()).map_err(file)?;
             run(&Program::new("nft").package("nftables").args(["-f", RULES]), NFT_TIMEOUT, handle.reaper())
                 .await?;
         }
-        self.done = wanted.clone();
+        self.applied = desired.clone();
         Ok(())
     }
 
-    async fn route(&mut self, wanted: &PodNetworkPlan, link: &str) -> Result<(), PodNetworkError> {
+    async fn route(&mut self, desired: &PodNetworkPlan, link: &str) -> Result<(), PodNetworkError> {
         let netlink = match &self.netlink {
             Some(netlink) => netlink.clone(),
             None => self.netlink.insert(Netlink::open()?).clone(),
@@ -167,32 +167,32 @@ impl Network {
         let links = netlink.links().await?;
         let index = links.iter().find(|l| l.name == link).map(|l| l.index);
         let index = index.ok_or_else(|| NetworkError::NoLink(link.to_owned()))?;
-        for (to, _) in self.done.routes.difference(&wanted.routes) {
-            if !wanted.routes.iter().any(|(other, _)| other == to) {
+        for (to, _) in self.applied.routes.difference(&desired.routes) {
+            if !desired.routes.iter().any(|(other, _)| other == to) {
                 netlink.remove_route(index, *to).await?;
             }
         }
-        for (to, via) in wanted.routes.difference(&self.done.routes) {
+        for (to, via) in desired.routes.difference(&self.applied.routes) {
             netlink.add_route(index, &Route { to: *to, via: *via }).await?;
         }
-        self.done.routes.clone_from(&wanted.routes);
+        self.applied.routes.clone_from(&desired.routes);
         Ok(())
     }
 }
 
 /// Returns the CNI file for the previous boot's pod CIDRs, which [`PodNetworkState::apply`] updates if they changed. A
 /// kubelet that starts without one reports NotReady and only rechecks after ten seconds.
-pub fn last(context: &Context<'_>) -> Option<ConfigFile> {
+pub fn previous_cni_file(context: &Context<'_>) -> Option<ConfigFile> {
     let ranges: Vec<IpNet> = serde_json::from_slice(&fs::read(paths::POD_RANGES).ok()?).ok()?;
-    context.pod_network_file(&ranges, surroundings::sees_bridged())
+    context.pod_network_file(&ranges, surroundings::has_br_netfilter())
 }
 
 /// Adds or removes the firewall rule that rejects remote connections to this node's API server.
-pub async fn refuse_clients(refuse: bool, reaper: &Reaper) -> Result<(), CommandError> {
-    run(&refusal(refuse), NFT_TIMEOUT, reaper).await
+pub async fn block_api_clients(refuse: bool, reaper: &Reaper) -> Result<(), CommandError> {
+    run(&block_command(refuse), NFT_TIMEOUT, reaper).await
 }
 
-fn refusal(refuse: bool) -> Program {
+fn block_command(refuse: bool) -> Program {
     let mut commands = vec!["add table inet stead-api".to_owned(), "delete table inet stead-api".to_owned()];
     if refuse {
         commands.extend([
@@ -234,14 +234,14 @@ mod tests {
     #[stead_test(files, programs("nft", "unshare"))]
     fn nft_understands_how_clients_are_refused() {
         for refuse in [true, false] {
-            let nft = refusal(refuse).argv();
+            let nft = block_command(refuse).argv();
             let mut command = Command::new("unshare");
             let done = command.args(["--user", "--map-root-user", "--net"]).args(&nft).output().unwrap();
-            let said = String::from_utf8_lossy(&done.stderr);
-            if said.starts_with("unshare:") {
-                skip(Skip::Other(said.into_owned()));
+            let stderr = String::from_utf8_lossy(&done.stderr);
+            if stderr.starts_with("unshare:") {
+                skip(Skip::Other(stderr.into_owned()));
             }
-            assert!(done.status.success(), "{nft:?}: {said}");
+            assert!(done.status.success(), "{nft:?}: {stderr}");
         }
     }
 
@@ -258,9 +258,9 @@ mod tests {
         let routes: Vec<String> =
             plan.routes.iter().map(|(to, via)| format!("{to} via {}", via.unwrap())).collect();
         assert_eq!(routes, ["10.244.2.0/24 via 10.88.0.2", "fd99:244:0:2::/64 via fd88::2"]);
-        plan.keep_on_link(&[]);
+        plan.retain_on_link(&[]);
         assert_eq!(plan.routes.len(), 2);
-        plan.keep_on_link(&["10.88.0.1/24".parse().unwrap(), "fd89::1/64".parse().unwrap()]);
+        plan.retain_on_link(&["10.88.0.1/24".parse().unwrap(), "fd89::1/64".parse().unwrap()]);
         assert_eq!(plan.routes.len(), 1, "the IPv6 gateway is not on one of this node's networks");
         assert_eq!(plan.nodes.len(), 6);
         let spec: KubernetesSpec = serde_json::from_value(json!({
@@ -268,7 +268,7 @@ mod tests {
             "pod_cidrs": ["10.244.0.0/16", "fd99:244::/56"],
         }))
         .unwrap();
-        plan.reach_services(&spec);
+        plan.add_service_routes(&spec);
         assert!(plan.routes.contains(&("10.96.0.0/16".parse().unwrap(), None)));
         insta::assert_snapshot!(rules(&spec, &plan), @r"
         table inet stead-pods

@@ -45,7 +45,7 @@ pub const KUBEADM_INIT: &str = "/etc/kubernetes/kubeadm-init.yaml";
 /// Configuration for `kubeadm join`.
 pub const KUBEADM_JOIN: &str = "/etc/kubernetes/kubeadm-join.yaml";
 /// The user's kubeadm configuration on a standalone machine, with defaults added.
-pub const KUBEADM_ASKED: &str = "/run/stead/kubeadm.yaml";
+pub const KUBEADM_USER_CONFIG: &str = "/run/stead/kubeadm.yaml";
 /// Patches that kubeadm applies to the files it writes.
 pub const KUBEADM_PATCHES: &str = "/etc/kubernetes/patches";
 /// Configuration for `kubeadm config images list`.

@@ -195,7 +195,7 @@ pub fn is_expired(certificate_pem: &str, now: OffsetDateTime) -> bool {
 }
 
 /// Returns whether half of a certificate's lifetime has passed.
-pub fn is_due(certificate_pem: &str, now: OffsetDateTime) -> bool {
+pub fn needs_renewal(certificate_pem: &str, now: OffsetDateTime) -> bool {
     validity(certificate_pem).is_none_or(|(begin, end)| now > begin + (end - begin) / 2)
 }
 
@@ -244,7 +244,7 @@ mod tests {
         {
             let then = at() + Duration::days(days);
             assert_eq!(
-                (is_due(&node.certificate, then), is_expired(&node.certificate, then)),
+                (needs_renewal(&node.certificate, then), is_expired(&node.certificate, then)),
                 (due, expired),
                 "{days}"
             );

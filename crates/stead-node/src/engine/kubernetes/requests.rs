@@ -1,16 +1,16 @@
 //! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
-    DRAIN_PATIENCE, LOOK_PATIENCE, Member, STOP_PATIENCE, access, components, drain,
+    DRAIN_TIMEOUT, STATUS_TIMEOUT, Member, STOP_TIMEOUT, access, components, drain,
     error::{KubernetesError, api as failed},
     etcd,
-    form::targets,
+    form::api_targets,
     install,
     install::PROXY_USER,
     manifests,
-    memory::Memory,
+    memory::Membership,
     now, pki,
-    ticket::{ControlPlaneTicket, Ticket},
+    ticket::{ControlPlaneJoin, JoinToken},
 };
 use crate::{blocking::blocking, chain};
 use serde_json::Value;
@@ -28,25 +28,25 @@ use tokio::time::timeout;
 const NO_NODE: &str = "its Node object is missing from the cluster";
 
 impl Member {
-    pub(super) fn learn(&self, ca: &str) {
+    pub(super) fn record_ca(&self, ca: &str) {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).certificate = Some(ca.to_owned());
     }
 
     /// Refreshes the status from this node's Node object, unless the node is waiting for a token.
-    pub(super) async fn look(&self) {
-        let last = self.last_seen().state;
+    pub(super) async fn refresh(&self) {
+        let last = self.cached_status().state;
         if last == EngineState::Waiting {
             return;
         }
         let api = &self.viewer;
-        let path = drain::path(&self.node);
-        let looked = match timeout(LOOK_PATIENCE, api.get(&path)).await {
-            Ok(looked) => looked.map_err(|e| (e.is_missing(), chain(&e))),
+        let path = drain::node_path(&self.node);
+        let fetched = match timeout(STATUS_TIMEOUT, api.get(&path)).await {
+            Ok(fetched) => fetched.map_err(|e| (e.is_not_found(), chain(&e))),
             Err(_) => Err((false, "timed out waiting for the API server".to_owned())),
         };
-        let (state, detail) = judge(looked, last, self.part.control_plane);
+        let (state, detail) = engine_state(fetched, last, self.spec.control_plane);
         self.set(state, detail);
-        if self.last_seen().version.is_none()
+        if self.cached_status().version.is_none()
             && let Ok(version) = api.get("/version").await
         {
             let version = version["gitVersion"].as_str().map(str::to_owned);
@@ -56,27 +56,27 @@ impl Member {
 
     /// Returns whether the API server reports that this member's Node does not exist.
     pub(super) fn is_deleted(&self) -> bool {
-        let seen = self.last_seen();
+        let seen = self.cached_status();
         seen.state == EngineState::Offline && seen.detail.as_deref() == Some(NO_NODE)
     }
 
-    pub(super) async fn seen_now(&self) -> EngineStatus {
-        if let Ok(_settled) = timeout(LOOK_PATIENCE, self.forming.lock()).await {
-            self.look().await;
+    pub(super) async fn fresh_status(&self) -> EngineStatus {
+        if let Ok(_settled) = timeout(STATUS_TIMEOUT, self.forming.lock()).await {
+            self.refresh().await;
         }
-        self.last_seen()
+        self.cached_status()
     }
 
-    pub(super) async fn ticket_for(&self, request: &JoinTokenRequest) -> Result<Token, KubernetesError> {
+    pub(super) async fn create_join_token(&self, request: &JoinTokenRequest) -> Result<Token, KubernetesError> {
         let JoinTokenRequest { member, address, control_plane, replaces: _ } = request;
         self.admin()?;
         let keys = blocking(install::keys).await?;
         let addresses: Vec<_> = address.iter().map(SocketAddr::ip).collect();
         let own = SocketAddr::new(self.context(false).address(), API_PORT);
-        let mut control_planes = targets(false, &self.control_planes.borrow());
+        let mut control_planes = api_targets(false, &self.control_planes.borrow());
         control_planes.retain(|c| *c != own && Some(c.ip()) != address.map(|a| a.ip()));
         control_planes.insert(0, own);
-        let mut ticket = Ticket {
+        let mut join = JoinToken {
             node: member.clone(),
             control_planes,
             identity: install::identity(&keys, member, &addresses, now())?,
@@ -84,32 +84,32 @@ impl Member {
         };
         if *control_plane {
             let _changing = self.changing.lock().await;
-            self.share_the_lead().await?;
+            self.enable_leader_election().await?;
             let peer = addresses.first().map(|a| SocketAddr::new(*a, components::ETCD_PORTS.1));
             let peer = peer.map(|p| format!("https://{p}")).unwrap_or_default();
-            let database = &self.database;
+            let database = &self.etcd;
             let (learner, members) =
                 etcd::add(database, member.as_str(), &peer).await.map_err(failed("add a member to etcd"))?;
-            ticket.control_plane = Some(ControlPlaneTicket { keys, members, learner });
+            join.control_plane = Some(ControlPlaneJoin { keys, members, learner });
         }
-        Ok(ticket.encode())
+        Ok(join.encode())
     }
 
     /// Enables leader election for the controller manager and scheduler before a second control plane joins.
-    pub(super) async fn share_the_lead(&self) -> Result<(), KubernetesError> {
-        let memory = self.recall().await?;
-        if !memory.alone {
+    pub(super) async fn enable_leader_election(&self) -> Result<(), KubernetesError> {
+        let membership = self.load_membership().await?;
+        if !membership.single_control_plane {
             return Ok(());
         }
-        self.remember(Memory { alone: false, ..memory }).await?;
-        if self.always_shares_the_lead() {
+        self.save_membership(Membership { single_control_plane: false, ..membership }).await?;
+        if self.always_elects_leader() {
             return Ok(());
         }
         if let Some(services) = self.services.get() {
-            let names = [components::SCHEDULER, components::CONTROLLERS];
-            services.stop_some(&names, std::time::Instant::now() + STOP_PATIENCE).await;
+            let names = [components::SCHEDULER, components::CONTROLLER_MANAGER];
+            services.stop_some(&names, std::time::Instant::now() + STOP_TIMEOUT).await;
             let context = self.context(false);
-            services.add(vec![context.controllers(), context.scheduler()]);
+            services.add(vec![context.controller_manager(), context.scheduler()]);
         }
         Ok(())
     }
@@ -132,43 +132,43 @@ impl Member {
                 let _ = api.delete(&path).await;
             }
         } else {
-            if !request.stays {
-                let kept = drain::only_there(&api, node).await.map_err(failed("list the node's local volumes and pods"))?;
-                if !kept.is_empty() {
-                    return Err(KubernetesError::OnlyThere { node: node.clone(), what: kept.join(", ") });
+            if !request.drain_only {
+                let local = drain::node_local_data(&api, node).await.map_err(failed("list the node's local volumes and pods"))?;
+                if !local.is_empty() {
+                    return Err(KubernetesError::NodeLocalData { node: node.clone(), what: local.join(", ") });
                 }
             }
-            if !self.recall().await?.alone {
+            if !self.load_membership().await?.single_control_plane {
                 drain::await_controllers(&api).await;
             }
-            drain::drain(&api, node, request.stays, DRAIN_PATIENCE).await?;
+            drain::drain(&api, node, request.drain_only, DRAIN_TIMEOUT).await?;
         }
-        if request.stays {
+        if request.drain_only {
             return Ok(());
         }
-        let database = &self.database;
+        let database = &self.etcd;
         let members = etcd::members(database).await.map_err(failed("list the members of etcd"))?;
         if let Some(member) = members.iter().find(|m| m.name == node.as_str()) {
             etcd::remove(database, member).await.map_err(failed("remove a member from etcd"))?;
         }
-        match api.delete(&drain::path(node)).await {
-            Err(e) if !e.is_missing() => Err(failed("delete a node")(e)),
+        match api.delete(&drain::node_path(node)).await {
+            Err(e) if !e.is_not_found() => Err(failed("delete a node")(e)),
             _ => Ok(()),
         }
     }
 
     pub(super) async fn pods(&self) -> Result<Vec<InstanceStatus>, KubernetesError> {
         let found = self.admin()?.get("/api/v1/pods").await.map_err(failed("list pods"))?;
-        Ok(found["items"].as_array().into_iter().flatten().map(pod).collect())
+        Ok(found["items"].as_array().into_iter().flatten().map(pod_status).collect())
     }
 
-    pub(super) async fn give_access(&self, request: &AccessRequest) -> Result<Access, KubernetesError> {
+    pub(super) async fn grant_access(&self, request: &AccessRequest) -> Result<Access, KubernetesError> {
         let api = self.admin()?;
         let user = pki::common_name(&request.certificate_pem).filter(|name| name != PROXY_USER);
         let user = user.unwrap_or_else(|| request.client.clone());
         match manifests::apply(&api, &manifests::administrator(&user)).await {
             // Existing users keep their access, and need the kubeconfig to debug the API server.
-            Err(e) if e.had_no_answer() => {}
+            Err(e) if e.is_unreachable() => {}
             applied => applied?,
         }
         let keys = blocking(install::keys).await?;
@@ -178,20 +178,20 @@ impl Member {
 
 /// Derives the engine state from the Node object, or from the error reading it. The error's flag is true for "not
 /// found".
-pub(super) fn judge(
-    looked: Result<Value, (bool, String)>,
+pub(super) fn engine_state(
+    fetched: Result<Value, (bool, String)>,
     last: EngineState,
     control_plane: bool,
 ) -> (EngineState, Option<String>) {
     let formed = matches!(last, EngineState::Online | EngineState::Offline | EngineState::Evacuated);
-    let node = match looked {
+    let node = match fetched {
         Ok(node) => node,
         Err((true, _)) if formed => {
             return (EngineState::Offline, Some(NO_NODE.into()));
         }
         Err((true, _)) if control_plane => return (EngineState::Serving, Some("registering the node".into())),
-        Err((_, why)) => {
-            return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(why));
+        Err((_, reason)) => {
+            return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(reason));
         }
     };
     let conditions = node["status"]["conditions"].as_array();
@@ -202,17 +202,17 @@ pub(super) fn judge(
             _ => (EngineState::Online, None),
         };
     }
-    let why = ready.and_then(|c| c["message"].as_str()).unwrap_or("the kubelet has not reported its status yet").to_owned();
+    let reason = ready.and_then(|c| c["message"].as_str()).unwrap_or("the kubelet has not reported its status yet").to_owned();
     let state = match (formed, control_plane) {
         (true, _) => EngineState::Offline,
         (false, true) => EngineState::Serving,
         (false, false) => EngineState::Forming,
     };
-    (state, Some(why))
+    (state, Some(reason))
 }
 
 /// Summarises a pod. Its state is its phase, or the reason why a container is not running.
-pub(super) fn pod(pod: &Value) -> InstanceStatus {
+pub(super) fn pod_status(pod: &Value) -> InstanceStatus {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let statuses = ["initContainerStatuses", "containerStatuses"];
     let containers = statuses.iter().flat_map(|s| pod["status"][s].as_array().into_iter().flatten());

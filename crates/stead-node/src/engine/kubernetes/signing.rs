@@ -25,43 +25,43 @@ const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
     /// The request is already decided, or is not this approver's responsibility.
-    Pass,
+    Skip,
     Approve,
     /// A node requested an identity or address that is not its own.
     Deny(String),
 }
 
 /// Decides on a CSR, given the cluster's Nodes.
-pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
+pub fn review(request: &Value, nodes: &[Value]) -> Verdict {
     let spec = &request["spec"];
     let decided = request["status"]["conditions"].as_array().is_some_and(|c| !c.is_empty());
     let user = spec["username"].as_str().unwrap_or_default();
     let signer = spec["signerName"].as_str().unwrap_or_default();
-    let Some(node) = user.strip_prefix("system:node:").filter(|_| !decided) else { return Verdict::Pass };
+    let Some(node) = user.strip_prefix("system:node:").filter(|_| !decided) else { return Verdict::Skip };
     if signer != CLIENT_SIGNER && signer != SERVING_SIGNER {
-        return Verdict::Pass;
+        return Verdict::Skip;
     }
-    match read(spec["request"].as_str().unwrap_or_default()) {
+    match parse_csr(spec["request"].as_str().unwrap_or_default()) {
         None => Verdict::Deny("the certificate signing request is malformed".into()),
-        Some(asked) if signer == CLIENT_SIGNER => {
-            if asked.name == PROXY_USER && asked.groups.is_empty() {
+        Some(subject) if signer == CLIENT_SIGNER => {
+            if subject.name == PROXY_USER && subject.groups.is_empty() {
                 Verdict::Approve
             } else {
-                Verdict::Deny(format!("{user} may not request a certificate for {:?}", asked.name))
+                Verdict::Deny(format!("{user} may not request a certificate for {:?}", subject.name))
             }
         }
-        Some(asked) => {
+        Some(subject) => {
             let known = nodes.iter().find(|n| n["metadata"]["name"] == node);
             let own: BTreeSet<&str> = known
                 .into_iter()
                 .flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten())
                 .filter_map(|a| a["address"].as_str())
                 .collect();
-            let foreign = asked.names.iter().find(|name| !own.contains(name.as_str()));
-            match foreign {
-                _ if known.is_none() => Verdict::Pass,
-                _ if asked.name != user || asked.groups != ["system:nodes"] => {
-                    Verdict::Deny(format!("{user} may not request a certificate for {:?}", asked.name))
+            let unknown = subject.names.iter().find(|name| !own.contains(name.as_str()));
+            match unknown {
+                _ if known.is_none() => Verdict::Skip,
+                _ if subject.name != user || subject.groups != ["system:nodes"] => {
+                    Verdict::Deny(format!("{user} may not request a certificate for {:?}", subject.name))
                 }
                 Some(name) => Verdict::Deny(format!("{name} is not an address or name of {node}")),
                 None => Verdict::Approve,
@@ -71,7 +71,7 @@ pub fn judge(request: &Value, nodes: &[Value]) -> Verdict {
 }
 
 /// The subject of a CSR.
-struct Asked {
+struct RequestedSubject {
     name: String,
     groups: Vec<String>,
     /// The subject alternative names.
@@ -79,7 +79,7 @@ struct Asked {
 }
 
 /// Parses a CSR from base64-encoded PEM, as the API stores it, and verifies its signature.
-fn read(request: &str) -> Option<Asked> {
+fn parse_csr(request: &str) -> Option<RequestedSubject> {
     let pem = STANDARD.decode(request).ok()?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
     let (_, request) = X509CertificationRequest::from_der(&pem.contents).ok()?;
@@ -105,15 +105,15 @@ fn read(request: &str) -> Option<Asked> {
             });
         }
     }
-    Some(Asked { name, groups, names })
+    Some(RequestedSubject { name, groups, names })
 }
 
 /// Returns the CSR with the verdict's condition, for its `approval` subresource. Returns `None` for [`Verdict::Skip`].
-pub fn decided(mut request: Value, verdict: &Verdict) -> Option<Value> {
+pub fn with_verdict(mut request: Value, verdict: &Verdict) -> Option<Value> {
     let (kind, message) = match verdict {
-        Verdict::Pass => return None,
+        Verdict::Skip => return None,
         Verdict::Approve => ("Approved", "the node is entitled to this certificate"),
-        Verdict::Deny(why) => ("Denied", why.as_str()),
+        Verdict::Deny(reason) => ("Denied", reason.as_str()),
     };
     request["status"]["conditions"] =
         json!([{ "type": kind, "status": "True", "reason": "Stead", "message": message }]);
@@ -121,7 +121,7 @@ pub fn decided(mut request: Value, verdict: &Verdict) -> Option<Value> {
 }
 
 /// Generates a key and the CSR object for kube-proxy's certificate.
-pub fn ask_for_proxy(node: &NodeName) -> Result<(String, Value), PkiError> {
+pub fn proxy_csr(node: &NodeName) -> Result<(String, Value), PkiError> {
     let (key, request) = pki::request(PROXY_USER)?;
     let document = json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
@@ -153,14 +153,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_its_own_certificates_only() {
+    fn nodes_only_get_their_own_certificates() {
         let nodes = [json!({
             "metadata": { "name": "n1" },
             "status": { "addresses": [{ "address": "10.0.0.1" }, { "address": "n1" }, { "address": "fd00::1" }] },
         })];
         let (me, nodes_group) = ("system:node:n1", Some("system:nodes"));
         let verdict = |user, signer, name, group, names: &[&str]| {
-            judge(&request(user, signer, name, group, names), &nodes)
+            review(&request(user, signer, name, group, names), &nodes)
         };
         assert_eq!(
             verdict(me, SERVING_SIGNER, me, nodes_group, &["n1", "10.0.0.1", "fd00::1"]),
@@ -177,22 +177,22 @@ mod tests {
         assert!(refused.iter().all(|v| matches!(v, Verdict::Deny(_))), "{refused:?}");
         assert_eq!(
             verdict("alice", CLIENT_SIGNER, PROXY_USER, None, &[]),
-            Verdict::Pass,
+            Verdict::Skip,
             "requests from users are left to an administrator"
         );
         assert_eq!(
             verdict("system:node:n9", SERVING_SIGNER, "system:node:n9", nodes_group, &[]),
-            Verdict::Pass
+            Verdict::Skip
         );
         assert_eq!(
             verdict(me, "kubernetes.io/kube-apiserver-client-kubelet", me, nodes_group, &[]),
-            Verdict::Pass
+            Verdict::Skip
         );
         let mut done = request(me, CLIENT_SIGNER, PROXY_USER, None, &[]);
         done["status"]["conditions"] = json!([{ "type": "Approved" }]);
-        assert_eq!(judge(&done, &nodes), Verdict::Pass);
+        assert_eq!(review(&done, &nodes), Verdict::Skip);
         done["status"] = Value::Null;
         done["spec"]["request"] = "AAAA".into();
-        assert!(matches!(judge(&done, &nodes), Verdict::Deny(_)));
+        assert!(matches!(review(&done, &nodes), Verdict::Deny(_)));
     }
 }

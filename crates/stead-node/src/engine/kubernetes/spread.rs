@@ -9,7 +9,7 @@ use tokio::{sync::watch, time::sleep};
 /// API path that lists the DNS pods.
 const REPLICAS: &str = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app%3Dkube-dns";
 /// Delay after a node change, so that rebalancing does not compete with cluster formation.
-const SETTLING: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// The taint that the replicas tolerate.
 const TOLERATED: &str = "node-role.kubernetes.io/control-plane";
 
@@ -18,9 +18,9 @@ impl Member {
     /// this.
     pub(super) async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         while nodes.changed().await.is_ok() {
-            sleep(SETTLING).await;
+            sleep(SETTLE_TIME).await;
             let nodes = nodes.borrow_and_update().clone();
-            if !external::leads(&nodes, &self.node) {
+            if !external::is_leader(&nodes, &self.node) {
                 continue;
             }
             let Ok(api) = self.admin() else { return };
@@ -29,7 +29,7 @@ impl Member {
                 let pods = pods["items"].as_array().map_or(&[][..], Vec::as_slice);
                 match next(pods, &nodes) {
                     Next::Stay => break,
-                    Next::Wait => sleep(SETTLING).await,
+                    Next::Wait => sleep(SETTLE_TIME).await,
                     // If a disruption budget rejects the eviction, respect it.
                     Next::Move(pod) => {
                         let _ = drain::evict(&api, pod).await;
@@ -52,15 +52,15 @@ enum Next<'a> {
 }
 
 fn next<'a>(pods: &'a [Value], nodes: &[Value]) -> Next<'a> {
-    let places: BTreeSet<Option<&str>> = pods.iter().map(|p| p["spec"]["nodeName"].as_str()).collect();
+    let hosts: BTreeSet<Option<&str>> = pods.iter().map(|p| p["spec"]["nodeName"].as_str()).collect();
     let free = |node: &&Value| {
-        let closed = |taint: &Value| taint["key"] != TOLERATED && taint["effect"] != "PreferNoSchedule";
+        let blocks = |taint: &Value| taint["key"] != TOLERATED && taint["effect"] != "PreferNoSchedule";
         let taints = node["spec"]["taints"].as_array();
         external::is_ready(node)
-            && !taints.is_some_and(|all| all.iter().any(closed))
-            && !places.contains(&node["metadata"]["name"].as_str())
+            && !taints.is_some_and(|all| all.iter().any(blocks))
+            && !hosts.contains(&node["metadata"]["name"].as_str())
     };
-    if pods.len() < 2 || places.len() > 1 || !nodes.iter().any(|n| free(&n)) {
+    if pods.len() < 2 || hosts.len() > 1 || !nodes.iter().any(|n| free(&n)) {
         return Next::Stay;
     }
     match pods.iter().all(external::is_ready) {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_on_one_node_part_once_there_is_another() {
+    fn replicas_are_spread_once_another_node_is_available() {
         let on = |node: &str| ready("dns", json!({ "nodeName": node }));
         let together = [on("a"), on("a")];
         let one = ready("a", json!({}));

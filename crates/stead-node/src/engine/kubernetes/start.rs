@@ -4,10 +4,10 @@
 //! both.
 
 use super::{
-    EAGER_POLL, Member, STOP_PATIENCE,
+    FAST_POLL_INTERVAL, Member, STOP_TIMEOUT,
     components::{ConfigFile, Context, KUBELET},
     error::KubernetesError,
-    form::targets,
+    form::api_targets,
     kubeadm, paths,
 };
 use crate::chain;
@@ -16,14 +16,14 @@ use stead_model::kubernetes::Bootstrap;
 use tokio::time::sleep;
 
 impl Member {
-    fn by_kubeadm(&self) -> bool {
-        self.part.bootstrap == Bootstrap::Kubeadm
+    fn uses_kubeadm(&self) -> bool {
+        self.spec.bootstrap == Bootstrap::Kubeadm
     }
 
     /// Adapts a control plane's files to the bootstrap mode.
-    pub(super) fn fitted(&self, mut files: Vec<ConfigFile>, alone: bool) -> Vec<ConfigFile> {
-        if self.by_kubeadm() {
-            kubeadm::embed(&mut files, &kubeadm::administrators_api(&self.context(alone), alone));
+    pub(super) fn adapt_files(&self, mut files: Vec<ConfigFile>, single_control_plane: bool) -> Vec<ConfigFile> {
+        if self.uses_kubeadm() {
+            kubeadm::embed(&mut files, &kubeadm::admin_server_url(&self.context(single_control_plane), single_control_plane));
         }
         files
     }
@@ -32,21 +32,21 @@ impl Member {
     pub(super) async fn start_api(
         self: &Arc<Self>,
         context: &Context<'_>,
-        alone: bool,
+        single_control_plane: bool,
     ) -> Result<(), KubernetesError> {
-        if !self.by_kubeadm() {
-            self.add(vec![context.api()]);
+        if !self.uses_kubeadm() {
+            self.add_services(vec![context.api_server()]);
             return Ok(());
         }
         // The kubelet registers while kubeadm runs, so it needs the local API server as a target.
-        self.control_planes.send_modify(|all| *all = targets(true, all));
+        self.control_planes.send_modify(|all| *all = api_targets(true, all));
         let _ = self.imported.subscribe().wait_for(|done| *done).await;
         let version = self.version().await?;
-        self.name_images(&version).await?;
-        self.write(vec![context.kubeadm_init(&version), context.kubeadm_join()]).await?;
+        self.tag_images(&version).await?;
+        self.write_files(vec![context.kubeadm_init(&version), context.kubeadm_join()]).await?;
         let config = ["--config", paths::KUBEADM_INIT];
         if !Path::new(paths::KUBELET_CONFIG).exists() {
-            return match alone {
+            return match single_control_plane {
                 true => self.kubeadm(&["init", config[0], config[1]], true).await,
                 false => self.kubeadm(&["join", "--config", paths::KUBEADM_JOIN], true).await,
             };
@@ -55,16 +55,16 @@ impl Member {
         for phase in [&["control-plane", "all"][..], &["kubelet-start"]] {
             self.kubeadm(&[&["init", "phase"], phase, &config].concat(), false).await?;
         }
-        self.start_written_kubelet().await;
+        self.start_kubelet_if_configured().await;
         let me = Arc::clone(self);
-        self.keep(async move { me.tell_kubeadm().await });
+        self.spawn_task(async move { me.upload_kubeadm_config().await });
         Ok(())
     }
 
     /// Uploads the kubeadm configuration to the cluster once the API server is ready.
-    async fn tell_kubeadm(&self) {
+    async fn upload_kubeadm_config(&self) {
         while self.administrator.get("/readyz").await.is_err() {
-            sleep(EAGER_POLL).await;
+            sleep(FAST_POLL_INTERVAL).await;
         }
         let upload = ["init", "phase", "upload-config", "all", "--config", paths::KUBEADM_INIT];
         if let Err(e) = self.kubeadm(&upload, false).await {
@@ -74,53 +74,53 @@ impl Member {
 
     /// Starts the controller manager and the scheduler. With kubeadm they already run as static pods.
     pub(super) fn start_controllers(&self, context: &Context<'_>) {
-        if !self.by_kubeadm() {
-            self.add(vec![context.controllers(), context.scheduler()]);
+        if !self.uses_kubeadm() {
+            self.add_services(vec![context.controller_manager(), context.scheduler()]);
         }
     }
 
     /// Starts the kubelet, running `kubeadm join` first if necessary.
     pub(super) async fn start_kubelet(&self, context: &Context<'_>) -> Result<(), KubernetesError> {
-        if !self.by_kubeadm() {
-            self.write(vec![context.kubelet_file()]).await?;
-            self.add(vec![context.kubelet()]);
+        if !self.uses_kubeadm() {
+            self.write_files(vec![context.kubelet_file()]).await?;
+            self.add_services(vec![context.kubelet()]);
             return Ok(());
         }
         // On a control plane the kubelet is already running, because it hosts the API server.
-        if self.part.control_plane || self.start_written_kubelet().await {
+        if self.spec.control_plane || self.start_kubelet_if_configured().await {
             return Ok(());
         }
-        self.name_images(&self.version().await?).await?;
-        self.write(vec![context.kubeadm_join()]).await?;
+        self.tag_images(&self.version().await?).await?;
+        self.write_files(vec![context.kubeadm_join()]).await?;
         self.kubeadm(&["join", "--config", paths::KUBEADM_JOIN], true).await
     }
 
     /// Restarts the kubelet. Pods keep running.
     pub(super) async fn restart_kubelet(&self) {
         let Some(services) = self.services.get() else { return };
-        services.stop_some(&[KUBELET], Instant::now() + STOP_PATIENCE).await;
-        if self.by_kubeadm() {
-            self.start_written_kubelet().await;
+        services.stop_some(&[KUBELET], Instant::now() + STOP_TIMEOUT).await;
+        if self.uses_kubeadm() {
+            self.start_kubelet_if_configured().await;
         } else {
             services.add(vec![self.context(true).kubelet()]);
         }
     }
 
     /// Returns whether leader election is enabled even with a single control plane.
-    pub(super) fn always_shares_the_lead(&self) -> bool {
-        self.by_kubeadm()
+    pub(super) fn always_elects_leader(&self) -> bool {
+        self.uses_kubeadm()
     }
 
     /// Makes the components pick up a control plane's renewed certificates.
     pub(super) async fn certificates_changed(&self) {
-        if self.by_kubeadm() {
-            self.restart_readers().await;
+        if self.uses_kubeadm() {
+            self.restart_controller_pods().await;
         }
     }
 
     /// Stops the components that do not run as node services.
-    pub(super) async fn stop_the_rest(&self) {
-        if self.by_kubeadm() {
+    pub(super) async fn stop_static_pods(&self) {
+        if self.uses_kubeadm() {
             self.remove_pods().await;
         }
     }

@@ -34,9 +34,9 @@ pub fn prepare(directory: &Path) -> Vec<String> {
     for (name, target) in paths::BINDS {
         check(bind(&directory.join(name), Path::new(target)));
     }
-    check(shared());
+    check(make_mounts_shared());
     if fs::read("/etc/machine-id").map_or(true, |id| id.len() < 32) {
-        check(machine_id().at("write", Path::new("/etc/machine-id")));
+        check(write_machine_id().at("write", Path::new("/etc/machine-id")));
     }
     if !Path::new(KMSG).exists() {
         check(symlink("create", KMSG).at("make", Path::new(KMSG)));
@@ -62,13 +62,13 @@ fn bind(source: &Path, target: &Path) -> Result<(), PathError> {
 }
 
 /// Makes all mounts shared, which volumes with mount propagation require.
-fn shared() -> Result<(), PathError> {
+fn make_mounts_shared() -> Result<(), PathError> {
     let flags = MountPropagationFlags::SHARED | MountPropagationFlags::REC;
     mount_change("/", flags).map_err(io::Error::from).at("enable mount propagation on", Path::new("/"))
 }
 
 /// Writes a random machine ID. It need not persist, because a node is identified by its name.
-fn machine_id() -> io::Result<()> {
+fn write_machine_id() -> io::Result<()> {
     let id = fs::read_to_string("/proc/sys/kernel/random/uuid")?.replace('-', "");
     files::replace(Path::new("/etc/machine-id"), id.as_bytes())?;
     let readable = std::os::unix::fs::PermissionsExt::from_mode(0o444);
@@ -76,11 +76,11 @@ fn machine_id() -> io::Result<()> {
 }
 
 /// Returns whether this process may lower OOM scores.
-pub fn may_protect() -> bool {
+pub fn can_adjust_oom() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE))
 }
 
 /// Returns whether the firewall sees bridged traffic.
-pub fn sees_bridged() -> bool {
+pub fn has_br_netfilter() -> bool {
     Path::new("/proc/sys/net/bridge/bridge-nf-call-iptables").exists()
 }

@@ -14,7 +14,7 @@ const MAX_LENGTH: usize = 256 << 10;
 
 /// A join token is invalid or meant for another node.
 #[derive(Debug, thiserror::Error)]
-pub enum TicketError {
+pub enum JoinTokenError {
     /// The token is too long or is not valid base64.
     #[error("the join token is corrupt")]
     Damaged,
@@ -24,13 +24,13 @@ pub enum TicketError {
     #[error("the join token is for {0}, not for this node")]
     OtherNode(NodeName),
     #[error("the join token is for a {0}, but this node has a different role")]
-    OtherPart(&'static str),
+    WrongRole(&'static str),
 }
 
 /// The contents of a join token, which include private keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ticket {
+pub struct JoinToken {
     /// The node that may join.
     pub node: NodeName,
     /// The addresses of the API servers.
@@ -38,7 +38,7 @@ pub struct Ticket {
     pub identity: NodeIdentity,
     /// Present if the node joins as a control plane.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub control_plane: Option<ControlPlaneTicket>,
+    pub control_plane: Option<ControlPlaneJoin>,
 }
 
 /// A node's certificates.
@@ -58,7 +58,7 @@ pub struct NodeIdentity {
 /// The additional data that a joining control plane needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ControlPlaneTicket {
+pub struct ControlPlaneJoin {
     pub keys: ClusterKeys,
     /// etcd's `--initial-cluster` value, including the new member.
     pub members: String,
@@ -66,27 +66,27 @@ pub struct ControlPlaneTicket {
     pub learner: String,
 }
 
-impl Ticket {
+impl JoinToken {
     pub fn encode(&self) -> Token {
         let json = serde_json::to_vec(self).unwrap_or_default();
         Token { token: URL_SAFE_NO_PAD.encode(json) }
     }
 
     /// Decodes a token and checks that it is for this node and role.
-    pub fn decode(token: &Token, node: &NodeName, control_plane: bool) -> Result<Self, TicketError> {
+    pub fn decode(token: &Token, node: &NodeName, control_plane: bool) -> Result<Self, JoinTokenError> {
         let text = token.token.trim();
         if text.len() > MAX_LENGTH {
-            return Err(TicketError::Damaged);
+            return Err(JoinTokenError::Damaged);
         }
-        let json = URL_SAFE_NO_PAD.decode(text).map_err(|_| TicketError::Damaged)?;
-        let ticket: Self = serde_json::from_slice(&json).map_err(TicketError::Content)?;
-        if ticket.node != *node {
-            return Err(TicketError::OtherNode(ticket.node));
+        let json = URL_SAFE_NO_PAD.decode(text).map_err(|_| JoinTokenError::Damaged)?;
+        let join: Self = serde_json::from_slice(&json).map_err(JoinTokenError::Content)?;
+        if join.node != *node {
+            return Err(JoinTokenError::OtherNode(join.node));
         }
-        match (control_plane, &ticket.control_plane) {
-            (true, None) => Err(TicketError::OtherPart("worker")),
-            (false, Some(_)) => Err(TicketError::OtherPart("control plane")),
-            _ => Ok(ticket),
+        match (control_plane, &join.control_plane) {
+            (true, None) => Err(JoinTokenError::WrongRole("worker")),
+            (false, Some(_)) => Err(JoinTokenError::WrongRole("control plane")),
+            _ => Ok(join),
         }
     }
 }
@@ -96,9 +96,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn ticket() -> Ticket {
+    fn sample() -> JoinToken {
         let pair = || Pair { certificate: "C".into(), key: "K".into() };
-        Ticket {
+        JoinToken {
             node: NodeName::new("node2").unwrap(),
             control_planes: vec!["10.0.0.2:6443".parse().unwrap()],
             identity: NodeIdentity {
@@ -112,21 +112,21 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_is_for_one_node_in_one_part() {
-        let (ticket, name) = (ticket(), |n: &str| NodeName::new(n).unwrap());
-        let token = ticket.encode();
-        assert_eq!(Ticket::decode(&token, &name("node2"), false).unwrap(), ticket);
-        let said = |node: &str, part| Ticket::decode(&token, &name(node), part).unwrap_err().to_string();
-        assert_eq!(said("node3", false), "the join token is for node2, not for this node");
-        assert_eq!(said("node2", true), "the join token is for a worker, but this node has a different role");
-        assert!(!format!("{ticket:?}").contains('K'), "Debug must not print keys");
+    fn token_is_bound_to_one_node_and_role() {
+        let (join, name) = (sample(), |n: &str| NodeName::new(n).unwrap());
+        let token = join.encode();
+        assert_eq!(JoinToken::decode(&token, &name("node2"), false).unwrap(), join);
+        let error = |node: &str, part| JoinToken::decode(&token, &name(node), part).unwrap_err().to_string();
+        assert_eq!(error("node3", false), "the join token is for node2, not for this node");
+        assert_eq!(error("node2", true), "the join token is for a worker, but this node has a different role");
+        assert!(!format!("{join:?}").contains('K'), "Debug must not print keys");
     }
 
     proptest! {
         #[test]
-        fn any_token_is_answered(token in "(?s).{0,200}") {
+        fn arbitrary_tokens_are_rejected(token in "(?s).{0,200}") {
             let node = NodeName::new("node2").unwrap();
-            let decoded = Ticket::decode(&Token { token }, &node, false);
+            let decoded = JoinToken::decode(&Token { token }, &node, false);
             prop_assert!(decoded.is_err());
         }
     }

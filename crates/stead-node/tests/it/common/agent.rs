@@ -49,15 +49,15 @@ impl Trust {
         let netns = File::open(format!("/proc/{}/ns/net", node.init().as_raw_nonzero())).unwrap();
         let address = "127.0.0.1:8484".parse().unwrap();
         let name = NAME.parse().unwrap();
-        Client::new(&self.client, &name, address, Arc::new(Inside(Arc::new(netns)))).unwrap()
+        Client::new(&self.client, &name, address, Arc::new(NetnsDialer(Arc::new(netns)))).unwrap()
     }
 }
 
 /// Dials from inside a network namespace.
 #[derive(Debug)]
-struct Inside(Arc<File>);
+struct NetnsDialer(Arc<File>);
 
-impl Dial for Inside {
+impl Dial for NetnsDialer {
     fn dial(&self, address: SocketAddr) -> DialFuture<'_> {
         let netns = Arc::clone(&self.0);
         Box::pin(async move {

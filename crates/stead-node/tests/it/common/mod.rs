@@ -12,7 +12,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
     time::{Duration, Instant},
 };
-use stead_os::cgroup::{Entrance, Hierarchy, hierarchies, subtree};
+use stead_os::cgroup::{CgroupHandles, Hierarchy, hierarchies, subtree};
 pub use stead_os::command::find;
 pub use stead_testkit::host::{command, run};
 use stead_testkit::{
@@ -22,7 +22,7 @@ use stead_testkit::{
 use tempfile::TempDir;
 
 /// Timeout for every wait.
-pub const PATIENCE: Duration = wait::SOON;
+pub const TIMEOUT: Duration = wait::SOON;
 
 /// A two-layer root filesystem that contains only busybox.
 pub struct Layers {
@@ -88,7 +88,7 @@ impl Disk {
         let file = dir.join("disk");
         fs::File::create(&file).unwrap().set_len(mib << 20).unwrap();
         work(&file);
-        let attached = LoopDisk::of(&file);
+        let attached = LoopDisk::attach(&file);
         Self { file, device: attached.device.clone(), _attached: attached, _dir: dir }
     }
 }
@@ -102,19 +102,19 @@ impl Cgroups {
         let name = format!("stead-node-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let usable = |h: &Hierarchy| !h.has_v1("cpuset") && h.root.starts_with("/sys/fs/cgroup");
         let roots = hierarchies(&stead_node::mounts::current()).into_iter().filter(usable);
-        let folders: Vec<PathBuf> =
+        let dirs: Vec<PathBuf> =
             roots.map(|h| h.root.join(&name)).filter(|f| fs::create_dir(f).is_ok()).collect();
-        Self(folders)
+        Self(dirs)
     }
 }
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
         // Remove children before their parents.
-        for folder in self.0.iter().flat_map(|top| subtree(top).into_iter().rev()) {
+        for dir in self.0.iter().flat_map(|top| subtree(top).into_iter().rev()) {
             // A cgroup stays busy for a moment after its processes exit.
-            let until = Instant::now() + Duration::from_secs(5);
-            while fs::remove_dir(&folder).is_err() && folder.exists() && Instant::now() < until {
+            let deadline = Instant::now() + Duration::from_secs(5);
+            while fs::remove_dir(&dir).is_err() && dir.exists() && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(10));
             }
         }
@@ -176,26 +176,26 @@ impl Node {
         let console = dir.path().join("console");
         let log = || fs::OpenOptions::new().append(true).create(true).open(&console).unwrap();
         let cgroups = Cgroups::new();
-        let mut words: Vec<String> = Vec::new();
+        let mut argv: Vec<String> = Vec::new();
         if let Some(netns) = netns {
-            words.extend(["ip", "netns", "exec", netns].map(str::to_owned));
+            argv.extend(["ip", "netns", "exec", netns].map(str::to_owned));
         }
-        words.extend(
+        argv.extend(
             ["unshare", "--pid", "--fork", "--mount", "--uts", "--ipc", "--cgroup", "--kill-child"]
                 .map(str::to_owned),
         );
         if netns.is_none() {
-            words.push("--net".into());
+            argv.push("--net".into());
         }
-        words.extend([
+        argv.extend([
             env!("CARGO_BIN_EXE_stead-node").to_owned(),
             "namespace".into(),
             file.display().to_string(),
         ]);
-        let arguments: Vec<&str> = words[1..].iter().map(String::as_str).collect();
-        let mut command = command(&words[0], &arguments);
+        let arguments: Vec<&str> = argv[1..].iter().map(String::as_str).collect();
+        let mut command = command(&argv[0], &arguments);
         command.stdout(log()).stderr(log());
-        Entrance::open(&cgroups.0).unwrap().before_exec(&mut command);
+        CgroupHandles::open(&cgroups.0).unwrap().before_exec(&mut command);
         let child = command.spawn().unwrap();
         Self { child, init: None, console, dir, _cgroups: cgroups }
     }
@@ -210,9 +210,9 @@ impl Node {
     }
 
     pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !holds() {
-            assert!(Instant::now() < until, "timed out waiting for {what}; console:\n{}", self.console());
+            assert!(Instant::now() < deadline, "timed out waiting for {what}; console:\n{}", self.console());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -225,7 +225,7 @@ impl Node {
         let parent = self.child.id();
         let children = format!("/proc/{parent}/task/{parent}/children");
         let first = || fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse().ok();
-        let pid = wait::answer(PATIENCE, "the node's init", || Pid::from_raw(first()?));
+        let pid = wait::wait_for_value(TIMEOUT, "the node's init", || Pid::from_raw(first()?));
         self.init = Some(pid);
         pid
     }
@@ -250,12 +250,12 @@ impl Node {
 
     /// Waits for the node to exit. unshare(1) forwards the signal that killed init.
     pub fn wait(mut self) -> (ExitStatus, String) {
-        let until = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return (status, self.console());
             }
-            assert!(Instant::now() < until, "the node did not exit; console:\n{}", self.console());
+            assert!(Instant::now() < deadline, "the node did not exit; console:\n{}", self.console());
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -275,8 +275,8 @@ impl Drop for Node {
         let _ = self.child.kill();
         let _ = self.child.wait();
         if let Some(pid) = self.init {
-            let until = Instant::now() + Duration::from_secs(5);
-            while Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists() && Instant::now() < until {
+            let deadline = Instant::now() + Duration::from_secs(5);
+            while Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists() && Instant::now() < deadline {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }

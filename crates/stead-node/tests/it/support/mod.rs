@@ -222,12 +222,12 @@ impl Node {
         let outer = child.id();
         self.process = Some(child);
         let children = format!("/proc/{outer}/task/{outer}/children");
-        self.init = wait::answer(wait::SOON, "the node's init", || {
+        self.init = wait::wait_for_value(wait::SOON, "the node's init", || {
             fs::read_to_string(&children).ok()?.split_whitespace().next()?.parse().ok()
         });
         // Wait for the script's final exec. Until then the process still has the host's root.
         let root = self.root();
-        wait::answer(wait::SOON, "the node's root", || {
+        wait::wait_for_value(wait::SOON, "the node's root", || {
             let argv = fs::read(format!("/proc/{}/cmdline", self.init)).ok()?;
             let mut words = argv.split(|b| *b == 0);
             (words.next() == Some(b"bash") && words.next() == Some(b"-c")).then_some(())
@@ -239,11 +239,11 @@ impl Node {
         }
         // As on a real node, the manager starts before the engine's daemon.
         self.drive();
-        self.tell("status").unwrap();
+        self.request("status").unwrap();
         fs::write(self.root().join("run/go"), "").unwrap();
     }
     /// Deletes the engine's state. The node must be off.
-    pub fn forget(&self) {
+    pub fn wipe_state(&self) {
         fs::remove_dir_all(&self.state).unwrap();
         fs::create_dir_all(&self.state).unwrap();
     }
@@ -284,12 +284,12 @@ impl Node {
         self.driver = Some((child, stdin, BufReader::new(stdout)));
     }
     /// Sends a command without waiting for the response.
-    pub fn begin(&mut self, line: &str) {
+    pub fn send(&mut self, line: &str) {
         let (_, stdin, _) = self.driver.as_mut().unwrap();
         writeln!(stdin, "{line}").unwrap();
     }
     /// Reads the response to the oldest pending command.
-    pub fn answer(&mut self) -> Result<Value, String> {
+    pub fn receive(&mut self) -> Result<Value, String> {
         let (_, _, stdout) = self.driver.as_mut().unwrap();
         let mut text = String::new();
         stdout.read_line(&mut text).unwrap();
@@ -299,25 +299,25 @@ impl Node {
             None => Ok(value["ok"].take()),
         }
     }
-    pub fn tell(&mut self, line: &str) -> Result<Value, String> {
-        self.begin(line);
-        self.answer()
+    pub fn request(&mut self, line: &str) -> Result<Value, String> {
+        self.send(line);
+        self.receive()
     }
     pub fn state(&mut self) -> String {
-        self.tell("status").unwrap()["state"].as_str().unwrap().to_owned()
+        self.request("status").unwrap()["state"].as_str().unwrap().to_owned()
     }
-    pub fn await_state(&mut self, state: &str, patience: Duration) {
+    pub fn await_state(&mut self, state: &str, timeout: Duration) {
         let mut last = Value::Null;
-        let begun = Instant::now();
-        while begun.elapsed() < patience {
-            last = self.tell("status").unwrap();
+        let start = Instant::now();
+        while start.elapsed() < timeout {
+            last = self.request("status").unwrap();
             if last["state"] == state {
                 return;
             }
             assert_ne!(last["state"], "failed", "{}: {last}", self.name());
             std::thread::sleep(Duration::from_millis(5));
         }
-        panic!("{} did not become {state} within {patience:?}; last status: {last}", self.name());
+        panic!("{} did not become {state} within {timeout:?}; last status: {last}", self.name());
     }
     /// Builds a command that runs inside the node.
     fn inside(&self, argv: &[&str]) -> Command {

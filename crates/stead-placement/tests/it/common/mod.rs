@@ -72,10 +72,10 @@ pub fn instance(n: usize, on: usize, memory_mib: u64, cpu_milli: u64) -> Instanc
 
 /// Generates `common` eight times out of nine, and `rare` otherwise.
 fn rarely<T: Clone + std::fmt::Debug + 'static>(
-    mostly: T,
-    now_and_then: T,
+    common: T,
+    rare: T,
 ) -> impl Strategy<Value = T> + Clone {
-    prop_oneof![8 => Just(mostly), 1 => Just(now_and_then)]
+    prop_oneof![8 => Just(common), 1 => Just(rare)]
 }
 
 fn members(n: std::ops::RangeInclusive<usize>) -> impl Strategy<Value = Vec<Member>> {
@@ -158,12 +158,12 @@ pub fn workloads(n: std::ops::RangeInclusive<usize>, first: usize) -> impl Strat
                 }
                 if let Some((name, mode, strength, domains)) = group {
                     w.settings.insert(settings::GROUP.to_owned(), name.to_owned());
-                    let mut say = |key: &str, value: Option<&str>| {
+                    let mut set = |key: &str, value: Option<&str>| {
                         value.map(|v| w.settings.insert(key.to_owned(), v.to_owned()))
                     };
-                    say(settings::GROUP_MODE, mode);
-                    say(settings::GROUP_STRENGTH, strength);
-                    say(settings::GROUP_DOMAINS, domains);
+                    set(settings::GROUP_MODE, mode);
+                    set(settings::GROUP_STRENGTH, strength);
+                    set(settings::GROUP_DOMAINS, domains);
                 }
                 w
             })
@@ -267,15 +267,15 @@ pub fn policy() -> impl Strategy<Value = Policy> {
 
 /// The oracle's identifier for a violation.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Wrong {
+pub enum ViolationKey {
     Misplaced(InstanceId),
     Overload(MemberName, String),
     Group(String),
     Domains(String),
 }
 
-impl Wrong {
-    pub fn of(violation: &stead_placement::plan::Violation) -> Self {
+impl ViolationKey {
+    pub fn from_violation(violation: &stead_placement::plan::Violation) -> Self {
         use stead_placement::plan::Violation;
         match violation {
             Violation::Misplaced { instance, .. } => Self::Misplaced(instance.clone()),
@@ -312,31 +312,31 @@ impl<'a> Oracle<'a> {
             }
         }
         let strictly_across = |of: &Vec<usize>| {
-            let says = |i: &usize, key: &str, value: &str| {
+            let sets = |i: &usize, key: &str, value: &str| {
                 instances[*i].workload.settings.get(key).is_some_and(|v| v == value)
             };
             let compact = policy.group.mode == GroupMode::Compact
-                || of.iter().any(|i| says(i, settings::GROUP_MODE, "compact"));
-            let spread = of.iter().any(|i| says(i, settings::GROUP_MODE, "spread"));
-            (spread || !compact) && of.iter().any(|i| says(i, settings::GROUP_DOMAINS, "strict"))
+                || of.iter().any(|i| sets(i, settings::GROUP_MODE, "compact"));
+            let spread = of.iter().any(|i| sets(i, settings::GROUP_MODE, "spread"));
+            (spread || !compact) && of.iter().any(|i| sets(i, settings::GROUP_DOMAINS, "strict"))
         };
         let across = groups.values().map(strictly_across).collect();
         let groups = groups
             .into_iter()
             .map(|((project, name), of)| {
-                let says = |key: &str, value: &str| {
+                let sets = |key: &str, value: &str| {
                     of.iter().any(|i| instances[*i].workload.settings.get(key).is_some_and(|v| v == value))
                 };
-                let mode = if says(settings::GROUP_MODE, "spread") {
+                let mode = if sets(settings::GROUP_MODE, "spread") {
                     GroupMode::Spread
-                } else if says(settings::GROUP_MODE, "compact") {
+                } else if sets(settings::GROUP_MODE, "compact") {
                     GroupMode::Compact
                 } else {
                     policy.group.mode
                 };
-                let strength = if says(settings::GROUP_STRENGTH, "strict") {
+                let strength = if sets(settings::GROUP_STRENGTH, "strict") {
                     GroupStrength::Strict
-                } else if says(settings::GROUP_STRENGTH, "preferred") {
+                } else if sets(settings::GROUP_STRENGTH, "preferred") {
                     GroupStrength::Preferred
                 } else {
                     policy.group.strength
@@ -362,7 +362,7 @@ impl<'a> Oracle<'a> {
             && !w.barred.contains_key(&m.name)
     }
 
-    pub fn enters(&self, i: usize, m: usize) -> bool {
+    pub fn is_eligible(&self, i: usize, m: usize) -> bool {
         let member = self.members[m];
         self.stays(i, m)
             && member.state == MemberState::Online
@@ -399,7 +399,7 @@ impl<'a> Oracle<'a> {
             && (m.state == MemberState::Online || drained && m.state == MemberState::Evacuated)
             && (m.schedulable != Schedulable::Manual || drained)
             && downtime <= self.policy.downtime
-            && (self.must_leave(i) || self.enters(i, self.start[i]))
+            && (self.must_leave(i) || self.is_eligible(i, self.start[i]))
     }
 
     /// Returns an instance's demand for memory, CPU and the "local" pool.
@@ -443,7 +443,7 @@ impl<'a> Oracle<'a> {
     }
 
     /// Returns true if two members share a failure domain.
-    pub fn near(&self, a: usize, b: usize) -> bool {
+    pub fn same_domain(&self, a: usize, b: usize) -> bool {
         let domain = |m: usize| {
             let m = self.members[m];
             let east =
@@ -459,18 +459,18 @@ impl<'a> Oracle<'a> {
     }
 
     /// Returns the violations of a placement, with their amounts.
-    pub fn wrong(&self, at: &[usize]) -> BTreeMap<Wrong, u64> {
+    pub fn violations(&self, at: &[usize]) -> BTreeMap<ViolationKey, u64> {
         let mut all = BTreeMap::new();
         for (i, member) in at.iter().enumerate() {
             if *member == self.start[i] && self.must_leave(i) {
-                all.insert(Wrong::Misplaced(self.instances[i].workload.id.clone()), 1);
+                all.insert(ViolationKey::Misplaced(self.instances[i].workload.id.clone()), 1);
             }
         }
         for m in 0..self.members.len() {
             let (used, usable) = (self.used(at, m), self.usable(m));
             for (r, name) in ["memory", "CPU", "space in pool local"].into_iter().enumerate() {
                 if used[r] > usable[r] {
-                    let which = Wrong::Overload(self.members[m].name.clone(), name.to_owned());
+                    let which = ViolationKey::Overload(self.members[m].name.clone(), name.to_owned());
                     all.insert(which, used[r] - usable[r]);
                 }
             }
@@ -478,13 +478,13 @@ impl<'a> Oracle<'a> {
         for (g, (name, _, strength, _)) in self.groups.iter().enumerate() {
             let pairs = self.violating_pairs(at, g);
             if *strength == GroupStrength::Strict && pairs > 0 {
-                all.insert(Wrong::Group(name.clone()), pairs);
+                all.insert(ViolationKey::Group(name.clone()), pairs);
             }
             let of = &self.groups[g].3;
-            let near = |a: &usize| of.iter().filter(|b| *b > a && self.near(at[*a], at[**b])).count() as u64;
+            let near = |a: &usize| of.iter().filter(|b| *b > a && self.same_domain(at[*a], at[**b])).count() as u64;
             let pairs = of.iter().map(near).sum();
             if self.across[g] && pairs > 0 {
-                all.insert(Wrong::Domains(name.clone()), pairs);
+                all.insert(ViolationKey::Domains(name.clone()), pairs);
             }
         }
         all
@@ -494,7 +494,7 @@ impl<'a> Oracle<'a> {
         let (used, usable, d) = (self.used(at, to), self.usable(to), self.demand(i));
         self.movable(i)
             && at[i] != to
-            && self.enters(i, to)
+            && self.is_eligible(i, to)
             && (0..3).all(|r| d[r] == 0 || used[r] + d[r] <= usable[r])
             && self.groups.iter().all(|(_, mode, strength, of)| {
                 (*mode, *strength) != (GroupMode::Spread, GroupStrength::Strict)
@@ -502,13 +502,13 @@ impl<'a> Oracle<'a> {
                     || of.iter().all(|mate| at[*mate] != to)
             })
             && self.groups.iter().zip(&self.across).all(|((.., of), across)| {
-                !across || !of.contains(&i) || of.iter().all(|mate| *mate == i || !self.near(at[*mate], to))
+                !across || !of.contains(&i) || of.iter().all(|mate| *mate == i || !self.same_domain(at[*mate], to))
             })
     }
 
     /// Returns every reachable placement, with its violations.
-    pub fn reachable(&self) -> HashMap<Vec<usize>, BTreeMap<Wrong, u64>> {
-        let mut seen = HashMap::from([(self.start.clone(), self.wrong(&self.start))]);
+    pub fn reachable(&self) -> HashMap<Vec<usize>, BTreeMap<ViolationKey, u64>> {
+        let mut seen = HashMap::from([(self.start.clone(), self.violations(&self.start))]);
         let mut queue = VecDeque::from([self.start.clone()]);
         while let Some(at) = queue.pop_front() {
             for i in 0..at.len() {
@@ -517,7 +517,7 @@ impl<'a> Oracle<'a> {
                         let mut next = at.clone();
                         next[i] = to;
                         if !seen.contains_key(&next) {
-                            seen.insert(next.clone(), self.wrong(&next));
+                            seen.insert(next.clone(), self.violations(&next));
                             queue.push_back(next);
                         }
                     }

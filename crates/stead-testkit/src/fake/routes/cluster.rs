@@ -1,7 +1,7 @@
 //! Routes for cluster members, groups, resources and storage pools.
 
 use super::{
-    Asked, Reply, begin, done, listed,
+    ParsedRequest, Reply, begin, done, listed,
     moves::{evacuate, restore},
     refuse, tagged, writable,
 };
@@ -13,19 +13,19 @@ use std::{
 };
 use stead_incus::Dialect;
 
-pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> Reply {
+pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest, segments: &[&str]) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
     let first = world.members.keys().next().cloned().unwrap_or_default();
-    let asked_of = asked.target().map_or(first.clone(), str::to_owned);
+    let target = request.target().map_or(first.clone(), str::to_owned);
     let no_member = |name: &str| refuse(404, format!("Cluster member {name:?} not found"));
-    match (asked.method.as_str(), segments) {
+    match (request.method.as_str(), segments) {
         ("GET", ["resources"]) => {
-            world.resources(&asked_of).map_or_else(|| no_member(&asked_of), Reply::Done)
+            world.resources(&target).map_or_else(|| no_member(&target), Reply::Done)
         }
         ("GET", ["storage-pools"]) => {
             let pool = world.pool();
-            listed(asked.recursion(), std::iter::once(("/1.0/storage-pools/default".into(), Some(pool))))
+            listed(request.recursion(), std::iter::once(("/1.0/storage-pools/default".into(), Some(pool))))
         }
         // LXD 5.0 does not return an ETag for a pool.
         ("GET", ["storage-pools", "default"]) if world.dialect == Dialect::Lxd => Reply::Done(world.pool()),
@@ -33,10 +33,10 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             tagged((*name == "default").then(|| world.pool()), writable::POOL, "Storage pool not found")
         }
         ("GET", ["storage-pools", "default", "resources"]) => {
-            world.pool_space(&asked_of).map_or_else(|| no_member(&asked_of), Reply::Done)
+            world.pool_space(&target).map_or_else(|| no_member(&target), Reply::Done)
         }
         ("GET", ["storage-pools", "default", "volumes"]) => {
-            let here = |v: &serde_json::Value| asked.all_projects() || v["project"] == asked.project();
+            let here = |v: &serde_json::Value| request.all_projects() || v["project"] == request.project();
             Reply::Done(world.volumes().into_iter().filter(here).collect())
         }
         // Imitate a storage driver that does not report usage.
@@ -47,7 +47,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             Reply::Done(json!({ "server_name": first, "enabled": world.clustered(), "member_config": [] }))
         }
         ("GET", ["cluster", "members"]) => listed(
-            asked.recursion(),
+            request.recursion(),
             world.members.keys().map(|n| (format!("/1.0/cluster/members/{n}"), world.member(n))),
         ),
         ("GET", ["cluster", "members", name]) => {
@@ -55,10 +55,10 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
         }
         ("PUT", ["cluster", "members", name]) => {
             let Some(now) = world.member(name) else { return refuse(404, "Cluster member not found") };
-            if let Err(refused) = asked.fits(&now, writable::MEMBER) {
+            if let Err(refused) = request.check_etag(&now, writable::MEMBER) {
                 return refused;
             }
-            let groups = texts(&asked.body["groups"]);
+            let groups = texts(&request.body["groups"]);
             if groups.is_empty() {
                 return refuse(400, "Cluster members need to belong to at least one group");
             }
@@ -73,12 +73,12 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
                 }
             }
             if let Some(m) = world.members.get_mut(*name) {
-                m.roles = texts(&asked.body["roles"]);
-                m.failure_domain = asked.text("failure_domain");
-                m.description = asked.text("description");
-                m.config = config_of(&asked.body);
+                m.roles = texts(&request.body["roles"]);
+                m.failure_domain = request.text("failure_domain");
+                m.description = request.text("description");
+                m.config = config_of(&request.body);
             }
-            shared.tell_lifecycle(
+            shared.emit_lifecycle(
                 "default",
                 "cluster-member-updated",
                 &format!("/1.0/cluster/members/{name}"),
@@ -86,7 +86,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             done()
         }
         ("DELETE", ["cluster", "members", name]) => {
-            let forced = asked.query.get("force").is_some_and(|f| f == "1");
+            let forced = request.query.get("force").is_some_and(|f| f == "1");
             if world.member(name).is_none() {
                 return refuse(404, "Cluster member not found");
             }
@@ -109,9 +109,9 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             if world.member(name).is_none() {
                 return refuse(404, "Cluster member not found");
             }
-            let (name, mode) = ((*name).to_owned(), asked.text("mode"));
+            let (name, mode) = ((*name).to_owned(), request.text("mode"));
             let (description, action, effect): (_, _, super::operations::Effect) =
-                match asked.text("action").as_str() {
+                match request.text("action").as_str() {
                     "evacuate" => {
                         let member = name.clone();
                         (
@@ -141,28 +141,28 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
                     claims: Vec::new(),
                     may_cancel: false,
                     effect,
-                    tells: vec![(action, path)],
+                    events: vec![(action, path)],
                 },
             )
         }
         ("GET", ["cluster", "groups"]) => listed(
-            asked.recursion(),
+            request.recursion(),
             world.groups.keys().map(|n| (format!("/1.0/cluster/groups/{n}"), world.group(n))),
         ),
         ("POST", ["cluster", "groups"]) => {
-            let name = asked.text("name");
+            let name = request.text("name");
             if world.groups.contains_key(&name) {
                 return refuse(
                     500,
                     "Failed to create \"cluster_groups\" entry: UNIQUE constraint failed: cluster_groups.name",
                 );
             }
-            let members = texts(&asked.body["members"]);
+            let members = texts(&request.body["members"]);
             if let Some(unknown) = members.iter().find(|m| !world.members.contains_key(*m)) {
                 return refuse(404, format!("Cluster member {unknown:?} not found"));
             }
             let group =
-                Group { description: asked.text("description"), members: members.into_iter().collect() };
+                Group { description: request.text("description"), members: members.into_iter().collect() };
             world.groups.insert(name, group);
             done()
         }
@@ -174,14 +174,14 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             let Some(old) = world.groups.get(*name).map(|g| g.members.clone()) else {
                 return refuse(404, "Cluster_group not found");
             };
-            let mut members: BTreeSet<String> = texts(&asked.body["members"]).into_iter().collect();
+            let mut members: BTreeSet<String> = texts(&request.body["members"]).into_iter().collect();
             for member in old {
                 let elsewhere = world.groups.iter().any(|(n, g)| n != *name && g.members.contains(&member));
                 if !elsewhere {
                     members.insert(member);
                 }
             }
-            let group = Group { description: asked.text("description"), members };
+            let group = Group { description: request.text("description"), members };
             world.groups.insert((*name).to_owned(), group);
             done()
         }
@@ -191,7 +191,7 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             }
             match world.groups.remove(*name) {
                 Some(group) => {
-                    world.groups.insert(asked.text("name"), group);
+                    world.groups.insert(request.text("name"), group);
                     done()
                 }
                 None => refuse(404, "Cluster_group not found"),

@@ -1,6 +1,6 @@
 //! Routes for images and aliases. An image is simply the bytes that were uploaded.
 
-use super::{Asked, Reply, begin, done, listed, refuse, tagged, writable};
+use super::{ParsedRequest, Reply, begin, done, listed, refuse, tagged, writable};
 use crate::fake::{
     Shared, map,
     model::{Alias, Image, NEVER, World, in_project},
@@ -12,23 +12,23 @@ use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, sync::Arc};
 use stead_incus::types::Config;
 
-pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> Reply {
+pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest, segments: &[&str]) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
-    if !world.projects.contains_key(asked.project()) {
+    if !world.projects.contains_key(request.project()) {
         return refuse(404, "Project not found");
     }
-    let home = world.home(asked.project(), "images").to_owned();
+    let home = world.home(request.project(), "images").to_owned();
     let rest = &segments[1..];
     if let ["aliases", rest @ ..] = rest {
-        return alias(shared, world, asked, &home, rest);
+        return alias(shared, world, request, &home, rest);
     }
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => {
             let homes: Vec<&String> =
-                world.projects.keys().filter(|p| asked.all_projects() || **p == home).collect();
+                world.projects.keys().filter(|p| request.all_projects() || **p == home).collect();
             listed(
-                asked.recursion(),
+                request.recursion(),
                 homes.iter().flat_map(|p| {
                     world.projects[*p]
                         .images
@@ -38,11 +38,11 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
             )
         }
         ("POST", []) => {
-            let contents = match &asked.boundary {
-                Some(boundary) => joined_parts(&asked.raw, boundary).into(),
-                None => asked.raw.clone(),
+            let contents = match &request.boundary {
+                Some(boundary) => joined_parts(&request.raw, boundary).into(),
+                None => request.raw.clone(),
             };
-            let properties = asked.properties.as_deref().map(parse_properties).unwrap_or_default();
+            let properties = request.properties.as_deref().map(parse_properties).unwrap_or_default();
             drop(inner);
             begin(
                 shared,
@@ -53,14 +53,14 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
                     claims: Vec::new(),
                     may_cancel: false,
                     effect: Box::new(move |world| add(world, &home, contents, properties)),
-                    tells: Vec::new(),
+                    events: Vec::new(),
                 },
             )
         }
         (_, [prefix, rest @ ..]) => {
-            let found = found(world, &home, prefix);
+            let found = find(world, &home, prefix);
             let Some(fingerprint) = found else { return refuse(404, format!("Image {prefix:?} not found")) };
-            one(shared, inner, asked, home, fingerprint, rest)
+            one(shared, inner, request, home, fingerprint, rest)
         }
         _ => refuse(404, "not found"),
     }
@@ -69,29 +69,29 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
 fn one(
     shared: &Arc<Shared>,
     mut inner: std::sync::MutexGuard<'_, crate::fake::Inner>,
-    asked: &Asked,
+    request: &ParsedRequest,
     home: String,
     fingerprint: String,
     rest: &[&str],
 ) -> Reply {
     let world = &mut inner.world;
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => tagged(world.image(&home, &fingerprint), writable::IMAGE, ""),
         ("GET", ["export"]) => Reply::Bytes(world.projects[&home].images[&fingerprint].contents.clone()),
         ("PUT" | "PATCH", []) => {
             let now = world.image(&home, &fingerprint).unwrap_or_default();
-            if let Err(refused) = asked.fits(&now, writable::IMAGE) {
+            if let Err(refused) = request.check_etag(&now, writable::IMAGE) {
                 return refused;
             }
             let image = world.projects.get_mut(&home).and_then(|p| p.images.get_mut(&fingerprint));
             if let Some(image) = image {
-                let properties = map(&asked.body["properties"]);
-                if asked.method == "PUT" {
+                let properties = map(&request.body["properties"]);
+                if request.method == "PUT" {
                     image.properties = properties;
-                    image.public = asked.body["public"] == true;
-                    image.auto_update = asked.body["auto_update"] == true;
-                    image.profiles = texts(&asked.body["profiles"]);
-                    image.expires_at = asked.body["expires_at"].as_str().unwrap_or(NEVER).to_owned();
+                    image.public = request.body["public"] == true;
+                    image.auto_update = request.body["auto_update"] == true;
+                    image.profiles = texts(&request.body["profiles"]);
+                    image.expires_at = request.body["expires_at"].as_str().unwrap_or(NEVER).to_owned();
                 } else {
                     image.properties.extend(properties);
                 }
@@ -116,7 +116,7 @@ fn one(
                         }
                         Ok(Value::Null)
                     }),
-                    tells: vec![("image-deleted", path)],
+                    events: vec![("image-deleted", path)],
                 },
             )
         }
@@ -124,41 +124,41 @@ fn one(
     }
 }
 
-fn alias(shared: &Shared, world: &mut World, asked: &Asked, home: &str, rest: &[&str]) -> Reply {
+fn alias(shared: &Shared, world: &mut World, request: &ParsedRequest, home: &str, rest: &[&str]) -> Reply {
     let name = rest.join("/");
     let missing = || refuse(404, "Image alias not found");
-    let new = Alias { target: asked.text("target"), description: asked.text("description") };
+    let new = Alias { target: request.text("target"), description: request.text("description") };
     let known = |world: &World| world.projects[home].images.contains_key(&new.target);
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => listed(
-            asked.recursion(),
+            request.recursion(),
             world.projects[home]
                 .aliases
                 .keys()
                 .map(|n| (in_project(format!("/1.0/images/aliases/{n}"), home), world.alias(home, n))),
         ),
         ("POST", []) => {
-            let name = asked.text("name");
+            let name = request.text("name");
             if world.projects[home].aliases.contains_key(&name) {
                 return refuse(409, format!("Alias {name:?} already exists"));
             }
             if !known(world) {
                 return refuse(404, format!("Image {:?} not found", new.target));
             }
-            shared.tell_lifecycle(home, "image-alias-created", &format!("/1.0/images/aliases/{name}"));
+            shared.emit_lifecycle(home, "image-alias-created", &format!("/1.0/images/aliases/{name}"));
             world.projects.entry(home.to_owned()).or_default().aliases.insert(name, new);
             done()
         }
         ("GET", _) => tagged(world.alias(home, &name), writable::ALIAS, "Image alias not found"),
         ("PUT", _) => {
             let Some(now) = world.alias(home, &name) else { return missing() };
-            if let Err(refused) = asked.fits(&now, writable::ALIAS) {
+            if let Err(refused) = request.check_etag(&now, writable::ALIAS) {
                 return refused;
             }
             if !known(world) {
                 return refuse(404, format!("Image {:?} not found", new.target));
             }
-            shared.tell_lifecycle(home, "image-alias-updated", &format!("/1.0/images/aliases/{name}"));
+            shared.emit_lifecycle(home, "image-alias-updated", &format!("/1.0/images/aliases/{name}"));
             world.projects.entry(home.to_owned()).or_default().aliases.insert(name, new);
             done()
         }
@@ -167,7 +167,7 @@ fn alias(shared: &Shared, world: &mut World, asked: &Asked, home: &str, rest: &[
             match aliases.remove(&name) {
                 None => missing(),
                 Some(alias) => {
-                    aliases.insert(asked.text("name"), alias);
+                    aliases.insert(request.text("name"), alias);
                     done()
                 }
             }
@@ -218,7 +218,7 @@ fn joined_parts(body: &[u8], boundary: &str) -> Vec<u8> {
 }
 
 /// Finds the image whose fingerprint uniquely starts with `prefix`.
-pub(super) fn found(world: &World, home: &str, prefix: &str) -> Option<String> {
+pub(super) fn find(world: &World, home: &str, prefix: &str) -> Option<String> {
     let images = &world.projects.get(home)?.images;
     let mut fitting = images.keys().filter(|f| !prefix.is_empty() && f.starts_with(prefix));
     fitting.next().filter(|_| fitting.next().is_none()).cloned()

@@ -1,7 +1,7 @@
 //! Routes for instances, their state and their snapshots.
 
 use super::{
-    Asked, Reply, begin, images,
+    ParsedRequest, Reply, begin, images,
     moves::{relocate, resolve},
     on_instance, refuse, tagged, writable,
 };
@@ -18,11 +18,11 @@ use stead_incus::types::Config;
 
 const MISSING: &str = "Instance not found";
 
-pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> Reply {
-    let project = asked.project().to_owned();
-    match (asked.method.as_str(), &segments[1..]) {
-        ("GET", []) => list(&shared.lock().world, asked),
-        ("POST", []) => create(shared, asked, &project),
+pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest, segments: &[&str]) -> Reply {
+    let project = request.project().to_owned();
+    match (request.method.as_str(), &segments[1..]) {
+        ("GET", []) => list(&shared.lock().world, request),
+        ("POST", []) => create(shared, request, &project),
         (_, [name, rest @ ..]) => {
             let exists =
                 shared.lock().world.projects.get(&project).is_some_and(|p| p.instances.contains_key(*name));
@@ -30,24 +30,24 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> 
                 return refuse(404, MISSING);
             }
             if let ["snapshots", rest @ ..] = rest {
-                return snapshots(shared, asked, &project, name, rest);
+                return snapshots(shared, request, &project, name, rest);
             }
-            one(shared, asked, &project, name, rest)
+            one(shared, request, &project, name, rest)
         }
         _ => refuse(404, "not found"),
     }
 }
 
-fn list(world: &World, asked: &Asked) -> Reply {
+fn list(world: &World, request: &ParsedRequest) -> Reply {
     let mut found = Vec::new();
     for (project, name, instance) in world.instances() {
-        if !asked.all_projects() && project != asked.project() {
+        if !request.all_projects() && project != request.project() {
             continue;
         }
-        if !asked.query.get("filter").is_none_or(|f| fits(f, name, instance)) {
+        if !request.query.get("filter").is_none_or(|f| matches_filter(f, name, instance)) {
             continue;
         }
-        found.push(match asked.recursion() {
+        found.push(match request.recursion() {
             0 => instance_path(project, name).into(),
             recursion => world.instance(project, name, recursion > 1).unwrap_or_default(),
         });
@@ -56,7 +56,7 @@ fn list(world: &World, asked: &Asked) -> Reply {
 }
 
 /// Evaluates `key eq value` clauses joined by `and`, the subset of the servers' filter language that Stead uses.
-fn fits(filter: &str, name: &str, instance: &Instance) -> bool {
+fn matches_filter(filter: &str, name: &str, instance: &Instance) -> bool {
     filter.split(" and ").all(|clause| {
         let mut words = clause.split_whitespace();
         let (Some(key), Some("eq"), Some(value)) = (words.next(), words.next(), words.next()) else {
@@ -73,21 +73,21 @@ fn fits(filter: &str, name: &str, instance: &Instance) -> bool {
     })
 }
 
-fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
+fn create(shared: &Arc<Shared>, request: &ParsedRequest, project: &str) -> Reply {
     let inner = shared.lock();
     let world = &inner.world;
     if !world.projects.contains_key(project) {
         return refuse(404, "Project not found");
     }
-    let name = asked.text("name");
-    let sound = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    if name.is_empty() || !name.chars().all(sound) {
+    let name = request.text("name");
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    if name.is_empty() || !name.chars().all(is_valid) {
         return refuse(
             400,
             "Invalid instance name: Name can only contain alphanumeric and hyphen characters",
         );
     }
-    let target = match asked.target() {
+    let target = match request.target() {
         None if !world.clustered() => String::new(),
         None => match world.emptiest(None, None) {
             Some(member) => member,
@@ -98,9 +98,9 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
             Err(refused) => return refused,
         },
     };
-    let source = &asked.body["source"];
+    let source = &request.body["source"];
     let home = world.home(project, "images");
-    let mut config = config_of(&asked.body);
+    let mut config = config_of(&request.body);
     let mut copied = None;
     match source["type"].as_str().unwrap_or_default() {
         "none" => {}
@@ -110,7 +110,7 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
                 Some(alias) => alias.target.as_str(),
                 None => source["fingerprint"].as_str().unwrap_or_default(),
             };
-            let Some(fingerprint) = images::found(world, home, prefix) else {
+            let Some(fingerprint) = images::find(world, home, prefix) else {
                 let alias = source["alias"].as_str();
                 return match alias {
                     // This is the real servers' response.
@@ -127,29 +127,29 @@ fn create(shared: &Arc<Shared>, asked: &Asked, project: &str) -> Reply {
                 None => (source["source"].as_str().unwrap_or_default(), None),
             };
             let original = world.projects.get(from).and_then(|p| p.instances.get(parent));
-            let there = |i: &&Instance| snapshot.is_none_or(|s| i.snapshots.contains_key(s));
-            let Some(original) = original.filter(there) else { return refuse(404, MISSING) };
+            let has_snapshot = |i: &&Instance| snapshot.is_none_or(|s| i.snapshots.contains_key(s));
+            let Some(original) = original.filter(has_snapshot) else { return refuse(404, MISSING) };
             copied = Some((original.clone(), source["instance_only"] == true || snapshot.is_some()));
         }
         other => return refuse(400, format!("Unknown source type {other:?}")),
     }
     let refresh = source["refresh"] == true;
-    let start = asked.body["start"] == true;
-    let body = asked.body.clone();
+    let start = request.body["start"] == true;
+    let body = request.body.clone();
     let owner = project.to_owned();
     drop(inner);
     let path = instance_path(project, &name);
-    let mut tells = vec![("instance-created", path.clone())];
+    let mut events = vec![("instance-created", path.clone())];
     if start {
-        tells.push(("instance-started", path));
+        events.push(("instance-started", path));
     }
     let new_name = name.clone();
     begin(
         shared,
-        on_instance("Creating instance", project, &name, tells, move |world| {
+        on_instance("Creating instance", project, &name, events, move |world| {
             let created_at = world.now();
-            let there = world.projects.get(&owner).is_some_and(|p| p.instances.contains_key(&new_name));
-            if there && !refresh {
+            let has_snapshot = world.projects.get(&owner).is_some_and(|p| p.instances.contains_key(&new_name));
+            if has_snapshot && !refresh {
                 return Err(format!("Failed creating instance record: Instance {new_name:?} already exists"));
             }
             // Refreshing an existing copy keeps its settings.
@@ -210,22 +210,22 @@ fn change(
     }
 }
 
-fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&str]) -> Reply {
+fn one(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str, rest: &[&str]) -> Reply {
     let inner = shared.lock();
     let world = &inner.world;
     let instance = &world.projects[project].instances[name];
     let offline = world.members.get(&instance.location).is_some_and(|m| m.status == "Offline");
     let path = instance_path(project, name);
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => {
-            tagged(world.instance(project, name, asked.recursion() > 0), writable::INSTANCE, MISSING)
+            tagged(world.instance(project, name, request.recursion() > 0), writable::INSTANCE, MISSING)
         }
         ("GET", ["state"]) if !offline => Reply::Done(instance_state(instance)),
-        (_, _) if offline && asked.body["migration"] != true => {
+        (_, _) if offline && request.body["migration"] != true => {
             refuse(503, format!("Failed to connect to cluster member {:?}: no answer", instance.location))
         }
-        ("PUT", []) if asked.body["restore"].is_string() => {
-            let snapshot = asked.text("restore");
+        ("PUT", []) if request.body["restore"].is_string() => {
+            let snapshot = request.text("restore");
             let restored = change(project, name, move |i| {
                 let s = i.snapshots.get(&snapshot).ok_or(format!("Snapshot {snapshot} does not exist"))?;
                 (i.config, i.devices) = (s.config.clone(), s.devices.clone());
@@ -233,7 +233,7 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
                 Ok(())
             });
             let now = world.instance(project, name, false).unwrap_or_default();
-            if let Err(refused) = asked.fits(&now, writable::INSTANCE) {
+            if let Err(refused) = request.check_etag(&now, writable::INSTANCE) {
                 return refused;
             }
             drop(inner);
@@ -244,13 +244,13 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
         }
         ("PUT" | "PATCH", []) => {
             let now = world.instance(project, name, false).unwrap_or_default();
-            if let Err(refused) = asked.fits(&now, writable::INSTANCE) {
+            if let Err(refused) = request.check_etag(&now, writable::INSTANCE) {
                 return refused;
             }
-            let body = asked.body.clone();
-            let tells = vec![("instance-updated", path)];
+            let body = request.body.clone();
+            let events = vec![("instance-updated", path)];
             drop(inner);
-            if asked.method == "PATCH" {
+            if request.method == "PATCH" {
                 let mut inner = shared.lock();
                 let patched = change(project, name, move |i| {
                     // As on the real servers, omitting the description clears it.
@@ -272,27 +272,27 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
                 i.description = body["description"].as_str().unwrap_or_default().to_owned();
                 Ok(())
             });
-            begin(shared, on_instance("Updating instance", project, name, tells, effect))
+            begin(shared, on_instance("Updating instance", project, name, events, effect))
         }
         ("PUT", ["state"]) => {
             drop(inner);
-            state(shared, asked, project, name)
+            state(shared, request, project, name)
         }
-        ("POST", []) if asked.body["migration"] == true => {
+        ("POST", []) if request.body["migration"] == true => {
             drop(inner);
-            relocate(shared, asked, project, name)
+            relocate(shared, request, project, name)
         }
         ("POST", []) => {
-            let new_name = asked.text("name");
+            let new_name = request.text("name");
             if world.projects[project].instances.contains_key(&new_name) {
                 return refuse(409, format!("Name {new_name:?} already in use"));
             }
             let (owner, old) = (project.to_owned(), name.to_owned());
-            let tells = vec![("instance-renamed", instance_path(project, &new_name))];
+            let events = vec![("instance-renamed", instance_path(project, &new_name))];
             drop(inner);
             begin(
                 shared,
-                on_instance("Renaming instance", project, name, tells, move |world| {
+                on_instance("Renaming instance", project, name, events, move |world| {
                     let id = world.uuid();
                     let here = world.projects[&owner].instances.get(&old).map(|i| i.location.clone());
                     let on_disk = |v: &&Volume| v.name == new_name && Some(&v.member) == here.as_ref();
@@ -315,8 +315,8 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
             if instance.status != "Stopped" {
                 return refuse(400, "Instance must be stopped to be rebuilt");
             }
-            let prefix = asked.body["source"]["fingerprint"].as_str().unwrap_or_default();
-            let image = images::found(world, world.home(project, "images"), prefix);
+            let prefix = request.body["source"]["fingerprint"].as_str().unwrap_or_default();
+            let image = images::find(world, world.home(project, "images"), prefix);
             drop(inner);
             let effect = change(project, name, |i| {
                 i.config.extend(image.map(|fingerprint| ("volatile.base_image".to_owned(), fingerprint)));
@@ -348,9 +348,9 @@ fn one(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&
     }
 }
 
-fn state(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Reply {
+fn state(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str) -> Reply {
     let path = instance_path(project, name);
-    let (description, action) = match asked.text("action").as_str() {
+    let (description, action) = match request.text("action").as_str() {
         "start" => ("Starting instance", "instance-started"),
         "stop" => ("Stopping instance", "instance-shutdown"),
         "restart" => ("Restarting instance", "instance-restarted"),
@@ -358,17 +358,17 @@ fn state(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Repl
         "unfreeze" => ("Unfreezing instance", "instance-resumed"),
         other => return refuse(400, format!("Unknown action: '{other}'")),
     };
-    let stateful = asked.body["stateful"] == true;
-    let (owner, of) = (project.to_owned(), name.to_owned());
+    let stateful = request.body["stateful"] == true;
+    let (owner, instance_name) = (project.to_owned(), name.to_owned());
     let changed = change(project, name, move |i| {
-        let (wanted, becomes): (&[&str], _) = match action {
+        let (allowed, becomes): (&[&str], _) = match action {
             "instance-started" => (&["Stopped"], "Running"),
             "instance-shutdown" => (&["Running", "Frozen"], "Stopped"),
             "instance-paused" => (&["Running"], "Frozen"),
             "instance-resumed" => (&["Frozen"], "Running"),
             _ => (&["Running"], "Running"),
         };
-        if !wanted.contains(&i.status) {
+        if !allowed.contains(&i.status) {
             return Err(match (action, i.status) {
                 ("instance-started", _) => "The instance is already running".into(),
                 (_, "Stopped") => "The instance is already stopped".into(),
@@ -384,13 +384,13 @@ fn state(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Repl
     }
     let effect = move |world: &mut World| {
         if action == "instance-started" {
-            world.address_is_free(&owner, &of)?;
+            world.address_is_free(&owner, &instance_name)?;
         }
         changed(world)?;
         match action {
-            "instance-started" | "instance-restarted" => world.started(&owner, &of),
+            "instance-started" | "instance-restarted" => world.started(&owner, &instance_name),
             "instance-shutdown" => {
-                let stopped = world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&of));
+                let stopped = world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&instance_name));
                 if let Some(i) = stopped {
                     i.config.insert("volatile.last_state.power".into(), "STOPPED".into());
                 }
@@ -399,14 +399,14 @@ fn state(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Repl
         }
         // An ephemeral instance is deleted when it stops.
         if let Some(p) = world.projects.get_mut(&owner) {
-            p.instances.retain(|name, i| *name != of || !(i.ephemeral && i.status == "Stopped"));
+            p.instances.retain(|name, i| *name != instance_name || !(i.ephemeral && i.status == "Stopped"));
         }
         Ok(json!({}))
     };
     begin(shared, on_instance(description, project, name, vec![(action, path)], effect))
 }
 
-fn snapshots(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, rest: &[&str]) -> Reply {
+fn snapshots(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str, rest: &[&str]) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
     let path = |snapshot: &str| format!("{}/snapshots/{snapshot}", instance_path(project, name));
@@ -415,23 +415,23 @@ fn snapshots(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, res
             "Failed to fetch snapshot {s:?} of instance {name:?} in project {project:?}: Instance_snapshot not found"
         )
     };
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => {
             let instance = &world.projects[project].instances[name];
             super::listed(
-                asked.recursion(),
+                request.recursion(),
                 instance.snapshots.keys().map(|s| (path(s), world.snapshot(project, name, s))),
             )
         }
         ("POST", []) => {
-            let snapshot = match asked.text("name") {
+            let snapshot = match request.text("name") {
                 n if n.is_empty() => "snap0".to_owned(),
                 n => n,
             };
             let created_at = world.now();
-            let stateful = asked.body["stateful"] == true;
-            let expires_at = asked.body["expires_at"].as_str().unwrap_or(NEVER).to_owned();
-            let tells = vec![("instance-snapshot-created", path(&snapshot))];
+            let stateful = request.body["stateful"] == true;
+            let expires_at = request.body["expires_at"].as_str().unwrap_or(NEVER).to_owned();
+            let events = vec![("instance-snapshot-created", path(&snapshot))];
             drop(inner);
             let effect = change(project, name, move |i| {
                 if i.snapshots.contains_key(&snapshot) {
@@ -449,7 +449,7 @@ fn snapshots(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, res
                 );
                 Ok(())
             });
-            begin(shared, on_instance("Snapshotting instance", project, name, tells, effect))
+            begin(shared, on_instance("Snapshotting instance", project, name, events, effect))
         }
         (_, [snapshot]) if world.snapshot(project, name, snapshot).is_none() => {
             refuse(404, missing(snapshot))
@@ -459,10 +459,10 @@ fn snapshots(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, res
         }
         ("PUT", [snapshot]) => {
             let now = world.snapshot(project, name, snapshot).unwrap_or_default();
-            if let Err(refused) = asked.fits(&now, writable::SNAPSHOT) {
+            if let Err(refused) = request.check_etag(&now, writable::SNAPSHOT) {
                 return refused;
             }
-            let (old, expires_at) = ((*snapshot).to_owned(), asked.text("expires_at"));
+            let (old, expires_at) = ((*snapshot).to_owned(), request.text("expires_at"));
             drop(inner);
             let effect = change(project, name, move |i| {
                 i.snapshots.get_mut(&old).ok_or("Instance_snapshot not found")?.expires_at = expires_at;
@@ -471,25 +471,25 @@ fn snapshots(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str, res
             begin(shared, on_instance("Updating snapshot", project, name, Vec::new(), effect))
         }
         ("POST", [snapshot]) => {
-            let (old, new) = ((*snapshot).to_owned(), asked.text("name"));
-            let tells = vec![("instance-snapshot-renamed", path(&new))];
+            let (old, new) = ((*snapshot).to_owned(), request.text("name"));
+            let events = vec![("instance-snapshot-renamed", path(&new))];
             drop(inner);
             let effect = change(project, name, move |i| {
                 let s = i.snapshots.remove(&old).ok_or("Instance_snapshot not found")?;
                 i.snapshots.insert(new, s);
                 Ok(())
             });
-            begin(shared, on_instance("Renaming snapshot", project, name, tells, effect))
+            begin(shared, on_instance("Renaming snapshot", project, name, events, effect))
         }
         ("DELETE", [snapshot]) => {
             let old = (*snapshot).to_owned();
-            let tells = vec![("instance-snapshot-deleted", path(&old))];
+            let events = vec![("instance-snapshot-deleted", path(&old))];
             drop(inner);
             let effect = change(project, name, move |i| {
                 i.snapshots.remove(&old).ok_or("Instance_snapshot not found")?;
                 Ok(())
             });
-            begin(shared, on_instance("Deleting snapshot", project, name, tells, effect))
+            begin(shared, on_instance("Deleting snapshot", project, name, events, effect))
         }
         _ => refuse(404, "not found"),
     }

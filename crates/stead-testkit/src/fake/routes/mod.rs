@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use stead_incus::{Dialect, Feature};
 
 /// A parsed request.
-pub(super) struct Asked {
+pub(super) struct ParsedRequest {
     pub method: String,
     /// The percent-decoded path segments after `/1.0`.
     pub segments: Vec<String>,
@@ -42,7 +42,7 @@ pub(super) enum Reply {
     Events { kinds: Vec<String>, project: Option<String> },
 }
 
-impl Asked {
+impl ParsedRequest {
     pub fn new(parts: &http::request::Parts, raw: Bytes) -> Self {
         let header = |name: &str| parts.headers.get(name).and_then(|v| v.to_str().ok()).map(str::to_owned);
         let query = parts.uri.query().unwrap_or_default();
@@ -78,7 +78,7 @@ impl Asked {
         self.body[key].as_str().unwrap_or_default().to_owned()
     }
     /// Returns a 412 response unless the request's `If-Match` header matches the object's ETag.
-    pub fn fits(&self, object: &Value, keys: &[&str]) -> Result<(), Reply> {
+    pub fn check_etag(&self, object: &Value, keys: &[&str]) -> Result<(), Reply> {
         let now = etag(object, keys);
         match &self.if_match {
             Some(then) if then.trim_matches('"') != now.trim_matches('"') => {
@@ -124,17 +124,17 @@ pub(super) fn debian_has(dialect: Dialect, feature: Feature) -> bool {
     }
 }
 
-pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked) -> Reply {
-    let segments: Vec<&str> = asked.segments.iter().map(String::as_str).collect();
+pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest) -> Reply {
+    let segments: Vec<&str> = request.segments.iter().map(String::as_str).collect();
     // A missing project is reported before any other error, except by routes that return an empty list.
-    match (asked.method.as_str(), segments.as_slice()) {
+    match (request.method.as_str(), segments.as_slice()) {
         (_, ["events"]) => Reply::Events {
-            kinds: asked
+            kinds: request
                 .query
                 .get("type")
                 .map(|k| k.split(',').map(str::to_owned).collect())
                 .unwrap_or_default(),
-            project: (!asked.all_projects()).then(|| asked.project().to_owned()),
+            project: (!request.all_projects()).then(|| request.project().to_owned()),
         },
         ("GET", []) => {
             let server = shared.lock().world.server();
@@ -143,37 +143,37 @@ pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked) -> Reply {
         }
         ("PUT" | "PATCH", []) => {
             let mut inner = shared.lock();
-            if let Err(refused) = asked.fits(&inner.world.server(), writable::SERVER) {
+            if let Err(refused) = request.check_etag(&inner.world.server(), writable::SERVER) {
                 return refused;
             }
-            let config = config_of(&asked.body);
-            if asked.method == "PUT" {
+            let config = config_of(&request.body);
+            if request.method == "PUT" {
                 inner.world.config.retain(|key, _| key.starts_with("user."));
             }
             inner.world.config.extend(config);
             inner.world.config.retain(|_, value| !value.is_empty());
             done()
         }
-        (method, ["operations", rest @ ..]) => operation(shared, method, rest, asked),
-        (method, ["warnings", rest @ ..]) => warning(shared, method, rest, asked),
+        (method, ["operations", rest @ ..]) => operation(shared, method, rest, request),
+        (method, ["warnings", rest @ ..]) => warning(shared, method, rest, request),
         (_, ["cluster", ..] | ["resources"] | ["storage-pools", ..]) => {
-            cluster::answer(shared, asked, &segments)
+            cluster::handle(shared, request, &segments)
         }
-        (_, ["images", ..]) => images::answer(shared, asked, &segments),
-        (_, ["instances", ..]) => instances::answer(shared, asked, &segments),
-        (_, ["projects" | "profiles" | "networks", ..]) => projects::answer(shared, asked, &segments),
+        (_, ["images", ..]) => images::handle(shared, request, &segments),
+        (_, ["instances", ..]) => instances::handle(shared, request, &segments),
+        (_, ["projects" | "profiles" | "networks", ..]) => projects::handle(shared, request, &segments),
         _ => refuse(404, "not found"),
     }
 }
 
-fn operation(shared: &Arc<Shared>, method: &str, rest: &[&str], asked: &Asked) -> Reply {
+fn operation(shared: &Arc<Shared>, method: &str, rest: &[&str], request: &ParsedRequest) -> Reply {
     let inner = shared.lock();
     let gone = || refuse(404, "Operation not found");
     match (method, rest) {
         ("GET", []) => {
             let mut by_status: BTreeMap<String, Vec<Value>> = BTreeMap::new();
             for o in inner.operations.values() {
-                if asked.all_projects() || o.project == asked.project() {
+                if request.all_projects() || o.project == request.project() {
                     let now = o.state.borrow().clone();
                     let status = now["status"].as_str().unwrap_or_default().to_lowercase();
                     by_status.entry(status).or_default().push(now);
@@ -185,7 +185,7 @@ fn operation(shared: &Arc<Shared>, method: &str, rest: &[&str], asked: &Asked) -
             inner.operations.get(*id).map_or_else(gone, |o| Reply::Done(o.state.borrow().clone()))
         }
         ("GET", [id, "wait"]) => {
-            let timeout = asked.query.get("timeout").and_then(|t| t.parse().ok()).map(Duration::from_secs);
+            let timeout = request.query.get("timeout").and_then(|t| t.parse().ok()).map(Duration::from_secs);
             Reply::Wait { id: (*id).to_owned(), timeout }
         }
         ("DELETE", [id]) => match inner.operations.get(*id) {
@@ -202,7 +202,7 @@ fn operation(shared: &Arc<Shared>, method: &str, rest: &[&str], asked: &Asked) -
     }
 }
 
-fn warning(shared: &Arc<Shared>, method: &str, rest: &[&str], asked: &Asked) -> Reply {
+fn warning(shared: &Arc<Shared>, method: &str, rest: &[&str], request: &ParsedRequest) -> Reply {
     let mut inner = shared.lock();
     let missing = || refuse(404, "Warning not found");
     match (method, rest) {
@@ -211,7 +211,7 @@ fn warning(shared: &Arc<Shared>, method: &str, rest: &[&str], asked: &Asked) -> 
         ("PUT", [uuid]) => match inner.world.warnings.get_mut(*uuid) {
             None => missing(),
             Some(w) => {
-                w["status"] = asked.body["status"].clone();
+                w["status"] = request.body["status"].clone();
                 done()
             }
         },
@@ -256,7 +256,7 @@ pub(super) fn on_instance(
     description: &'static str,
     project: &str,
     name: &str,
-    tells: Vec<(&'static str, String)>,
+    events: Vec<(&'static str, String)>,
     effect: impl FnOnce(&mut World) -> Result<Value, String> + Send + 'static,
 ) -> Work {
     let path = super::model::instance_path(project, name);
@@ -267,7 +267,7 @@ pub(super) fn on_instance(
         claims: vec![(project.to_owned(), name.to_owned())],
         may_cancel: false,
         effect: Box::new(effect),
-        tells,
+        events,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Routes that move instances and that evacuate and restore members.
 
-use super::{Asked, Reply, begin, on_instance, refuse};
+use super::{ParsedRequest, Reply, begin, on_instance, refuse};
 use crate::fake::{
     Shared, config_of, devices_of,
     model::{VolumeKind, World},
@@ -31,15 +31,15 @@ pub(super) fn resolve(world: &World, target: &str) -> Result<String, Reply> {
 }
 
 /// Handles `POST /1.0/instances/NAME` with `migration` set.
-pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name: &str) -> Reply {
+pub(super) fn relocate(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str) -> Reply {
     let inner = shared.lock();
     let world = &inner.world;
     let Some(instance) = world.projects.get(project).and_then(|p| p.instances.get(name)) else {
         return refuse(404, "Instance not found");
     };
     let running = instance.status != "Stopped";
-    let live = asked.body["live"] == true;
-    let refresh = asked.body["refresh"] == true;
+    let live = request.body["live"] == true;
+    let refresh = request.body["refresh"] == true;
     if world.members.get(&instance.location).is_some_and(|m| m.status == "Offline") {
         return refuse(400, "Can't perform action as server is currently offline");
     }
@@ -47,7 +47,7 @@ pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name:
     if running && !live && !refresh && !lxd {
         return refuse(400, "Instance must be stopped to be moved statelessly");
     }
-    let target = match asked.target() {
+    let target = match request.target() {
         None => None,
         Some(target) => match resolve(world, target) {
             Ok(member) if member == instance.location && !lxd => {
@@ -57,22 +57,22 @@ pub(super) fn relocate(shared: &Arc<Shared>, asked: &Asked, project: &str, name:
             Err(refused) => return refused,
         },
     };
-    let new_name = match asked.text("name") {
+    let new_name = match request.text("name") {
         n if n.is_empty() => name.to_owned(),
         n => n,
     };
-    let new_project = match asked.text("project") {
+    let new_project = match request.text("project") {
         p if p.is_empty() => project.to_owned(),
         p if !world.projects.contains_key(&p) => return refuse(404, "Project not found"),
         p => p,
     };
-    let body = asked.body.clone();
+    let body = request.body.clone();
     let (project, name) = (project.to_owned(), name.to_owned());
     drop(inner);
-    let tells = vec![("instance-migrated", format!("/1.0/instances/{new_name}"))];
+    let events = vec![("instance-migrated", format!("/1.0/instances/{new_name}"))];
     begin(
         shared,
-        on_instance("Migrating instance", &project.clone(), &name.clone(), tells, move |world| {
+        on_instance("Migrating instance", &project.clone(), &name.clone(), events, move |world| {
             if running && live {
                 return Err("Failed setting up instance migration on source: Unable to perform live container migration. \
                     CRIU isn't installed on the source server. To migrate the container, stop the container before \

@@ -1,6 +1,6 @@
 //! Routes for projects, profiles and the fake's only network.
 
-use super::{Asked, Reply, done, listed, refuse, tagged, writable};
+use super::{ParsedRequest, Reply, done, listed, refuse, tagged, writable};
 use crate::fake::{
     Shared, config_of, devices_of,
     model::{Profile, Project, in_project},
@@ -8,25 +8,25 @@ use crate::fake::{
 use serde_json::json;
 use std::sync::Arc;
 
-pub(super) fn answer(shared: &Arc<Shared>, asked: &Asked, segments: &[&str]) -> Reply {
+pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest, segments: &[&str]) -> Reply {
     match segments {
-        ["projects", ..] => project(shared, asked, &segments[1..]),
-        ["profiles", ..] => profile(shared, asked, &segments[1..]),
-        _ => network(asked, &segments[1..]),
+        ["projects", ..] => project(shared, request, &segments[1..]),
+        ["profiles", ..] => profile(shared, request, &segments[1..]),
+        _ => network(request, &segments[1..]),
     }
 }
 
-fn project(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
+fn project(shared: &Arc<Shared>, request: &ParsedRequest, rest: &[&str]) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
     const MISSING: &str = "Project not found";
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => listed(
-            asked.recursion(),
+            request.recursion(),
             world.projects.keys().map(|n| (format!("/1.0/projects/{n}"), world.project(n))),
         ),
         ("POST", []) => {
-            let name = asked.text("name");
+            let name = request.text("name");
             if world.projects.contains_key(&name) {
                 return refuse(
                     500,
@@ -35,18 +35,18 @@ fn project(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
                     ),
                 );
             }
-            let mut config = config_of(&asked.body);
+            let mut config = config_of(&request.body);
             for feature in ["images", "profiles"] {
                 config.entry(format!("features.{feature}")).or_insert_with(|| "true".into());
             }
-            let mut new = Project { description: asked.text("description"), config, ..Project::default() };
+            let mut new = Project { description: request.text("description"), config, ..Project::default() };
             let profile = Profile {
                 description: format!("Default {} profile for project {name}", world.dialect),
                 ..Profile::default()
             };
             new.profiles.insert("default".into(), profile);
             world.projects.insert(name.clone(), new);
-            shared.tell_lifecycle(&name, "project-created", &format!("/1.0/projects/{name}"));
+            shared.emit_lifecycle(&name, "project-created", &format!("/1.0/projects/{name}"));
             done()
         }
         ("GET", [name]) => tagged(world.project(name), writable::PROJECT, MISSING),
@@ -59,13 +59,13 @@ fn project(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
         },
         ("PUT" | "PATCH", [name]) => {
             let Some(now) = world.project(name) else { return refuse(404, MISSING) };
-            if let Err(refused) = asked.fits(&now, writable::PROJECT) {
+            if let Err(refused) = request.check_etag(&now, writable::PROJECT) {
                 return refused;
             }
             if let Some(p) = world.projects.get_mut(*name) {
-                let config = config_of(&asked.body);
-                if asked.method == "PUT" {
-                    p.description = asked.text("description");
+                let config = config_of(&request.body);
+                if request.method == "PUT" {
+                    p.description = request.text("description");
                     p.config = config;
                 } else {
                     p.config.extend(config);
@@ -88,32 +88,32 @@ fn project(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
     }
 }
 
-fn profile(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
+fn profile(shared: &Arc<Shared>, request: &ParsedRequest, rest: &[&str]) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
     const MISSING: &str = "Fetch profile: Profile not found";
-    if !world.projects.contains_key(asked.project()) {
+    if !world.projects.contains_key(request.project()) {
         return refuse(404, "Project not found");
     }
-    let home = world.home(asked.project(), "profiles").to_owned();
+    let home = world.home(request.project(), "profiles").to_owned();
     let path = |name: &str| in_project(format!("/1.0/profiles/{name}"), &home);
-    match (asked.method.as_str(), rest) {
+    match (request.method.as_str(), rest) {
         ("GET", []) => {
             let homes: Vec<&String> =
-                world.projects.keys().filter(|p| asked.all_projects() || **p == home).collect();
+                world.projects.keys().filter(|p| request.all_projects() || **p == home).collect();
             listed(
-                asked.recursion(),
+                request.recursion(),
                 homes
                     .iter()
                     .flat_map(|p| world.projects[*p].profiles.keys().map(|n| (path(n), world.profile(p, n)))),
             )
         }
         ("POST", []) => {
-            let name = asked.text("name");
+            let name = request.text("name");
             let profile = Profile {
-                description: asked.text("description"),
-                config: config_of(&asked.body),
-                devices: devices_of(&asked.body),
+                description: request.text("description"),
+                config: config_of(&request.body),
+                devices: devices_of(&request.body),
             };
             let profiles = &mut world.projects.entry(home.clone()).or_default().profiles;
             if profiles.contains_key(&name) {
@@ -123,26 +123,26 @@ fn profile(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
                 );
             }
             profiles.insert(name.clone(), profile);
-            shared.tell_lifecycle(&home, "profile-created", &path(&name));
+            shared.emit_lifecycle(&home, "profile-created", &path(&name));
             done()
         }
-        ("GET", [name]) => tagged(world.profile(asked.project(), name), writable::PROFILE, MISSING),
+        ("GET", [name]) => tagged(world.profile(request.project(), name), writable::PROFILE, MISSING),
         ("PUT" | "PATCH", [name]) => {
-            let Some(now) = world.profile(asked.project(), name) else { return refuse(404, MISSING) };
-            if let Err(refused) = asked.fits(&now, writable::PROFILE) {
+            let Some(now) = world.profile(request.project(), name) else { return refuse(404, MISSING) };
+            if let Err(refused) = request.check_etag(&now, writable::PROFILE) {
                 return refused;
             }
             let profile = world.projects.get_mut(&home).and_then(|p| p.profiles.get_mut(*name));
             if let Some(p) = profile {
-                if asked.method == "PUT" {
-                    (p.config, p.devices) = (config_of(&asked.body), devices_of(&asked.body));
-                    p.description = asked.text("description");
+                if request.method == "PUT" {
+                    (p.config, p.devices) = (config_of(&request.body), devices_of(&request.body));
+                    p.description = request.text("description");
                 } else {
-                    p.config.extend(config_of(&asked.body));
-                    p.devices.extend(devices_of(&asked.body));
+                    p.config.extend(config_of(&request.body));
+                    p.devices.extend(devices_of(&request.body));
                 }
             }
-            shared.tell_lifecycle(&home, "profile-updated", &path(name));
+            shared.emit_lifecycle(&home, "profile-updated", &path(name));
             done()
         }
         (_, ["default"]) => refuse(403, "The \"default\" profile cannot be deleted"),
@@ -153,13 +153,13 @@ fn profile(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
             match profiles.remove(*name) {
                 None => refuse(404, MISSING),
                 Some(profile) => {
-                    profiles.insert(asked.text("name"), profile);
+                    profiles.insert(request.text("name"), profile);
                     done()
                 }
             }
         }
         ("DELETE", [name]) => {
-            let Some(now) = world.profile(asked.project(), name) else { return refuse(404, MISSING) };
+            let Some(now) = world.profile(request.project(), name) else { return refuse(404, MISSING) };
             if now["used_by"].as_array().is_some_and(|u| !u.is_empty()) {
                 return refuse(400, "Profile is currently in use");
             }
@@ -172,13 +172,13 @@ fn profile(shared: &Arc<Shared>, asked: &Asked, rest: &[&str]) -> Reply {
     }
 }
 
-fn network(asked: &Asked, rest: &[&str]) -> Reply {
+fn network(request: &ParsedRequest, rest: &[&str]) -> Reply {
     let bridge = json!({
         "config": {}, "description": "", "name": "br0", "type": "bridge", "used_by": [], "managed": false,
         "status": "", "locations": null,
     });
-    match (asked.method.as_str(), rest) {
-        ("GET", []) => listed(asked.recursion(), std::iter::once(("/1.0/networks/br0".into(), Some(bridge)))),
+    match (request.method.as_str(), rest) {
+        ("GET", []) => listed(request.recursion(), std::iter::once(("/1.0/networks/br0".into(), Some(bridge)))),
         ("GET", ["br0"]) => tagged(Some(bridge), writable::POOL, ""),
         ("GET", ["br0", "state"]) => Reply::Done(json!({
             "addresses": [], "counters": null, "hwaddr": "10:66:6a:00:00:01", "mtu": 1500, "state": "up",

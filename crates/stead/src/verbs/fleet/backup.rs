@@ -34,19 +34,19 @@ pub struct Backup {
 
 impl Run for Backup {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.target.client(app).await?;
-            let listed = self.target.answer(app, client.members()).await?;
+            let listed = self.target.with_quorum(app, client.members()).await?;
             let members: Vec<MemberName> = listed.into_iter().map(|m| MemberName(m.server_name)).collect();
-            let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
-            let folder = match &self.to {
-                Some(folder) => app.context.absolute(folder),
+            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+            let dir = match &self.to {
+                Some(dir) => app.context.absolute(dir),
                 None => new_backup(app, &self.target),
             };
-            let manifest = back_up(shell.as_ref(), &members, &folder, true).await?;
+            let manifest = back_up(shell.as_ref(), &members, &dir, true).await?;
             match self.json {
-                true => app.output.json(&serde_json::json!({ "folder": folder, "manifest": manifest }))?,
-                false => app.output.print(table(&manifest, &folder))?,
+                true => app.output.json(&serde_json::json!({ "folder": dir, "manifest": manifest }))?,
+                false => app.output.print(table(&manifest, &dir))?,
             }
             Ok(Exit::SUCCESS)
         })
@@ -54,11 +54,11 @@ impl Run for Backup {
 }
 
 /// Renders the contents of a backup.
-pub fn table(manifest: &Manifest, folder: &Path) -> String {
-    let row = |(member, kept): (&MemberName, &stead_fleet::backup::Kept)| {
+pub fn table(manifest: &Manifest, dir: &Path) -> String {
+    let row = |(member, kept): (&MemberName, &stead_fleet::backup::MemberArchive)| {
         let position = kept.position.map_or_else(|| "none".to_owned(), |position| position.to_string());
         vec![member.to_string(), position, output::size(kept.bytes)]
     };
     let rows: Vec<Vec<String>> = manifest.members.iter().map(row).collect();
-    format!("{}\nsaved in {}\n", output::table(&["MEMBER", "LAST RAFT ENTRY", "SIZE"], &rows), folder.display())
+    format!("{}\nsaved in {}\n", output::table(&["MEMBER", "LAST RAFT ENTRY", "SIZE"], &rows), dir.display())
 }

@@ -4,7 +4,7 @@ use super::rebalance::{note_cleanup, result};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::{Moving, clock, tell},
+    fleet_work::{MoveArgs, clock, print_events},
     output,
 };
 use clap::Args;
@@ -24,7 +24,7 @@ pub struct Evacuate {
     /// The member to evacuate.
     member: String,
     #[command(flatten)]
-    moving: Moving,
+    moving: MoveArgs,
     /// Stop instances that cannot be moved. They are started again when the member is restored.
     #[arg(long)]
     stop: bool,
@@ -39,22 +39,22 @@ pub struct Evacuate {
 impl Run for Evacuate {
     fn run(self, app: &App) -> Result<Exit> {
         let member = MemberName(self.member);
-        app.wait(async {
-            let work = self.moving.work(app).await?;
+        app.block_on(async {
+            let session = self.moving.connect(app).await?;
             if self.dry_run {
-                let waits = |who| app.output.note(who);
-                let planned = evacuation::planned(work.request(), &member, &clock, &waits).await?;
-                note_cleanup(app, &work.client).await?;
+                let on_wait = |message| app.output.print_err(message);
+                let planned = evacuation::plan_evacuation(session.request(), &member, &clock, &on_wait).await?;
+                note_cleanup(app, &session.client).await?;
                 match self.json {
                     true => app.output.json(&planned)?,
                     false => app.output.print(table(&planned))?,
                 }
-                return Ok(Exit::success_if(planned.obstacles(self.stop).is_empty()));
+                return Ok(Exit::success_if(planned.blockers(self.stop).is_empty()));
             }
-            let report = work
-                .alone(app, "evacuate", async |stop| {
-                    let tell = tell(app);
-                    Ok(evacuation::evacuate(work.request(), &member, self.stop, &clock, stop, &tell).await?)
+            let report = session
+                .with_lock(app, "evacuate", async |stop| {
+                    let emit = print_events(app);
+                    Ok(evacuation::evacuate(session.request(), &member, self.stop, &clock, stop, &emit).await?)
                 })
                 .await?;
             let restore = format!("stead fleet restore {member}{}", self.moving.target.flags());
@@ -62,7 +62,7 @@ impl Run for Evacuate {
                 true => format!("{member} is evacuated; run `{restore}` to move its instances back\n"),
                 false => format!("{member} is not fully evacuated; rerun the command to retry, or run `{restore}` to undo it\n"),
             };
-            conclude(app, &report, &end, self.json)
+            print_report(app, &report, &end, self.json)
         })
     }
 }
@@ -78,32 +78,32 @@ pub fn table(planned: &Evacuation) -> String {
             .collect();
         text += &output::table(&["INSTANCE", "FROM", "TO", "COPIES"], &rows);
     }
-    for staying in &planned.staying {
-        text += &format!("{}\n", one_line(staying));
+    for remaining in &planned.remaining {
+        text += &format!("{}\n", one_line(remaining));
     }
     if text.is_empty() { format!("{} has no instances\n", planned.member) } else { text }
 }
 
 /// Prints the result of an evacuation or a restore, followed by `end`.
-pub fn conclude(app: &App, report: &Report, end: &str, json: bool) -> Result<Exit> {
-    let owed = &report.summary.owed;
+pub fn print_report(app: &App, report: &Report, end: &str, json: bool) -> Result<Exit> {
+    let stopped = &report.summary.pending_restarts;
     if json {
         let moves: Vec<_> = report.summary.moves.iter().map(result).collect();
-        let staying: Vec<_> = report
-            .staying
+        let remaining: Vec<_> = report
+            .remaining
             .iter()
-            .map(|(id, why)| serde_json::json!({ "instance": id, "why": why }))
+            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
             .collect();
-        let owed: Vec<_> =
-            owed.iter().map(|(id, why)| serde_json::json!({ "instance": id, "why": why })).collect();
+        let stopped: Vec<_> =
+            stopped.iter().map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason })).collect();
         let done = report.is_done;
         app.output
-            .json(&serde_json::json!({ "done": done, "moves": moves, "staying": staying, "owed": owed }))?;
+            .json(&serde_json::json!({ "done": done, "moves": moves, "staying": remaining, "owed": stopped }))?;
     } else {
-        let staying = report.staying.iter().map(|(_, text)| format!("{}\n", one_line(text)));
-        let owed =
-            owed.iter().map(|(id, why)| format!("{} was running and is now stopped: {}\n", one_line(id), one_line(why)));
-        app.output.print(staying.chain(owed).chain([end.to_owned()]).collect::<String>())?;
+        let remaining = report.remaining.iter().map(|(_, text)| format!("{}\n", one_line(text)));
+        let stopped =
+            stopped.iter().map(|(id, reason)| format!("{} was running and is now stopped: {}\n", one_line(id), one_line(reason)));
+        app.output.print(remaining.chain(stopped).chain([end.to_owned()]).collect::<String>())?;
     }
-    Ok(Exit::success_if(report.is_done && owed.is_empty()))
+    Ok(Exit::success_if(report.is_done && stopped.is_empty()))
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
 };
 use clap::Args;
 use stead_model::RemoteName;
@@ -18,11 +18,11 @@ impl Run for Forget {
     fn run(self, app: &App) -> Result<Exit> {
         let (remotes, name) = (super::remotes(app), &self.name);
         let remote = remotes.get(name)?;
-        let renounced = app.wait(async { Ok(remote.renounce().await) })?;
+        let revoked = app.block_on(async { Ok(remote.revoke().await) })?;
         remotes.remove(name)?;
-        if renounced.is_err() {
+        if revoked.is_err() {
             let own = remote.own_fingerprint()?;
-            renounced
+            revoked
                 .context(format!("{name} was removed from this host, but the cluster may still trust the certificate {own}"))?;
         }
         Ok(Exit::SUCCESS)

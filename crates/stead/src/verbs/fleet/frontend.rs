@@ -59,9 +59,9 @@ impl Run for Frontend {
             }
             _ => {}
         }
-        app.wait(async {
+        app.block_on(async {
             let client = self.target.any_client(app).await?;
-            let members = self.target.answer(app, client.members()).await?;
+            let members = self.target.with_quorum(app, client.members()).await?;
             let member = |m: stead_incus::types::Member| (m.server_name, m.url.replace("https://", ""));
             let configuration = Configuration {
                 address: self.address,

@@ -11,7 +11,7 @@ use clap::Args;
 use jiff::Zoned;
 use std::time::Duration;
 use stead_fleet::{
-    health::{Ask, Health as Found, Level, MemberHealth, day, judge, look, metrics},
+    health::{ProbeOptions, Health as Found, Level, MemberHealth, format_date, evaluate, probe, metrics},
     shell::{NoShell, Shell},
 };
 use stead_incus::Client;
@@ -44,15 +44,15 @@ pub struct Health {
 
 impl Run for Health {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let mut last: Option<Found> = None;
             loop {
-                let found = found(app, &self.target, &self.shell).await?;
-                if last.as_ref().is_none_or(|last| has_changed(last, &found)) {
-                    self.show(app, &found)?;
+                let health = current_health(app, &self.target, &self.shell).await?;
+                if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
+                    self.show(app, &health)?;
                 }
-                let Some(pause_s) = self.watch else { return Ok(Exit(found.level.exit_code())) };
-                last = Some(found);
+                let Some(pause_s) = self.watch else { return Ok(Exit(health.level.exit_code())) };
+                last = Some(health);
                 tokio::time::sleep(Duration::from_secs(pause_s)).await;
             }
         })
@@ -60,78 +60,78 @@ impl Run for Health {
 }
 
 impl Health {
-    fn show(&self, app: &App, found: &Found) -> Result<()> {
+    fn show(&self, app: &App, health: &Found) -> Result<()> {
         match (self.json, self.metrics, self.watch) {
-            (true, _, None) => app.output.json(found),
+            (true, _, None) => app.output.json(health),
             // One JSON object per line.
-            (true, _, Some(_)) => app.output.print(serde_json::to_string(found)? + "\n"),
-            (_, true, _) => app.output.print(metrics::text(found)),
-            (_, _, None) => app.output.print(table(found)),
+            (true, _, Some(_)) => app.output.print(serde_json::to_string(health)? + "\n"),
+            (_, true, _) => app.output.print(metrics::text(health)),
+            (_, _, None) => app.output.print(table(health)),
             (_, _, Some(_)) => {
-                app.output.print(format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(found)))
+                app.output.print(format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)))
             }
         }
     }
 }
 
 /// Evaluates a cluster's current health. An unreachable cluster is a result, not an error.
-pub async fn found(app: &App, target: &Target, shell: &ShellArgument) -> Result<Found> {
+pub async fn current_health(app: &App, target: &Target, shell: &ShellArgument) -> Result<Found> {
     let client = match target.any_client(app).await {
         Ok(client) => Some(client),
         Err(e) if e.is_bad_input() => return Err(e),
         Err(_) => None,
     };
-    let found = look_at(app, target, shell, client.as_ref()).await?;
-    let quorum = found.quorum;
+    let health = check_once(app, target, shell, client.as_ref()).await?;
+    let quorum = health.quorum;
     if quorum.holds != Some(false) || quorum.answering < quorum.needed {
-        return Ok(found);
+        return Ok(health);
     }
     // A majority responds but the database does not. That may be an election or an overloaded host, so check once more.
     let client = target.any_client(app).await.ok();
-    look_at(app, target, shell, client.as_ref()).await
+    check_once(app, target, shell, client.as_ref()).await
 }
 
-async fn look_at(
+async fn check_once(
     app: &App,
     target: &Target,
     shell: &ShellArgument,
     client: Option<&Client>,
 ) -> Result<Found> {
-    let way: Box<dyn Shell> = match client {
-        Some(client) => shell.of(app, target.cluster.as_ref(), client).await?,
+    let member_shell: Box<dyn Shell> = match client {
+        Some(client) => shell.resolve(app, target.cluster.as_ref(), client).await?,
         None => Box::new(NoShell),
     };
-    let known = target.known(app, client).await?;
-    let ask = Ask {
+    let known = target.known_members(app, client).await?;
+    let options = ProbeOptions {
         client,
-        greet: &|known| target.greet(app, known),
-        memory: &directory(app),
-        shell: way.as_ref(),
+        contact_members: &|known| target.contact_members(app, known),
+        cache_dir: &directory(app),
+        shell: member_shell.as_ref(),
     };
-    Ok(judge(&look(ask, known).await))
+    Ok(evaluate(&probe(options, known).await))
 }
 
 /// Returns whether anything other than heartbeat ages and clock offsets has changed.
 fn has_changed(before: &Found, now: &Found) -> bool {
-    let timeless = |found: &Found| {
-        let mut found = found.clone();
-        for m in &mut found.members {
+    let timeless = |health: &Found| {
+        let mut health = health.clone();
+        for m in &mut health.members {
             (m.heartbeat_age_ms, m.clock_ahead_s) = (None, None);
         }
-        found
+        health
     };
     timeless(before) != timeless(now)
 }
 
-fn table(found: &Found) -> String {
-    let rows: Vec<Vec<String>> = found.members.iter().map(row).collect();
+fn table(health: &Found) -> String {
+    let rows: Vec<Vec<String>> = health.members.iter().map(row).collect();
     let head =
         ["MEMBER", "API", "STATE", "DATABASE", "HEARTBEAT", "CLOCK", "CERTIFICATE", "VERSION", "KERNEL"];
     let mut text = match rows.is_empty() {
         true => String::new(),
         false => output::table(&head, &rows) + "\n",
     };
-    let q = found.quorum;
+    let q = health.quorum;
     if let Some(holds) = q.holds {
         text += &format!("{} of {} voters available, {} required; ", q.answering, q.voters, q.needed);
         text += &match holds {
@@ -139,10 +139,10 @@ fn table(found: &Found) -> String {
             false => "the cluster's database is not responding\n".to_owned(),
         };
     }
-    for problem in &found.problems {
+    for problem in &health.problems {
         text += &format!("{problem}\n");
     }
-    if found.level == Level::Well {
+    if health.level == Level::Healthy {
         text += "healthy\n";
     }
     text
@@ -157,7 +157,7 @@ fn row(m: &MemberHealth) -> Vec<String> {
         shown(m.role.map(|role| role.to_string())),
         shown(m.heartbeat_age_ms.map(|ms| format!("{} s ago", ms / 1000))),
         shown(m.clock_ahead_s.map(|s| if s == 0 { "0 s".to_owned() } else { format!("{s:+} s") })),
-        shown(m.certificate_expires.map(|at| format!("until {}", day(at)))),
+        shown(m.certificate_expires.map(|at| format!("until {}", format_date(at)))),
         shown(m.version.clone()),
         shown(m.kernel.clone()),
     ]

@@ -75,8 +75,8 @@ impl Run for Fleet {
     }
 }
 
-pub use health::found as health_now;
-pub use place::Described;
+pub use health::current_health as health_now;
+pub use place::LaunchArgs;
 pub use rebalance::text as event_text;
 
 /// Selects the cluster.
@@ -113,7 +113,7 @@ impl Target {
             (Some(remote), ..) => format!(" --remote {remote}"),
             (_, Some(cluster), _) => format!(" --cluster {cluster}"),
             (.., Some(socket)) => {
-                format!(" --socket {}", stead_fleet::shell::quoted(&socket.to_string_lossy()))
+                format!(" --socket {}", stead_fleet::shell::quote(&socket.to_string_lossy()))
             }
             _ => String::new(),
         }
@@ -171,12 +171,12 @@ impl Target {
     }
 
     /// Returns the cached list of members.
-    async fn known(&self, app: &App, client: Option<&Client>) -> Result<Known> {
-        let remembered =
+    async fn known_members(&self, app: &App, client: Option<&Client>) -> Result<Known> {
+        let cached =
             |fingerprint: &str| Known::read(&directory(app).join(format!("{fingerprint}.members")));
         if let Some(name) = &self.remote {
             let remote = remotes(app).get(name)?;
-            let known = remembered(&remote.fingerprint);
+            let known = cached(&remote.fingerprint);
             if !known.members.is_empty() {
                 return Ok(known);
             }
@@ -189,15 +189,15 @@ impl Target {
             Some(client) => client.server_info().await.ok(),
             None => None,
         };
-        Ok(server.map(|s| remembered(&s.environment.certificate_fingerprint)).unwrap_or_default())
+        Ok(server.map(|s| cached(&s.environment.certificate_fingerprint)).unwrap_or_default())
     }
 
     /// Contacts each member directly. Members of a local cluster are in its network namespace, so `stead-cluster`
     /// contacts them.
-    fn greet<'a>(&'a self, app: &'a App, known: Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>> {
+    fn contact_members<'a>(&'a self, app: &'a App, known: Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>> {
         Box::pin(async move {
             match &self.cluster {
-                Some(cluster) => client_env::greet(&app.host, cluster).await.unwrap_or_default(),
+                Some(cluster) => client_env::probe_members(&app.host, cluster).await.unwrap_or_default(),
                 None => match self.remote.as_ref().map(|name| remotes(app).get(name)) {
                     None => known.greet().await,
                     Some(Ok(remote)) if remote.may_probe(&known).await => known.greet().await,
@@ -208,13 +208,13 @@ impl Target {
     }
 
     /// Awaits a request, but fails early if a local cluster has lost its quorum.
-    pub async fn answer<T, E>(&self, app: &App, answer: impl Future<Output = Result<T, E>>) -> Result<T>
+    pub async fn with_quorum<T, E>(&self, app: &App, request: impl Future<Output = Result<T, E>>) -> Result<T>
     where
         Error: From<E>,
     {
         Ok(match &self.cluster {
-            Some(cluster) => client_env::by_majority(&app.host, cluster, answer).await??,
-            None => answer.await?,
+            Some(cluster) => client_env::with_quorum(&app.host, cluster, request).await??,
+            None => request.await?,
         })
     }
 }

@@ -6,10 +6,10 @@ use crate::{
     error::Result,
     member_shell::ShellArgument,
     output,
-    verbs::pair,
+    verbs::parse_key_value,
 };
 use clap::Args;
-use stead_fleet::{facts, facts::Asking, newcomers, newcomers::Asked};
+use stead_fleet::{facts, facts::GatherOptions, newcomers, newcomers::LaunchOptions};
 use stead_incus::types::Devices;
 use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
@@ -28,7 +28,7 @@ pub struct Place {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
-    described: Described,
+    described: LaunchArgs,
     #[command(flatten)]
     policy: PolicyFile,
     #[command(flatten)]
@@ -40,12 +40,12 @@ pub struct Place {
 
 /// The options of new instances, as for `incus launch`.
 #[derive(Debug, Args)]
-pub struct Described {
+pub struct LaunchArgs {
     /// A profile to apply. May be repeated; later profiles override earlier ones.
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     profile: Vec<String>,
     /// A configuration key to set. May be repeated.
-    #[arg(long, short, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     config: Vec<(String, String)>,
     /// A device setting, such as `root,size=10GiB`. May be repeated.
     #[arg(long, short, value_name = "DEVICE,KEY=VALUE", value_parser = device)]
@@ -64,7 +64,7 @@ pub struct Described {
     cluster_group: Option<String>,
 }
 
-impl Described {
+impl LaunchArgs {
     /// Returns the first given option that applies only to a new instance.
     pub fn option_for_new(&self) -> Option<&'static str> {
         let options = [
@@ -79,12 +79,12 @@ impl Described {
     }
 
     /// Validates the arguments and converts them into launch options.
-    pub fn asked(self) -> Result<Asked> {
+    pub fn into_options(self) -> Result<LaunchOptions> {
         let mut devices = Devices::new();
         for (name, settings) in self.device {
             devices.entry(name).or_default().extend(settings);
         }
-        let asked = Asked {
+        let options = LaunchOptions {
             kind: if self.vm { InstanceKind::VirtualMachine } else { InstanceKind::Container },
             architecture: self.architecture,
             project: self.project,
@@ -93,35 +93,35 @@ impl Described {
             devices,
             cluster_group: self.cluster_group,
         };
-        asked.check()?;
-        Ok(asked)
+        options.check()?;
+        Ok(options)
     }
 }
 
 impl Run for Place {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(place(app, self))
+        app.block_on(place(app, self))
     }
 }
 
 async fn place(app: &App, args: Place) -> Result<Exit> {
     let policy = args.policy.read(app)?;
-    let asked = args.described.asked()?;
+    let options = args.described.into_options()?;
     let client = args.target.client(app).await?;
-    let (memory, tell) = (directory(app), |who: String| app.output.note(who));
-    let asking = Asking { memory: Some(&memory), tell: &tell };
-    let facts = args.target.answer(app, facts::gather(&client, asking)).await?;
-    let shell = args.shell.of(app, args.target.cluster.as_ref(), &client).await?;
+    let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
+    let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
+    let facts = args.target.with_quorum(app, facts::gather(&client, gather)).await?;
+    let shell = args.shell.resolve(app, args.target.cluster.as_ref(), &client).await?;
     let placement =
-        newcomers::place(&client, facts, &policy, &args.names, &asked, &memory, shell.as_ref()).await?;
+        newcomers::place(&client, facts, &policy, &args.names, &options, &cache_dir, shell.as_ref()).await?;
     match args.json {
         true => app.output.json(&placement)?,
-        false => app.output.print(shown(&placement))?,
+        false => app.output.print(render(&placement))?,
     }
     Ok(Exit::success_if(placement.refused.is_empty()))
 }
 
-fn shown(placement: &Placement) -> String {
+fn render(placement: &Placement) -> String {
     let rows: Vec<Vec<String>> = placement
         .placed
         .iter()
@@ -147,7 +147,7 @@ fn shown(placement: &Placement) -> String {
 fn device(text: &str) -> Result<(String, Vec<(String, String)>), String> {
     let mut parts = text.split(',');
     let name = parts.next().filter(|n| !n.is_empty() && !n.contains('='));
-    let settings: Vec<_> = parts.map(pair).collect::<Result<_, _>>()?;
+    let settings: Vec<_> = parts.map(parse_key_value).collect::<Result<_, _>>()?;
     match name {
         Some(name) if !settings.is_empty() => Ok((name.to_owned(), settings)),
         _ => Err("expected DEVICE,KEY=VALUE".to_owned()),
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn devices_and_settings() {
         let owned = |k: &str, v: &str| (k.to_owned(), v.to_owned());
-        assert_eq!(pair("user.a=b=c"), Ok(owned("user.a", "b=c")));
+        assert_eq!(parse_key_value("user.a=b=c"), Ok(owned("user.a", "b=c")));
         assert_eq!(
             device("root,size=10GiB,pool=fast"),
             Ok(("root".to_owned(), vec![owned("size", "10GiB"), owned("pool", "fast")]))
@@ -169,6 +169,6 @@ mod tests {
         for bad in ["", "root", "root,", "size=1", ",size=1", "root,size"] {
             assert!(device(bad).is_err(), "{bad}");
         }
-        assert!(pair("a").is_err() && pair("=a").is_err());
+        assert!(parse_key_value("a").is_err() && parse_key_value("=a").is_err());
     }
 }

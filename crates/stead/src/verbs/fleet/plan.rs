@@ -11,11 +11,11 @@ use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use std::path::PathBuf;
 use stead_fleet::{
-    aim::Aim,
-    facts::Asking,
+    aim::Goal,
+    facts::GatherOptions,
     journal::Journal,
-    plan::{self, Sight},
-    snapshot::Learned,
+    plan::{self, ObserveOptions},
+    snapshot::Rejections,
 };
 use stead_incus::Client;
 use stead_model::text::one_line;
@@ -25,7 +25,7 @@ use stead_placement::{Plan as Planned, Policy, Snapshot, plan::Move};
 #[derive(Debug, Args)]
 pub struct Plan {
     #[command(flatten)]
-    how: Planning,
+    how: PlanArgs,
     /// Plan offline from the output of `stead fleet snapshot`. Use `-` for standard input.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["Target", "shell"])]
     snapshot: Option<PathBuf>,
@@ -33,7 +33,7 @@ pub struct Plan {
 
 /// The inputs and output format of a plan.
 #[derive(Debug, Args)]
-pub struct Planning {
+pub struct PlanArgs {
     #[command(flatten)]
     pub target: Target,
     #[command(flatten)]
@@ -48,7 +48,7 @@ pub struct Planning {
     pub json: bool,
 }
 
-impl Planning {
+impl PlanArgs {
     /// Reads the policy and applies the command-line overrides.
     pub fn policy(&self, app: &App) -> Result<Policy> {
         let mut policy = self.policy.read(app)?;
@@ -57,19 +57,19 @@ impl Planning {
     }
 
     /// Observes the cluster and computes a plan.
-    pub async fn made(
+    pub async fn compute(
         &self,
         app: &App,
         client: &Client,
         policy: &Policy,
-        tell: &dyn Fn(String),
-    ) -> Result<plan::Planned> {
-        let shell = self.shell.of(app, self.target.cluster.as_ref(), client).await?;
+        on_wait: &dyn Fn(String),
+    ) -> Result<plan::ClusterPlan> {
+        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), client).await?;
         let journals = directory(app);
-        let learned = learned(app, client).await?;
-        let asking = Asking { memory: Some(&journals), tell };
-        let sight = Sight { asking, shell: shell.as_ref(), learned: &learned };
-        self.target.answer(app, plan::of_cluster(client, policy, &Aim::Balance, sight)).await
+        let rejections = recorded_rejections(app, client).await?;
+        let gather = GatherOptions { cache_dir: Some(&journals), on_wait };
+        let options = ObserveOptions { gather, shell: shell.as_ref(), rejections: &rejections };
+        self.target.with_quorum(app, plan::for_cluster(client, policy, &Goal::Balance, options)).await
     }
 }
 
@@ -79,27 +79,27 @@ impl Run for Plan {
         let policy = how.policy(app)?;
         if let Some(file) = snapshot {
             let (name, text) = crate::input::read_text_within(app, &file, crate::input::MAX_LARGE_BYTES)?;
-            let plan = plan::of_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
+            let plan = plan::for_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
             if !plan.moves.is_empty() {
-                app.output.note(
+                app.output.print_err(
                     "this plan is offline: it cannot check that the members still accept these instances, \
                      or measure sizes that the snapshot lacks",
                 );
             }
             return show(app, &plan, how.json);
         }
-        app.wait(async {
+        app.block_on(async {
             let client = how.target.client(app).await?;
-            show(app, &how.made(app, &client, &policy, &|who| app.output.note(who)).await?.plan, how.json)
+            show(app, &how.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?.plan, how.json)
         })
     }
 }
 
 /// Reads the rejections that earlier runs recorded in the journal.
-pub async fn learned(app: &App, client: &Client) -> Result<Learned> {
+pub async fn recorded_rejections(app: &App, client: &Client) -> Result<Rejections> {
     let fingerprint = client.server_info().await?.environment.certificate_fingerprint.clone();
     let now_s = Timestamp::now().as_second().try_into().unwrap_or(0);
-    Ok(Journal::peek(&directory(app), &fingerprint)?.learned(now_s))
+    Ok(Journal::peek(&directory(app), &fingerprint)?.active_rejections(now_s))
 }
 
 pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {

@@ -2,21 +2,21 @@
 
 use super::{
     directory,
-    plan::{self, Planning},
+    plan::{self, PlanArgs},
     ratio,
 };
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::alone,
+    fleet_work::with_lock,
 };
 use clap::Args;
 use jiff::Zoned;
 use serde::Serialize;
 use std::{num::NonZeroU64, time::Duration};
 use stead_fleet::{
-    aim::Aim,
-    rebalance::{self, Event, Limits, Outcome, Outside, Report},
+    aim::Goal,
+    rebalance::{self, Event, Limits, Outcome, OutsideWindow, Report},
     window::Window,
 };
 use stead_model::text::one_line;
@@ -29,7 +29,7 @@ use stead_placement::plan::Move;
 #[derive(Debug, Args)]
 pub struct Rebalance {
     #[command(flatten)]
-    plan: Planning,
+    plan: PlanArgs,
     /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -56,7 +56,7 @@ pub struct Rebalance {
 
 impl Run for Rebalance {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(rebalance(app, self))
+        app.block_on(rebalance(app, self))
     }
 }
 
@@ -64,33 +64,33 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     let policy = args.plan.policy(app)?;
     let client = args.plan.target.client(app).await?;
     if args.dry_run {
-        let planned = args.plan.made(app, &client, &policy, &|who| app.output.note(who)).await?;
+        let planned = args.plan.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?;
         note_cleanup(app, &client).await?;
         return plan::show(app, &planned.plan, args.plan.json);
     }
     // Fail early if the cluster has no quorum, because later requests would hang.
-    args.plan.target.answer(app, client.members()).await?;
+    args.plan.target.with_quorum(app, client.members()).await?;
     let limits = Limits {
-        at_once: args.at_once,
+        parallel: args.at_once,
         mib_per_s: args.bandwidth,
         stop_timeout: Duration::from_secs(args.stop_timeout.into()),
         ..Limits::default()
     };
-    let shell = args.plan.shell.of(app, args.plan.target.cluster.as_ref(), &client).await?;
+    let shell = args.plan.shell.resolve(app, args.plan.target.cluster.as_ref(), &client).await?;
     let request = rebalance::Request {
         client: &client,
         policy: &policy,
-        aim: &Aim::Balance,
+        goal: &Goal::Balance,
         windows: &args.window,
-        outside: if args.no_wait { Outside::End } else { Outside::Wait },
+        outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
         limits: &limits,
         journals: &directory(app),
         shell: shell.as_ref(),
     };
-    let tell = |event| app.output.note(text(event));
-    alone(app, &client, "rebalance", args.take_over, async |stopping| {
-        let report = rebalance::rebalance(request, &Zoned::now, stopping, tell).await?;
-        conclude(app, &report, args.plan.json)
+    let emit = |event| app.output.print_err(text(event));
+    with_lock(app, &client, "rebalance", args.take_over, async |stopping| {
+        let report = rebalance::rebalance(request, &Zoned::now, stopping, emit).await?;
+        print_report(app, &report, args.plan.json)
     })
     .await
 }
@@ -98,7 +98,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
 /// Lists the temporary instances that a real run would delete. Used by dry runs.
 pub async fn note_cleanup(app: &App, client: &stead_incus::Client) -> Result<()> {
     for instance in rebalance::temporary_instances(client).await? {
-        app.output.note(format!(
+        app.output.print_err(format!(
             "{} was left by an interrupted move; a real run deletes either it or the unused copy that has \
              taken its name", one_line(instance)
         ));
@@ -113,44 +113,44 @@ pub fn text(event: Event) -> String {
 
 fn describe(event: Event) -> String {
     match event {
-        Event::Begins { planned: Move { instance, from, to, .. }, resumed } => {
+        Event::Started { planned: Move { instance, from, to, .. }, resumed } => {
             let what = if resumed { "resuming the move of" } else { "moving" };
             format!("{what} {instance} from {from} to {to}")
         }
-        Event::Ended { planned: Move { instance, to, .. }, outcome } => match outcome {
+        Event::Finished { planned: Move { instance, to, .. }, outcome } => match outcome {
             Outcome::Moved { downtime } if downtime.is_zero() => format!("{instance} is on {to}"),
             Outcome::Moved { downtime } => {
                 format!("{instance} is on {to}, after {:.1} s of downtime", downtime.as_secs_f64())
             }
             Outcome::AlreadyThere => format!("{instance} is already on {to}"),
-            Outcome::Failed(why) => format!("{instance} was not moved: {why}"),
-            Outcome::Stranded(why) => format!("{instance} was running and is now stopped: {why}"),
-            Outcome::Unfinished(why) => format!("the move of {instance} is unfinished, and the next run resumes it: {why}"),
-            Outcome::Left => format!("{instance} was not moved"),
+            Outcome::Failed(reason) => format!("{instance} was not moved: {reason}"),
+            Outcome::Stranded(reason) => format!("{instance} was running and is now stopped: {reason}"),
+            Outcome::Unfinished(reason) => format!("the move of {instance} is unfinished, and the next run resumes it: {reason}"),
+            Outcome::Skipped => format!("{instance} was not moved"),
         },
-        Event::CopiesStopped { planned: Move { instance, .. }, why } => {
-            format!("{instance} must be stopped before it is copied: {why}")
+        Event::StopsBeforeCopy { planned: Move { instance, .. }, reason } => {
+            format!("{instance} must be stopped before it is copied: {reason}")
         }
-        Event::LacksAddress { planned: Move { instance, to, .. }, after } => {
+        Event::AddressTimeout { planned: Move { instance, to, .. }, after } => {
             format!("warning: {instance} is running on {to} but has no IPv4 address after {} s", after.as_secs())
         }
-        Event::MovesBack { planned: Move { instance, from, .. }, why } => {
-            format!("moving {instance} back to {from}: {why}")
+        Event::MovingBack { planned: Move { instance, from, .. }, reason } => {
+            format!("moving {instance} back to {from}: {reason}")
         }
-        Event::Debt { instance, still: None } => {
+        Event::Restarted { instance, error: None } => {
             format!("{instance} had been left stopped and is running again")
         }
-        Event::Debt { instance, still: Some(why) } => {
-            format!("{instance} had been left stopped and still cannot be started: {why}")
+        Event::Restarted { instance, error: Some(reason) } => {
+            format!("{instance} had been left stopped and still cannot be started: {reason}")
         }
-        Event::WaitsForRate { planned: Move { instance, size_mib, .. }, wait } => format!(
+        Event::Throttled { planned: Move { instance, size_mib, .. }, wait } => format!(
             "waiting {} s for the bandwidth limit before moving {instance} ({} MiB)",
             wait.as_secs_f64().ceil(),
             size_mib.unwrap_or(0)
         ),
-        Event::GoesRound => "replanning to avoid the members that rejected an instance".to_owned(),
-        Event::Waits(who) => who,
-        Event::ServerAway(why) => format!("waiting for the server: {why}"),
+        Event::Replanning => "replanning to avoid the members that rejected an instance".to_owned(),
+        Event::Waiting(message) => message,
+        Event::ServerUnavailable(reason) => format!("waiting for the server: {reason}"),
         Event::OutsideWindows { opens, waits } => {
             let what = if waits { "waiting until" } else { "the next one opens on" };
             format!("no maintenance window is open: {what} {}", opens.strftime("%A %H:%M %Z"))
@@ -171,42 +171,42 @@ pub struct MoveResult<'a> {
     downtime_ms: Option<u128>,
 }
 
-fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
+fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     let Report { plan, summary } = report;
     let failed =
         summary.count(|o| matches!(o, Outcome::Failed(_) | Outcome::Stranded(_) | Outcome::Unfinished(_)));
-    let left = summary.count(|o| *o == Outcome::Left);
+    let left = summary.count(|o| *o == Outcome::Skipped);
     if json {
         let results: Vec<MoveResult<'_>> = summary.moves.iter().map(result).collect();
-        let owed: Vec<_> = summary
-            .owed
+        let stopped: Vec<_> = summary
+            .pending_restarts
             .iter()
-            .map(|(instance, why)| serde_json::json!({ "instance": instance, "why": why }))
+            .map(|(instance, reason)| serde_json::json!({ "instance": instance, "why": reason }))
             .collect();
-        app.output.json(&serde_json::json!({ "moves": results, "owed": owed, "report": plan.report }))?;
+        app.output.json(&serde_json::json!({ "moves": results, "owed": stopped, "report": plan.report }))?;
     } else {
         let refusals = plan.report.refusals.iter().map(ToString::to_string);
         let findings = plan.report.findings.iter().map(ToString::to_string);
-        let owed = summary.owed.iter().map(|(id, why)| format!("{id} was running and is now stopped: {why}"));
+        let stopped = summary.pending_restarts.iter().map(|(id, reason)| format!("{id} was running and is now stopped: {reason}"));
         let text: String =
-            refusals.chain(findings).chain(owed).map(|line| format!("{}\n", one_line(line))).collect();
+            refusals.chain(findings).chain(stopped).map(|line| format!("{}\n", one_line(line))).collect();
         let moved = summary.moves.len() - failed - left;
         app.output.print(match summary.moves.len() {
             0 => format!("{text}nothing to move; imbalance {}\n", ratio(plan.report.imbalance.before_ppm)),
             _ => format!("{text}{moved} moved, {failed} failed, {left} remaining\n"),
         })?;
     }
-    Ok(Exit::success_if(summary.is_whole()))
+    Ok(Exit::success_if(summary.is_success()))
 }
 
 pub fn result((planned, outcome): &(Move, Outcome)) -> MoveResult<'_> {
-    let (word, why, downtime_ms) = match outcome {
+    let (word, reason, downtime_ms) = match outcome {
         Outcome::Moved { downtime } => ("moved", None, Some(downtime.as_millis())),
         Outcome::AlreadyThere => ("already-there", None, None),
-        Outcome::Failed(why) => ("failed", Some(why.as_str()), None),
-        Outcome::Stranded(why) => ("stranded", Some(why.as_str()), None),
-        Outcome::Unfinished(why) => ("unfinished", Some(why.as_str()), None),
-        Outcome::Left => ("left", None, None),
+        Outcome::Failed(reason) => ("failed", Some(reason.as_str()), None),
+        Outcome::Stranded(reason) => ("stranded", Some(reason.as_str()), None),
+        Outcome::Unfinished(reason) => ("unfinished", Some(reason.as_str()), None),
+        Outcome::Skipped => ("left", None, None),
     };
-    MoveResult { planned, outcome: word, why, downtime_ms }
+    MoveResult { planned, outcome: word, why: reason, downtime_ms }
 }

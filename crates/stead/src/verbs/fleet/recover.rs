@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 use stead_cluster::lost;
 use stead_fleet::{
     backup::back_up,
-    recovery::{Observed, Plan, inventory::Fate, observe, read_inventory, recover},
+    recovery::{Observed, Plan, inventory::Disposition, observe, read_inventory, recover},
     shell::Shell,
 };
 use stead_incus::types::Instance;
@@ -48,27 +48,27 @@ pub struct Recover {
 
 impl Run for Recover {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(run(app, self))
+        app.block_on(run(app, self))
     }
 }
 
 async fn run(app: &App, args: Recover) -> Result<Exit> {
-    let here = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let health = health_now(app, &args.target, &args.shell).await?;
-    let shell = way(app, &args, &here).await?;
-    let observed = observe(shell.as_ref(), &health, &here).await;
+    let shell = member_shell(app, &args, &hostname).await?;
+    let observed = observe(shell.as_ref(), &health, &hostname).await;
     if args.lost.is_empty() {
         app.output.print(situation(&observed))?;
-        return Ok(Exit::success_if(observed.holds));
+        return Ok(Exit::success_if(observed.has_quorum));
     }
     let lost: BTreeSet<MemberName> = args.lost.into_iter().map(MemberName).collect();
-    let left = observed.survivors(&lost)?;
-    let folder = new_backup(app, &args.target);
-    let copies = back_up(shell.as_ref(), &left, &folder, false).await?;
-    let inventory = read_inventory(shell.as_ref(), &observed, &copies, &folder).await;
+    let survivors = observed.survivors(&lost)?;
+    let dir = new_backup(app, &args.target);
+    let copies = back_up(shell.as_ref(), &survivors, &dir, false).await?;
+    let inventory = read_inventory(shell.as_ref(), &observed, &copies, &dir).await;
     if !args.yes {
         // A dry run needs the backup only to read the databases.
-        let _ = fs::remove_dir_all(&folder);
+        let _ = fs::remove_dir_all(&dir);
     }
     let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
     if !args.yes {
@@ -76,40 +76,40 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
             .print(format!("{plan}nothing was changed; pass --yes to take a backup and run these commands\n"))?;
         return Ok(Exit::SUCCESS);
     }
-    app.output.note(format_args!("backup saved in {}", folder.display()));
-    plan.consequences().iter().for_each(|line| app.output.note(line));
+    app.output.print_err(format_args!("backup saved in {}", dir.display()));
+    plan.consequences().iter().for_each(|line| app.output.print_err(line));
     if let Some(cluster) = &args.target.cluster {
         let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
-        for disks in lost::put_aside(&app.host.layout(cluster), &nodes).await? {
-            app.output.note(format_args!("the lost node's disks are kept in {} until the cluster is taken down", disks.display()));
+        for disks in lost::quarantine_disks(&app.host.layout(cluster), &nodes).await? {
+            app.output.print_err(format_args!("the lost node's disks are kept in {} until the cluster is taken down", disks.display()));
         }
     }
-    recover(shell.as_ref(), &plan, &folder, Duration::from_secs(args.patience), &|step| {
-        app.output.note(step)
+    recover(shell.as_ref(), &plan, &dir, Duration::from_secs(args.patience), &|step| {
+        app.output.print_err(step)
     })
     .await?;
-    let moved = || plan.items.iter().flatten().filter(|item| matches!(item.fate, Fate::Moved(_)));
-    let mut stopped = stopped(app, &args.target, &left).await;
+    let moved = || plan.items.iter().flatten().filter(|item| matches!(item.disposition, Disposition::Moved(_)));
+    let mut stopped = stopped(app, &args.target, &survivors).await;
     stopped.retain(|i| !moved().any(|item| item.project == i.project && item.name == i.name));
     let stopped: String = stopped.iter().map(|i| format!("{} was running and is now stopped\n", i.name)).collect();
     let moved: String = moved().map(|item| format!("{item}\n")).collect();
     app.output.print(format!(
         "{moved}{stopped}the cluster is available again with {}; new members can now join\n",
-        left.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
+        survivors.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
     ))?;
     Ok(Exit::success_if(stopped.is_empty()))
 }
 
 /// Returns a shell for the members, even if the engine does not respond.
-async fn way(app: &App, args: &Recover, here: &str) -> Result<Box<dyn Shell>> {
+async fn member_shell(app: &App, args: &Recover, hostname: &str) -> Result<Box<dyn Shell>> {
     let cluster = args.target.cluster.as_ref();
     if cluster.is_none()
         && let Ok(client) = args.target.client(app).await
-        && let Ok(shell) = args.shell.of(app, cluster, &client).await
+        && let Ok(shell) = args.shell.resolve(app, cluster, &client).await
     {
         return Ok(shell);
     }
-    args.shell.of_silent(app, cluster, here)
+    args.shell.resolve_offline(app, cluster, hostname)
 }
 
 /// Describes which members are reachable and what to do next.
@@ -118,10 +118,10 @@ fn situation(observed: &Observed) -> String {
     for (member, daemon) in &observed.daemons {
         text += &match daemon {
             Ok(_) => format!("{member} is reachable\n"),
-            Err(why) => format!("{member}: {why}\n"),
+            Err(reason) => format!("{member}: {reason}\n"),
         };
     }
-    text += match observed.holds {
+    text += match observed.has_quorum {
         true => "the cluster has a quorum; use --lost NAME to remove a member that is permanently gone\n",
         false => {
             "the cluster has no quorum; start the unreachable members to recover without data loss, or \
@@ -136,7 +136,7 @@ fn situation(observed: &Observed) -> String {
 async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<Instance> {
     let Ok(client) = target.client(app).await else { return Vec::new() };
     let instances = client.instances().await.unwrap_or_default();
-    let ran = |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
-    let here = |i: &Instance| members.iter().any(|m| m.0 == i.location);
-    instances.into_iter().filter(|i| here(i) && ran(i) && i.status != "Running").collect()
+    let was_running = |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
+    let on_survivor = |i: &Instance| members.iter().any(|m| m.0 == i.location);
+    instances.into_iter().filter(|i| on_survivor(i) && was_running(i) && i.status != "Running").collect()
 }

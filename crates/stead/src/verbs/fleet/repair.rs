@@ -4,15 +4,15 @@ use super::{Target, directory};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::alone,
+    fleet_work::with_lock,
     member_shell::ShellArgument,
 };
 use clap::Args;
 use jiff::Timestamp;
 use stead_fleet::{
-    facts::{self, Asking},
+    facts::{self, GatherOptions},
     journal::{Entry, Journal},
-    repair::{Command, LeftOver, RepairError, left_overs, remnants, repair, sweep},
+    repair::{Command, LeftoverVolume, RepairError, find_leftovers, find_stale_dirs, repair, remove_stale_dir},
 };
 use stead_incus::Client;
 use stead_model::text::one_line;
@@ -44,7 +44,7 @@ pub struct Repair {
 
 impl Run for Repair {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(run(app, self))
+        app.block_on(run(app, self))
     }
 }
 
@@ -54,24 +54,24 @@ async fn run(app: &App, args: Repair) -> Result<Exit> {
         return remove(app, &args, &client).await;
     }
     // Fail early if the cluster has no quorum, because the lock request would hang.
-    args.target.answer(app, client.members()).await?;
+    args.target.with_quorum(app, client.members()).await?;
     // Take the lock, because the volume of another operator's move would look like a leftover.
-    alone(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
+    with_lock(app, &client, "repair", args.take_over, async |_| remove(app, &args, &client).await).await
 }
 
 async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
-    let shell = args.shell.of(app, args.target.cluster.as_ref(), client).await?;
-    let (memory, tell) = (directory(app), |who: String| app.output.note(who));
-    let asking = Asking { memory: Some(&memory), tell: &tell };
-    let facts = args.target.answer(app, facts::gather(client, asking)).await?;
+    let shell = args.shell.resolve(app, args.target.cluster.as_ref(), client).await?;
+    let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
+    let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
+    let facts = args.target.with_quorum(app, facts::gather(client, gather)).await?;
     // The journal's lock excludes a rebalance that might be using these volumes.
-    let (mut journal, past) = Journal::open(&directory(app), &facts.fingerprint)?;
-    let meant = |id: &InstanceId| {
+    let (mut journal, state) = Journal::open(&directory(app), &facts.fingerprint)?;
+    let is_selected = |id: &InstanceId| {
         args.names.is_empty()
             || args.names.iter().any(|n| *n == id.to_string() || *n == format!("{}/{}", id.project, id.name))
     };
-    let found: Vec<LeftOver> =
-        left_overs(&facts, &past, client.dialect()).into_iter().filter(|l| meant(&l.instance)).collect();
+    let found: Vec<LeftoverVolume> =
+        find_leftovers(&facts, &state, client.dialect()).into_iter().filter(|l| is_selected(&l.instance)).collect();
     let mut left = 0;
     let mut text = String::new();
     for l in &found {
@@ -88,27 +88,27 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
             continue;
         }
         left += 1;
-        text += &not_removed(repaired.and_then(Result::err), &l.member, &l.remedy());
+        text += &not_removed(repaired.and_then(Result::err), &l.member, &l.removal_commands());
     }
     let (copies, unsearched) = match args.names.is_empty() {
-        true => remnants(client, shell.as_ref(), &facts).await,
+        true => find_stale_dirs(client, shell.as_ref(), &facts).await,
         false => Default::default(),
     };
     for copy in &copies {
         text += &format!("{}\n", one_line(copy));
-        let swept = match args.dry_run {
+        let removed = match args.dry_run {
             true => None,
-            false => Some(sweep(client, shell.as_ref(), &facts.fingerprint, copy).await),
+            false => Some(remove_stale_dir(client, shell.as_ref(), &facts.fingerprint, copy).await),
         };
-        if let Some(Ok(())) = swept {
+        if let Some(Ok(())) = removed {
             text += &format!("removed from {}\n", copy.member);
             continue;
         }
         left += 1;
-        text += &not_removed(swept.and_then(Result::err), &copy.member, &copy.remedy());
+        text += &not_removed(removed.and_then(Result::err), &copy.member, &copy.removal_commands());
     }
     for error in &unsearched {
-        app.output.note(format!("warning: {}", stead_os::chain(error)));
+        app.output.print_err(format!("warning: {}", stead_os::chain(error)));
     }
     if found.is_empty() && copies.is_empty() {
         text += "no leftovers found\n";
@@ -119,15 +119,15 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
 
 /// Describes a leftover that was not removed. The commands are included only for a dry run or if Stead cannot run them,
 /// because after a failed check they could delete live data.
-fn not_removed(error: Option<RepairError>, member: &MemberName, remedy: &[Command]) -> String {
+fn not_removed(error: Option<RepairError>, member: &MemberName, commands: &[Command]) -> String {
     let mut text = error.iter().map(|e| format!("not removed: {}\n", stead_os::chain(e))).collect::<String>();
     let is_manual = |e: &RepairError| matches!(e, RepairError::NoShell(_) | RepairError::Driver { .. });
-    if remedy.is_empty() || !error.as_ref().is_none_or(is_manual) {
+    if commands.is_empty() || !error.as_ref().is_none_or(is_manual) {
         return text;
     }
     text += &format!(
         "these commands delete it permanently when run on {member}, without the checks that `repair` makes:\n"
     );
-    text.extend(remedy.iter().map(|command| format!("  {command}\n")));
+    text.extend(commands.iter().map(|command| format!("  {command}\n")));
     text
 }

@@ -1,10 +1,10 @@
 //! `stead fleet restore`.
 
-use super::evacuate::conclude;
+use super::evacuate::print_report;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::{Moving, clock, tell},
+    fleet_work::{MoveArgs, clock, print_events},
 };
 use clap::Args;
 use stead_fleet::evacuation;
@@ -21,7 +21,7 @@ pub struct Restore {
     /// The member to restore.
     member: String,
     #[command(flatten)]
-    moving: Moving,
+    moving: MoveArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -30,12 +30,12 @@ pub struct Restore {
 impl Run for Restore {
     fn run(self, app: &App) -> Result<Exit> {
         let member = MemberName(self.member);
-        app.wait(async {
-            let work = self.moving.work(app).await?;
-            let report = work
-                .alone(app, "restore", async |stop| {
-                    let tell = tell(app);
-                    Ok(evacuation::restore(work.request(), &member, &clock, stop, &tell).await?)
+        app.block_on(async {
+            let session = self.moving.connect(app).await?;
+            let report = session
+                .with_lock(app, "restore", async |stop| {
+                    let emit = print_events(app);
+                    Ok(evacuation::restore(session.request(), &member, &clock, stop, &emit).await?)
                 })
                 .await?;
             let end = match report.is_done {
@@ -44,7 +44,7 @@ impl Run for Restore {
                     "{member} is back in service, but some of its instances are stopped or still on other members\n"
                 ),
             };
-            conclude(app, &report, &end, self.json)
+            print_report(app, &report, &end, self.json)
         })
     }
 }

@@ -30,7 +30,7 @@ pub struct Scriptlet {
 impl Run for Scriptlet {
     fn run(self, app: &App) -> Result<Exit> {
         let policy = self.policy.read(app)?;
-        app.wait(async {
+        app.block_on(async {
             let client = self.target.client(app).await?;
             if self.remove {
                 app.output.print(match scriptlet::remove(&client, self.force).await? {

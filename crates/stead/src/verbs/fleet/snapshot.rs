@@ -1,13 +1,13 @@
 //! `stead fleet snapshot`.
 
-use super::{Target, directory, plan::learned};
+use super::{Target, directory, plan::recorded_rejections};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
     member_shell::ShellArgument,
 };
 use clap::Args;
-use stead_fleet::{contract::Kernels, facts, facts::Asking, size::Sizes, snapshot::with_learned, usage};
+use stead_fleet::{contract::Kernels, facts, facts::GatherOptions, size::Sizes, snapshot::snapshot_with, usage};
 use stead_placement::Policy;
 
 /// Print a cluster's members and instances as JSON, for offline use with `stead fleet plan --snapshot`.
@@ -21,17 +21,17 @@ pub struct Snapshot {
 
 impl Run for Snapshot {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.target.client(app).await?;
-            let (memory, tell) = (directory(app), |who: String| app.output.note(who));
-            let asking = Asking { memory: Some(&memory), tell: &tell };
-            let mut facts = self.target.answer(app, facts::gather(&client, asking)).await?;
-            let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
+            let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
+            let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
+            let mut facts = self.target.with_quorum(app, facts::gather(&client, gather)).await?;
+            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
             facts.usage =
-                usage::measure(&client, &facts, &Policy::default(), shell.as_ref(), Some(&memory)).await;
-            let kernels = Kernels::of(&client, &facts.all_members(), shell.as_ref(), &facts.needs()).await;
+                usage::measure(&client, &facts, &Policy::default(), shell.as_ref(), Some(&cache_dir)).await;
+            let kernels = Kernels::query(&client, &facts.all_members(), shell.as_ref(), &facts.kernel_requirements()).await;
             facts.kernels = kernels;
-            app.output.json(&with_learned(&facts, &Sizes::new(), &learned(app, &client).await?))?;
+            app.output.json(&snapshot_with(&facts, &Sizes::new(), &recorded_rejections(app, &client).await?))?;
             Ok(Exit::SUCCESS)
         })
     }

@@ -1,9 +1,9 @@
 //! `stead fleet status`.
 
-use super::{Target, health_now, plan::Planning};
+use super::{Target, health_now, plan::PlanArgs};
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     fleet_view::{page, screen, text},
 };
 use clap::{Args, ValueHint};
@@ -21,7 +21,7 @@ use stead_placement::Policy;
 #[derive(Debug, Args)]
 pub struct Status {
     #[command(flatten)]
-    how: Planning,
+    how: PlanArgs,
     /// Show a live view that refreshes at this interval. Select a member with the arrow keys and quit with `q`.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with_all = ["json", "html"],
           value_parser = clap::value_parser!(u64).range(1..))]
@@ -41,32 +41,32 @@ impl Run for Status {
                     "without a terminal, use `stead fleet health --watch`",
                 ));
             }
-            let look = async || look(app, &self.how, &policy, &|_| {}).await;
-            return app.wait_and_leave(screen::watch(look, Duration::from_secs(pause_s)));
+            let refresh = async || load_overview(app, &self.how, &policy, &|_| {}).await;
+            return app.block_on_detached(screen::watch(refresh, Duration::from_secs(pause_s)));
         }
-        let found = app.wait(look(app, &self.how, &policy, &|who| app.output.note(who)))?;
+        let overview = app.block_on(load_overview(app, &self.how, &policy, &|message| app.output.print_err(message)))?;
         match &self.html {
             Some(file) => {
                 let path = app.context.absolute(file);
-                stead_files::write(&path, page::text(&found).as_bytes(), Durability::Durable)
+                stead_files::write(&path, page::text(&overview).as_bytes(), Durability::Durable)
                     .context(format!("cannot write {}", file.display()))?;
             }
-            None if self.how.json => app.output.json(&found)?,
-            None => app.output.print(text(&found))?,
+            None if self.how.json => app.output.json(&overview)?,
+            None => app.output.print(text(&overview))?,
         }
-        Ok(Exit(found.health.level.exit_code()))
+        Ok(Exit(overview.health.level.exit_code()))
     }
 }
 
-async fn look(app: &App, how: &Planning, policy: &Policy, tell: &dyn Fn(String)) -> Result<Overview> {
+async fn load_overview(app: &App, how: &PlanArgs, policy: &Policy, on_wait: &dyn Fn(String)) -> Result<Overview> {
     let health = health_now(app, &how.target, &how.shell).await?;
     // Without a quorum, only the health is available.
     let planned = match health.quorum.holds {
-        Some(true) => Some(how.made(app, &how.target.client(app).await?, policy, tell).await?),
+        Some(true) => Some(how.compute(app, &how.target.client(app).await?, policy, on_wait).await?),
         _ => None,
     };
     let planned = planned.as_ref().map(|planned| (planned, policy));
-    Ok(Overview::of(name(&how.target), Timestamp::now(), health, planned))
+    Ok(Overview::new(name(&how.target), Timestamp::now(), health, planned))
 }
 
 fn name(target: &Target) -> String {

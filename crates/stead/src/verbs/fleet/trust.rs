@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
 };
 use clap::{Args, ValueHint};
 use std::{
@@ -37,16 +37,16 @@ pub struct Trust {
 impl Run for Trust {
     fn run(self, app: &App) -> Result<Exit> {
         let remotes = super::remotes(app);
-        remotes.vacant(&self.name)?;
+        remotes.check_unused(&self.name)?;
         let token = token(app, &self.token)?;
         let (remote, projects) =
-            app.wait(async { Ok(remote::trust(&token, &self.address, SystemTime::now()).await?) })?;
+            app.block_on(async { Ok(remote::trust(&token, &self.address, SystemTime::now()).await?) })?;
         remotes.put(&self.name, &remote)?;
-        app.wait(async {
+        app.block_on(async {
             for address in &remote.addresses {
                 if let Err(e) = remote.check_route(address).await {
                     app.output
-                        .note(format!("warning: member address {address} is not used for failover: {e}"));
+                        .print_err(format!("warning: member address {address} is not used for failover: {e}"));
                 }
             }
             Ok(())
@@ -60,9 +60,9 @@ impl Run for Trust {
             Some(projects) => {
                 app.output.print(format!(
                     "{name} trusts this host, but only for {}\n",
-                    remote::projects_named(&projects)
+                    remote::describe_projects(&projects)
                 ))?;
-                app.output.note(format!(
+                app.output.print_err(format!(
                     "warning: a restricted token is enough only for `stead fleet health`; for other \
                      commands, run `stead fleet forget {name}` and use an unrestricted token"
                 ));
@@ -83,7 +83,7 @@ fn token(app: &App, file: &Path) -> Result<String> {
     if stdin && app.context.terminals.stdin {
         // Read only one line, so that the user does not have to send EOF.
         app.output.prompt("token: ");
-        io::stdin().read_line(&mut text).named_by_user(&what)?;
+        io::stdin().read_line(&mut text).input_context(&what)?;
     } else {
         text = crate::input::read_text_within(app, file, MAX_TOKEN_BYTES)?.1;
     }

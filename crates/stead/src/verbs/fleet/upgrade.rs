@@ -4,7 +4,7 @@ use super::{directory, rebalance::text};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    fleet_work::{Moving, Work, clock},
+    fleet_work::{MoveArgs, Session, clock},
     fleet_world::{Hosts, check_image},
 };
 use clap::{ArgGroup, Args};
@@ -14,8 +14,8 @@ use std::{
 };
 use stead_fleet::{
     lock::LockError,
-    rebalance::{Outside, Request},
-    upgrade::{self, Event, Report, Wanted, apply::Way, progress::taken_away},
+    rebalance::{OutsideWindow, Request},
+    upgrade::{self, Event, Report, UpgradeOptions, apply::Context, progress::member_in_downtime},
     window::Window,
 };
 use stead_incus::Endpoint;
@@ -23,7 +23,7 @@ use stead_model::ImageName;
 use stead_placement::snapshot::MemberName;
 
 /// Retry interval while resuming an upgrade whose current member is down.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Upgrade or reboot a cluster's hosts one at a time while its instances run on the other members.
 ///
@@ -37,7 +37,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["run", "image", "reboot"]))]
 pub struct Upgrade {
     #[command(flatten)]
-    moving: Moving,
+    moving: MoveArgs,
     /// A member to upgrade. May be repeated [default: all]
     #[arg(long, value_name = "NAME")]
     member: Vec<String>,
@@ -89,7 +89,7 @@ pub struct Upgrade {
 
 impl Run for Upgrade {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(upgrade(app, self))
+        app.block_on(upgrade(app, self))
     }
 }
 
@@ -98,7 +98,7 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
     if let Some(image) = &args.image {
         check_image(app, &args.moving.target, image)?;
     }
-    let wanted = Wanted {
+    let options = UpgradeOptions {
         members: args.member.iter().cloned().map(MemberName).collect(),
         before: args.before.clone(),
         run: args.run.clone(),
@@ -107,70 +107,70 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         after: args.after.clone(),
         pause_s: args.pause,
         only_needed: args.only_needed,
-        stop_stuck: args.stop,
+        stop_unmovable: args.stop,
     };
     // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
-    let away = taken_away(&directory(app), &wanted).filter(|_| !args.anew && !args.dry_run);
-    let (began, mut told) = (Instant::now(), String::new());
+    let away = member_in_downtime(&directory(app), &options).filter(|_| !args.anew && !args.dry_run);
+    let (began, mut last_message) = (Instant::now(), String::new());
     loop {
         let has_lock = Cell::new(false);
-        let error = match attempt(app, &args, &wanted, &has_lock).await {
+        let error = match attempt(app, &args, &options, &has_lock).await {
             Ok(exit) => return Ok(exit),
             Err(error) => error,
         };
-        let is_taken = matches!(error.source_as(), Some(LockError::Held(_) | LockError::Here(_)));
+        let is_taken = matches!(error.source_as(), Some(LockError::Held(_) | LockError::HeldLocally(_)));
         let is_final = has_lock.get() || is_taken || error.is_bad_input();
         let Some(member) = away.clone().filter(|_| !is_final && began.elapsed().as_secs() < args.patience)
         else {
             return Err(error);
         };
-        if told != error.message() {
-            told = error.message();
-            app.output.note(line(Event::Waits(member, told.clone())));
+        if last_message != error.message() {
+            last_message = error.message();
+            app.output.print_err(line(Event::Waiting(member, last_message.clone())));
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn attempt(app: &App, args: &Upgrade, wanted: &Wanted, has_lock: &Cell<bool>) -> Result<Exit> {
-    let work = args.moving.work(app).await?;
+async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: &Cell<bool>) -> Result<Exit> {
+    let session = args.moving.connect(app).await?;
     let hosts =
-        Hosts { app, target: &args.moving.target, argument: &args.moving.shell, shell: work.shell.as_ref() };
-    is_possible(&work, &hosts, wanted).await?;
+        Hosts { app, target: &args.moving.target, argument: &args.moving.shell, shell: session.shell.as_ref() };
+    check_prerequisites(&session, &hosts, options).await?;
     let request = Request {
         windows: &args.window,
-        outside: if args.no_wait { Outside::End } else { Outside::Wait },
-        ..work.request()
+        outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
+        ..session.request()
     };
-    let tell = |event| app.output.note(line(event));
-    let patience = Duration::from_secs(args.patience);
-    let way = Way { world: &hosts, request, patience, clock: &clock, tell: &tell };
+    let emit = |event| app.output.print_err(line(event));
+    let timeout = Duration::from_secs(args.patience);
+    let context = Context { world: &hosts, request, timeout, clock: &clock, emit: &emit };
     if args.dry_run {
-        let plan = upgrade::apply::plan(way, wanted).await?;
+        let plan = upgrade::apply::plan(context, options).await?;
         match args.json {
             true => app.output.json(&plan)?,
             false => app.output.print(plan.to_string())?,
         }
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
-    let report = work
-        .alone(app, "upgrade", async |stop| {
+    let report = session
+        .with_lock(app, "upgrade", async |stop| {
             has_lock.set(true);
-            Ok(upgrade::upgrade(way, wanted, args.anew, stop).await?)
+            Ok(upgrade::upgrade(context, options, args.anew, stop).await?)
         })
         .await?;
-    conclude(app, &report, args.json)
+    print_report(app, &report, args.json)
 }
 
 /// Checks that every affected member has shell access and keeps its state across a reboot, and that this host is not
 /// among those to reboot.
-async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<()> {
-    let concerns = |member: &str| wanted.members.is_empty() || wanted.members.iter().any(|m| m.0 == member);
-    let members = work.client.members().await?;
+async fn check_prerequisites(session: &Session, hosts: &Hosts<'_>, options: &UpgradeOptions) -> Result<()> {
+    let concerns = |member: &str| options.members.is_empty() || options.members.iter().any(|m| m.0 == member);
+    let members = session.client.members().await?;
     let names = members.iter().map(|m| m.server_name.as_str()).filter(|m| concerns(m));
-    if let Endpoint::Unix(_) = work.client.endpoint() {
-        let own = work.client.server_info().await?.environment.server_name.clone();
-        if wanted.reboot && concerns(&own) {
+    if let Endpoint::Unix(_) = session.client.endpoint() {
+        let own = session.client.server_info().await?.environment.server_name.clone();
+        if options.reboot && concerns(&own) {
             return Err(Error::bad_input_hint(
                 format!("this host is the member {own}, and rebooting it would kill the upgrade"),
                 "run the command from another host with --remote, or select the other members with --member",
@@ -178,13 +178,13 @@ async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<
         }
     }
     for member in names {
-        if !work.shell.reaches(member) {
+        if !session.shell.reaches(member) {
             return Err(Error::bad_input_hint(
                 format!("no shell access to {member}"),
                 "provide shell access, for example with --shell 'ssh root@{member}'",
             ));
         }
-        if wanted.reboot || wanted.image.is_some() {
+        if options.reboot || options.image.is_some() {
             hosts.must_keep_state(member).await?;
         }
     }
@@ -194,32 +194,32 @@ async fn is_possible(work: &Work, hosts: &Hosts<'_>, wanted: &Wanted) -> Result<
 /// Formats an event as one line.
 fn line(event: Event) -> String {
     match event {
-        Event::Continues(member) => format!("resuming the upgrade at {member}"),
-        Event::Begins(member, step) => format!("{member}: {step}"),
+        Event::Resumed(member) => format!("resuming the upgrade at {member}"),
+        Event::StepStarted(member, step) => format!("{member}: {step}"),
         Event::Moves(event) => text(event),
-        Event::Waits(member, why) => format!("waiting for {member}: {why}"),
+        Event::Waiting(member, reason) => format!("waiting for {member}: {reason}"),
         Event::Done(member) => format!("{member}: done"),
-        Event::Pauses(seconds) => format!("pausing for {seconds} s"),
+        Event::Pausing(seconds) => format!("pausing for {seconds} s"),
     }
 }
 
-fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
+fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
     if json {
-        let staying: Vec<_> = report
-            .staying
+        let not_returned: Vec<_> = report
+            .not_returned
             .iter()
-            .map(|(id, why)| serde_json::json!({ "instance": id, "why": why }))
+            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
             .collect();
         app.output
-            .json(&serde_json::json!({ "done": report.done, "left": report.left, "staying": staying }))?;
+            .json(&serde_json::json!({ "done": report.done, "left": report.remaining, "staying": not_returned }))?;
     } else {
-        let staying: String = report.staying.iter().map(|(_, why)| format!("{why}\n")).collect();
-        let left = report.left.len();
-        app.output.print(format!("{staying}{} upgraded, {left} remaining\n", report.done.len()))?;
+        let not_returned: String = report.not_returned.iter().map(|(_, reason)| format!("{reason}\n")).collect();
+        let left = report.remaining.len();
+        app.output.print(format!("{not_returned}{} upgraded, {left} remaining\n", report.done.len()))?;
         if left > 0 {
             app.output
-                .note("rerun the command to continue with the remaining members, or pass --restart to start over");
+                .print_err("rerun the command to continue with the remaining members, or pass --restart to start over");
         }
     }
-    Ok(Exit::success_if(report.left.is_empty() && report.staying.is_empty()))
+    Ok(Exit::success_if(report.remaining.is_empty() && report.not_returned.is_empty()))
 }

@@ -4,7 +4,7 @@ use super::{Target, directory, new_backup};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    fleet_work::alone,
+    fleet_work::with_lock,
     fleet_world::{Hosts, check_image},
     member_shell::ShellArgument,
 };
@@ -12,13 +12,13 @@ use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
 use stead_fleet::{
     lock::LockError,
-    version::{self, Event, Report, Wanted, Way, plan::How, plan::list, progress},
+    version::{self, Event, Report, UpgradeOptions, Context, plan::InstallMethod, plan::join_names, progress},
 };
 use stead_incus::Client;
 use stead_model::ImageName;
 
 /// A cluster that takes longer than this to list its members counts as blocked.
-const ANSWER: Duration = Duration::from_secs(10);
+const API_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Upgrade Incus or LXD to a new version on all members of a cluster.
 ///
@@ -69,26 +69,26 @@ pub struct UpgradeEngine {
 
 impl Run for UpgradeEngine {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(upgrade(app, self))
+        app.block_on(upgrade(app, self))
     }
 }
 
 async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
-    let wanted = wanted(app, &args)?;
+    let options = upgrade_options(app, &args)?;
     let label = args.target.label();
     let progress = directory(app).join(format!("{label}.version"));
     // While members wait for each other the API is blocked, and only an unfinished upgrade can be resumed.
     let client = match args.target.client(app).await {
-        Ok(client) => answers(&client).await.then_some(client),
+        Ok(client) => is_responding(&client).await.then_some(client),
         Err(e) if e.is_bad_input() => return Err(e),
         Err(_) => None,
     };
-    let is_begun = progress::is_begun(&progress) && !args.anew;
+    let is_begun = progress::is_in_progress(&progress) && !args.anew;
     let cluster = args.target.cluster.as_ref();
     let shell = match &client {
-        Some(client) => args.shell.of(app, cluster, client).await?,
+        Some(client) => args.shell.resolve(app, cluster, client).await?,
         None if is_begun => {
-            args.shell.of_silent(app, cluster, &rustix::system::uname().nodename().to_string_lossy())?
+            args.shell.resolve_offline(app, cluster, &rustix::system::uname().nodename().to_string_lossy())?
         }
         None => {
             return Err(Error::failed_hint("the cluster is not responding", "run `stead fleet health` to find the cause"));
@@ -101,77 +101,77 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
             hosts.must_keep_state(&member.server_name).await?;
         }
     }
-    let folder = new_backup(app, &args.target);
-    let tell = |event| app.output.note(line(event));
-    let way = Way {
+    let backup_dir = new_backup(app, &args.target);
+    let emit = |event| app.output.print_err(line(event));
+    let context = Context {
         world: &hosts,
         shell: shell.as_ref(),
-        folder: &folder,
+        backup_dir: &backup_dir,
         progress: &progress,
-        patience: Duration::from_secs(args.patience),
+        timeout: Duration::from_secs(args.patience),
         give_up_after: args.give_up_after.map(Duration::from_secs),
-        tell: &tell,
+        emit: &emit,
     };
     if args.dry_run {
-        let plan = version::apply::plan(way, &wanted).await?;
+        let plan = version::apply::plan(context, &options).await?;
         match args.json {
             true => app.output.json(&plan)?,
             false => app.output.print(plan.to_string())?,
         }
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
-    let upgraded = async || Ok::<_, Error>(version::upgrade(way, &wanted, args.anew).await?);
+    let upgraded = async || Ok::<_, Error>(version::upgrade(context, &options, args.anew).await?);
     if let Some(client) = &client {
         let has_lock = Cell::new(false);
-        let locked = alone(app, client, "upgrade-engine", args.take_over, async |_| {
+        let locked = with_lock(app, client, "upgrade-engine", args.take_over, async |_| {
             has_lock.set(true);
             upgraded().await
         });
         match locked.await {
             // A member was upgraded by accident and is waiting for the others.
-            Err(e) if !has_lock.get() && e.source_as().is_some_and(LockError::is_for_nobody) => {
-                app.output.note(
+            Err(e) if !has_lock.get() && e.source_as().is_some_and(LockError::is_unwritable) => {
+                app.output.print_err(
                     "continuing without the cluster lock, which cannot be acquired while a member is starting",
                 );
             }
-            report => return conclude(app, &report?, args.json),
+            report => return print_report(app, &report?, args.json),
         }
     }
     let report = upgraded().await?;
     // Release the lock that the interrupted run left, now that the cluster responds again.
     let client = args.target.client(app).await?;
-    alone(app, &client, "upgrade-engine", args.take_over, async |_| Ok(())).await?;
-    conclude(app, &report, args.json)
+    with_lock(app, &client, "upgrade-engine", args.take_over, async |_| Ok(())).await?;
+    print_report(app, &report, args.json)
 }
 
-async fn answers(client: &Client) -> bool {
-    matches!(tokio::time::timeout(ANSWER, client.members()).await, Ok(Ok(_)))
+async fn is_responding(client: &Client) -> bool {
+    matches!(tokio::time::timeout(API_TIMEOUT, client.members()).await, Ok(Ok(_)))
 }
 
 /// Builds the upgrade options, and checks that an image contains the cluster's engine.
-fn wanted(app: &App, args: &UpgradeEngine) -> Result<Wanted> {
-    let (way, version) = match (&args.run, &args.image) {
-        (_, Some(image)) => (How::Image { name: image.to_string() }, check_image(app, &args.target, image)?),
-        (line, None) => (How::Command { line: line.clone().unwrap_or_default() }, None),
+fn upgrade_options(app: &App, args: &UpgradeEngine) -> Result<UpgradeOptions> {
+    let (method, version) = match (&args.run, &args.image) {
+        (_, Some(image)) => (InstallMethod::Image { name: image.to_string() }, check_image(app, &args.target, image)?),
+        (line, None) => (InstallMethod::Command { line: line.clone().unwrap_or_default() }, None),
     };
-    Ok(Wanted { stage: args.stage.clone(), way, version })
+    Ok(UpgradeOptions { stage: args.stage.clone(), method, version })
 }
 
 /// Formats an event as one line.
 fn line(event: Event) -> String {
     match event {
-        Event::Continues => "resuming the upgrade".to_owned(),
-        Event::Begins(step) => step.to_string(),
-        Event::Fails(why) => format!("failed: {why}"),
-        Event::Waits(why) => format!("waiting: {why}"),
-        Event::Leaves(members) => {
-            format!("continuing without {}; the other members will notice within a minute", list(&members))
+        Event::Resumed => "resuming the upgrade".to_owned(),
+        Event::StepStarted(step) => step.to_string(),
+        Event::PartialFailure(reason) => format!("failed: {reason}"),
+        Event::Waiting(reason) => format!("waiting: {reason}"),
+        Event::GivingUp(members) => {
+            format!("continuing without {}; the other members will notice within a minute", join_names(&members))
         }
     }
 }
 
-fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
-    let Report { from, to, blocked_ms, saw_all, left, backup } = report;
+fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
+    let Report { from, to, blocked_ms, is_complete_measurement: saw_all, remaining: left, backup } = report;
     if json {
         app.output.json(&serde_json::json!({
             "from": from, "to": to, "blocked_ms": blocked_ms, "saw_all": saw_all, "left": left, "backup": backup,
@@ -183,9 +183,9 @@ fn conclude(app: &App, report: &Report, json: bool) -> Result<Exit> {
     let mut text =
         format!("upgraded from {from} to {to}; the API was unavailable for {at_least}{seconds:.1} s\n");
     if !left.is_empty() {
-        text += &format!("{} did not come back and must be upgraded to {to} to rejoin the cluster\n", list(left));
+        text += &format!("{} did not come back and must be upgraded to {to} to rejoin the cluster\n", join_names(left));
     }
     app.output.print(text)?;
-    app.output.note(format_args!("the backup from before the upgrade is in {}", backup.display()));
+    app.output.print_err(format_args!("the backup from before the upgrade is in {}", backup.display()));
     Ok(Exit::success_if(left.is_empty()))
 }

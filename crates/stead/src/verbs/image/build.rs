@@ -40,7 +40,7 @@ pub struct Build {
 
 impl Run for Build {
     fn run(self, app: &App) -> Result<Exit> {
-        let began = Instant::now();
+        let started = Instant::now();
         let stead_node = match &self.stead_node {
             Some(path) => app.context.absolute(path),
             None => app.host.exe.with_file_name("stead-node"),
@@ -54,20 +54,20 @@ impl Run for Build {
         let store = app.host.store()?;
         if self.dry_run {
             let plan = stead_image::plan(&store, &request)?;
-            plan.warnings.iter().for_each(|text| app.output.note(format!("warning: {text}")));
+            plan.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
             match self.json {
                 true => app.output.json(&plan)?,
                 false => app.output.print(describe_plan(&plan))?,
             }
             return Ok(Exit::SUCCESS);
         }
-        let outcome = shown(app, |progress| stead_image::build(&store, &request, progress))?;
-        outcome.warnings.iter().for_each(|text| app.output.note(format!("warning: {text}")));
+        let outcome = with_spinner(app, |progress| stead_image::build(&store, &request, progress))?;
+        outcome.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
         if self.json {
             app.output.json(&outcome)?;
             return Ok(Exit::SUCCESS);
         }
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let (name, digest) = (&outcome.manifest.name, outcome.digest.short());
         app.output.print(match outcome.reused {
             true => format!("image {name}: up to date, {digest} ({seconds:.1} s)\n"),
@@ -80,7 +80,7 @@ impl Run for Build {
 }
 
 /// Runs a build and shows its progress as a spinner if stderr is a terminal.
-pub fn shown<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
+pub fn with_spinner<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
     let live = app.context.terminals.stderr;
     let bar = if live { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
     if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}") {
@@ -97,11 +97,11 @@ pub fn shown<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) ->
 }
 
 fn describe_plan(plan: &BuildPlan) -> String {
-    format!("image {}:\n{}", plan.name, steps(&plan.steps))
+    format!("image {}:\n{}", plan.name, steps_table(&plan.steps))
 }
 
 /// Formats the steps of a plan as a table.
-pub fn steps(steps: &[PlanStep]) -> String {
+pub fn steps_table(steps: &[PlanStep]) -> String {
     let rows: Vec<Vec<String>> = steps
         .iter()
         .map(|s| {

@@ -7,10 +7,10 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_image::metal::{self, Bare, disk};
+use stead_image::metal::{self, BootImage, disk};
 use stead_model::{
     Bytes, ImageName,
-    metal::{Part, cmdline},
+    metal::{Partition, cmdline},
 };
 
 /// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
@@ -52,10 +52,10 @@ pub struct Common {
 
 impl Common {
     /// Returns the output path as the user typed it, and as an absolute path.
-    pub fn output(&self, app: &App, ending: &str) -> (PathBuf, PathBuf) {
-        let typed = self.output.clone().unwrap_or_else(|| format!("{}{ending}", self.name).into());
-        let whole = app.context.absolute(&typed);
-        (typed, whole)
+    pub fn output(&self, app: &App, extension: &str) -> (PathBuf, PathBuf) {
+        let typed = self.output.clone().unwrap_or_else(|| format!("{}{extension}", self.name).into());
+        let absolute = app.context.absolute(&typed);
+        (typed, absolute)
     }
 
     /// Returns the node spec as a tar, if `--spec` was given.
@@ -63,7 +63,7 @@ impl Common {
         let Some(path) = &self.spec else { return Ok(None) };
         let (spec, tar) = metal::spec_tar(&app.context.absolute(path))?;
         if spec.agent.is_none() {
-            app.output.note(
+            app.output.print_err(
                 "the node spec has no agent configuration, so Stead cannot connect to the node; `stead \
                  serve` generates specs that have one",
             );
@@ -73,21 +73,21 @@ impl Common {
 
     /// Returns the kernel arguments from the file next to the spec, followed by `--cmdline`.
     pub fn arguments(&self, app: &App) -> Result<String> {
-        let own =
+        let from_file =
             self.spec.as_ref().map(|path| metal::spec_arguments(&app.context.absolute(path))).transpose()?;
-        let arguments = metal::join_arguments(&[&own.unwrap_or_default(), &self.cmdline]);
+        let arguments = metal::join_arguments(&[&from_file.unwrap_or_default(), &self.cmdline]);
         cmdline::check(&arguments)?;
         Ok(arguments)
     }
 
-    pub fn image(&self, app: &App) -> Result<Bare> {
-        Ok(Bare::of(&app.host.store()?, &self.name, &[])?)
+    pub fn image(&self, app: &App) -> Result<BootImage> {
+        Ok(BootImage::load(&app.host.store()?, &self.name, &[])?)
     }
 }
 
 /// Warns that the image will boot, but the node cannot start without a spec.
 pub fn note_missing_spec(app: &App, or_else: &str) {
-    app.output.note(format_args!("the node has no spec yet; pass one with --spec{or_else}"));
+    app.output.print_err(format_args!("the node has no spec yet; pass one with --spec{or_else}"));
 }
 
 impl Run for Disk {
@@ -101,17 +101,17 @@ impl Run for Disk {
             secure_boot: self.secure_boot,
         };
         let has_spec = options.spec.is_some();
-        let made = disk::write(&store, &self.common.image(app)?, &options, &to)?;
+        let written = disk::write(&store, &self.common.image(app)?, &options, &to)?;
         if self.json {
-            app.output.json(&made)?;
+            app.output.json(&written)?;
             return Ok(Exit::SUCCESS);
         }
-        let size = output::size(made.layout.size.0);
-        app.output.print(format!("{}: {size}, {}\n", typed.display(), made.image.short()))?;
+        let size = output::size(written.layout.size.0);
+        app.output.print(format!("{}: {size}, {}\n", typed.display(), written.image.short()))?;
         if !has_spec {
             note_missing_spec(
                 app,
-                &format!(", or write a tar containing node.json to partition {}", Part::Spec.number()),
+                &format!(", or write a tar containing node.json to partition {}", Partition::Spec.number()),
             );
         }
         Ok(Exit::SUCCESS)

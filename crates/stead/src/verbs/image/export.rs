@@ -32,7 +32,7 @@ impl Run for Export {
         }
         let to = app.context.absolute(&typed);
         if typed.as_os_str().as_encoded_bytes().ends_with(b"/") || to.is_dir() {
-            export::folder(&archive, &to)?;
+            export::directory(&archive, &to)?;
         } else {
             export::archive(&archive, &to)?;
         }
@@ -46,7 +46,7 @@ fn to_standard_output(app: &App, archive: &std::path::Path) -> Result<Exit> {
         return Err(Error::bad_input("refusing to write an archive to a terminal; redirect stdout or pass --output FILE"));
     }
     match io::copy(&mut File::open(archive)?, &mut app.output.out()) {
-        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::ReaderGone),
+        Err(e) if e.kind() == io::ErrorKind::BrokenPipe => Err(Error::BrokenPipe),
         other => Ok(other.map(|_| Exit::SUCCESS)?),
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     output,
 };
 use clap::Args;
@@ -30,17 +30,17 @@ pub struct Gc {
 impl Run for Gc {
     fn run(self, app: &App) -> Result<Exit> {
         let keep = in_use(&app.host).context("cannot determine which images are in use")?;
-        let store = Store::open(&app.host.own_images())?;
+        let store = Store::open(&app.host.user_images())?;
         if store.is_building()? {
-            app.output.note("stead: waiting for running image and kernel builds to finish");
+            app.output.print_err("stead: waiting for running image and kernel builds to finish");
         }
         let mut report = store.gc(&keep)?;
-        if app.host.own.join("containers").exists() {
-            let of_containers = container::own_store(&app.host)?.gc(&keep)?;
-            report.blobs += of_containers.blobs;
-            report.freed.0 += of_containers.freed.0;
-            report.cache_entries += of_containers.cache_entries;
-            report.kept += of_containers.kept;
+        if app.host.user_dir.join("containers").exists() {
+            let container_report = container::container_store(&app.host)?.gc(&keep)?;
+            report.blobs += container_report.blobs;
+            report.freed.0 += container_report.freed.0;
+            report.cache_entries += container_report.cache_entries;
+            report.kept += container_report.kept;
         }
         report.freed.0 += backend::remove_templates(&app.host.templates())?;
         if self.json {
@@ -62,18 +62,18 @@ fn in_use(host: &Host) -> Result<BTreeSet<Digest>> {
         keep.extend(machine.files()?);
     }
     for cluster in host.clusters()? {
-        keep.extend(of_cluster(&host.layout(&cluster))?);
+        keep.extend(used_by_cluster(&host.layout(&cluster))?);
     }
     Ok(keep)
 }
 
-fn of_cluster(layout: &Layout) -> Result<Vec<Digest>> {
+fn used_by_cluster(layout: &Layout) -> Result<Vec<Digest>> {
     let mut used = Vec::from_iter(Record::load(layout)?.map(|record| record.image));
     for node in layout.existing_nodes()? {
         let path = layout.node(&node).join("machine.json");
         let Some(machine) = files::read_json::<MachineSpec>(&path)? else { continue };
         let boots = machine.vmlinux.iter().chain(&machine.initrd).chain([&machine.stead_node]);
-        used.extend(machine.layers.iter().chain(boots).filter_map(|path| Digest::of_blob(path)));
+        used.extend(machine.layers.iter().chain(boots).filter_map(|path| Digest::from_blob_path(path)));
     }
     Ok(used)
 }

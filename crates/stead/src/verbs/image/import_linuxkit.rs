@@ -31,11 +31,11 @@ impl Run for ImportLinuxkit {
         let (file, text) = read_text(app, &self.file)?;
         let name = match self.name {
             Some(name) => name,
-            None => linuxkit::name_of(&file)?,
+            None => linuxkit::recipe_name(&file)?,
         };
-        let Imported { recipe, left_out } = linuxkit::import(&file, &text, name)?;
+        let Imported { recipe, skipped: left_out } = linuxkit::import(&file, &text, name)?;
         for what in left_out {
-            app.output.note(format_args!("stead: not converted: {what}"));
+            app.output.print_err(format_args!("stead: not converted: {what}"));
         }
         app.output.print(recipe)?;
         Ok(Exit::SUCCESS)

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     progress,
 };
 use clap::{Args, ValueHint};
@@ -26,9 +26,9 @@ impl Run for Load {
     fn run(self, app: &App) -> Result<Exit> {
         let archives: Vec<PathBuf> = self.archives.iter().map(|a| app.context.absolute(a)).collect();
         for archive in &archives {
-            containers::check_archive(archive).named_by_user(format!("cannot read {}", archive.display()))?;
+            containers::check_archive(archive).input_context(format!("cannot read {}", archive.display()))?;
         }
-        app.wait(async {
+        app.block_on(async {
             let (events, display) = progress::start(app);
             let result = tokio::select! {
                 result = containers::load(&app.host, &self.cluster, &archives, &events) => result.map_err(Error::from),

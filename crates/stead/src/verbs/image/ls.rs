@@ -19,7 +19,7 @@ impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
         let store = app.host.store()?;
         for (name, error) in store.newer_images()? {
-            app.output.note(format_args!("warning: {name} is not listed: {}", stead_os::chain(&error)));
+            app.output.print_err(format_args!("warning: {name} is not listed: {}", stead_os::chain(&error)));
         }
         let list = store.list()?;
         if self.json {

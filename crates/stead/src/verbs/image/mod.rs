@@ -78,7 +78,7 @@ fn archive(app: &App, name: &ImageName) -> Result<(PathBuf, u64)> {
 fn describe(manifest: &Manifest) -> String {
     let rows: Vec<Vec<String>> = store::artifacts(manifest)
         .into_iter()
-        .map(|(word, a)| vec![format!("  {word}"), output::size(a.size.0), a.digest.short().to_owned()])
+        .map(|(label, a)| vec![format!("  {label}"), output::size(a.size.0), a.digest.short().to_owned()])
         .collect();
     output::table(&["  FILE", "SIZE", "DIGEST"], &rows)
 }

@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use std::{path::PathBuf, sync::Arc};
 use stead_cluster::alone::container;
 use stead_image::{
-    oci::{self, Packed},
+    oci::{self, RawImage},
     plan::architecture,
     registry::{self, Access, Event},
 };
@@ -53,11 +53,11 @@ impl Run for Push {
         let bar = bar(app, &image);
         let (shown, output) = (bar.clone(), app.output.clone());
         let report = Arc::new(move |event| match event {
-            Event::At(bytes) => shown.set_position(bytes),
-            Event::Again(why) => shown.suspend(|| output.note(format_args!("warning: {why}; retrying"))),
+            Event::Progress(bytes) => shown.set_position(bytes),
+            Event::Retrying(error) => shown.suspend(|| output.print_err(format_args!("warning: {error}; retrying"))),
         });
         let pushed =
-            app.wait(async { Ok(registry::push(&image, &self.to.repository, tag, &access, report).await?) });
+            app.block_on(async { Ok(registry::push(&image, &self.to.repository, tag, &access, report).await?) });
         bar.finish_and_clear();
         let pushed = pushed?;
         match self.json {
@@ -70,22 +70,22 @@ impl Run for Push {
 
 impl Push {
     /// Resolves the image argument. A valid image name refers to the store; use `./NAME` for a directory.
-    fn image(&self, app: &App) -> Result<Packed> {
+    fn image(&self, app: &App) -> Result<RawImage> {
         let (path, reference) = match self.image.parse::<ImageName>() {
             Ok(name) => (super::archive(app, &name)?.0, None),
             Err(_) => {
-                let layout = container::typed(&self.image, |path| app.context.absolute(path));
+                let layout = container::parse_reference(&self.image, |path| app.context.absolute(path));
                 let none = || Error::bad_input(format!("image or OCI layout \"{}\" not found", self.image));
                 let layout = layout.ok_or_else(none)?;
                 (layout.path.into(), layout.reference)
             }
         };
-        Ok(oci::packed(&path, &oci::Wanted { architecture: architecture().to_owned(), reference })?)
+        Ok(oci::raw_image(&path, &oci::Selector { architecture: architecture().to_owned(), reference })?)
     }
 }
 
 /// Returns a progress bar for the upload, hidden unless stderr is a terminal.
-fn bar(app: &App, image: &Packed) -> ProgressBar {
+fn bar(app: &App, image: &RawImage) -> ProgressBar {
     if !app.context.terminals.stderr {
         return ProgressBar::hidden();
     }

@@ -26,7 +26,7 @@ impl Run for Show {
         if self.json {
             let files = store::artifacts(&manifest).into_iter();
             let paths: BTreeMap<String, PathBuf> =
-                files.map(|(word, a)| (word, store.blob(&a.digest))).collect();
+                files.map(|(label, a)| (label, store.blob(&a.digest))).collect();
             app.output
                 .json(&serde_json::json!({ "digest": digest, "manifest": manifest, "paths": paths }))?;
             return Ok(Exit::SUCCESS);

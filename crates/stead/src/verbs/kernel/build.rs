@@ -1,11 +1,11 @@
 //! `stead kernel build`.
 
-use super::Wanted;
+use super::KernelArgs;
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     output,
-    verbs::image::build::shown,
+    verbs::image::build::with_spinner,
 };
 use clap::{Args, ValueHint};
 use serde_json::json;
@@ -19,7 +19,7 @@ use stead_image::kernel::build;
 #[derive(Debug, Args)]
 pub struct Build {
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: KernelArgs,
     /// Also copy `vmlinux` and `bzImage` to this directory.
     #[arg(long, short, value_name = "DIR", value_hint = ValueHint::DirPath)]
     output: Option<PathBuf>,
@@ -36,33 +36,33 @@ pub struct Build {
 
 impl Run for Build {
     fn run(self, app: &App) -> Result<Exit> {
-        let began = Instant::now();
+        let started = Instant::now();
         let request = build::KernelRequest { jobs: self.jobs, ..self.wanted.request(app)? };
         let store = app.host.store()?;
         if self.dry_run {
             let steps = build::plan(&store, &request)?;
             match self.json {
                 true => app.output.json(&steps)?,
-                false => app.output.print(super::super::image::build::steps(&steps))?,
+                false => app.output.print(super::super::image::build::steps_table(&steps))?,
             }
             return Ok(Exit::SUCCESS);
         }
-        let made = shown(app, |progress| build::build(&store, &request, progress))?;
-        let files = [("vmlinux", Some(&made.vmlinux)), ("bzImage", made.bzimage.as_ref())];
+        let kernel = with_spinner(app, |progress| build::build(&store, &request, progress))?;
+        let files = [("vmlinux", Some(&kernel.vmlinux)), ("bzImage", kernel.bzimage.as_ref())];
         let files = files.into_iter().filter_map(|(name, file)| Some((name, file?)));
         if let Some(dir) = self.output.map(|dir| app.context.absolute(&dir)) {
-            fs::create_dir_all(&dir).named_by_user(format!("cannot create {}", dir.display()))?;
+            fs::create_dir_all(&dir).input_context(format!("cannot create {}", dir.display()))?;
             for (name, file) in files.clone() {
                 let bytes = fs::read(store.blob(&file.digest)).context("cannot read the kernel from the image store")?;
                 let to = dir.join(name);
-                stead_files::write_by_way_of(&dir, &to, &bytes, 0o644, stead_files::Durability::Durable)
-                    .named_by_user(format!("cannot write {}", to.display()))?;
+                stead_files::write_via(&dir, &to, &bytes, 0o644, stead_files::Durability::Durable)
+                    .input_context(format!("cannot write {}", to.display()))?;
             }
         }
         if self.json {
             let paths: serde_json::Map<_, _> =
                 files.map(|(name, file)| (name.to_owned(), json!(store.blob(&file.digest)))).collect();
-            app.output.json(&json!({ "kernel": made, "paths": paths }))?;
+            app.output.json(&json!({ "kernel": kernel, "paths": paths }))?;
             return Ok(Exit::SUCCESS);
         }
         let rows: Vec<Vec<String>> = files
@@ -71,9 +71,9 @@ impl Run for Build {
                 vec![format!("  {name}"), output::size(file.size.0), path]
             })
             .collect();
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let table = output::table(&["  FILE", "SIZE", "PATH"], &rows);
-        app.output.print(format!("kernel {}, built in {seconds:.1} s\n{table}", made.release))?;
+        app.output.print(format!("kernel {}, built in {seconds:.1} s\n{table}", kernel.release))?;
         Ok(Exit::SUCCESS)
     }
 }

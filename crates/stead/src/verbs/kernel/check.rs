@@ -6,7 +6,7 @@ use crate::{
     output,
 };
 use clap::{Args, ValueEnum, builder::PossibleValue};
-use stead_image::kernel::needs::{self, Finding, Purpose, Weight};
+use stead_image::kernel::needs::{self, Finding, Purpose, Level};
 
 /// Check a kernel for the options that nodes, hypervisors and engines need.
 ///
@@ -17,7 +17,7 @@ pub struct Check {
     kernel: Option<String>,
     /// Purpose to check the kernel for. Can be repeated.
     #[arg(long = "for", value_name = "PURPOSE", value_delimiter = ',', ignore_case = true)]
-    purposes: Vec<Word>,
+    purposes: Vec<PurposeArg>,
     /// Also list the options that are present.
     #[arg(long, short)]
     all: bool,
@@ -28,15 +28,15 @@ pub struct Check {
 
 /// A [`Purpose`] as a command-line value.
 #[derive(Debug, Clone, Copy)]
-struct Word(Purpose);
+struct PurposeArg(Purpose);
 
-impl ValueEnum for Word {
+impl ValueEnum for PurposeArg {
     fn value_variants<'a>() -> &'a [Self] {
-        const ALL: [Word; Purpose::ALL.len()] = {
-            let mut all = [Word(Purpose::Node); Purpose::ALL.len()];
+        const ALL: [PurposeArg; Purpose::ALL.len()] = {
+            let mut all = [PurposeArg(Purpose::Node); Purpose::ALL.len()];
             let mut at = 0;
             while at < all.len() {
-                all[at] = Word(Purpose::ALL[at]);
+                all[at] = PurposeArg(Purpose::ALL[at]);
                 at += 1;
             }
             all
@@ -44,36 +44,36 @@ impl ValueEnum for Word {
         &ALL
     }
     fn to_possible_value(&self) -> Option<PossibleValue> {
-        Some(PossibleValue::new(self.0.word()))
+        Some(PossibleValue::new(self.0.as_str()))
     }
 }
 
 impl Run for Check {
     fn run(self, app: &App) -> Result<Exit> {
         let config = match &self.kernel {
-            Some(name) => super::named(app, name)?,
-            None => super::own()?,
+            Some(name) => super::read_config(app, name)?,
+            None => super::host_config()?,
         };
-        let asked: Vec<Purpose> = self.purposes.iter().map(|word| word.0).collect();
-        let purposes = if asked.is_empty() { &Purpose::ALL[..] } else { &asked };
+        let requested: Vec<Purpose> = self.purposes.iter().map(|word| word.0).collect();
+        let purposes = if requested.is_empty() { &Purpose::ALL[..] } else { &requested };
         let findings = needs::check(&config, purposes);
         if self.json {
             app.output.json(&findings)?;
         } else {
             for purpose in purposes {
-                let of_it: Vec<&Finding> = findings.iter().filter(|f| f.purpose == *purpose).collect();
-                app.output.print(section(*purpose, &of_it, self.all))?;
+                let purpose_findings: Vec<&Finding> = findings.iter().filter(|f| f.purpose == *purpose).collect();
+                app.output.print(section(*purpose, &purpose_findings, self.all))?;
             }
         }
-        let lacks = findings.iter().any(|f| !f.ok && f.weight != Weight::Useful);
-        Ok(Exit::success_if(asked.is_empty() || !lacks))
+        let is_missing_required = findings.iter().any(|f| !f.ok && f.weight != Level::Useful);
+        Ok(Exit::success_if(requested.is_empty() || !is_missing_required))
     }
 }
 
 /// Formats the findings for one purpose.
 fn section(purpose: Purpose, findings: &[&Finding], all: bool) -> String {
     let missing =
-        |useful: bool| findings.iter().filter(|f| !f.ok && (f.weight == Weight::Useful) == useful).count();
+        |useful: bool| findings.iter().filter(|f| !f.ok && (f.weight == Level::Useful) == useful).count();
     let verdict = match (missing(false), missing(true)) {
         (0, 0) => "all options are present".to_owned(),
         (0, 1) => "works; 1 recommended option is missing".to_owned(),
@@ -82,8 +82,8 @@ fn section(purpose: Purpose, findings: &[&Finding], all: bool) -> String {
     };
     let row = |f: &&Finding| {
         let found = match (f.ok, f.weight) {
-            (false, Weight::BuiltIn) => format!("{}, must be y", f.found),
-            (false, Weight::Useful) => format!("{}, recommended", f.found),
+            (false, Level::BuiltIn) => format!("{}, must be y", f.found),
+            (false, Level::Useful) => format!("{}, recommended", f.found),
             _ => f.found.to_string(),
         };
         vec![format!("  CONFIG_{}", f.option), found, f.reason.to_owned()]

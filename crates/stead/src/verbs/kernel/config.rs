@@ -1,10 +1,10 @@
 //! `stead kernel config`.
 
-use super::Wanted;
+use super::KernelArgs;
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
-    verbs::image::build::shown,
+    error::{ResultExt, Error, Result},
+    verbs::image::build::with_spinner,
 };
 use clap::{Args, ValueHint};
 use std::{
@@ -19,7 +19,7 @@ use stead_image::kernel::build::{self, Draft};
 #[derive(Debug, Args)]
 pub struct Config {
     #[command(flatten)]
-    wanted: Wanted,
+    wanted: KernelArgs,
     /// Print only the smallest fragment that reproduces the configuration on top of `minimal`.
     #[arg(long)]
     smallest: bool,
@@ -36,25 +36,25 @@ impl Run for Config {
     fn run(self, app: &App) -> Result<Exit> {
         let mut request = self.wanted.request(app)?;
         let file = self.edit.as_ref().map(|file| app.context.absolute(file));
-        request.parts.extend(file.iter().filter(|f| f.exists()).map(|f| f.to_string_lossy().into_owned()));
+        request.fragments.extend(file.iter().filter(|f| f.exists()).map(|f| f.to_string_lossy().into_owned()));
         let store = app.host.store()?;
-        let mut draft = shown(app, |progress| build::draft(&store, &request, progress))?;
+        let mut draft = with_spinner(app, |progress| build::draft(&store, &request, progress))?;
         let Some(file) = file else {
-            let config = if self.smallest { draft.part()? } else { draft.config };
+            let config = if self.smallest { draft.fragment()? } else { draft.config };
             app.output.print(config.to_string())?;
             return Ok(Exit::SUCCESS);
         };
         edit(app, &draft, self.text)?;
-        let part = draft.part()?;
-        stead_files::write_by_way_of(
+        let fragment = draft.fragment()?;
+        stead_files::write_via(
             file.parent().unwrap_or(&file),
             &file,
-            part.to_string().as_bytes(),
+            fragment.to_string().as_bytes(),
             0o644,
             stead_files::Durability::Durable,
         )
-        .named_by_user(format!("cannot write {}", file.display()))?;
-        let count = part.settings().count();
+        .input_context(format!("cannot write {}", file.display()))?;
+        let count = fragment.settings().count();
         app.output.print(format!("{}: {count} options in addition to minimal\n", file.display()))?;
         Ok(Exit::SUCCESS)
     }

@@ -24,7 +24,7 @@ pub struct Diff {
 
 impl Run for Diff {
     fn run(self, app: &App) -> Result<Exit> {
-        let (one, other) = (super::named(app, &self.one)?, super::named(app, &self.other)?);
+        let (one, other) = (super::read_config(app, &self.one)?, super::read_config(app, &self.other)?);
         let differences = one.differences(&other);
         if self.json {
             let rows = differences

@@ -18,14 +18,14 @@ pub struct Merge {
 
 impl Run for Merge {
     fn run(self, app: &App) -> Result<Exit> {
-        let mut whole = stead_image::kernel::config::Config::default();
+        let mut merged = stead_image::kernel::config::Config::default();
         for part in &self.parts {
-            for one in whole.merge(super::named(app, part)?) {
+            for one in merged.merge(super::read_config(app, part)?) {
                 app.output
-                    .note(format_args!("{part}: CONFIG_{} is now {}, was {}", one.name, one.now, one.before));
+                    .print_err(format_args!("{part}: CONFIG_{} is now {}, was {}", one.name, one.now, one.before));
             }
         }
-        app.output.print(whole.to_string())?;
+        app.output.print(merged.to_string())?;
         Ok(Exit::SUCCESS)
     }
 }

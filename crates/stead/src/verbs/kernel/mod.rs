@@ -8,7 +8,7 @@ mod merge;
 
 use crate::{
     cli::{App, Exit, Run, verb_list},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     input::read_bytes,
 };
 use clap::{Args, ValueHint};
@@ -22,7 +22,7 @@ use stead_image::{
 use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
 
 /// The running kernel's configuration, if it was built with `CONFIG_IKCONFIG_PROC`.
-const OWN: &str = "/proc/config.gz";
+const PROC_CONFIG: &str = "/proc/config.gz";
 
 /// Build kernels, and inspect or check their configurations.
 ///
@@ -50,7 +50,7 @@ impl Run for Kernel {
 
 /// Options that select a kernel to build from Debian's source.
 #[derive(Debug, Args)]
-struct Wanted {
+struct KernelArgs {
     /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
     /// applied first.
     #[arg(long, value_name = "PART", value_delimiter = ',', default_value = "minimal")]
@@ -66,16 +66,16 @@ struct Wanted {
     refresh: bool,
 }
 
-impl Wanted {
+impl KernelArgs {
     fn request(&self, app: &App) -> Result<KernelRequest> {
         let debian = Debian::archive(&self.suite, self.mirror.as_deref());
-        let debian = debian.map_err(|why| Error::bad_input(format!("invalid --suite or --mirror: {why}")))?;
+        let debian = debian.map_err(|reason| Error::bad_input(format!("invalid --suite or --mirror: {reason}")))?;
         let part = |part: &String| match part.starts_with('~') {
             true => app.context.absolute(part.as_ref()).display().to_string(),
             false => part.clone(),
         };
         Ok(KernelRequest {
-            parts: self.config.iter().map(part).collect(),
+            fragments: self.config.iter().map(part).collect(),
             dir: app.context.directory.clone(),
             debian,
             refresh: self.refresh,
@@ -85,14 +85,14 @@ impl Wanted {
 }
 
 /// Reads the configuration of the host's kernel.
-fn own() -> Result<Config> {
+fn host_config() -> Result<Config> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
-    let installed = installed(&release);
-    match [OWN, &installed].into_iter().find(|path| Path::new(path).exists()) {
+    let installed = boot_config_path(&release);
+    match [PROC_CONFIG, &installed].into_iter().find(|path| Path::new(path).exists()) {
         Some(path) => Config::read(&fs::read(path).context(path)?).context(path),
         None => Err(Error::failed_hint(
             format!(
-                "cannot find this host's kernel configuration: neither {OWN} nor {installed} exists"
+                "cannot find this host's kernel configuration: neither {PROC_CONFIG} nor {installed} exists"
             ),
             "pass a configuration file, a kernel, an image name or CLUSTER/NODE",
         )),
@@ -100,15 +100,15 @@ fn own() -> Result<Config> {
 }
 
 /// Returns the path at which distributions install a kernel's configuration.
-fn installed(release: &str) -> String {
+fn boot_config_path(release: &str) -> String {
     format!("/boot/config-{release}")
 }
 
 /// Reads the configuration that an argument refers to, trying a file, CLUSTER/NODE and an image name in that order.
-fn named(app: &App, name: &str) -> Result<Config> {
+fn read_config(app: &App, name: &str) -> Result<Config> {
     let path = app.context.absolute(name.as_ref());
     if name == "-" || path.exists() {
-        if path.metadata().is_ok_and(|about| about.file_type().is_char_device()) {
+        if path.metadata().is_ok_and(|metadata| metadata.file_type().is_char_device()) {
             return Err(Error::bad_input(format!("{name} is a device, not a kernel or configuration file")));
         }
         return Config::read(&read_bytes(app, name.as_ref(), MAX_FILE_BYTES)?).context(name);
@@ -117,18 +117,18 @@ fn named(app: &App, name: &str) -> Result<Config> {
         && let Ok(cluster) = cluster.parse::<ClusterName>()
         && !node.contains('/')
     {
-        return app.wait(of_node(app, &cluster, node));
+        return app.block_on(node_config(app, &cluster, node));
     }
     match name.parse::<ImageName>() {
-        Ok(image) => of_image(app, &image),
+        Ok(image) => image_config(app, &image),
         Err(_) => Err(Error::bad_input(format!("file {name} not found"))),
     }
 }
 
-async fn of_node(app: &App, cluster: &ClusterName, node: &str) -> Result<Config> {
+async fn node_config(app: &App, cluster: &ClusterName, node: &str) -> Result<Config> {
     let client = remote::connect(&app.host, cluster, node)?;
-    let installed = installed(&client.status().await?.kernel);
-    for path in [OWN, &installed] {
+    let installed = boot_config_path(&client.status().await?.kernel);
+    for path in [PROC_CONFIG, &installed] {
         let command = vec!["cat".to_owned(), path.to_owned()];
         let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
         let (_input, mut events) = client.exec(&request).await?.split();
@@ -147,7 +147,7 @@ async fn of_node(app: &App, cluster: &ClusterName, node: &str) -> Result<Config>
 }
 
 /// Reads the configuration from an image's kernel layer.
-fn of_image(app: &App, image: &ImageName) -> Result<Config> {
+fn image_config(app: &App, image: &ImageName) -> Result<Config> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(image)?;
     let release = manifest.boot.as_ref().and_then(|boot| boot.kernel_release.as_ref());
@@ -156,7 +156,7 @@ fn of_image(app: &App, image: &ImageName) -> Result<Config> {
         return Err(Error::bad_input(format!("image {image} does not include a kernel")));
     };
     let read = tools::UNSQUASHFS.program().arg("-cat").arg(store.blob(&layer.artifact.digest));
-    let bytes = tools::output(&read.arg(&installed(release)[1..]))?.stdout;
+    let bytes = tools::output(&read.arg(&boot_config_path(release)[1..]))?.stdout;
     if bytes.is_empty() {
         return Err(Error::failed(format!("image {image} does not include its kernel's configuration")));
     }

@@ -24,7 +24,7 @@ pub struct Backup {
 impl Run for Backup {
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
-        let bytes = app.wait(async { Ok(backup::save(&app.host, &self.cluster, &file).await?) })?;
+        let bytes = app.block_on(async { Ok(backup::save(&app.host, &self.cluster, &file).await?) })?;
         let mib = bytes as f64 / f64::from(1 << 20);
         app.output.print(format!(
             "{}: saved a backup of cluster {} ({mib:.1} MiB)\n",

@@ -30,7 +30,7 @@ pub struct Restore {
 impl Run for Restore {
     fn run(self, app: &App) -> Result<Exit> {
         let file = app.context.absolute(&self.file);
-        app.wait(async {
+        app.block_on(async {
             let (events, display) = progress::start(app);
             let result = tokio::select! {
                 result = backup::restore(&app.host, &self.cluster, &file, &events) => result.map_err(Error::from),

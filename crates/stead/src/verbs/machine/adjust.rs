@@ -22,12 +22,12 @@ pub struct Adjust {
     /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
-    limits: Words,
+    limits: LimitArgs,
 }
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-struct Words {
+struct LimitArgs {
     /// An attached disk and its new rate limits; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskWord>,
@@ -42,11 +42,11 @@ struct Words {
 impl Run for Adjust {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
-        let here = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
-        let disks = self.limits.disks.into_iter().map(here).collect();
+        let absolute = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
+        let disks = self.limits.disks.into_iter().map(absolute).collect();
         let nics = self.limits.nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect();
-        let wanted = Adjustment { disks, nics, balloon: self.limits.balloon };
-        app.wait(async { Ok(machine.adjust(&wanted).await?) })?;
+        let adjustment = Adjustment { disks, nics, balloon: self.limits.balloon };
+        app.block_on(async { Ok(machine.adjust(&adjustment).await?) })?;
         Ok(Exit::SUCCESS)
     }
 }

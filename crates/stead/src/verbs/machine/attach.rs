@@ -22,13 +22,13 @@ pub struct Attach {
     /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
-    devices: Words,
+    devices: DeviceArgs,
 }
 
 /// The `--disk` and `--nic` arguments.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-pub struct Words {
+pub struct DeviceArgs {
     /// A disk image or block device; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
     disks: Vec<DiskWord>,
@@ -37,12 +37,12 @@ pub struct Words {
     nics: Vec<NicWord>,
 }
 
-impl Words {
+impl DeviceArgs {
     /// Resolves the paths against the current directory.
-    pub fn here(self, app: &App) -> Devices {
-        let here = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
+    pub fn resolve(self, app: &App) -> Devices {
+        let absolute = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
         Devices {
-            disks: self.disks.into_iter().map(here).collect(),
+            disks: self.disks.into_iter().map(absolute).collect(),
             nics: self.nics.into_iter().map(|nic| expand_nic(app, nic)).collect(),
         }
     }
@@ -60,8 +60,8 @@ pub fn expand_nic(app: &App, mut nic: NicWord) -> NicWord {
 impl Run for Attach {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
-        let devices = self.devices.here(app);
-        for name in app.wait(async { Ok(machine.attach(devices).await?) })? {
+        let devices = self.devices.resolve(app);
+        for name in app.block_on(async { Ok(machine.attach(devices).await?) })? {
             app.output.print(format!("{name}\n"))?;
         }
         Ok(Exit::SUCCESS)

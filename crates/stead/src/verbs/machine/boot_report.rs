@@ -49,7 +49,7 @@ impl Run for BootReport {
         let machine = Detached::find(&app.host, &self.name)?;
         let agent = machine.agent()?;
         let pid = machine.summary()?.pid;
-        let (status, up) = app.wait(async {
+        let (status, up) = app.block_on(async {
             let up = uptime(&agent).await?;
             Ok((agent.status().await?, up))
         })?;
@@ -74,8 +74,8 @@ impl Run for BootReport {
 
 /// Returns the guest kernel's uptime in milliseconds.
 async fn uptime(agent: &Client) -> Result<u64> {
-    let text = exec::printed(agent, &["cat", "/proc/uptime"]).await?;
-    seconds(&String::from_utf8_lossy(&text))
+    let text = exec::capture_stdout(agent, &["cat", "/proc/uptime"]).await?;
+    parse_uptime_ms(&String::from_utf8_lossy(&text))
         .ok_or_else(|| Error::failed("cannot read the machine's uptime; its image must contain `cat`"))
 }
 
@@ -84,11 +84,11 @@ fn age(pid: i32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The start time is field 22. Split after the command name, which may contain spaces and parentheses.
     let started: u64 = stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(19)?.parse().ok()?;
-    seconds(&fs::read_to_string("/proc/uptime").ok()?)?.checked_sub(started * MS_PER_TICK)
+    parse_uptime_ms(&fs::read_to_string("/proc/uptime").ok()?)?.checked_sub(started * MS_PER_TICK)
 }
 
 /// Parses the first field of `/proc/uptime` as milliseconds.
-fn seconds(uptime: &str) -> Option<u64> {
+fn parse_uptime_ms(uptime: &str) -> Option<u64> {
     Some((uptime.split(' ').next()?.parse::<f64>().ok()? * 1000.0) as u64)
 }
 

@@ -5,7 +5,7 @@ use crate::{
     error::{Error, Result},
     verbs::{
         console::Part,
-        exec::{Raw, is_interactive, terminal_size},
+        exec::{RawMode, is_interactive, terminal_size},
     },
 };
 use clap::Args;
@@ -20,7 +20,7 @@ use stead_cluster::{alone::detached::Detached, files};
 use stead_machine::{console, supervise};
 use stead_model::{
     NodeName,
-    agent::{ExecRequest, Size},
+    agent::{ExecRequest, TerminalSize},
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -30,7 +30,7 @@ use tokio::{
 /// Ctrl-], which detaches from the console.
 const ESCAPE: u8 = 0x1d;
 /// Lines of earlier output to show on attach.
-const BEFORE: usize = 10;
+const SCROLLBACK_LINES: usize = 10;
 
 /// Attach to a machine's serial console. Press Ctrl-] to detach.
 ///
@@ -51,9 +51,9 @@ impl Run for Console {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
         let path = console::path(machine.dir());
-        let runs = supervise::observe(machine.dir()).is_some();
-        if !runs || self.follow || self.tail.is_some() || !is_interactive(app) {
-            return Part::new(self.follow && runs, self.tail).show(app, &path);
+        let is_running = supervise::observe(machine.dir()).is_some();
+        if !is_running || self.follow || self.tail.is_some() || !is_interactive(app) {
+            return Part::new(self.follow && is_running, self.tail).show(app, &path);
         }
         let name = &self.name;
         let socket = console::connect(machine.dir()).map_err(|e| match e.kind() {
@@ -63,9 +63,9 @@ impl Run for Console {
             ),
             _ => Error::failed(format!("cannot connect to the console of machine {name}: {e}")),
         })?;
-        app.output.note(format_args!("stead: attached to the console of machine {name}; press Ctrl-] to detach"));
-        app.output.print_raw(files::tail(&path, BEFORE))?;
-        let _raw = Raw::enter()?;
+        app.output.print_err(format_args!("stead: attached to the console of machine {name}; press Ctrl-] to detach"));
+        app.output.print_raw(files::tail(&path, SCROLLBACK_LINES))?;
+        let _raw = RawMode::enter()?;
         let (left, mut leaves) = mpsc::unbounded_channel();
         let (mut screen, mut keyboard) = (socket.try_clone()?, socket);
         let (mut output, ended) = (app.output.out(), left.clone());
@@ -91,7 +91,7 @@ impl Run for Console {
         });
         // Catch signals, so that the terminal mode is restored.
         let agent = machine.agent().ok();
-        let why = app.wait_and_leave(async {
+        let reason = app.block_on_detached(async {
             let mut resized = signal(SignalKind::window_change())?;
             let fit = async {
                 while let Some(agent) = &agent {
@@ -105,20 +105,20 @@ impl Run for Console {
             let mut ends = ends.into_iter().map(signal).collect::<io::Result<Vec<_>>>()?;
             let signals = ends.iter_mut().map(|end| Box::pin(end.recv()));
             Ok(tokio::select! {
-                why = leaves.recv() => why.unwrap_or_default(),
+                reason = leaves.recv() => reason.unwrap_or_default(),
                 _ = select_all(signals) => "detached; the machine is still running",
                 () = fit => "",
             })
         })?;
         drop(_raw);
-        app.output.note(format_args!("\nstead: {why}"));
+        app.output.print_err(format_args!("\nstead: {reason}"));
         Ok(Exit::SUCCESS)
     }
 }
 
 /// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.
 async fn fit(agent: &Client) {
-    let Size { rows, columns } = terminal_size();
+    let TerminalSize { rows, columns } = terminal_size();
     let size = ["rows", &rows.to_string(), "cols", &columns.to_string()].map(str::to_owned);
     let command = ["stty", "-F", "/dev/console"].map(str::to_owned).into_iter().chain(size).collect();
     let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };

@@ -3,7 +3,7 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    verbs::cp::{self, Node, Places},
+    verbs::cp::{self, Node, RemoteSyntax},
 };
 use clap::Args;
 use stead_cluster::alone::detached::Detached;
@@ -26,6 +26,6 @@ impl Run for Cp {
             Ok(name) => Ok(Some(Node::Machine(Detached::find(&app.host, &name)?))),
             Err(_) => Ok(None),
         };
-        cp::copy(app, &self.source, &self.destination, &Places { form: "NAME", find: &find })
+        cp::copy(app, &self.source, &self.destination, &RemoteSyntax { form: "NAME", find: &find })
     }
 }

@@ -1,6 +1,6 @@
 //! `stead machine detach`.
 
-use super::attach::Words;
+use super::attach::DeviceArgs;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -19,7 +19,7 @@ pub struct Detach {
     /// Name of the machine.
     name: NodeName,
     #[command(flatten)]
-    devices: Words,
+    devices: DeviceArgs,
     /// Detach disks without checking that they are unused, for example on a machine without an agent.
     #[arg(long)]
     force: bool,
@@ -28,8 +28,8 @@ pub struct Detach {
 impl Run for Detach {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
-        let devices = self.devices.here(app);
-        app.wait(async { Ok(machine.detach(devices, self.force).await?) })?;
+        let devices = self.devices.resolve(app);
+        app.block_on(async { Ok(machine.detach(devices, self.force).await?) })?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -23,6 +23,6 @@ pub struct Exec {
 impl Run for Exec {
     fn run(self, app: &App) -> Result<Exit> {
         let agent = Detached::find(&app.host, &self.name)?.agent()?;
-        exec::to_end(app, &agent, &self.command.request(app))
+        exec::run_to_exit(app, &agent, &self.command.request(app))
     }
 }

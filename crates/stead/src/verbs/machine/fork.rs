@@ -28,22 +28,22 @@ pub struct Fork {
 
 impl Run for Fork {
     fn run(self, app: &App) -> Result<Exit> {
-        let model = Detached::find(&app.host, &self.name)?;
-        let names = fork::names(&app.host, &self.name, usize::from(self.count))?;
+        let source = Detached::find(&app.host, &self.name)?;
+        let names = fork::unused_names(&app.host, &self.name, usize::from(self.count))?;
         let facts = backend::observe(&app.host.state_dir);
-        if let Ok(agent) = model.agent() {
+        if let Ok(agent) = source.agent() {
             // Flush recent writes before the disk is copied. Best effort, since the image may not have `sync`.
-            let _ = app.wait(exec::printed(&agent, &["sync"]));
+            let _ = app.block_on(exec::capture_stdout(&agent, &["sync"]));
         }
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         let mut up = || {
             for name in &names {
-                let new = model.fork(&app.host, &facts, name)?;
-                made.push(new.clone());
+                let new = source.fork(&app.host, &facts, name)?;
+                created.push(new.clone());
                 new.start(&app.host, &facts)?;
             }
-            for machine in &made {
-                if !app.wait(wait(app, machine))? {
+            for machine in &created {
+                if !app.block_on(wait(app, machine))? {
                     return Err(Error::interrupted(format!(
                         "interrupted; removed the forks of {}",
                         self.name
@@ -53,7 +53,7 @@ impl Run for Fork {
             Ok(())
         };
         if let Err(e) = up() {
-            for machine in made {
+            for machine in created {
                 machine.remove(true)?;
             }
             return Err(e);

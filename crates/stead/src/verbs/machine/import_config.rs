@@ -23,9 +23,9 @@ pub struct ImportConfig {
 impl Run for ImportConfig {
     fn run(self, app: &App) -> Result<Exit> {
         let (name, text) = read_text(app, &self.file)?;
-        let Imported { file, left_out } = vm_config::import(&name, &text)?;
-        for what in left_out {
-            app.output.note(format_args!("stead: not converted: {what}"));
+        let Imported { file, unsupported } = vm_config::import(&name, &text)?;
+        for what in unsupported {
+            app.output.print_err(format_args!("stead: not converted: {what}"));
         }
         app.output.print(vm_config::to_yaml(&file)?)?;
         Ok(Exit::SUCCESS)

@@ -19,7 +19,7 @@ pub struct Inspect {
 }
 
 #[derive(Serialize)]
-struct Shown<'a> {
+struct MachineDetails<'a> {
     #[serde(flatten)]
     summary: Summary,
     /// The machine's state directory.
@@ -34,12 +34,12 @@ impl Run for Inspect {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
         let node = match machine.agent() {
-            Ok(agent) => app.wait(async { Ok(agent.status().await.ok()) })?,
+            Ok(agent) => app.block_on(async { Ok(agent.status().await.ok()) })?,
             Err(_) => None,
         };
         let vm = machine.spec()?.map(|spec| spec.vm);
-        let shown = Shown { summary: machine.summary()?, directory: machine.dir(), machine: vm, node };
-        app.output.json(&shown)?;
+        let details = MachineDetails { summary: machine.summary()?, directory: machine.dir(), machine: vm, node };
+        app.output.json(&details)?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -10,7 +10,7 @@ use stead_cluster::alone::detached::{Detached, Summary};
 use stead_os::chain;
 
 /// Reasons in the table are truncated to this many characters.
-const ROOM: usize = 50;
+const MAX_REASON_CHARS: usize = 50;
 
 /// List background machines.
 #[derive(Debug, Args)]
@@ -26,7 +26,7 @@ impl Run for Ls {
         for machine in Detached::list(&app.host)? {
             match machine.summary() {
                 Ok(summary) => all.push(summary),
-                Err(e) => app.output.note(format_args!(
+                Err(e) => app.output.print_err(format_args!(
                     "warning: {}; run `stead machine start {}` to regenerate its state; its disks are kept",
                     chain(&e),
                     machine.name()
@@ -46,14 +46,14 @@ impl Run for Ls {
 }
 
 /// Truncates a reason for the table. `inspect` shows the full text.
-fn shortened(why: &str) -> String {
-    let short: String = why.chars().take(ROOM).collect();
-    if short.len() < why.len() { format!("{short}…") } else { short }
+fn truncate(reason: &str) -> String {
+    let short: String = reason.chars().take(MAX_REASON_CHARS).collect();
+    if short.len() < reason.len() { format!("{short}…") } else { short }
 }
 
 /// Shortens an image or kernel path to its file name, or to 12 characters if the name is a digest.
-fn boots(what: &str) -> String {
-    let name = what.rsplit('/').next().unwrap_or(what);
+fn short_image_name(path: &str) -> String {
+    let name = path.rsplit('/').next().unwrap_or(path);
     let is_digest = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
     if is_digest { name[..12].to_owned() } else { name.to_owned() }
 }
@@ -61,12 +61,12 @@ fn boots(what: &str) -> String {
 fn row(machine: &Summary) -> Vec<String> {
     let phase = format!("{:?}", machine.phase).to_lowercase();
     // Use only the first line, because an error may include console output.
-    let why = machine.why.as_ref().and_then(|why| why.lines().next());
+    let reason = machine.reason.as_ref().and_then(|reason| reason.lines().next());
     let publish: Vec<String> = machine.publish.iter().map(ToString::to_string).collect();
     vec![
         machine.name.to_string(),
-        why.map_or(phase.clone(), |why| format!("{phase}: {}", shortened(why))),
-        boots(&machine.boots),
+        reason.map_or(phase.clone(), |reason| format!("{phase}: {}", truncate(reason))),
+        short_image_name(&machine.boots),
         machine.cpus.map_or_else(|| "-".to_owned(), |cpus| cpus.to_string()),
         machine.memory.map_or_else(|| "-".to_owned(), |memory| memory.to_string()),
         publish.join(" "),

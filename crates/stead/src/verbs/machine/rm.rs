@@ -1,6 +1,6 @@
 //! `stead machine rm`.
 
-use super::stop::each;
+use super::stop::for_each_machine;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -21,6 +21,6 @@ pub struct Rm {
 
 impl Run for Rm {
     fn run(self, app: &App) -> Result<Exit> {
-        each(app, &self.names, |machine| machine.remove(self.force))
+        for_each_machine(app, &self.names, |machine| machine.remove(self.force))
     }
 }

@@ -4,10 +4,10 @@ use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
     output::Stream,
-    served_console::Served,
+    served_console::ConsoleSocket,
     verbs::{
-        exec::{self, Raw},
-        image::build::shown,
+        exec::{self, RawMode},
+        image::build::with_spinner,
         read_text,
         shell::LOGIN_SHELL,
     },
@@ -26,13 +26,13 @@ use std::{
     thread,
 };
 use stead_cluster::alone::{
-    self, Alone, Size, Wanted,
-    container::{self, Origin, Program},
-    detached::{Detached, Request},
+    self, ResolvedMachine, TerminalSize, MachineParams,
+    container::{self, BootSource, Program},
+    detached::{Detached, MachineRecord},
 };
 use stead_machine::{
     MachineError, Terminal,
-    backend::{self, Script},
+    backend::{self, LaunchPlan},
     host::HostFacts,
     supervise, uplink,
     vm::{Vm, VmSpec},
@@ -173,7 +173,7 @@ struct DryRun<'a> {
     backend: Backend,
     machine: &'a Vm,
     #[serde(flatten)]
-    script: Script,
+    script: LaunchPlan,
 }
 
 impl Run for Start {
@@ -181,7 +181,7 @@ impl Run for Start {
         let console = self.console.clone();
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
-        let place = alone::Place::new(&app.context.temp_dir)?;
+        let place = alone::TempMachineDir::new(&app.context.temp_dir)?;
         let name = match &file.name {
             Some(name) => name.clone(),
             // Derive the name from the root disk, so that the machine has the same name on each run.
@@ -193,12 +193,12 @@ impl Run for Start {
         let facts = backend::observe(&app.host.state_dir);
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
-        let size = size.map(|size| Size { rows: size.ws_row, columns: size.ws_col });
-        let mut origin = shown(app, |progress| Origin::find(&app.host, &file, &base, progress))?;
+        let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
+        let mut origin = with_spinner(app, |progress| BootSource::find(&app.host, &file, &base, progress))?;
         let leads_by_passt =
             |port: &PublishWord| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
         if file.publish.iter().any(leads_by_passt) && !uplink::keeps_connections() {
-            app.output.note(
+            app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
                  Debian 13 fixes this",
             );
@@ -221,7 +221,7 @@ impl Run for Start {
         }
         if detach && !dry_run {
             drop(place);
-            return detached(app, &facts, &name, &Request::new(file, base, origin));
+            return detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
         }
         if let Some(program) = origin.program.take().filter(|_| !dry_run) {
             if console.is_some() {
@@ -231,32 +231,32 @@ impl Run for Start {
                 ));
             }
             drop(place);
-            let request = Request { attended: true, ..Request::new(file, base, origin) };
+            let request = MachineRecord { attended: true, ..MachineRecord::new(file, base, origin) };
             let machine = Detached::create(&app.host, &facts, &name, &request)?;
             return attended(app, &facts, machine, program);
         }
-        let wanted = Wanted {
+        let wanted = MachineParams {
             file: &file,
             base: &base,
             name: &name,
             dir: place.path(),
             image: origin.image.as_ref(),
             console: alone::Console::Shell(size),
-            door: None,
+            agent: None,
             member: None,
             serials: None,
         };
-        let machine = Alone::resolve(&app.host, &facts, wanted)?;
+        let machine = ResolvedMachine::resolve(&app.host, &facts, wanted)?;
         if dry_run {
             let VmSpec { backend, vm } = &machine.spec;
-            let script = backend::script(*backend, vm)?;
+            let script = backend::launch_plan(*backend, vm)?;
             app.output.json(&DryRun { backend: *backend, machine: vm, script })?;
             return Ok(Exit::SUCCESS);
         }
-        machine.check(&facts)?;
+        machine.check_host(&facts)?;
         let console = Console::open(app, &machine, console.as_deref())?;
-        if machine.keeps_others() {
-            app.output.note(
+        if machine.root_disk_has_other_image() {
+            app.output.print_err(
                 "warning: the root disk was created from a different build of the image; files modified on \
                  it hide their newer versions",
             );
@@ -264,7 +264,7 @@ impl Run for Start {
         machine.write()?;
         match run(app, &machine, &console) {
             Err(MachineError::Panicked { name }) => {
-                app.output.note(format_args!("stead: the kernel of machine {name} panicked"));
+                app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
                 Ok(PANICKED)
             }
             ended => Ok(ended.map(|()| Exit::SUCCESS)?),
@@ -273,7 +273,7 @@ impl Run for Start {
 }
 
 /// Creates and starts a background machine, and waits until it is ready.
-fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &Request) -> Result<Exit> {
+fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &MachineRecord) -> Result<Exit> {
     let machine = Detached::create(&app.host, facts, name, request)?;
     let started = machine.start(&app.host, facts);
     if let Err(e) = started {
@@ -281,8 +281,8 @@ fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &Request) ->
         machine.remove(true)?;
         return Err(e.into());
     }
-    let up = match app.wait(super::start::wait(app, &machine)) {
-        Err(e) if !machine.has_spoken() => {
+    let up = match app.block_on(super::start::wait(app, &machine)) {
+        Err(e) if !machine.has_console_output() => {
             // The machine never ran, so remove it to free the name.
             machine.clone().remove(true)?;
             Err(e.without_hint())
@@ -304,16 +304,16 @@ fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &Request) ->
 /// Runs `program` in a temporary machine, and removes the machine afterwards.
 fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -> Result<Exit> {
     let ended = machine.start(&app.host, facts).map_err(Error::from).and_then(|()| {
-        if !app.wait(super::start::wait(app, &machine)).map_err(Error::without_hint)? {
+        if !app.block_on(super::start::wait(app, &machine)).map_err(Error::without_hint)? {
             return Err(Error::interrupted("interrupted"));
         }
         let request = ExecRequest {
-            command: program.started("as"),
+            command: program.launch_command("as"),
             environment: program.environment,
             cwd: None,
             tty: exec::is_interactive(app).then(exec::terminal_size),
         };
-        exec::to_end(app, &machine.agent()?, &request)
+        exec::run_to_exit(app, &machine.agent()?, &request)
     });
     let has_panicked = ended.is_err() && machine.has_panicked();
     // Shut down cleanly, because the machine may write to persistent disks.
@@ -322,7 +322,7 @@ fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -
     machine.remove(true)?;
     stopped?;
     if has_panicked {
-        app.output.note(format_args!("stead: the kernel of machine {name} panicked"));
+        app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
         return Ok(PANICKED);
     }
     ended
@@ -341,8 +341,8 @@ impl Start {
         if let Some(path) = &self.spec {
             let (name, text) = read_text(app, path)?;
             file = MachineFile::from_yaml(&name, &text)?;
-            if let Some(folder) = app.context.absolute(path).parent().filter(|_| name != "-") {
-                base = folder.to_owned();
+            if let Some(dir) = app.context.absolute(path).parent().filter(|_| name != "-") {
+                base = dir.to_owned();
             }
             if let Some(home) = app.context.tilde(&base) {
                 home.machine(&mut file);
@@ -356,7 +356,7 @@ impl Start {
                 file.container = Some(archive);
             } else if is_image(app, &what) {
                 file.image = what.parse().ok();
-            } else if let Some(container) = container::typed(&what, here) {
+            } else if let Some(container) = container::parse_reference(&what, here) {
                 file.container = Some(container);
             } else if here(what.as_ref()).exists() {
                 file.kernel = Some(here(what.as_ref()));
@@ -421,7 +421,7 @@ impl Start {
                 Some((_, flag, _)) => {
                     return Err(Error::bad_input(format!("{flag} has no effect: {}", unused.reason)));
                 }
-                None => app.output.note(format_args!("warning: {unused}")),
+                None => app.output.print_err(format_args!("warning: {unused}")),
             }
         }
         Ok((file, base))
@@ -444,18 +444,18 @@ fn is_image(app: &App, what: &str) -> bool {
 /// Where the serial console of a foreground machine is connected.
 enum Console {
     /// To this process's standard streams.
-    Here,
+    Stdio,
     /// Output is appended to a file.
     File(PathBuf),
     /// To a Unix socket.
-    Socket(Served),
+    Socket(ConsoleSocket),
 }
 
 impl Console {
-    fn open(app: &App, machine: &Alone, word: Option<&Path>) -> Result<Self> {
-        let Some(word) = word else { return Ok(Self::Here) };
+    fn open(app: &App, machine: &ResolvedMachine, word: Option<&Path>) -> Result<Self> {
+        let Some(word) = word else { return Ok(Self::Stdio) };
         if let Some(socket) = word.to_str().and_then(|word| word.strip_prefix("socket:")) {
-            let served = Served::listen(&app.context.absolute(Path::new(socket)));
+            let served = ConsoleSocket::listen(&app.context.absolute(Path::new(socket)));
             return Ok(Self::Socket(served.map_err(|e| Error::bad_input(chain(&e)))?));
         }
         let path = app.context.absolute(word);
@@ -465,7 +465,7 @@ impl Console {
 }
 
 /// Runs the machine in the foreground until it exits.
-fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError> {
+fn run(app: &App, machine: &ResolvedMachine, console: &Console) -> Result<(), MachineError> {
     let name = &machine.spec.vm.name;
     let failed = |source| MachineError::Start { name: name.clone(), source };
     let terminal = match console {
@@ -473,42 +473,42 @@ fn run(app: &App, machine: &Alone, console: &Console) -> Result<(), MachineError
             Terminal::new(File::options().append(true).create(true).open(path).at("write", path)?)
         }
         Console::Socket(served) => Terminal::new(served.screen()),
-        Console::Here => Terminal::new(Screen(app.output.out())),
+        Console::Stdio => Terminal::new(Screen(app.output.out())),
     }
     .map_err(failed)?;
-    let is_typed = app.context.terminals.stdin && matches!(console, Console::Here);
+    let is_interactive = app.context.terminals.stdin && matches!(console, Console::Stdio);
     match console {
-        Console::Here if is_typed => {
-            app.output.note(format_args!("stead: starting machine {name}; press Ctrl-] to stop it"));
+        Console::Stdio if is_interactive => {
+            app.output.print_err(format_args!("stead: starting machine {name}; press Ctrl-] to stop it"));
         }
         Console::File(path) if app.context.terminals.stdin => {
-            app.output.note(format_args!(
+            app.output.print_err(format_args!(
                 "stead: starting machine {name}, logging its console to {}; press Ctrl-C to stop it",
                 path.display()
             ));
         }
         Console::Socket(served) if app.context.terminals.stdin => {
-            app.output.note(format_args!(
+            app.output.print_err(format_args!(
                 "stead: starting machine {name}, serving its console at {}; press Ctrl-C to stop it",
                 served.path().display()
             ));
         }
         _ => {}
     }
-    let raw = if is_typed { Raw::enter().ok() } else { None };
+    let raw = if is_interactive { RawMode::enter().ok() } else { None };
     match console {
         Console::File(_) => {}
-        Console::Socket(served) => served.speak(terminal.keyboard().map_err(failed)?).map_err(failed)?,
-        Console::Here => {
+        Console::Socket(served) => served.forward_input(terminal.keyboard().map_err(failed)?).map_err(failed)?,
+        Console::Stdio => {
             let keyboard = terminal.keyboard().map_err(failed)?;
             // The thread is never joined, because a read from stdin can block forever.
             thread::Builder::new()
                 .name("keyboard".to_owned())
-                .spawn(move || speak(keyboard, is_typed))
+                .spawn(move || forward_stdin(keyboard, is_interactive))
                 .map_err(failed)?;
         }
     }
-    let ended = supervise::run_here(&machine.spec, &terminal);
+    let ended = supervise::run_foreground(&machine.spec, &terminal);
     terminal.finish();
     drop(raw);
     ended
@@ -535,11 +535,11 @@ impl Write for Screen {
 }
 
 /// Copies stdin to the console. On a terminal, Ctrl-] stops the machine.
-fn speak(mut keyboard: impl Write, is_typed: bool) {
+fn forward_stdin(mut keyboard: impl Write, is_interactive: bool) {
     let mut buffer = [0; 4096];
     while let Ok(n @ 1..) = io::stdin().read(&mut buffer) {
         let mut typed = &buffer[..n];
-        if let Some(at) = typed.iter().position(|byte| is_typed && *byte == ESCAPE) {
+        if let Some(at) = typed.iter().position(|byte| is_interactive && *byte == ESCAPE) {
             let _ = kill_process(getpid(), Signal::INT);
             typed = &typed[..at];
         }

@@ -22,7 +22,7 @@ pub struct Screenshot {
 impl Run for Screenshot {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = Detached::find(&app.host, &self.name)?;
-        let picture = app.wait(async { Ok(machine.screenshot().await?) })?;
+        let picture = app.block_on(async { Ok(machine.screenshot().await?) })?;
         let file = self.file.unwrap_or_else(|| format!("{}.png", self.name).into());
         let path = app.context.absolute(&file);
         fs::write(&path, picture)

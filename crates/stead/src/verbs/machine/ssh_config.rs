@@ -1,7 +1,7 @@
 //! `stead machine ssh-config`.
 
 use crate::{
-    ansible::{check_ssh_path, ssh_word},
+    ansible::{check_ssh_path, ssh_quote},
     cli::{App, Exit, Run},
     error::{Error, Result},
 };
@@ -15,7 +15,7 @@ use stead_cluster::{alone::detached::Detached, files};
 use stead_model::NodeName;
 use stead_os::Program;
 
-const SSH: u16 = 22;
+const SSH_PORT: u16 = 22;
 
 /// Print an ssh configuration for a machine.
 ///
@@ -34,7 +34,7 @@ impl Run for SshConfig {
         let machine = Detached::find(&app.host, &self.name)?;
         let summary = machine.summary()?;
         let mut text = format!("Host {}\n    User root\n", self.name);
-        let published = summary.publish.iter().find(|port| port.port == SSH && !port.udp);
+        let published = summary.publish.iter().find(|port| port.port == SSH_PORT && !port.udp);
         match (machine.agent(), published) {
             // A published port 22 means that the user runs their own SSH server.
             (_, Some(port)) => {
@@ -46,7 +46,7 @@ impl Run for SshConfig {
                 for path in [words[0], words[1], &key] {
                     check_ssh_path(path)?;
                 }
-                let ([exe, state_dir], key) = (words.map(for_shell), ssh_word(&key));
+                let ([exe, state_dir], key) = (words.map(for_shell), ssh_quote(&key));
                 // Host key checking adds nothing here, because the agent connection uses mutual TLS.
                 let _ = writeln!(
                     text,

@@ -3,7 +3,7 @@
 use super::ssh_config::key;
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     verbs::exec,
 };
 use clap::Args;
@@ -45,6 +45,6 @@ impl Run for SshServer {
             cwd: None,
             tty: None,
         };
-        exec::to_end(app, &machine.agent()?, &request)
+        exec::run_to_exit(app, &machine.agent()?, &request)
     }
 }

@@ -27,7 +27,7 @@ impl Run for Start {
             machine.start(&app.host, &facts)?;
         }
         for machine in &machines {
-            if !app.wait(wait(app, machine))? {
+            if !app.block_on(wait(app, machine))? {
                 return Err(Error::interrupted("interrupted; the started machines are still running"));
             }
             app.output.print(format!("{}\n", machine.name()))?;

@@ -23,7 +23,7 @@ use stead_machine::{
 use stead_model::{Bytes, NodeName};
 
 /// The period over which CPU usage is measured.
-const WATCH: Duration = Duration::from_millis(500);
+const SAMPLE_PERIOD: Duration = Duration::from_millis(500);
 /// CPU times in /proc are in `USER_HZ` ticks, which is always 100 (proc_pid_stat(5)).
 const TICKS_PER_S: f64 = 100.0;
 /// The unit of `st_blocks`, in bytes (stat(2)).
@@ -41,7 +41,7 @@ pub struct Stats {
 
 /// The host resources that one machine uses.
 #[derive(Serialize)]
-struct Use {
+struct Usage {
     name: NodeName,
     /// 100 means one full CPU.
     cpu_percent: f64,
@@ -70,17 +70,17 @@ impl Run for Stats {
             }
         }
         if !running.is_empty() {
-            thread::sleep(WATCH);
+            thread::sleep(SAMPLE_PERIOD);
         }
         let specs = running.iter().map(|(machine, ..)| machine.spec()).collect::<Result<Vec<_>, _>>()?;
         let count = async |spec: &Option<VmSpec>| backend::traffic(spec.as_ref()?).await;
-        let counts = app.wait(async { Ok(join_all(specs.iter().map(count)).await) })?;
-        let uses: Vec<Use> = running
+        let counts = app.block_on(async { Ok(join_all(specs.iter().map(count)).await) })?;
+        let usages: Vec<Usage> = running
             .into_iter()
             .zip(counts)
             .filter_map(|((machine, pid, before, since), traffic)| {
                 let ran = (ticks(pid)? - before) / TICKS_PER_S;
-                Some(Use {
+                Some(Usage {
                     name: machine.name().clone(),
                     cpu_percent: (ran / since.elapsed().as_secs_f64() * 1000.0).round() / 10.0,
                     memory: resident(pid)?,
@@ -90,19 +90,19 @@ impl Run for Stats {
             })
             .collect();
         if self.json {
-            app.output.json(&uses)?;
+            app.output.json(&usages)?;
             return Ok(Exit::SUCCESS);
         }
         let mut titles = vec!["MACHINE", "CPU", "MEMORY", "DISK"];
-        let has_counts = uses.iter().any(|one| one.traffic.is_some());
-        let has_packets = uses.iter().filter_map(|one| one.traffic).any(|traffic| traffic.received.is_some());
+        let has_counts = usages.iter().any(|one| one.traffic.is_some());
+        let has_packets = usages.iter().filter_map(|one| one.traffic).any(|traffic| traffic.received.is_some());
         if has_counts {
             titles.extend(["READ", "WRITTEN"]);
         }
         if has_packets {
             titles.extend(["RECEIVED", "SENT"]);
         }
-        let row = |one: &Use| {
+        let row = |one: &Usage| {
             let percent = format!("{:.1} %", one.cpu_percent);
             let mut row =
                 vec![one.name.to_string(), percent, output::size(one.memory.0), output::size(one.disk.0)];
@@ -115,7 +115,7 @@ impl Run for Stats {
             }
             row
         };
-        let rows: Vec<Vec<String>> = uses.iter().map(row).collect();
+        let rows: Vec<Vec<String>> = usages.iter().map(row).collect();
         app.output.print(output::table(&titles, &rows))?;
         Ok(Exit::SUCCESS)
     }
@@ -138,7 +138,7 @@ fn resident(pid: i32) -> Option<Bytes> {
 
 fn allocated(dir: &Path) -> Bytes {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    Bytes(files.filter_map(|file| file.metadata().ok()).map(|about| about.blocks() * BLOCK).sum())
+    Bytes(files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * BLOCK).sum())
 }
 
 #[cfg(test)]
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_works_is_seen_to() {
+    fn cpu_time_and_memory_of_a_process_are_read() {
         let me = std::process::id() as i32;
         let before = ticks(me).unwrap();
         let until = Instant::now() + Duration::from_secs(30);

@@ -22,9 +22,9 @@ pub struct Stop {
 
 impl Run for Stop {
     fn run(self, app: &App) -> Result<Exit> {
-        each(app, &self.names, |machine| {
-            if let Some(why) = machine.stop(self.kill)? {
-                app.output.note(format_args!("warning: machine {}: {why}", machine.name()));
+        for_each_machine(app, &self.names, |machine| {
+            if let Some(reason) = machine.stop(self.kill)? {
+                app.output.print_err(format_args!("warning: machine {}: {reason}", machine.name()));
             }
             Ok(())
         })
@@ -32,18 +32,18 @@ impl Run for Stop {
 }
 
 /// Applies `action` to the machines in parallel, and reports all errors.
-pub fn each(
+pub fn for_each_machine(
     app: &App,
     names: &[NodeName],
-    what: impl Fn(Detached) -> Result<(), ClusterError> + Sync,
+    action: impl Fn(Detached) -> Result<(), ClusterError> + Sync,
 ) -> Result<Exit> {
     let found = names.iter().map(|name| Detached::find(&app.host, name));
     let (machines, missing): (Vec<_>, Vec<_>) = found.partition(std::result::Result::is_ok);
     let machines: Vec<Detached> = machines.into_iter().flatten().collect();
     let missing = missing.into_iter().filter_map(std::result::Result::err);
     let errors = thread::scope(|scope| {
-        let what = &what;
-        let all: Vec<_> = machines.into_iter().map(|machine| scope.spawn(move || what(machine))).collect();
+        let action = &action;
+        let all: Vec<_> = machines.into_iter().map(|machine| scope.spawn(move || action(machine))).collect();
         let ended = all.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)));
         ended.filter_map(std::result::Result::err).chain(missing).collect()
     });

@@ -25,10 +25,10 @@ pub struct Supervise {
 
 impl Run for Supervise {
     fn run(self, app: &App) -> Result<Exit> {
-        stead_os::origin::become_known();
-        stead_os::origin::allow_files();
+        stead_os::origin::reset();
+        stead_os::origin::raise_open_file_limit();
         match self.alone {
-            true => supervise::run_alone(&read_spec(app, &self.file)?, self.tied)?,
+            true => supervise::run_standalone(&read_spec(app, &self.file)?, self.tied)?,
             false => supervise::run(read_spec(app, &self.file)?)?,
         }
         Ok(Exit::SUCCESS)

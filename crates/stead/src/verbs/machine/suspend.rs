@@ -21,7 +21,7 @@ impl Run for Suspend {
         let machines: Vec<Detached> =
             self.names.iter().map(|name| Detached::find(&app.host, name)).collect::<Result<_, _>>()?;
         for machine in machines {
-            app.wait(async { Ok(machine.suspend().await?) })?;
+            app.block_on(async { Ok(machine.suspend().await?) })?;
         }
         Ok(Exit::SUCCESS)
     }

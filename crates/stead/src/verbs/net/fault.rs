@@ -34,7 +34,7 @@ impl Run for Fault {
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
         let change = self.faults.change();
-        let state = app.wait(async { Ok(lab.fault(&self.link, self.one_way, change).await?) })?;
+        let state = app.block_on(async { Ok(lab.fault(&self.link, self.one_way, change).await?) })?;
         if state.wires.is_empty() {
             app.output.print(format!("{}: no faults\n", self.link))?;
         }

@@ -21,7 +21,7 @@ pub struct Heal {
 impl Run for Heal {
     fn run(self, app: &App) -> Result<Exit> {
         let lab = Lab::open(&app.host, &self.cluster)?;
-        let state = app.wait(async { Ok(lab.heal(self.link.as_deref()).await?) })?;
+        let state = app.block_on(async { Ok(lab.heal(self.link.as_deref()).await?) })?;
         // Show the faults that remain on other links.
         show(app, &state.wires)
     }

@@ -50,13 +50,13 @@ pub fn faults(of: &WireFaults) -> String {
 
 /// Prints links with their faults and what applies them. Fails if a fault could not be applied.
 fn show(app: &App, wires: &[WireState]) -> Result<Exit> {
-    let row = |wire: &WireState| vec![wire.wire.name.clone(), faults(&wire.faults), wire.by.to_string()];
+    let row = |wire: &WireState| vec![wire.wire.name.clone(), faults(&wire.faults), wire.backend.to_string()];
     let rows: Vec<Vec<String>> = wires.iter().map(row).collect();
     if !rows.is_empty() {
         app.output.print(output::table(&["LINK", "FAULTS", ""], &rows))?;
     }
     match wires.iter().find_map(|wire| Some((&wire.wire.name, wire.error.as_ref()?))) {
-        Some((wire, why)) => Err(Error::failed(format!("{wire}: {why}"))),
+        Some((wire, reason)) => Err(Error::failed(format!("{wire}: {reason}"))),
         None => Ok(Exit::SUCCESS),
     }
 }

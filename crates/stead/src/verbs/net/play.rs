@@ -18,7 +18,7 @@ pub struct Play {
 
 impl Run for Play {
     fn run(self, app: &App) -> Result<Exit> {
-        let state = app.wait(async { Ok(lab::play(&app.host, &self.cluster).await?) })?;
+        let state = app.block_on(async { Ok(lab::play(&app.host, &self.cluster).await?) })?;
         show(app, &state.wires)
     }
 }

@@ -37,11 +37,11 @@ impl Run for Status {
                 size(sent),
                 size(got),
                 bad.map_or_else(|| "none".to_owned(), |bad| faults(&bad.faults)),
-                bad.map(|bad| bad.by.to_string()).unwrap_or_default(),
+                bad.map(|bad| bad.backend.to_string()).unwrap_or_default(),
             ]);
             list.push(serde_json::json!({
                 "link": wire.name, "network": wire.bridge, "sent_bytes": sent, "received_bytes": got,
-                "faults": bad.map(|bad| bad.faults), "carried_by": bad.map(|bad| bad.by)
+                "faults": bad.map(|bad| bad.faults), "carried_by": bad.map(|bad| bad.backend)
             }));
         }
         match self.json {

@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 use std::time::Duration;
-use stead_cluster::lab::{self, Way};
+use stead_cluster::lab::{self, TracedPath};
 use stead_model::{ClusterName, faults::parse_time};
 
 /// Trace a packet from one node to another, and show the return path if it differs.
@@ -37,28 +37,28 @@ pub struct Trace {
 impl Run for Trace {
     fn run(self, app: &App) -> Result<Exit> {
         let wait = Duration::from_micros(self.wait);
-        let ways = app.wait(async {
-            let ways = lab::trace(&app.host, &self.cluster, &self.from, &self.to, self.connections, wait);
-            Ok(ways.await?)
+        let paths = app.block_on(async {
+            let paths = lab::trace(&app.host, &self.cluster, &self.from, &self.to, self.connections, wait);
+            Ok(paths.await?)
         })?;
-        let arrives = !ways.is_empty() && ways.iter().all(|way| way.arrives);
+        let arrives = !paths.is_empty() && paths.iter().all(|path| path.arrives);
         if self.json {
-            app.output.json(&ways)?;
+            app.output.json(&paths)?;
         } else {
-            app.output.print(ways.iter().map(|way| text(way, self.connections)).collect::<String>())?;
-            if ways.is_empty() {
-                app.output.note(format_args!("{}: no packet left the node", self.from));
+            app.output.print(paths.iter().map(|path| text(path, self.connections)).collect::<String>())?;
+            if paths.is_empty() {
+                app.output.print_err(format_args!("{}: no packet left the node", self.from));
             }
         }
         Ok(Exit::success_if(arrives))
     }
 }
 
-fn text(way: &Way, connections: u32) -> String {
-    let share = if connections > 1 { format!("{:>4}  ", way.connections) } else { String::new() };
-    let took = format!("{}.{:03} ms", way.took_us / 1000, way.took_us % 1000);
-    let mut text = format!("{share}{}  ({took})\n", way.text());
-    if let Some(back) = way.other_way_back() {
+fn text(path: &TracedPath, connections: u32) -> String {
+    let share = if connections > 1 { format!("{:>4}  ", path.connections) } else { String::new() };
+    let took = format!("{}.{:03} ms", path.took_us / 1000, path.took_us % 1000);
+    let mut text = format!("{share}{}  ({took})\n", path.text());
+    if let Some(back) = path.asymmetric_return() {
         text += &format!("{}back: {back}\n", " ".repeat(share.len()));
     }
     text

@@ -27,7 +27,7 @@ pub struct Authority {
 
 impl Run for Authority {
     fn run(self, app: &App) -> Result<Exit> {
-        let (place, is_new) = match (&self.folder, &self.secret) {
+        let (location, is_new) = match (&self.folder, &self.secret) {
             (Some(folder), _) => {
                 let folder = app.context.absolute(folder);
                 let (_, is_new) = authority::ensure(&folder, &self.cluster)?;
@@ -35,12 +35,12 @@ impl Run for Authority {
             }
             (None, secret) => {
                 let secret = secret.clone().unwrap_or_default();
-                let make = || authority::new(&self.cluster);
-                let is_new = app.wait(async { Ok(kubernetes::ensure_authority(&secret, make).await?) })?;
+                let generate = || authority::generate(&self.cluster);
+                let is_new = app.block_on(async { Ok(kubernetes::ensure_ca_secret(&secret, generate).await?) })?;
                 (format!("Secret {secret}"), is_new)
             }
         };
-        app.output.note(format_args!("{place}: {}", if is_new { "created" } else { "already exists" }));
+        app.output.print_err(format_args!("{location}: {}", if is_new { "created" } else { "already exists" }));
         Ok(Exit::SUCCESS)
     }
 }

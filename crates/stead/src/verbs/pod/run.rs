@@ -32,7 +32,7 @@ pub struct Start {
 
 /// The output of `--dry-run`.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct DryRun<'a> {
     #[serde(flatten)]
     plan: &'a Plan,
     file: &'a PodFile,
@@ -52,19 +52,19 @@ impl Run for Start {
             }
             None => PodFile::default(),
         };
-        let pod = Pod::find(&app.host, file)?;
+        let pod = Pod::prepare(&app.host, file)?;
         if self.dry_run {
-            app.output.json(&Shown { plan: &pod.plan, file: &pod.file })?;
+            app.output.json(&DryRun { plan: &pod.plan, file: &pod.file })?;
             return Ok(Exit::SUCCESS);
         }
-        if init::is_first() {
-            let code = app.wait(async { Ok(init::watch_over(&mut init::again()?).await?) })?;
+        if init::is_pid1() {
+            let code = app.block_on(async { Ok(init::run_child(&mut init::reexec_command()?).await?) })?;
             return Ok(Exit((code & 0xff) as u8));
         }
         let output = app.output.clone();
-        let say = move |text: String| output.note(format_args!("stead: {text}"));
+        let log = move |text: String| output.print_err(format_args!("stead: {text}"));
         let stop = async { drop(interrupted().await) };
-        app.wait(async { Ok(pod.run(&app.host, stop, Arc::new(say), app.output.out()).await?) })?;
+        app.block_on(async { Ok(pod.run(&app.host, stop, Arc::new(log), app.output.out()).await?) })?;
         Ok(Exit::SUCCESS)
     }
 }

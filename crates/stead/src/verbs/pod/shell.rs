@@ -21,6 +21,6 @@ impl Run for Shell {
     fn run(self, app: &App) -> Result<Exit> {
         let command =
             if self.command.is_empty() { LOGIN_SHELL.map(str::to_owned).to_vec() } else { self.command };
-        exec::to_end(app, &super::node(app)?.agent()?, &exec::request(app, command))
+        exec::run_to_exit(app, &super::node(app)?.agent()?, &exec::interactive_request(app, command))
     }
 }

@@ -20,10 +20,10 @@ impl Run for Token {
     fn run(self, app: &App) -> Result<Exit> {
         let agent = super::node(app)?.agent()?;
         let name = self.client.as_str();
-        let printed = app.wait(async {
+        let printed = app.block_on(async {
             let kind = agent.engine().await?.kind;
             let command = kind.facts().map_or(&[][..], |facts| facts.client_token);
-            exec::printed(&agent, &[command, &[name]].concat()).await
+            exec::capture_stdout(&agent, &[command, &[name]].concat()).await
         })?;
         let printed = String::from_utf8_lossy(&printed);
         let token = printed.lines().last().unwrap_or_default().trim();

@@ -9,9 +9,9 @@ use std::time::Duration;
 use stead_model::agent::EngineState;
 use tokio::time::{Instant, sleep, timeout};
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A booting machine may accept a connection and never respond.
-const ANSWER: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Wait until this pod's cluster member is online.
 ///
@@ -25,21 +25,21 @@ pub struct Wait {
 
 impl Run for Wait {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let deadline = Instant::now() + Duration::from_secs(self.timeout.into());
-            let mut told = None;
-            while let Err(why) = is_online(app).await {
+            let mut last_reason = None;
+            while let Err(reason) = is_online(app).await {
                 if Instant::now() >= deadline {
                     return Err(Error::failed(format!(
-                        "the member is not online after {} s: {why}",
+                        "the member is not online after {} s: {reason}",
                         self.timeout
                     )));
                 }
-                if told.as_ref() != Some(&why) {
-                    app.output.note(format_args!("stead: waiting: {why}"));
-                    told = Some(why);
+                if last_reason.as_ref() != Some(&reason) {
+                    app.output.print_err(format_args!("stead: waiting: {reason}"));
+                    last_reason = Some(reason);
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok(Exit::SUCCESS)
         })
@@ -50,9 +50,9 @@ impl Run for Wait {
 async fn is_online(app: &App) -> std::result::Result<(), String> {
     let agent = super::node(app).ok().and_then(|node| node.agent().ok());
     let agent = agent.ok_or("this pod's node is not running")?;
-    match timeout(ANSWER, agent.engine()).await {
+    match timeout(AGENT_TIMEOUT, agent.engine()).await {
         Ok(Ok(engine)) if engine.state == EngineState::Online => Ok(()),
-        Ok(Ok(engine)) => Err(stead_pod::health::about(&engine)),
+        Ok(Ok(engine)) => Err(stead_pod::health::describe(&engine)),
         _ => Err("the node is not responding yet".to_owned()),
     }
 }

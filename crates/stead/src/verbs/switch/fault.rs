@@ -37,7 +37,7 @@ impl Run for Fault {
     fn run(self, app: &App) -> Result<Exit> {
         let directions = [(self.from, Direction::From), (self.to, Direction::To)];
         let directions =
-            directions.into_iter().filter(|(is_named, _)| *is_named).map(|(_, way)| way).collect();
+            directions.into_iter().filter(|(is_named, _)| *is_named).map(|(_, direction)| direction).collect();
         let port =
             control::fault(&app.context.absolute(&self.socket), self.port, directions, self.faults.change())?;
         app.output.print(format!("port {}: {}\n", port.number, faults(&port)))?;

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     progress::interrupted,
 };
 use clap::{Args, ValueHint};
@@ -42,8 +42,8 @@ fn size(text: &str) -> Result<usize, String> {
 impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
         // Each vhost-user port uses up to eleven file descriptors.
-        stead_os::origin::allow_files();
-        app.wait(async {
+        stead_os::origin::raise_open_file_limit();
+        app.block_on(async {
             let signal = tokio::spawn(interrupted());
             // Let the signal handler install before creating files that need cleanup.
             yield_now().await;
@@ -53,9 +53,9 @@ impl Run for Start {
             )?;
             let socket = server.socket().display();
             app.output
-                .note(format_args!("stead: switch is running; connect machines with --nic switch:{socket}"));
+                .print_err(format_args!("stead: switch is running; connect machines with --nic switch:{socket}"));
             let (stopper, output) = (server.stopper(), app.output.clone());
-            let mut ended = spawn_blocking(move || server.run(|event| output.note(event)));
+            let mut ended = spawn_blocking(move || server.run(|event| output.print_err(event)));
             let ended = tokio::select! {
                 ended = &mut ended => ended,
                 _ = signal => {

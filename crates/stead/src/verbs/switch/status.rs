@@ -55,7 +55,7 @@ impl Run for Status {
 }
 
 fn row(port: &PortStatus) -> Vec<String> {
-    let traffic = |way: &DirectionStatus| format!("{} frames, {}", way.frames, size(way.bytes));
+    let traffic = |direction: &DirectionStatus| format!("{} frames, {}", direction.frames, size(direction.bytes));
     let sum = |of: fn(&DirectionStatus) -> u64| (of(&port.from) + of(&port.to)).to_string();
     let process = match port.pid {
         Some(pid) => pid.to_string(),
@@ -71,8 +71,8 @@ fn row(port: &PortStatus) -> Vec<String> {
         process,
         traffic(&port.from),
         traffic(&port.to),
-        sum(|way| way.lost),
-        sum(|way| way.dropped),
+        sum(|direction| direction.lost),
+        sum(|direction| direction.dropped),
         faults(port),
     ]
 }

@@ -1,6 +1,6 @@
 //! Tests of input handling: size limits, encodings, escaping of untrusted text, and options that have no effect.
 
-use super::{Place, Said};
+use super::{Sandbox, CommandOutput};
 use serde_json::Value;
 use std::{
     fs,
@@ -26,20 +26,20 @@ const READERS: [&[&str]; 9] = [
 ];
 
 #[track_caller]
-fn assert_bad_input(said: &Said, cause: &str) {
+fn assert_bad_input(result: &CommandOutput, cause: &str) {
     assert!(
-        said.code == 2 && said.stderr.contains(cause),
+        result.code == 2 && result.stderr.contains(cause),
         "expected {cause:?}: {} {}",
-        said.code,
-        said.stderr
+        result.code,
+        result.stderr
     );
 }
 
 /// Runs the binary as a separate process, for tests that need a real environment and stdin.
-fn process(place: &Place, args: &[&str], stdin: &[u8]) -> Output {
+fn process(sandbox: &Sandbox, args: &[&str], stdin: &[u8]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
-    command.args(args).current_dir(place.path("cwd"));
-    command.env("HOME", place.path("home")).env("STEAD_STATE_DIR", place.path("state"));
+    command.args(args).current_dir(sandbox.path("cwd"));
+    command.env("HOME", sandbox.path("home")).env("STEAD_STATE_DIR", sandbox.path("state"));
     let mut child =
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     child.stdin.take().unwrap().write_all(stdin).unwrap();
@@ -48,23 +48,23 @@ fn process(place: &Place, args: &[&str], stdin: &[u8]) -> Output {
 
 #[test]
 fn every_reader_has_a_limit() {
-    let place = Place::new();
-    fs::File::create(place.path("cwd/disk.img")).unwrap().set_len(10 << 30).unwrap();
+    let sandbox = Sandbox::new();
+    fs::File::create(sandbox.path("cwd/disk.img")).unwrap().set_len(10 << 30).unwrap();
     for file in ["disk.img", "/dev/zero"] {
         for reader in READERS {
-            assert_bad_input(&place.run(&[reader, &[file]].concat()), "limit of 4 MiB");
+            assert_bad_input(&sandbox.run(&[reader, &[file]].concat()), "limit of 4 MiB");
         }
-        assert_bad_input(&place.run(&["up", "--from", file]), "is not a saved cluster");
+        assert_bad_input(&sandbox.run(&["up", "--from", file]), "is not a saved cluster");
     }
-    assert_bad_input(&place.run(&["fleet", "plan", "--snapshot", "disk.img"]), "limit of");
-    assert_bad_input(&place.run(&["kernel", "check", "disk.img"]), "limit of 2048 MiB");
-    place.file("r.yaml", "name: a\nkind: container\nbase: {tar: /dev/zero}\n");
-    assert_bad_input(&place.run(&["image", "build", "r.yaml"]), "not a regular file");
+    assert_bad_input(&sandbox.run(&["fleet", "plan", "--snapshot", "disk.img"]), "limit of");
+    assert_bad_input(&sandbox.run(&["kernel", "check", "disk.img"]), "limit of 2048 MiB");
+    sandbox.file("r.yaml", "name: a\nkind: container\nbase: {tar: /dev/zero}\n");
+    assert_bad_input(&sandbox.run(&["image", "build", "r.yaml"]), "not a regular file");
 }
 
 #[test]
 fn deep_nesting_alias_bombs_and_long_values_get_short_errors() {
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let aliases: String =
         (1..12).map(|n| format!("a{n}: &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9))).collect();
     for text in [
@@ -73,33 +73,33 @@ fn deep_nesting_alias_bombs_and_long_values_get_short_errors() {
         format!("name: {}\n", "x".repeat(100_000)),
         format!("{{\"{}\": 1}}", "x y".repeat(30_000)),
     ] {
-        place.file("f.yaml", text);
+        sandbox.file("f.yaml", text);
         for reader in READERS {
-            let said = place.run(&[reader, &["f.yaml"]].concat());
-            assert!(said.stderr.len() < 4000, "{reader:?}: {} bytes", said.stderr.len());
+            let result = sandbox.run(&[reader, &["f.yaml"]].concat());
+            assert!(result.stderr.len() < 4000, "{reader:?}: {} bytes", result.stderr.len());
             // The importers only warn about unknown keys.
-            assert!(said.code == 2 || reader[1].starts_with("import"), "{reader:?}: {}", said.stderr);
+            assert!(result.code == 2 || reader[1].starts_with("import"), "{reader:?}: {}", result.stderr);
         }
     }
-    assert!(place.run(&["scale", "a", &"9".repeat(100_000)]).stderr.len() < 4000);
+    assert!(sandbox.run(&["scale", "a", &"9".repeat(100_000)]).stderr.len() < 4000);
 }
 
 #[test]
 fn a_recipe_cannot_include_itself() {
-    let place = Place::new();
-    place.file("root.tar", "");
-    place.file("r.yaml", "name: a\nbase: {tar: root.tar}\nimages: [{recipe: r.yaml}]\n");
-    assert_bad_input(&place.run(&["image", "build", "r.yaml", "--dry-run"]), "kind: container");
+    let sandbox = Sandbox::new();
+    sandbox.file("root.tar", "");
+    sandbox.file("r.yaml", "name: a\nbase: {tar: root.tar}\nimages: [{recipe: r.yaml}]\n");
+    assert_bad_input(&sandbox.run(&["image", "build", "r.yaml", "--dry-run"]), "kind: container");
 }
 
 #[test]
-fn files_from_windows_mean_the_same() {
-    let place = Place::new();
+fn windows_encodings_are_accepted() {
+    let sandbox = Sandbox::new();
     let graph = |bytes: Vec<u8>| {
-        place.file("c.yaml", bytes);
-        let said = place.run(&["graph", "c.yaml", "--json"]);
-        assert_eq!(said.code, 0, "{}", said.stderr);
-        said.stdout
+        sandbox.file("c.yaml", bytes);
+        let result = sandbox.run(&["graph", "c.yaml", "--json"]);
+        assert_eq!(result.code, 0, "{}", result.stderr);
+        result.stdout
     };
     let windows = format!("\u{feff}{CLUSTER}---\n").replace('\n', "\r\n").replace("incus", "Incus");
     let expected = graph(CLUSTER.into());
@@ -108,70 +108,70 @@ fn files_from_windows_mean_the_same() {
 }
 
 #[test]
-fn a_recipe_from_standard_input_finds_files_at_home() {
-    let place = Place::new();
-    fs::create_dir(place.path("home")).unwrap();
+fn recipe_on_stdin_expands_tilde() {
+    let sandbox = Sandbox::new();
+    fs::create_dir(sandbox.path("home")).unwrap();
     let recipe = format!("{CONTAINER}files: [{{path: /key, source: ~/key, optional: true}}]\n");
     let plan = || {
-        let output = process(&place, &["image", "build", "-", "--dry-run", "--json"], recipe.as_bytes());
+        let output = process(&sandbox, &["image", "build", "-", "--dry-run", "--json"], recipe.as_bytes());
         assert!(output.status.success(), "{output:?}");
         serde_json::from_slice::<Value>(&output.stdout).unwrap()
     };
     let without = plan();
     assert!(without["warnings"][0].as_str().unwrap().starts_with("/key is left out"), "{without}");
-    fs::write(place.path("home/key"), "key").unwrap();
+    fs::write(sandbox.path("home/key"), "key").unwrap();
     let with = plan();
     assert!(with["warnings"].is_null() && with["recipe"] != without["recipe"], "{with}");
 }
 
 #[test]
 fn a_tilde_is_the_home_directory() {
-    let place = Place::new();
-    fs::create_dir(place.path("home")).unwrap();
-    fs::write(place.path("home/c.yaml"), format!("{CLUSTER}overlays: [~/missing]\n")).unwrap();
-    fs::write(place.path("home/m.yaml"), "kernel: ~/missing\n").unwrap();
-    assert_bad_input(&place.run(&["machine", "run", "--dry-run", "--spec=~/m.yaml"]), "/home/missing");
-    assert_eq!(place.run(&["graph", "~/c.yaml"]).code, 0);
+    let sandbox = Sandbox::new();
+    fs::create_dir(sandbox.path("home")).unwrap();
+    fs::write(sandbox.path("home/c.yaml"), format!("{CLUSTER}overlays: [~/missing]\n")).unwrap();
+    fs::write(sandbox.path("home/m.yaml"), "kernel: ~/missing\n").unwrap();
+    assert_bad_input(&sandbox.run(&["machine", "run", "--dry-run", "--spec=~/m.yaml"]), "/home/missing");
+    assert_eq!(sandbox.run(&["graph", "~/c.yaml"]).code, 0);
 }
 
 #[test]
 fn a_script_that_cannot_run_is_explained() {
-    let place = Place::new();
-    fs::create_dir(place.path("cwd/overlay")).unwrap();
-    place.file("r.yaml", format!("{CONTAINER}overlays: [overlay]\n"));
+    let sandbox = Sandbox::new();
+    fs::create_dir(sandbox.path("cwd/overlay")).unwrap();
+    sandbox.file("r.yaml", format!("{CONTAINER}overlays: [overlay]\n"));
     for (script, cause) in [
         ("#!/bin/sh\r\ntar -c .\r\n", "CRLF"),
         ("\u{feff}#!/bin/sh\ntar -c .\n", "byte order mark"),
         ("#!/no/such/shell\n", "interpreter /no/such/shell"),
     ] {
-        place.file("overlay/tar", script);
-        fs::set_permissions(place.path("cwd/overlay/tar"), fs::Permissions::from_mode(0o755)).unwrap();
-        assert_bad_input(&place.run(&["image", "build", "r.yaml"]), cause);
+        sandbox.file("overlay/tar", script);
+        fs::set_permissions(sandbox.path("cwd/overlay/tar"), fs::Permissions::from_mode(0o755)).unwrap();
+        assert_bad_input(&sandbox.run(&["image", "build", "r.yaml"]), cause);
     }
-    place.file("setup.sh", "#!/bin/sh\r\ntrue\r\n");
-    assert_bad_input(&place.run(&["provision", "a", "--remote", "r", "--bootstrap", "setup.sh"]), "CRLF");
+    sandbox.file("setup.sh", "#!/bin/sh\r\ntrue\r\n");
+    assert_bad_input(&sandbox.run(&["provision", "a", "--remote", "r", "--bootstrap", "setup.sh"]), "CRLF");
 }
 
 #[test]
 fn names_do_not_forge_lines_or_control_the_terminal() {
-    let place = Place::new();
+    let sandbox = Sandbox::new();
     let name = "a\nFORGED\x1b[2J";
     for args in [&["graph", &format!("{name}.yaml")][..], &["--state-dir", name, "up", "--all", "--unit"]] {
-        let said = place.run(args);
-        let text = said.stdout + &said.stderr;
+        let result = sandbox.run(args);
+        let text = result.stdout + &result.stderr;
         assert!(text.contains("FORGED") && !text.contains("\nFORGED") && !text.contains('\x1b'), "{text}");
     }
     for key in ["mirror: --setup-hook=id", "mirror: \"http://a\\ndeb http://b\"", "snapshot: \"a b\""] {
-        place.file("r.yaml", format!("name: a\nbase: {{debian: {{suite: trixie, {key}}}}}\n"));
-        assert_bad_input(&place.run(&["image", "build", "r.yaml", "--dry-run"]), "base.debian.");
+        sandbox.file("r.yaml", format!("name: a\nbase: {{debian: {{suite: trixie, {key}}}}}\n"));
+        assert_bad_input(&sandbox.run(&["image", "build", "r.yaml", "--dry-run"]), "base.debian.");
     }
 }
 
 #[test]
 fn options_without_effect_are_rejected() {
-    let place = Place::new();
-    place.file("r.yaml", CONTAINER);
-    place.file("m.yaml", "image: base\n");
+    let sandbox = Sandbox::new();
+    sandbox.file("r.yaml", CONTAINER);
+    sandbox.file("m.yaml", "image: base\n");
     for (line, cause) in [
         ("image build r.yaml --unified", "--unified"),
         ("machine run --spec m.yaml --backend namespace --cmdline a=1", "--cmdline has no effect"),
@@ -185,11 +185,11 @@ fn options_without_effect_are_rejected() {
         ("provision a --remote r -c limits.cpu=1", "requires --create"),
         ("provision a --remote r --group web", "--ansible"),
     ] {
-        assert_bad_input(&place.run(&line.split(' ').collect::<Vec<_>>()), cause);
+        assert_bad_input(&sandbox.run(&line.split(' ').collect::<Vec<_>>()), cause);
     }
-    place.file("r.yaml", format!("{CONTAINER}files: [{{path: /a, symlink: b, mode: '0600'}}]\n"));
-    let said = place.run(&["image", "build", "r.yaml", "--dry-run"]);
-    assert!(said.code == 0 && said.stderr.contains("files[0].mode has no effect"), "{}", said.stderr);
+    sandbox.file("r.yaml", format!("{CONTAINER}files: [{{path: /a, symlink: b, mode: '0600'}}]\n"));
+    let result = sandbox.run(&["image", "build", "r.yaml", "--dry-run"]);
+    assert!(result.code == 0 && result.stderr.contains("files[0].mode has no effect"), "{}", result.stderr);
 }
 
 #[test]

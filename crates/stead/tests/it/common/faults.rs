@@ -31,7 +31,7 @@ impl Random {
 }
 
 /// Starts a command and kills it after the given time. Returns false if it had already exited.
-pub fn killed(w: &World, args: &[&str], after: Duration) -> bool {
+pub fn kill_after(w: &World, args: &[&str], after: Duration) -> bool {
     let mut child = w.command(args).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     let deadline = Instant::now() + after;
     while Instant::now() < deadline {

@@ -12,10 +12,10 @@ use std::{
     process::{Command, Output, Stdio},
     sync::atomic::{AtomicU32, Ordering},
 };
-use stead_os::command::find_own;
+use stead_os::command::find_preferring_user_path;
 pub use stead_testkit::wait::eventually;
 use stead_testkit::{
-    host::{assert_gone, traces_of},
+    host::{assert_gone, traces_matching},
     skip::{Skip, require_images, skip},
 };
 
@@ -31,7 +31,7 @@ pub struct World {
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub struct Said {
+pub struct CommandOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
@@ -59,8 +59,8 @@ impl World {
     }
 
     /// Runs `stead` and waits for it to exit.
-    pub fn stead(&self, args: &[&str]) -> Said {
-        said(self.command(args).output().unwrap())
+    pub fn stead(&self, args: &[&str]) -> CommandOutput {
+        decode_output(self.command(args).output().unwrap())
     }
 
     /// Runs `stead`, asserts that it succeeds, and returns its stdout.
@@ -92,13 +92,13 @@ impl World {
     }
 
     /// Runs `incus` or `lxc` with the environment from `stead env`. Returns `None` if the client is not installed.
-    pub fn client(&self, cluster: &str, args: &[&str]) -> Option<Said> {
+    pub fn client(&self, cluster: &str, args: &[&str]) -> Option<CommandOutput> {
         let env = self.ok(&["env", cluster]);
         let (name, dir) = env.trim().strip_prefix("export ").unwrap().split_once('=').unwrap();
         let program = if name == "LXD_CONF" { "lxc" } else { "incus" };
         let mut command = Command::new(program);
         command.args(args).env(name, dir.trim_matches('\'')).stdin(Stdio::null());
-        command.output().ok().map(said)
+        command.output().ok().map(decode_output)
     }
 
     /// Lists what the cluster has left on the host: processes, mounts, loop devices, and objects named after it.
@@ -109,7 +109,7 @@ impl World {
         let mount = format!("netns/stead-{cluster} ");
         let cgroup = format!("/stead/{cluster}");
         let table = format!("stead_{}", cluster.replace('-', "_"));
-        let mut found = traces_of(|kind, text| match kind {
+        let mut found = traces_matching(|kind, text| match kind {
             "netns" => text == netns,
             "mount" => text.contains(state) || text.contains(&mount),
             "process" => text.contains(state) && !text.contains(" down "),
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Prints a cluster's status and logs, for debugging a failure.
-    pub fn tell_about(&self, cluster: &str) {
+    pub fn dump_diagnostics(&self, cluster: &str) {
         let end = |title: String, text: &str| {
             let lines: Vec<&str> = text.lines().collect();
             println!("--- {title}\n{}", lines[lines.len().saturating_sub(40)..].join("\n"));
@@ -150,60 +150,60 @@ impl World {
     #[track_caller]
     pub fn down(&self, cluster: &str) {
         self.ok(&["down", cluster]);
-        self.nothing_left(cluster);
+        self.assert_nothing_left(cluster);
     }
 
     /// Removes all clusters and machines and returns any errors. On error the state directory is kept, because it is
     /// the only way to find the supervisors.
-    fn end(&self, tell: bool) -> Vec<String> {
-        let mut stays = Vec::new();
+    fn teardown(&self, dump: bool) -> Vec<String> {
+        let mut errors = Vec::new();
         for cluster in fs::read_dir(self.state.join("clusters")).into_iter().flatten().flatten() {
             let name = cluster.file_name().to_string_lossy().into_owned();
             if name.starts_with('.') {
                 continue;
             }
-            if tell {
-                self.tell_about(&name);
+            if dump {
+                self.dump_diagnostics(&name);
             }
             let said = self.stead(&["down", &name]);
             if said.code != 0 {
-                stays.push(format!("cannot take down cluster {name}: {}", said.stderr));
+                errors.push(format!("cannot take down cluster {name}: {}", said.stderr));
             }
         }
         let machines: Value =
             serde_json::from_str(&self.stead(&["machine", "ls", "--json"]).stdout).unwrap_or_default();
         for name in machines.as_array().into_iter().flatten().filter_map(|m| m["name"].as_str()) {
-            if tell {
+            if dump {
                 println!("--- machine {name}\n{}", self.stead(&["machine", "console", name]).stdout);
             }
             let said = self.stead(&["machine", "rm", "--force", name]);
             // A machine whose command has just exited removes itself.
             if said.code != 0 && !said.stderr.contains("not found") {
-                stays.push(format!("cannot remove machine {name}: {}", said.stderr));
+                errors.push(format!("cannot remove machine {name}: {}", said.stderr));
             }
         }
-        if stays.is_empty() {
+        if errors.is_empty() {
             let _ = fs::remove_dir_all(&self.state);
         }
-        stays
+        errors
     }
 
     /// Asserts that the cluster has left nothing on the host.
     #[track_caller]
-    pub fn nothing_left(&self, cluster: &str) {
+    pub fn assert_nothing_left(&self, cluster: &str) {
         assert_gone(|| self.leftovers(cluster));
     }
 }
 
 impl Drop for World {
     fn drop(&mut self) {
-        let stays = self.end(std::thread::panicking());
-        if stays.is_empty() {
+        let errors = self.teardown(std::thread::panicking());
+        if errors.is_empty() {
             return;
         }
-        let stays = format!("{}\nthe state directory was kept: {}", stays.join("\n"), self.state.display());
+        let errors = format!("{}\nthe state directory was kept: {}", errors.join("\n"), self.state.display());
         // A second panic would abort the whole test binary.
-        if std::thread::panicking() { println!("{stays}") } else { panic!("{stays}") }
+        if std::thread::panicking() { println!("{errors}") } else { panic!("{errors}") }
     }
 }
 
@@ -220,7 +220,7 @@ fn sweep() {
         let Ok(lock) = fs::File::open(world.path()) else { continue };
         if lock.try_lock().is_ok() {
             let world = ManuallyDrop::new(World { state: world.path() });
-            println!("cleaned up {name}, left by a killed test: {:?}", world.end(true));
+            println!("cleaned up {name}, left by a killed test: {:?}", world.teardown(true));
         }
     }
 }
@@ -228,29 +228,29 @@ fn sweep() {
 /// Returns the host's helm, or builds the version pinned in charts/helm/go.mod once. Returns `None` and skips the test
 /// if neither is possible.
 pub fn helm() -> PathBuf {
-    if let Some(helm) = find_own("helm") {
+    if let Some(helm) = find_preferring_user_path("helm") {
         return helm;
     }
-    let Some(go) = find_own("go").or_else(|| find_own("/usr/local/go/bin/go")) else {
+    let Some(go) = find_preferring_user_path("go").or_else(|| find_preferring_user_path("/usr/local/go/bin/go")) else {
         skip(Skip::MissingProgram("helm".into()));
     };
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
     // Each test is a separate process, so one builds while the others wait.
-    let lock = fs::File::create(folder.join("helm.lock")).unwrap();
+    let lock = fs::File::create(dir.join("helm.lock")).unwrap();
     lock.lock().unwrap();
-    let helm = folder.join("helm");
+    let helm = dir.join("helm");
     // Use the same flags as the image builds, so that most packages come from Go's build cache.
     let mut build = Command::new(go);
     build.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"]);
     build.args(["-tags=grpcnotrace", "-ldflags=-s -w", "-o"]).arg(&helm).arg("helm.sh/helm/v4/cmd/helm");
     build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/helm"));
-    let built = said(build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap());
+    let built = decode_output(build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap());
     assert!(built.code == 0, "{}", built.stderr);
     helm
 }
 
-pub fn said(output: Output) -> Said {
-    Said {
+pub fn decode_output(output: Output) -> CommandOutput {
+    CommandOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),

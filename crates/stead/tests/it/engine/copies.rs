@@ -42,8 +42,8 @@ async fn copies(env: &Env) {
             c.copy_instance("stead-z", Some(second), &new, from, "stead-s1", mode, options).await
         };
         copy(CopyOptions::default()).await.unwrap_or_else(|e| panic!("{mode:?}: {e:?}"));
-        let there = c.instance("stead-z", name).await.unwrap().value;
-        assert_eq!(&there.location, second, "{mode:?}");
+        let copy_info = c.instance("stead-z", name).await.unwrap().value;
+        assert_eq!(&copy_info.location, second, "{mode:?}");
         assert_eq!(c.snapshots("stead-z", name).await.unwrap().len(), 1, "{mode:?}");
         assert_eq!(mark(name).await.unwrap(), FileKind::File("one".into()), "{mode:?}");
         // Starting the copy proves that its files have the right owners.

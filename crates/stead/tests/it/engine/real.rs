@@ -25,11 +25,11 @@ const LIMIT: usize = 1 << 20;
 /// Checks that do not need a running instance.
 pub const GROUPS: [Group; 2] = [
     ("volumes_and_networks", |env| Box::pin(volumes_and_networks(env))),
-    ("images_out_and_in", |env| Box::pin(images_out_and_in(env))),
+    ("images_out_and_in", |env| Box::pin(export_and_publish_images(env))),
 ];
 
 /// Checks that need a running instance.
-pub const OF_RUNNING_INSTANCES: [Group; 5] = [
+pub const RUNNING_INSTANCE_GROUPS: [Group; 5] = [
     COMMANDS,
     ("files_and_logs", |env| Box::pin(files_and_logs(env))),
     ("metrics", |env| Box::pin(metrics(env))),
@@ -74,18 +74,18 @@ async fn commands(env: &Env) {
 
         let mut environment = Config::new();
         environment.insert("GREETING".into(), "hello $HOME \"and\" more".into());
-        let somebody = Command {
+        let as_user = Command {
             environment,
             user: 1000,
             group: 1000,
             directory: Some("/tmp".into()),
             ..sh("echo $GREETING; id -u; id -g; pwd")
         };
-        let done = run(&somebody, b"").await.unwrap();
+        let done = run(&as_user, b"").await.unwrap();
         assert_eq!(String::from_utf8_lossy(&done.stdout), "hello $HOME \"and\" more\n1000\n1000\n/tmp\n");
 
-        let nothing = run(&Command::new(["no-such-program"]), b"").await;
-        match nothing {
+        let missing_program = run(&Command::new(["no-such-program"]), b"").await;
+        match missing_program {
             Ok(done) => assert_eq!(done.code, 127),
             Err(e) => assert!(e.to_string().contains("ommand not found"), "{e}"),
         }
@@ -101,14 +101,14 @@ async fn commands(env: &Env) {
             .unwrap();
         assert_eq!(exec.stdout.next().await.unwrap().unwrap(), "ready\n");
         exec.control.signal(10).await.unwrap();
-        let mut said = Vec::new();
+        let mut output = Vec::new();
         let read = async {
-            while let Some(piece) = exec.stdout.next().await.unwrap() {
-                said.extend_from_slice(&piece);
+            while let Some(chunk) = exec.stdout.next().await.unwrap() {
+                output.extend_from_slice(&chunk);
             }
         };
         let (code, ()) = tokio::join!(exec.exit.wait(SOON), read);
-        assert_eq!((code.unwrap(), said.as_slice()), (7, &b"got it\n"[..]));
+        assert_eq!((code.unwrap(), output.as_slice()), (7, &b"got it\n"[..]));
 
         let mut exec = c.exec(PROJECT, name, &sh("echo $$ > /tmp/pid; exec sleep 1000")).await.unwrap();
         let alive = sh("while ! [ -s /tmp/pid ]; do sleep 0.1; done; kill -0 $(cat /tmp/pid)");
@@ -138,23 +138,23 @@ async fn terminal(c: &Client, name: &str) {
     let command = Command { terminal: Some((100, 30)), ..Command::new(["sh", "-c", script]) };
     let mut exec = c.exec(PROJECT, name, &command).await.unwrap();
     assert!(exec.stderr.is_none());
-    let mut said = String::new();
-    while !said.contains("30 100") {
-        let piece = exec.stdout.next().await.unwrap().expect("the command should print the terminal size");
-        said.push_str(&String::from_utf8_lossy(&piece));
+    let mut output = String::new();
+    while !output.contains("30 100") {
+        let chunk = exec.stdout.next().await.unwrap().expect("the command should print the terminal size");
+        output.push_str(&String::from_utf8_lossy(&chunk));
     }
     exec.control.resize(120, 40).await.unwrap();
     // The resize and the input use different connections, so give the resize time to arrive first.
     tokio::time::sleep(Duration::from_millis(300)).await;
     exec.stdin.write("a line\n".into()).await.unwrap();
     let read = async {
-        while let Some(piece) = exec.stdout.next().await.unwrap() {
-            said.push_str(&String::from_utf8_lossy(&piece));
+        while let Some(chunk) = exec.stdout.next().await.unwrap() {
+            output.push_str(&String::from_utf8_lossy(&chunk));
         }
     };
     let (code, ()) = tokio::join!(exec.exit.wait(SOON), read);
     assert_eq!(code.unwrap(), 5);
-    assert!(said.contains("40 120") && said.contains("read a line"), "{said}");
+    assert!(output.contains("40 120") && output.contains("read a line"), "{output}");
 }
 
 /// Checks file access in running and stopped instances, and the log files and console log.
@@ -166,9 +166,9 @@ async fn files_and_logs(env: &Env) {
     };
     let get = async |path: &str| c.read_file(PROJECT, "stead-f1", path, LIMIT as u64).await;
     let bytes = |text: &'static str| Source::Bytes(text.into());
-    let nobody = Attributes { uid: Some(1000), gid: Some(1001), mode: Some(0o640) };
+    let user_attributes = Attributes { uid: Some(1000), gid: Some(1001), mode: Some(0o640) };
 
-    put("/root/new", &NewFile::File(bytes("one\n")), nobody).await.unwrap();
+    put("/root/new", &NewFile::File(bytes("one\n")), user_attributes).await.unwrap();
     let file = get("/root/new").await.unwrap();
     assert_eq!((file.uid, file.gid, file.mode), (1000, 1001, 0o640));
     assert_eq!(file.kind, FileKind::File("one\n".into()));
@@ -178,8 +178,8 @@ async fn files_and_logs(env: &Env) {
     let file = get("/root/new").await.unwrap();
     assert_eq!((file.kind, file.mode), (FileKind::File("three\n".into()), 0o640));
 
-    put("/root/dir", &NewFile::Directory, Attributes { mode: Some(0o711), ..nobody }).await.unwrap();
-    put("/root/dir", &NewFile::Directory, nobody).await.unwrap();
+    put("/root/dir", &NewFile::Directory, Attributes { mode: Some(0o711), ..user_attributes }).await.unwrap();
+    put("/root/dir", &NewFile::Directory, user_attributes).await.unwrap();
     put("/root/dir/with a space & more", &NewFile::File(bytes("")), Attributes::default()).await.unwrap();
     let dir = get("/root/dir").await.unwrap();
     assert_eq!((dir.mode, dir.kind), (0o711, FileKind::Directory(vec!["with a space & more".into()])));
@@ -287,7 +287,7 @@ async fn metrics(env: &Env) {
 }
 
 /// Exports an image, and publishes an instance as an image.
-async fn images_out_and_in(env: &Env) {
+async fn export_and_publish_images(env: &Env) {
     let c = &env.client;
     let alias = c.image_alias(PROJECT, "stead-tiny").await.unwrap().value;
     let out = env.image.rootfs.with_extension("exported");
@@ -344,13 +344,13 @@ async fn evacuation(env: &Env) {
     start(c, second, "stead-v1").await;
     c.set_member_state(second, MemberAction::Evacuate).await.unwrap();
     assert_eq!(c.member(second).await.unwrap().value.status, "Evacuated");
-    let there = c.instance(PROJECT, "stead-v1").await.unwrap().value;
+    let moved = c.instance(PROJECT, "stead-v1").await.unwrap().value;
     // LXD 5.0 has no evacuation modes, and stops an instance on a local bridge instead of moving it.
     let expected = match c.has(Feature::EvacuationMode).await.unwrap() {
         true => (first, "Running"),
         false => (second, "Stopped"),
     };
-    assert_eq!((&there.location, there.status.as_str()), expected);
+    assert_eq!((&moved.location, moved.status.as_str()), expected);
     c.set_member_state(second, MemberAction::Restore).await.unwrap();
     assert_eq!(c.member(second).await.unwrap().value.status, "Online");
     let again = c.set_member_state(second, MemberAction::Restore).await.unwrap_err();

@@ -48,7 +48,7 @@ impl Lab {
     }
 
     #[track_caller]
-    fn is_intact(&self, after: &str) {
+    fn assert_intact(&self, after: &str) {
         let read =
             ["exec", "-T", self.name, "node1", "--", self.client, "exec", "c1", "--", "cat", "/root/file"];
         eventually(&format!("c1 is running with its file after {after}"), || {
@@ -82,33 +82,33 @@ impl Lab {
         self.up();
         // Whether c1 was running was only recorded in the lost database.
         self.w.stead(&["exec", "-T", self.name, "node1", "--", self.client, "start", "c1"]);
-        self.is_intact("the loss of the whole database");
+        self.assert_intact("the loss of the whole database");
     }
 
     fn refuses_to_lose_its_pool(&self) {
         let renamed = fs::read_to_string(&self.file).unwrap().replace("name: pool,", "name: other,");
-        let said = self.w.stead(&["up", &self.w.file("renamed", &renamed)]);
-        assert!(said.code == 2 && said.stderr.contains("disk pool holds the storage pool"), "{said:?}");
+        let result = self.w.stead(&["up", &self.w.file("renamed", &renamed)]);
+        assert!(result.code == 2 && result.stderr.contains("disk pool holds the storage pool"), "{result:?}");
         let record = self.w.state.join("clusters").join(self.name).join("cluster.json");
         fs::rename(&record, record.with_extension("away")).unwrap();
-        let said = self.w.stead(&["up", &self.file]);
+        let result = self.w.stead(&["up", &self.file]);
         fs::rename(record.with_extension("away"), &record).unwrap();
-        assert!(said.code == 1 && said.stderr.contains("nodes have disks"), "{said:?}");
+        assert!(result.code == 1 && result.stderr.contains("nodes have disks"), "{result:?}");
     }
 
     fn survives_restarts(&self) {
         self.w.ok(&["reboot", self.name, "node2"]);
-        self.is_intact("a reboot");
+        self.assert_intact("a reboot");
         self.lose_state(&["node2"]);
         let plan: Value = serde_json::from_str(&self.w.ok(&["up", &self.file, "--json"])).unwrap();
         assert_eq!(plan["plan"]["deletes"], serde_json::json!([]), "{plan:#}");
-        self.is_intact("the loss of the engine's state");
+        self.assert_intact("the loss of the engine's state");
         assert!(self.has_state_in_memory());
         self.w.ok(&["reboot", self.name, "node2"]);
-        self.is_intact("the move of the state to a disk");
+        self.assert_intact("the move of the state to a disk");
         assert!(!self.has_state_in_memory());
         self.w.ok(&["reset", self.name, "node1", "node2"]);
-        self.is_intact("a power loss of all nodes");
+        self.assert_intact("a power loss of all nodes");
     }
 }
 
@@ -118,15 +118,15 @@ fn a_storage_disk_keeps_instances() {
     lab.refuses_to_lose_its_pool();
     lab.survives_restarts();
     lab.run("launch debian-12 job --target node2 --ephemeral");
-    let said = lab.w.stead(&["reboot", lab.name, "node2"]);
-    assert!(said.stderr.contains("stopping node2 deletes the ephemeral instance job"), "{}", said.stderr);
-    let said = lab.w.stead(&["down", lab.name]);
+    let result = lab.w.stead(&["reboot", lab.name, "node2"]);
+    assert!(result.stderr.contains("stopping node2 deletes the ephemeral instance job"), "{}", result.stderr);
+    let result = lab.w.stead(&["down", lab.name]);
     assert!(
-        said.stderr.contains("deleting on node2: ") && said.stderr.contains("disk pool"),
+        result.stderr.contains("deleting on node2: ") && result.stderr.contains("disk pool"),
         "{}",
-        said.stderr
+        result.stderr
     );
-    lab.w.nothing_left(lab.name);
+    lab.w.assert_nothing_left(lab.name);
 }
 
 #[stead_test(engine, long)]
@@ -146,7 +146,7 @@ fn faults_of_incus_nodes_lose_no_instance() {
     fs::write(w.state.join("overlay/etc/motd"), "two\n").unwrap();
     assert!(w.ok(&["up", &lab.file, "--dry-run"]).contains("node2: save its state to disk"));
     lab.up();
-    lab.is_intact("a rolling change");
+    lab.assert_intact("a rolling change");
     assert!(!lab.has_state_in_memory());
 
     // The container ignores the shutdown signal, so the node stays in `stopping` until the timeout.
@@ -163,6 +163,6 @@ fn faults_of_incus_nodes_lose_no_instance() {
     assert!(!lab.up().contains("nothing to do"));
     let after = node2();
     assert!(after["agent"]["boot_id"] != before && after["engine"]["state"] == "online", "{after:#}");
-    lab.is_intact("an interrupted reboot");
+    lab.assert_intact("an interrupted reboot");
     w.down(name);
 }

@@ -10,9 +10,9 @@ use stead_incus::Dialect;
 /// Needs the cluster that the differential test sets up.
 pub fn tied_instances_stay_and_start_again(f: &Fleet) {
     let fleet = |args: &[&str]| {
-        let said = f.w.stead(&[&["fleet"], args, &["node1", "--cluster", f.name]].concat());
-        println!("fleet {args:?}: exit {}\n{}{}", said.code, said.stderr, said.stdout);
-        said
+        let output = f.w.stead(&[&["fleet"], args, &["node1", "--cluster", f.name]].concat());
+        println!("fleet {args:?}: exit {}\n{}{}", output.code, output.stderr, output.stdout);
+        output
     };
     let running = || {
         let all = f.instances();

@@ -363,9 +363,9 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     // All twins must fit on one member, however few CPUs the host has.
     let policy = "drain: [node1]\novercommit_percent: { memory: 1000, cpu: 10000, disk: 1000 }\n";
     let drain = f.w.file("drain", policy);
-    let said = f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--at-once", "2"]);
-    println!("{}{}", said.stderr, said.stdout);
-    assert_eq!(said.code, 0, "{specs:#?}");
+    let output = f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--at-once", "2"]);
+    println!("{}{}", output.stderr, output.stdout);
+    assert_eq!(output.code, 0, "{specs:#?}");
     assert_eq!(f.instances().len(), twins.len(), "a temporary instance was left behind");
 
     let observe_after = |twin: &Twin<'_>| {
@@ -382,7 +382,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let (mut found, mut copied) = (Vec::new(), 0);
     for (n, spec) in specs.iter().enumerate() {
         let (e, s) = (2 * n, 2 * n + 1);
-        let by_engine = said.stderr.contains(&format!("{} must be stopped before it is copied", twins[s].name));
+        let by_engine = output.stderr.contains(&format!("{} must be stopped before it is copied", twins[s].name));
         if f.client.dialect() == Dialect::Incus && spec.status == "Running" && !by_engine {
             copied += 1;
             // The documented difference: the API cannot set the creation date of a copy.
@@ -396,7 +396,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     (found, copied)
 }
 
-fn twins(f: &Fleet) {
+fn compare_generated_instances(f: &Fleet) {
     let dialect = f.client.dialect();
     let mut random = if is_long_run() { Random::new() } else { Random::seeded(SEED) };
     let mut specs = vec![
@@ -495,7 +495,7 @@ fn moves_equal_those_of(name: &'static str, image: &str, network: u8) {
         parts.run("tied instances stay", || staying::tied_instances_stay_and_start_again(&f));
     }
     f.runtime.block_on(engine::remove_all(&f.client));
-    parts.run("differential", || twins(&f));
+    parts.run("differential", || compare_generated_instances(&f));
     parts.end();
     f.w.down(f.name);
 }

@@ -2,7 +2,7 @@
 //!
 //! When a release is being recorded, the same run also saves its state files as fixtures.
 
-use crate::common::{Said, World, said};
+use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
 use std::{collections::BTreeSet, fs, process::Stdio};
 use stead_testkit::{
@@ -44,10 +44,10 @@ struct Scenario {
 
 impl Scenario {
     /// Runs a space-separated command line in the state directory.
-    fn run(&self, words: &str) -> Said {
+    fn run(&self, words: &str) -> CommandOutput {
         let mut command = super::stead();
         command.arg("--state-dir").arg(&self.world.state).args(words.split(' '));
-        let said = said(command.current_dir(&self.world.state).stdin(Stdio::null()).output().unwrap());
+        let said = decode_output(command.current_dir(&self.world.state).stdin(Stdio::null()).output().unwrap());
         println!("$ stead {words}: exit {}\n{}", said.code, said.stderr);
         said
     }
@@ -72,12 +72,12 @@ impl Scenario {
         self.json(&format!("fleet {words} --json --cluster {CLUSTER}"));
     }
 
-    fn on_node(&self, command: &str) -> Said {
+    fn on_node(&self, command: &str) -> CommandOutput {
         self.run(&format!("exec -T {CLUSTER} node1 -- {command}"))
     }
 
     /// Saves a state file as a fixture, with default paths and without keys or certificates.
-    fn keep(&self, name: &str, text: &str) {
+    fn save_fixture(&self, name: &str, text: &str) {
         let Some(recording) = self.recording.as_ref().filter(|_| !text.trim().is_empty()) else { return };
         let store = fs::canonicalize(self.world.state.join("images")).unwrap();
         let text = text.replace(store.to_str().unwrap(), "/var/lib/stead/images");
@@ -87,11 +87,11 @@ impl Scenario {
         recording.write(&format!("state/{name}"), &strings.collect::<Vec<_>>().join("\""));
     }
 
-    fn keep_file(&self, name: &str, path: &str) {
-        self.keep(name, &fs::read_to_string(self.world.state.join(path)).unwrap_or_default());
+    fn save_fixture_file(&self, name: &str, path: &str) {
+        self.save_fixture(name, &fs::read_to_string(self.world.state.join(path)).unwrap_or_default());
     }
 
-    fn keep_state(&self) {
+    fn save_state_fixtures(&self) {
         for (name, path) in [
             ("cluster.json", "cluster.json"),
             ("identity.json", "pki/operator.json"),
@@ -102,25 +102,25 @@ impl Scenario {
             ("node-state.json", "nodes/node1/state.json"),
             ("node-spec.json", "nodes/node1/spec/node.json"),
         ] {
-            self.keep_file(name, &format!("clusters/{CLUSTER}/{path}"));
+            self.save_fixture_file(name, &format!("clusters/{CLUSTER}/{path}"));
         }
         let digest = fs::read_to_string(self.world.state.join("images/images/incus-node")).unwrap();
-        self.keep_file("image-manifest.json", &format!("images/blobs/{}", digest.trim().replace(':', "/")));
+        self.save_fixture_file("image-manifest.json", &format!("images/blobs/{}", digest.trim().replace(':', "/")));
         for entry in fs::read_dir(self.world.state.join("fleet")).unwrap().flatten() {
             let file = entry.file_name().into_string().unwrap();
             if let Some((_, kind @ ("journal" | "members"))) = file.split_once('.') {
-                self.keep_file(&format!("fleet-{kind}.json"), &format!("fleet/{file}"));
+                self.save_fixture_file(&format!("fleet-{kind}.json"), &format!("fleet/{file}"));
             }
         }
-        self.keep_file("remote.json", "fleet/remotes/lab.json");
+        self.save_fixture_file("remote.json", "fleet/remotes/lab.json");
         for name in ["request", "machine", "access"] {
-            self.keep_file(&format!("standalone-{name}.json"), &format!("machines/single/{name}.json"));
+            self.save_fixture_file(&format!("standalone-{name}.json"), &format!("machines/single/{name}.json"));
         }
-        self.keep_file("backup-manifest.json", "backup/manifest.json");
-        self.keep("bootstrap.json", &self.on_node("cat /var/lib/incus/stead-bootstrap.json").stdout);
-        self.keep("snapshot.json", &self.ok(&format!("fleet snapshot --cluster {CLUSTER}")));
-        self.keep("plan.json", &self.ok(&format!("fleet plan --json --cluster {CLUSTER}")));
-        self.keep("channel.json", &self.on_node("incus config get user.stead.channel.tiny/stable").stdout);
+        self.save_fixture_file("backup-manifest.json", "backup/manifest.json");
+        self.save_fixture("bootstrap.json", &self.on_node("cat /var/lib/incus/stead-bootstrap.json").stdout);
+        self.save_fixture("snapshot.json", &self.ok(&format!("fleet snapshot --cluster {CLUSTER}")));
+        self.save_fixture("plan.json", &self.ok(&format!("fleet plan --json --cluster {CLUSTER}")));
+        self.save_fixture("channel.json", &self.on_node("incus config get user.stead.channel.tiny/stable").stdout);
     }
 
     /// Registers the cluster as the remote `lab`, through its published port.
@@ -190,7 +190,7 @@ fn json_keys_only_grow() {
     ] {
         run.fleet(command);
     }
-    run.keep("evacuation.json", &run.on_node("incus cluster get node2 user.stead.evacuation").stdout);
+    run.save_fixture("evacuation.json", &run.on_node("incus cluster get node2 user.stead.evacuation").stdout);
     run.fleet("restore node2");
     run.trust();
     run.json("fleet remotes --json");
@@ -198,7 +198,7 @@ fn json_keys_only_grow() {
     run.json("machine ls --json");
     run.json("machine inspect single");
     if run.recording.is_some() {
-        run.keep_state();
+        run.save_state_fixtures();
     }
     run.ok(&format!("down {CLUSTER}"));
     assert_only_grows("json-keys", &run.paths);

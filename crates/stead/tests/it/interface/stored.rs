@@ -3,7 +3,7 @@
 //!
 //! Formats with private types are tested next to those types, using the same fixtures.
 
-use crate::common::{Said, said};
+use crate::common::{CommandOutput, decode_output};
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
@@ -32,14 +32,14 @@ fn state_of_clusters_opens() {
 
 #[test]
 fn state_of_standalone_machines_opens() {
-    assert_opens::<stead_cluster::alone::detached::Request>("standalone-request.");
+    assert_opens::<stead_cluster::alone::detached::MachineRecord>("standalone-request.");
     assert_opens::<stead_machine::vm::VmSpec>("standalone-machine.");
 }
 
 #[test]
 fn state_of_fleets_opens() {
     assert_opens::<stead_fleet::remote::Remote>("remote.");
-    assert_opens::<stead_fleet::note::Note>("evacuation.");
+    assert_opens::<stead_fleet::note::EvacuationRecord>("evacuation.");
     assert_opens::<stead_fleet::channel::record::Record>("channel.");
     assert_opens::<stead_incus::quorum::Known>("fleet-members.");
     assert_opens::<stead_fleet::backup::Manifest>("backup-manifest.");
@@ -70,8 +70,8 @@ fn snapshots_can_be_planned() {
     }
 }
 
-fn run(state: &Path, arguments: &[&str]) -> Said {
-    said(super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap())
+fn run(state: &Path, arguments: &[&str]) -> CommandOutput {
+    decode_output(super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap())
 }
 
 /// Reads all files under a directory, except lock files.

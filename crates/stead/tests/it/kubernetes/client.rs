@@ -1,7 +1,7 @@
 //! Accesses a Kubernetes cluster as a user would: with kubectl and the kubeconfig from `stead`, and with connections
 //! from the host side of the cluster's network.
 
-use crate::common::{Said, World, said};
+use crate::common::{CommandOutput, World, decode_output};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,11 +22,11 @@ pub struct Kube {
 impl Kube {
     /// Sets up kubectl for a running cluster.
     pub fn new(w: &World, cluster: &'static str) -> Self {
-        let (config, folder) = (w.state.join(format!("kubeconfig-{cluster}")), w.state.join("bin"));
+        let (config, dir) = (w.state.join(format!("kubeconfig-{cluster}")), w.state.join("bin"));
         fs::write(&config, w.ok(&["kubeconfig", cluster])).unwrap();
-        fs::create_dir_all(&folder).unwrap();
+        fs::create_dir_all(&dir).unwrap();
         // kubectl is a multi-call binary, so the file name matters.
-        let kubectl = folder.join("kubectl");
+        let kubectl = dir.join("kubectl");
         let copy = fs::File::create(&kubectl).unwrap();
         let cat = w
             .command(&["exec", "-T", cluster, "node1", "--", "cat", "/usr/bin/kubectl"])
@@ -43,8 +43,8 @@ impl Kube {
         command
     }
 
-    pub fn run(&self, args: &[&str]) -> Said {
-        said(self.command(args).output().unwrap())
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
+        decode_output(self.command(args).output().unwrap())
     }
 
     #[track_caller]
@@ -83,8 +83,8 @@ impl Kube {
             stead_machine::netns::enter_thread(&netns).unwrap();
             let mut answers = Vec::new();
             for _ in 0..count / 4 {
-                let patience = std::time::Duration::from_secs(5);
-                let stream = std::net::TcpStream::connect_timeout(&(address, 80).into(), patience);
+                let timeout = std::time::Duration::from_secs(5);
+                let stream = std::net::TcpStream::connect_timeout(&(address, 80).into(), timeout);
                 answers.push(stream.and_then(|mut stream| {
                     use std::io::{Read as _, Write as _};
                     stream.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;

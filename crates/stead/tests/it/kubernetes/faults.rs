@@ -2,7 +2,7 @@
 //! database, and a second cluster with the same addresses.
 
 use super::{IMAGE, Kube, example};
-use crate::common::{World, eventually, faults::Random, said};
+use crate::common::{World, eventually, faults::Random, decode_output};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,11 +41,11 @@ fn deployed(kube: &Kube) -> Vec<IpAddr> {
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
     eventually("the Service has an IPv4 and an IPv6 address", || kube.addresses("hello").len() == 2);
     let addresses = kube.addresses("hello");
-    eventually("all replicas respond", || answers_well(kube, &addresses));
+    eventually("all replicas respond", || all_replicas_respond(kube, &addresses));
     addresses
 }
 
-fn answers_well(kube: &Kube, addresses: &[IpAddr]) -> bool {
+fn all_replicas_respond(kube: &Kube, addresses: &[IpAddr]) -> bool {
     let replicas = kube.replicas("hello");
     let all = |address: &IpAddr| {
         kube.answers(*address, 40).into_keys().collect::<BTreeSet<_>>() == replicas && !replicas.is_empty()
@@ -85,7 +85,7 @@ fn a_cluster_under_faults() {
             .arg(format!("oci-archive:{}", archive.display()))
             .arg(format!("docker://{image}"))
             .output()
-            .map(said)
+            .map(decode_output)
             .unwrap();
         assert_eq!(push.code, 0, "{}", std::mem::take(&mut push.stderr));
         let pod = ["run", "pushed", "--image-pull-policy=Always", "--restart=Never"];
@@ -145,7 +145,7 @@ fn a_cluster_under_faults() {
         w.exec("t-kfault", "node3", &["rm", "/var/lib/kubernetes/full"]);
         eventually("the disk pressure clears", || pressure("False"));
         eventually("all replicas respond", || {
-            kube.replicas("hello").len() == 2 && answers_well(&kube, &kube.addresses("hello"))
+            kube.replicas("hello").len() == 2 && all_replicas_respond(&kube, &kube.addresses("hello"))
         });
     });
     parts.run("certificates that expired while the cluster was off are renewed", || {
@@ -168,7 +168,7 @@ fn a_cluster_under_faults() {
         w.ok(&["up", &file]);
         eventually("all nodes are ready", || kube.run(&["get", "nodes"]).code == 0 && kube.ready() == names);
         eventually("all replicas respond", || {
-            kube.replicas("hello").len() == 2 && answers_well(&kube, &kube.addresses("hello"))
+            kube.replicas("hello").len() == 2 && all_replicas_respond(&kube, &kube.addresses("hello"))
         });
     });
     parts.run("a second cluster uses the same addresses", || {
@@ -180,7 +180,7 @@ fn a_cluster_under_faults() {
         let other = Kube::new(&w, "t-kfault2");
         let addresses = deployed(&other);
         assert_eq!(addresses, kube.addresses("hello"));
-        assert!(answers_well(&kube, &addresses) && answers_well(&other, &addresses));
+        assert!(all_replicas_respond(&kube, &addresses) && all_replicas_respond(&other, &addresses));
         assert!(kube.replicas("hello").is_disjoint(&other.replicas("hello")));
         w.down("t-kfault2");
     });

@@ -24,7 +24,7 @@ use stead_testkit::{
 
 const IMAGE: &str = "kubernetes-node";
 /// Matches kubeadm's own four-minute timeout for a control plane.
-const KUBEADM_PATIENCE: Duration = Duration::from_secs(240);
+const KUBEADM_TIMEOUT: Duration = Duration::from_secs(240);
 /// A `machine` section with a data disk.
 const DATA: &str = "machine: {backend: namespace, disks: [{name: data, size: 8GiB, role: data}]}";
 /// Sysctls that Kubernetes components set and that a namespace node shares with the host.
@@ -186,8 +186,8 @@ fn a_control_plane_and_two_workers() {
         let command = w.ok(&["token", "t-kube"]);
         let join: Vec<&str> = command.split_whitespace().collect();
         let dry = ["--dry-run", "--ignore-preflight-errors=all", "--node-name=outside"];
-        let said = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
-        assert!(said.contains("This node has joined the cluster"), "{said}");
+        let output = w.exec("t-kube", "node2", &[&join[..], &dry].concat());
+        assert!(output.contains("This node has joined the cluster"), "{output}");
     });
     parts.run("a worker is added and removed, and its pods move", || {
         w.ok(&["scale", "t-kube", "4"]);
@@ -272,7 +272,7 @@ fn one_of_three_control_planes_is_lost() {
     let all: BTreeSet<String> = (1..=3).map(|n| format!("node{n}")).collect();
     assert_eq!(kube.ready(), all);
     kube.ok(&["create", "configmap", "kept", "--from-literal=a=b"]);
-    changed_under_load(&w, &file, &kube);
+    rolling_restart_under_load(&w, &file, &kube);
     assert_eq!(kube.ready(), all);
     // Kill the control plane that the published port uses first.
     let status = fs::read_to_string(w.state.join("clusters/t-kube3/nodes/node1/state.json")).unwrap();
@@ -300,7 +300,7 @@ fn one_of_three_control_planes_is_lost() {
 
 /// Changes an API server argument, which triggers a rolling restart of the control planes, while clients poll the API
 /// and a Service. Failed requests must succeed within a few retries.
-fn changed_under_load(w: &World, file: &str, kube: &Kube) {
+fn rolling_restart_under_load(w: &World, file: &str, kube: &Kube) {
     kube.ok(&["apply", "-f", &example("hello.yaml")]);
     kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);
     eventually("the Service has an address", || !kube.addresses("hello").is_empty());
@@ -395,16 +395,16 @@ fn clusters_by_kubeadm() {
             w.ok(&["logs", "t-bare", "bare1"]).contains("\"start\" is not one of init, join")
         });
         ask("bare1", "/run/kubeadm-run", "init\n");
-        within(KUBEADM_PATIENCE, "the node is ready", || on("t-bare", "bare1", &nodes).code == 0);
+        within(KUBEADM_TIMEOUT, "the node is ready", || on("t-bare", "bare1", &nodes).code == 0);
         let log = w.exec("t-bare", "bare1", &["cat", "/var/log/kubeadm.out.log"]);
         assert_eq!(log.matches("control-plane has initialized successfully").count(), 1, "{log}");
     });
     w.ok(&["up", &file]);
     parts.run("standard kubeadm commands work", || {
         let ok = |command: &[&str]| {
-            let said = on("t-kubeadm", "node1", command);
-            assert_eq!(said.code, 0, "{command:?}: {}{}", said.stdout, said.stderr);
-            said.stdout
+            let output = on("t-kubeadm", "node1", command);
+            assert_eq!(output.code, 0, "{command:?}: {}{}", output.stdout, output.stderr);
+            output.stdout
         };
         let token = ok(&["kubeadm", "token", "create"]);
         assert!(ok(&["kubeadm", "token", "list"]).contains(token.trim()));
@@ -431,7 +431,7 @@ fn clusters_by_kubeadm() {
         ask("bare2", "/run/kubeadm-run", "join\n");
         let kube = Kube::new(&w, "t-kubeadm");
         let all: BTreeSet<String> = ["bare2", "node1"].map(str::to_owned).into();
-        within(KUBEADM_PATIENCE, "the machine is ready", || kube.ready() == all);
+        within(KUBEADM_TIMEOUT, "the machine is ready", || kube.ready() == all);
         kube.ok(&["cordon", "node1"]);
         kube.ok(&["apply", "-f", &example("hello.yaml")]);
         kube.ok(&["rollout", "status", "deployment/hello", "--timeout=120s"]);

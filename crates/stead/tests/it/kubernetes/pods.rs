@@ -4,7 +4,7 @@
 mod faults;
 
 use super::{DATA, IMAGE, client::Kube};
-use crate::common::{Said, World, helm, said};
+use crate::common::{CommandOutput, World, helm, decode_output};
 use serde_json::Value;
 use std::process::Command;
 use stead_testkit::{
@@ -57,7 +57,7 @@ impl Pods<'_> {
     fn helm(&self, args: &[&str]) -> String {
         let mut command = Command::new(&self.helm);
         command.args(args).env("KUBECONFIG", &self.kube.config).env("HOME", &self.w.state);
-        let Said { code, stdout, stderr } = said(command.output().unwrap());
+        let CommandOutput { code, stdout, stderr } = decode_output(command.output().unwrap());
         assert!(code == 0, "helm {args:?}: {stdout}{stderr}");
         stdout
     }
@@ -69,34 +69,34 @@ impl Pods<'_> {
     }
 
     /// Runs a command on a pod's node.
-    fn node(&self, pod: u32, command: &[&str]) -> Said {
+    fn node(&self, pod: u32, command: &[&str]) -> CommandOutput {
         let pod = format!("{RELEASE}-{pod}");
         let exec = self.kube.command(&[&["exec", &pod, "--", "stead", "pod", "shell"], command].concat());
         let mut timed = Command::new("timeout");
         timed.arg("100").arg(exec.get_program()).args(exec.get_args()).env("KUBECONFIG", &self.kube.config);
-        let said = said(timed.output().unwrap());
-        assert!(said.code != 124, "{command:?} hangs in {pod}: {said:?}");
-        said
+        let output = decode_output(timed.output().unwrap());
+        assert!(output.code != 124, "{command:?} hangs in {pod}: {output:?}");
+        output
     }
 
     #[track_caller]
     fn engine(&self, pod: u32, args: &[&str]) -> String {
-        let said = self.node(pod, &[&[self.client], args].concat());
-        assert!(said.code == 0, "{} {args:?}: {said:?}", self.client);
-        said.stdout
+        let output = self.node(pod, &[&[self.client], args].concat());
+        assert!(output.code == 0, "{} {args:?}: {output:?}", self.client);
+        output.stdout
     }
 
     /// Returns the members that are online according to `pod`.
     fn online(&self, pod: u32) -> Vec<String> {
-        let said = self.node(pod, &[self.client, "cluster", "list", "--format", "json"]);
-        let members: Value = serde_json::from_str(&said.stdout).unwrap_or_default();
+        let output = self.node(pod, &[self.client, "cluster", "list", "--format", "json"]);
+        let members: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         let members = members.as_array().into_iter().flatten();
         let online = members.filter(|member| member["status"] == "Online");
         online.map(|member| member["server_name"].as_str().unwrap().to_owned()).collect()
     }
 
     #[track_caller]
-    fn has_members(&self, count: usize) {
+    fn wait_for_members(&self, count: usize) {
         wait::within(EMULATED, &format!("{count} members are online"), || self.online(0).len() == count);
     }
 
@@ -125,11 +125,11 @@ impl Pods<'_> {
             ],
         );
         self.engine(0, &["launch", "tiny", "far", "--target", "lab-1"]);
-        self.talk();
+        self.check_connectivity();
     }
 
     /// Waits until both instances can ping each other by name.
-    fn talk(&self) {
+    fn check_connectivity(&self) {
         for (pod, from, to) in [(0, "near", "far"), (1, "far", "near")] {
             wait::within(EMULATED, &format!("{from} reaches {to}"), || {
                 self.node(pod, &["timeout", "60", self.client, "exec", from, "--", "ping", "-c1", "-W5", to])
@@ -155,19 +155,19 @@ fn kubernetes<'a>(w: &'a World, name: &str, nodes: u32, values: &str) -> Pods<'a
 fn form(pods: &Pods<'_>, parts: &mut Parts) {
     parts.run("three pods form a cluster", || {
         pods.upgrade("grace=60");
-        pods.has_members(3);
+        pods.wait_for_members(3);
     });
     parts.run("instances on two members reach each other by name", || {
         pods.launch();
     });
     parts.run("a rolling update restores each pod's instances", || {
         pods.upgrade("grace=61");
-        pods.has_members(3);
-        pods.talk();
+        pods.wait_for_members(3);
+        pods.check_connectivity();
     });
 }
 
-fn end(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
+fn uninstall(pods: &Pods<'_>, parts: &mut Parts, kept: &[&str]) {
     parts.run("uninstalling leaves only the documented objects", || {
         pods.helm(&["uninstall", RELEASE, "--wait"]);
         // Pods are deleted after their StatefulSet.
@@ -192,15 +192,15 @@ fn an_incus_cluster_in_pods() {
         wait::within(EMULATED, "lab-1 is ready again", || pods.kube.run(&ready).code == 0);
         let at = pods.engine(0, &["list", "far", "-f", "csv", "-c", "sL"]);
         assert_eq!(at.trim(), "RUNNING,lab-1");
-        pods.talk();
+        pods.check_connectivity();
     });
     parts.run("a fourth member joins, and a rollback removes it", || {
         pods.upgrade("grace=61,replicas=4");
-        pods.has_members(4);
+        pods.wait_for_members(4);
         pods.helm(&["rollback", RELEASE]);
-        pods.has_members(3);
+        pods.wait_for_members(3);
     });
-    end(&pods, &mut parts, &KEPT);
+    uninstall(&pods, &mut parts, &KEPT);
     parts.end();
     w.down(CLUSTER);
 }
@@ -214,8 +214,8 @@ fn an_incus_cluster_in_emulated_pods() {
     parts.run("members survive an outage of the Kubernetes API", || {
         let api = "p=$(pidof kube-apiserver) && kill -STOP $p && sleep 60 && kill -CONT $p";
         w.ok(&["exec", CLUSTER, "node1", "--", "sh", "-c", api]);
-        pods.has_members(3);
-        pods.talk();
+        pods.wait_for_members(3);
+        pods.check_connectivity();
         let set = pods.kube.ok(&[
             "get",
             "pods",
@@ -227,10 +227,10 @@ fn an_incus_cluster_in_emulated_pods() {
     parts.run("a fourth member joins, is removed, and joins again", || {
         for count in [4, 3, 4] {
             pods.upgrade(&format!("grace=61,replicas={count}"));
-            pods.has_members(count);
+            pods.wait_for_members(count);
         }
     });
-    end(&pods, &mut parts, &KEPT);
+    uninstall(&pods, &mut parts, &KEPT);
     parts.end();
     w.down(CLUSTER);
 }

@@ -59,9 +59,9 @@ fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32)
     let size: Vec<usize> = lines.next().unwrap().split(' ').map(|n| n.parse().unwrap()).collect();
     let font = stead_one::console::screen::Font::default();
     let pattern = |c: char| -> String {
-        let look =
-            stead_one::console::screen::Look { character: c, foreground: 1, background: 0, underline: false };
-        font.draw(&[look]).iter().map(|p| if *p == 1 { '1' } else { '0' }).collect()
+        let cell =
+            stead_one::console::screen::Cell { character: c, foreground: 1, background: 0, underline: false };
+        font.draw(&[cell]).iter().map(|p| if *p == 1 { '1' } else { '0' }).collect()
     };
     let known: std::collections::HashMap<String, char> = (' '..='~').map(|c| (pattern(c), c)).collect();
     let cells: Vec<char> = lines.map(|l| known.get(l).copied().unwrap_or('\u{fffd}')).collect();
@@ -71,7 +71,7 @@ fn screenshot(cluster: &str, port: u16, password: &str, keys: &str, wait_s: u32)
 
 /// Sends raw RFB messages and returns the server's output. Net::VNC cannot select an unoffered security type or request
 /// a resize.
-fn raw_vnc(cluster: &str, port: u16, says: &[u8]) -> Vec<u8> {
+fn raw_vnc(cluster: &str, port: u16, input: &[u8]) -> Vec<u8> {
     let script = r#"use IO::Socket::INET; my ($port) = @ARGV; local $/; my $say = <STDIN>;
         my $s = IO::Socket::INET->new(PeerAddr => "10.88.0.2", PeerPort => $port, Timeout => 5) or exit 3;
         my $got = ""; my $piece;
@@ -92,7 +92,7 @@ fn raw_vnc(cluster: &str, port: u16, says: &[u8]) -> Vec<u8> {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    child.stdin.take().unwrap().write_all(says).unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
     child.wait_with_output().unwrap().stdout
 }
 
@@ -119,12 +119,12 @@ fn a_console_for_a_stock_vnc_client() {
         let deploy = ["/x", "host", "7", "host"];
         let of_one7 = ["one-7", "host", "7", "host"];
         // Without a password, the VM runs but has no console.
-        let answer = host.call("deploy", &deploy, Some(&vm(7, "", open, "")));
-        assert!(answer.code == 0 && answer.stderr.contains("without a password"), "{}", answer.stderr);
+        let output = host.call("deploy", &deploy, Some(&vm(7, "", open, "")));
+        assert!(output.code == 0 && output.stderr.contains("without a password"), "{}", output.stderr);
         assert!(screenshot("one-vnc", 5907, "", "", 0).is_err());
-        host.done("cancel", &of_one7, None);
+        host.call_ok("cancel", &of_one7, None);
 
-        host.done("deploy", &deploy, Some(&vm(7, "", graphics, "")));
+        host.call_ok("deploy", &deploy, Some(&vm(7, "", graphics, "")));
         let screen = screenshot("one-vnc", 5907, "secret", "", 1).unwrap();
         assert!(screen.starts_with("640x400\n") && screen.ends_with("/root #"), "no prompt:\n{screen}");
         let screen = screenshot("one-vnc", 5907, "secret", "echo typed $((40+2)); stty size\r", 1).unwrap();
@@ -138,8 +138,8 @@ fn a_console_for_a_stock_vnc_client() {
         assert_eq!(one, two);
         // Clients with a wrong password, or that select "no authentication", are rejected.
         assert!(screenshot("one-vnc", 5907, "wrong", "", 0).is_err());
-        let heard = raw_vnc("one-vnc", 5907, &messages(&[b"RFB 003.008\n", &[1], &[1]]));
-        assert_eq!(heard, b"RFB 003.008\n\x01\x02", "the server continued the handshake: {heard:?}");
+        let received = raw_vnc("one-vnc", 5907, &messages(&[b"RFB 003.008\n", &[1], &[1]]));
+        assert_eq!(received, b"RFB 003.008\n\x01\x02", "the server continued the handshake: {received:?}");
 
         // The session times out without keyboard input, and the next client gets a new one.
         thread::sleep(Duration::from_secs(8));
@@ -152,24 +152,24 @@ fn a_console_for_a_stock_vnc_client() {
         assert!(screen.contains("/root #") && !screen.contains("exited"), "{screen}");
 
         // The console survives a reboot and stops when the instance is shut down.
-        host.done("reboot", &of_one7, None);
+        host.call_ok("reboot", &of_one7, None);
         assert!(screenshot("one-vnc", 5907, "secret", "", 1).unwrap().contains("/root #"));
-        host.done("shutdown", &of_one7, None);
+        host.call_ok("shutdown", &of_one7, None);
         assert!(screenshot("one-vnc", 5907, "secret", "", 0).is_err());
-        host.clean();
+        host.assert_clean();
         // It also exits if the instance is stopped outside the driver.
-        host.done("deploy", &deploy, Some(&vm(7, "", graphics, "")));
+        host.call_ok("deploy", &deploy, Some(&vm(7, "", graphics, "")));
         host.ok(&["incus", "stop", "-f", "one-7"]);
         eventually("the console has exited", || screenshot("one-vnc", 5907, "secret", "", 0).is_err());
-        host.done("cancel", &of_one7, None);
-        host.clean();
+        host.call_ok("cancel", &of_one7, None);
+        host.assert_clean();
 
         // A client can resize the terminal. The new size is sent to that client, to other clients and to later ones.
         host.run(
             &["sh", "-c", "cat >/var/tmp/one/etc/vmm/incus/lxdrc"],
             ":vnc:\n  :command: /bin/sh\n  :allow_no_password: true\n",
         );
-        host.done("deploy", &deploy, Some(&vm(7, "", open, "")));
+        host.call_ok("deploy", &deploy, Some(&vm(7, "", open, "")));
         let hello: [&[u8]; 3] = [b"RFB 003.008\n", &[1], &[1]];
         let encodings = [&[2, 0, 0, 2][..], &0_i32.to_be_bytes(), &(-308_i32).to_be_bytes()].concat();
         let update = |incremental| [&[3, incremental][..], &[0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff]].concat();
@@ -178,30 +178,30 @@ fn a_console_for_a_stock_vnc_client() {
             let screen = [0, 0, 0, 0, 0, 0, 0, 0, w[0], w[1], h[0], h[1], 0, 0, 0, 0];
             [&[251, 0, w[0], w[1], h[0], h[1], 1, 0][..], &screen].concat()
         };
-        let asks = |parts: &[&[u8]]| raw_vnc("one-vnc", 5907, &messages(&[&hello, parts].concat()));
-        let told = |heard: &[u8], reason: u16, status: u16, (width, height): (u16, u16)| {
+        let send = |parts: &[&[u8]]| raw_vnc("one-vnc", 5907, &messages(&[&hello, parts].concat()));
+        let has_resize = |received: &[u8], reason: u16, status: u16, (width, height): (u16, u16)| {
             let head = [reason, status, width, height].map(u16::to_be_bytes).concat();
             let rectangle = [&head[..], &(-308_i32).to_be_bytes()].concat();
-            heard.windows(rectangle.len()).any(|w| w == rectangle)
+            received.windows(rectangle.len()).any(|w| w == rectangle)
         };
         let first = [encodings.clone(), update(0)].concat();
-        let wish = [size(1000, 700), update(1)].concat();
+        let resize_request = [size(1000, 700), update(1)].concat();
         // The second client only watches, and stays connected until after the resize.
-        let (asker, looker) = thread::scope(|s| {
-            let looker = s.spawn(|| asks(&[&first, &[]]));
+        let (resizer, viewer) = thread::scope(|s| {
+            let viewer = s.spawn(|| send(&[&first, &[]]));
             thread::sleep(Duration::from_millis(1500));
-            let asker = asks(&[&first, &wish]);
-            (asker, looker.join().unwrap())
+            let resizer = send(&[&first, &resize_request]);
+            (resizer, viewer.join().unwrap())
         });
         // Sizes are rounded down to 8x16 cells.
-        assert!(told(&asker, 0, 0, (800, 592)), "the initial size was not sent");
-        assert!(told(&asker, 1, 0, (1000, 688)), "the resize request was not acknowledged");
-        assert!(told(&looker, 2, 0, (1000, 688)), "the other client was not notified of the resize");
-        let refused = asks(&[&first, &[size(9999, 9999), update(1)].concat()]);
-        assert!(told(&refused, 1, 3, (1000, 688)), "the invalid resize request was not rejected");
+        assert!(has_resize(&resizer, 0, 0, (800, 592)), "the initial size was not sent");
+        assert!(has_resize(&resizer, 1, 0, (1000, 688)), "the resize request was not acknowledged");
+        assert!(has_resize(&viewer, 2, 0, (1000, 688)), "the other client was not notified of the resize");
+        let refused = send(&[&first, &[size(9999, 9999), update(1)].concat()]);
+        assert!(has_resize(&refused, 1, 3, (1000, 688)), "the invalid resize request was not rejected");
         let screen = screenshot("one-vnc", 5907, "", "stty size\r", 1).unwrap();
         assert!(screen.starts_with("1000x688\n") && screen.contains("43 125"), "{screen}");
-        host.done("cancel", &of_one7, None);
-        host.clean();
+        host.call_ok("cancel", &of_one7, None);
+        host.assert_clean();
     });
 }

@@ -98,7 +98,7 @@ fn images_volumes_and_context(host: &Host<'_>) {
             1,
         )
     };
-    host.done("deploy", &["/x", "host", "7", "host"], Some(&document("")));
+    host.call_ok("deploy", &["/x", "host", "7", "host"], Some(&document("")));
 
     // Each image has its own nbd device with the requested cache mode, and the root filesystem is mounted from the
     // first.
@@ -139,7 +139,7 @@ fn images_volumes_and_context(host: &Host<'_>) {
     let before = kib(host, "one-7", "/data");
     host.ok(&["sh", "-c", "DM_DISABLE_UDEV=1 lvextend -q -L 64M vg-one-0/lv-one-7-2"]);
     let running = action("one-7", &document("one-7"));
-    host.done("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&running));
+    host.call_ok("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&running));
     let after = kib(host, "one-7", "/data");
     assert!(before < 32 << 10 && after > 48 << 10, "the volume's filesystem did not grow as expected: from {before} KiB to {after} KiB");
     let refused = host.call("resize_disk", &["one-7", "0", "80", "x", "host", "7", "host"], Some(&running));
@@ -147,16 +147,16 @@ fn images_volumes_and_context(host: &Host<'_>) {
 
     // Shutdown releases all devices before it returns, so the transfer driver can use the image immediately.
     let of_one7 = ["one-7", "host", "7", "host"];
-    host.done("shutdown", &of_one7, None);
+    host.call_ok("shutdown", &of_one7, None);
     let checked = "pidof qemu-nbd; qemu-img check /var/lib/one/datastores/0/7/disk.0";
     let checked = host.ok(&["sh", "-c", checked]);
     assert!(checked.starts_with("No errors were found on the image"), "{checked}");
-    free(host);
+    assert_released(host);
     // The guest's writes were persisted.
-    host.done("deploy", &["/x", "host", "7", "host"], Some(&document("")));
+    host.call_ok("deploy", &["/x", "host", "7", "host"], Some(&document("")));
     assert_eq!(host.inside("one-7", "cat /kept; ls /data"), "kept\nlost+found\nwritten\n");
-    host.done("cancel", &of_one7, None);
-    free(host);
+    host.call_ok("cancel", &of_one7, None);
+    assert_released(host);
     let remove = format!(
         "export DM_DISABLE_UDEV=1; lvremove -q -y vg-one-0/lv-one-7-2 && vgremove -q vg-one-0 && losetup --detach {volume}"
     );
@@ -165,7 +165,7 @@ fn images_volumes_and_context(host: &Host<'_>) {
 
 /// Tests a VM whose root is a partition of a raw image, and hotplugs a partitioned qcow2 image into it.
 fn partitions(host: &Host<'_>) {
-    host.done("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
+    host.call_ok("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
     assert_eq!(host.inside("one-9", "cat /which /store/which"), "second\nfirst\n");
     host.inside("one-9", "touch /new /store/new && ls -ln /new /store/new");
     let disk = "<DISK><DISK_ID>2</DISK_ID><SIZE>36</SIZE><READONLY>YES</READONLY><TARGET>/parts</TARGET><ATTACH>YES</ATTACH></DISK>";
@@ -178,21 +178,21 @@ fn partitions(host: &Host<'_>) {
     assert_eq!(host.inside("one-9", "cat /parts/which"), "second\n");
     let of_one9 = ["one-9", "host", "9", "host"];
     if attached.stderr.contains("after the next start") {
-        host.done("reboot", &of_one9, None);
+        host.call_ok("reboot", &of_one9, None);
     } else {
         // LXD 5.0 can hotplug only one idmapped filesystem per disk.
         assert!(host.driver == "lxd" && attached.stderr.contains("after the next deploy"), "{}", attached.stderr);
-        host.done("shutdown", &of_one9, None);
-        host.done("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", disk, "")));
+        host.call_ok("shutdown", &of_one9, None);
+        host.call_ok("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", disk, "")));
     }
     assert_eq!(host.inside("one-9", "cat /parts/which /parts/store/which"), "second\nfirst\n");
     let write = "for at in /parts /parts/store; do touch $at/x 2>/dev/null || echo refused; done";
     assert_eq!(host.inside("one-9", write), "refused\nrefused\n");
     assert!(connected(host).values().all(|l| l.contains(" --read-only ")), "{:?}", connected(host));
-    host.done("detach_disk", &["one-9", path, "vdb", "1", "9", "host"], Some(&document));
+    host.call_ok("detach_disk", &["one-9", path, "vdb", "1", "9", "host"], Some(&document));
     assert_eq!(connected(host), BTreeMap::new());
-    host.done("cancel", &of_one9, None);
-    free(host);
+    host.call_ok("cancel", &of_one9, None);
+    assert_released(host);
 }
 
 /// Tests a VM with one Ceph disk of each kind: cloned, volatile and persistent.
@@ -241,15 +241,15 @@ fn ceph(host: &Host<'_>) {
     let refused = host.call("deploy", &deploy, Some(&document("", "nobody")));
     assert!(refused.code == 1 && refused.stderr.contains(" --id nobody one/"), "{}", refused.stderr);
     assert!(!refused.stderr.contains("disk cleanup is incomplete"), "{}", refused.stderr);
-    free(host);
+    assert_released(host);
     host.ok(&["mv", "/usr/bin/rbd-nbd", "/usr/bin/rbd-nbd.away"]);
     let refused = host.call("deploy", &deploy, Some(&document("", "one")));
     assert!(refused.code == 1 && refused.stderr.contains("rbd-nbd is not installed"), "{}", refused.stderr);
     assert!(!refused.stderr.contains("disk cleanup is incomplete"), "{}", refused.stderr);
-    free(host);
+    assert_released(host);
     host.ok(&["mv", "/usr/bin/rbd-nbd.away", "/usr/bin/rbd-nbd"]);
 
-    host.done("deploy", &deploy, Some(&document("", "one")));
+    host.call_ok("deploy", &deploy, Some(&document("", "one")));
     let nbds = connected(host);
     let mut images: Vec<&str> =
         nbds.values().filter_map(|l| l.trim_end().split(" --id one one/").nth(1)).collect();
@@ -265,15 +265,15 @@ fn ceph(host: &Host<'_>) {
 
     let before = kib(host, "one-8", "/data");
     let running = action("one-8", &document("one-8", "one"));
-    host.done("resize_disk", &["one-8", "2", "64", "x", "host", "8", "host"], Some(&running));
+    host.call_ok("resize_disk", &["one-8", "2", "64", "x", "host", "8", "host"], Some(&running));
     let after = kib(host, "one-8", "/data");
     assert!(
         before < 32 << 10 && after > 48 << 10,
         "the Ceph image's filesystem did not grow as expected: from {before} KiB to {after} KiB"
     );
 
-    host.done("shutdown", &["one-8", "host", "8", "host"], None);
-    free(host);
+    host.call_ok("shutdown", &["one-8", "host", "8", "host"], None);
+    assert_released(host);
     // The guest's writes reached Ceph, and the images have no watchers left, so they can be removed.
     let remove = "
         set -e
@@ -289,14 +289,14 @@ fn ceph(host: &Host<'_>) {
 fn connected(host: &Host<'_>) -> BTreeMap<String, String> {
     let script = "cd /sys/block; for d in nbd*; do [ ! -e $d/pid ] || \
                   echo $d $(tr '\\0' ' ' </proc/$(cat $d/pid)/cmdline); done";
-    let told = host.ok(&["sh", "-c", script]);
-    told.lines().filter_map(|l| l.split_once(' ')).map(|(d, l)| (d.to_owned(), l.to_owned())).collect()
+    let output = host.ok(&["sh", "-c", script]);
+    output.lines().filter_map(|l| l.split_once(' ')).map(|(d, l)| (d.to_owned(), l.to_owned())).collect()
 }
 
 /// Asserts that no VM resources or nbd servers remain on the host.
 #[track_caller]
-fn free(host: &Host<'_>) {
-    host.clean();
+fn assert_released(host: &Host<'_>) {
+    host.assert_clean();
     assert_eq!(connected(host), BTreeMap::new());
     eventually("the nbd servers have exited", || {
         host.run(&["pidof", "qemu-nbd", "rbd-nbd"], "").code == 1
@@ -305,7 +305,7 @@ fn free(host: &Host<'_>) {
 
 /// Returns the size in KiB of the filesystem at `at`, as seen in the instance.
 fn kib(host: &Host<'_>, instance: &str, at: &str) -> u64 {
-    let told = host.inside(instance, &format!("df -k {at}"));
+    let output = host.inside(instance, &format!("df -k {at}"));
     // Count columns from the right, because df puts a long filesystem name on its own line.
-    told.split_whitespace().rev().nth(4).unwrap().parse().unwrap()
+    output.split_whitespace().rev().nth(4).unwrap().parse().unwrap()
 }

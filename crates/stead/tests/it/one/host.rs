@@ -1,7 +1,7 @@
 //! Helpers that turn a node into an OpenNebula host, call the driver's scripts the way `one_vmm_exec` does, and check
 //! for leftovers.
 
-use crate::common::{World, eventually, said};
+use crate::common::{World, eventually, decode_output};
 use std::{
     fs,
     io::Write as _,
@@ -44,7 +44,7 @@ done";
 /// The minimal environment that a script gets through oned's SSH connection.
 const ENVIRONMENT: [&str; 3] = ["PATH=/usr/local/bin:/usr/bin:/bin", "HOME=/var/lib/one", "LANG=C"];
 
-pub struct Answer {
+pub struct CommandOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
@@ -55,7 +55,7 @@ impl Host<'_> {
     pub const REMOTES: &'static str = "find /var/tmp/one -mindepth 1 ! -name VERSION | sort";
 
     /// Runs a command on the node with `input` on stdin.
-    pub fn run(&self, command: &[&str], input: &str) -> Answer {
+    pub fn run(&self, command: &[&str], input: &str) -> CommandOutput {
         let mut args = vec!["exec", "-T", self.cluster, self.node, "--"];
         args.extend(command);
         let mut child = self
@@ -70,19 +70,19 @@ impl Host<'_> {
         let input = input.to_owned();
         // Ignore write errors, since a script that does not read stdin closes it.
         let writer = thread::spawn(move || drop(stdin.write_all(input.as_bytes())));
-        let said = said(child.wait_with_output().unwrap());
+        let finished = decode_output(child.wait_with_output().unwrap());
         writer.join().unwrap();
-        Answer { code: said.code, stdout: said.stdout, stderr: said.stderr }
+        CommandOutput { code: finished.code, stdout: finished.stdout, stderr: finished.stderr }
     }
     #[track_caller]
     pub fn ok(&self, command: &[&str]) -> String {
-        let answer = self.run(command, "");
-        assert!(answer.code == 0, "{command:?}: {}\n{}\n{}", answer.code, answer.stdout, answer.stderr);
-        answer.stdout
+        let output = self.run(command, "");
+        assert!(output.code == 0, "{command:?}: {}\n{}\n{}", output.code, output.stdout, output.stderr);
+        output.stdout
     }
     /// Calls a script the way one_vmm_exec does over SSH, by sending `cat << EOT | script arguments` to a shell's
     /// stdin. The shell's next command follows the document, so this also detects a script that reads too much.
-    pub fn call(&self, script: &str, arguments: &[&str], document: Option<&str>) -> Answer {
+    pub fn call(&self, script: &str, arguments: &[&str], document: Option<&str>) -> CommandOutput {
         let quoted: Vec<String> = arguments.iter().map(|a| format!("'{a}'")).collect();
         let path = format!("/var/tmp/one/vmm/{}/{script}", self.driver);
         let line = format!("{path} {}", quoted.join(" "));
@@ -103,23 +103,23 @@ impl Host<'_> {
         };
         let text = format!("cd /var/lib/one\n{text}echo \"ExitCode: $?\" >&2\nexit 0\n");
         command.extend(["sh", "-s"]);
-        let answer = self.run(&command, &text);
-        let (stderr, code) = answer.stderr.rsplit_once("ExitCode: ").unwrap_or_else(|| {
-            panic!("{script} consumed the shell's next command:\n{}\n{}", answer.stdout, answer.stderr)
+        let output = self.run(&command, &text);
+        let (stderr, code) = output.stderr.rsplit_once("ExitCode: ").unwrap_or_else(|| {
+            panic!("{script} consumed the shell's next command:\n{}\n{}", output.stdout, output.stderr)
         });
-        Answer { code: code.trim().parse().unwrap(), stdout: answer.stdout, stderr: stderr.to_owned() }
+        CommandOutput { code: code.trim().parse().unwrap(), stdout: output.stdout, stderr: stderr.to_owned() }
     }
     #[track_caller]
-    pub fn done(&self, script: &str, arguments: &[&str], document: Option<&str>) -> String {
-        let answer = self.call(script, arguments, document);
+    pub fn call_ok(&self, script: &str, arguments: &[&str], document: Option<&str>) -> String {
+        let output = self.call(script, arguments, document);
         assert!(
-            answer.code == 0,
+            output.code == 0,
             "{script} {arguments:?}: exit {}\n{}\n{}",
-            answer.code,
-            answer.stdout,
-            answer.stderr
+            output.code,
+            output.stdout,
+            output.stderr
         );
-        answer.stdout
+        output.stdout
     }
     /// Returns the name of the engine's command-line client.
     pub fn client(&self) -> &'static str {
@@ -133,9 +133,9 @@ impl Host<'_> {
     pub fn inside(&self, instance: &str, command: &str) -> String {
         const END: &str = "that was all";
         static CALLS: AtomicU32 = AtomicU32::new(0);
-        let said = format!("/.said-{}", CALLS.fetch_add(1, Ordering::Relaxed));
-        let read = format!("cat {said}; echo '{END}'");
-        let mut script = format!("({command}\n) >{said}; code=$?; {read}; exit $code");
+        let output_file = format!("/.said-{}", CALLS.fetch_add(1, Ordering::Relaxed));
+        let read = format!("cat {output_file}; echo '{END}'");
+        let mut script = format!("({command}\n) >{output_file}; code=$?; {read}; exit $code");
         for _ in 0..5 {
             let whole = self.ok(&[self.client(), "exec", instance, "--", "/bin/sh", "-c", &script]);
             if let Some(text) = whole.strip_suffix(&format!("{END}\n")) {
@@ -166,7 +166,7 @@ impl Host<'_> {
         self.ok(&["sh", "-c", script])
     }
     #[track_caller]
-    pub fn clean(&self) {
+    pub fn assert_clean(&self) {
         eventually("the host is clean", || {
             let left = self.leftovers();
             if !left.is_empty() {
@@ -321,6 +321,6 @@ pub fn context_disk(host: &Host<'_>, vm: u32, contents: &str) {
         "mkdir -p /tmp/context && cat >/tmp/context/context.sh && rm -f /var/lib/one/datastores/0/{vm}/disk.1 && \
          mksquashfs /tmp/context /var/lib/one/datastores/0/{vm}/disk.1 -quiet -no-progress >/dev/null"
     );
-    let answer = host.run(&["sh", "-c", &script], contents);
-    assert!(answer.code == 0, "{}", answer.stderr);
+    let output = host.run(&["sh", "-c", &script], contents);
+    assert!(output.code == 0, "{}", output.stderr);
 }

@@ -6,7 +6,7 @@ use std::{thread, time::Duration};
 use stead_testkit::parts::Parts;
 
 /// The VM that [`lifecycle`] tests. It has ID 7, one NIC, and root, volatile, swap and context disks.
-struct Life<'w> {
+struct TestVm<'w> {
     host: Host<'w>,
     /// The template sections other than the root disk.
     more: String,
@@ -18,7 +18,7 @@ struct Life<'w> {
 const DIRECTORY: &str = "/var/lib/one/datastores/0/7";
 const CHECKPOINT: &str = "/var/lib/one//datastores/0/7/checkpoint";
 const DEPLOY: [&str; 4] = ["/var/lib/one//datastores/0/7/deployment.0", "host", "7", "host"];
-const OF_ONE7: [&str; 4] = ["one-7", "host", "7", "host"];
+const VM7_ARGS: [&str; 4] = ["one-7", "host", "7", "host"];
 const ATTACH_NIC: [&str; 8] =
     ["one-7", "02:00:c0:a8:00:02", "onebr0", "-", "ovswitch", "one-7-1", "7", "host"];
 const DETACH_NIC: [&str; 4] = ["one-7", "02:00:c0:a8:00:02", "7", "host"];
@@ -29,20 +29,20 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
     let more = format!(
         "{VOLATILE}{SWAP}{NIC}{CONTEXT}<RAW><TYPE>lxd</TYPE><DATA><![CDATA[\"user.mine\": \"kept\"]]></DATA></RAW>"
     );
-    let life = Life {
+    let life = TestVm {
         host: *host,
         new: vm(7, "", &more, ""),
         running: action("one-7", &vm(7, "one-7", &more, "")),
         more,
     };
-    type Part<'w> = fn(&Life<'w>);
+    type Part<'w> = fn(&TestVm<'w>);
     let all: [(&str, Part<'w>); 6] = [
-        ("deploy", Life::deployed),
-        ("hotplug and resize", Life::changed),
-        ("snapshots and restarts", Life::snapshots),
-        ("save and restore", Life::saved),
-        ("unresponsive guest", Life::deaf),
-        ("shutdown and cancel", Life::ended),
+        ("deploy", TestVm::deployed),
+        ("hotplug and resize", TestVm::changed),
+        ("snapshots and restarts", TestVm::snapshots),
+        ("save and restore", TestVm::saved),
+        ("unresponsive guest", TestVm::unresponsive_guest),
+        ("shutdown and cancel", TestVm::ended),
     ];
     for (name, part) in all {
         parts.run(&format!("{name}{place}"), || {
@@ -50,16 +50,16 @@ pub fn lifecycle<'w>(host: &Host<'w>, parts: &mut Parts) {
             part(&life);
         });
     }
-    host.done("cancel", &OF_ONE7, None);
+    host.call_ok("cancel", &VM7_ARGS, None);
     host.ok(&["rm", "-rf", DIRECTORY]);
 }
 
-impl Life<'_> {
+impl TestVm<'_> {
     /// Removes anything left by the previous part and deploys the VM with new disks.
     fn begin(&self) {
         let host = &self.host;
-        host.done("cancel", &OF_ONE7, None);
-        host.clean();
+        host.call_ok("cancel", &VM7_ARGS, None);
+        host.assert_clean();
         host.ok(&["rm", "-rf", DIRECTORY]);
         host.prepare(7);
         context_disk(host, 7, "ETH0_IP=10.0.0.7\n");
@@ -68,7 +68,7 @@ impl Life<'_> {
     }
 
     fn deploy(&self) {
-        assert_eq!(self.host.done("deploy", &DEPLOY, Some(&self.new)), "one-7\n");
+        assert_eq!(self.host.call_ok("deploy", &DEPLOY, Some(&self.new)), "one-7\n");
     }
 
     /// Returns the VM's action document with extra template sections.
@@ -124,10 +124,10 @@ impl Life<'_> {
     fn changed(&self) {
         let Self { host, running, .. } = self;
         let with_nic = self.with_nic();
-        host.done("attach_nic", &ATTACH_NIC, Some(&with_nic));
+        host.call_ok("attach_nic", &ATTACH_NIC, Some(&with_nic));
         assert!(host.inside("one-7", "cat /sys/class/net/eth1/address").contains("02:00:c0:a8:00:02"));
         ports_dropped(host);
-        host.done("detach_nic", &DETACH_NIC, Some(&with_nic));
+        host.call_ok("detach_nic", &DETACH_NIC, Some(&with_nic));
         assert!(!host.inside("one-7", "ls /sys/class/net").contains("eth1"));
         assert_eq!(ports_dropped(host), "--if-exists del-port onebr0 one-7-1\n");
 
@@ -135,13 +135,13 @@ impl Life<'_> {
         let with_disk = self.with("<DISK><DISK_ID>4</DISK_ID><TYPE>fs</TYPE><FS>xfs</FS><DRIVER>raw</DRIVER><SIZE>320</SIZE><TARGET>vdd</TARGET><ATTACH>YES</ATTACH></DISK>");
         let path = "/var/lib/one//datastores/0/7/disk.4";
         let attach_disk = ["one-7", path, "vdd", "3", "PFZNLz4=", "7", "host"];
-        host.done("attach_disk", &attach_disk, Some(&with_disk));
+        host.call_ok("attach_disk", &attach_disk, Some(&with_disk));
         host.inside("one-7", "echo x >/media/4/file");
         // OpenNebula repeats an action if it does not receive the result.
-        host.done("attach_disk", &attach_disk, Some(&with_disk));
+        host.call_ok("attach_disk", &attach_disk, Some(&with_disk));
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
         // The transfer drivers do not extend the disk file of a running VM, so the driver must.
-        host.done("resize_disk", &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"], Some(&with_disk));
+        host.call_ok("resize_disk", &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"], Some(&with_disk));
         let size = host.inside("one-7", "df -k /media/4 | grep media");
         let size: u64 = size.split_whitespace().nth(1).unwrap().parse().unwrap();
         assert!(size > 330 << 10, "the disk did not grow: {size} KiB");
@@ -153,13 +153,13 @@ impl Life<'_> {
         assert!(refused.code == 1 && refused.stderr.contains("is busy: stop the processes"), "{}", refused.stderr);
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
         host.inside("one-7", &format!("kill {}", user.trim()));
-        host.done("detach_disk", &detach_disk, Some(&with_disk));
+        host.call_ok("detach_disk", &detach_disk, Some(&with_disk));
         assert!(!host.inside("one-7", "cat /proc/mounts").contains("/media/4"));
 
-        host.done("prereconfigure", &["one-7", "hda", "7", "host"], Some(running));
+        host.call_ok("prereconfigure", &["one-7", "hda", "7", "host"], Some(running));
         context_disk(host, 7, "ETH0_IP=10.0.0.77\n");
         let reconfigure = ["one-7", "hda", "/var/lib/one//datastores/0/7/disk.1", "7", "host"];
-        host.done("reconfigure", &reconfigure, Some(running));
+        host.call_ok("reconfigure", &reconfigure, Some(running));
         assert_eq!(host.inside("one-7", "cat /context/context.sh"), "ETH0_IP=10.0.0.77\n");
 
         self.resize("96");
@@ -172,7 +172,7 @@ impl Life<'_> {
             .running
             .replace("<MEMORY><![CDATA[64]]>", &format!("<MEMORY><![CDATA[{memory}]]>"))
             .replace("[0.5]", "[0.75]");
-        self.host.done("resize", &["one-7", "7", "host"], Some(&larger));
+        self.host.call_ok("resize", &["one-7", "7", "host"], Some(&larger));
         assert_eq!(self.host.setting("one-7", "limits.memory"), format!("{memory}MiB"));
     }
 
@@ -180,18 +180,18 @@ impl Life<'_> {
     fn snapshots(&self) {
         let host = &self.host;
         host.inside("one-7", "touch /data/written; echo before >/state");
-        assert_eq!(host.done("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
+        assert_eq!(host.call_ok("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
         host.inside("one-7", "echo after >/state");
         restart(host, "reboot");
         assert_eq!(host.inside("one-7", "cat /state"), "after\n");
         // Create a stale interface with the name that the NIC needs.
         host.ok(&["ip", "link", "add", "one-7-1", "type", "veth", "peer", "name", "left-behind"]);
-        host.done("attach_nic", &ATTACH_NIC, Some(&self.with_nic()));
+        host.call_ok("attach_nic", &ATTACH_NIC, Some(&self.with_nic()));
         self.resize("128");
         let unknown = host.call("snapshot_revert", &["one-7", "snap-9", "7", "host"], None);
         assert!(unknown.code == 1 && unknown.stderr.contains("has no snapshot snap-9"), "{}", unknown.stderr);
         assert_eq!(host.inside("one-7", "cat /state"), "after\n");
-        host.done("snapshot_revert", &["one-7", "snap-0", "7", "host"], None);
+        host.call_ok("snapshot_revert", &["one-7", "snap-0", "7", "host"], None);
         assert_eq!(host.status("one-7"), "RUNNING");
         assert_eq!(host.setting("one-7", "user.one_status"), "1");
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
@@ -207,7 +207,7 @@ impl Life<'_> {
         // A reboot starts an instance that had stopped on its own, whether the script is called once or twice.
         host.ok(&[host.client(), "stop", "-f", "one-7"]);
         for _ in 0..if host.driver == "lxd" { 2 } else { 1 } {
-            host.done("reboot", &OF_ONE7, None);
+            host.call_ok("reboot", &VM7_ARGS, None);
         }
         assert_eq!(host.status("one-7"), "RUNNING");
         assert_eq!(host.setting("one-7", "user.one_status"), "1");
@@ -216,19 +216,19 @@ impl Life<'_> {
     fn saved(&self) {
         let Self { host, running, .. } = self;
         host.inside("one-7", "touch /data/written; echo before >/state");
-        assert_eq!(host.done("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
+        assert_eq!(host.call_ok("snapshot_create", &["one-7", "0", "7", "host"], None), "snap-0\n");
         // A VM with snapshots stays on this host when saved. Monitoring hides it without suppressing SYNC_STATE.
-        host.done("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
+        host.call_ok("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
         assert_eq!(host.status("one-7"), "STOPPED");
         let status = probe(host, "vm/status/stead-vm-status.sh");
         assert!(status.contains("SYNC_STATE=yes") && !status.contains("one-7"), "{status}");
-        host.clean();
-        host.done("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
+        host.assert_clean();
+        host.call_ok("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
         host.inside("one-7", "echo later >/state");
-        host.done("snapshot_revert", &["one-7", "snap-0", "7", "host"], None);
+        host.call_ok("snapshot_revert", &["one-7", "snap-0", "7", "host"], None);
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
-        host.done("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
-        host.done("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
+        host.call_ok("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
+        host.call_ok("snapshot_delete", &["one-7", "snap-0", "7", "host"], None);
 
         // If the save fails, the VM keeps running.
         let taken = "/var/lib/one//datastores/0/7/taken";
@@ -245,17 +245,17 @@ impl Life<'_> {
         assert_eq!(saved.code, 0, "{}", saved.stderr);
         assert!(saved.stderr.contains("cannot save the process state"), "{}", saved.stderr);
         assert_eq!(host.status("one-7"), "absent");
-        host.clean();
-        host.done("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
+        host.assert_clean();
+        host.call_ok("restore", &[CHECKPOINT, "host", "one-7", "7", "host"], Some(running));
         assert_eq!(host.inside("one-7", "cat /state"), "before\n");
         assert_eq!(host.inside("one-7", "ls /data"), "lost+found\nwritten\n");
     }
 
     /// Tests a guest that ignores shutdown requests. The shutdown fails and monitoring still reports the VM as running.
     /// A cancel succeeds both after and during the shutdown.
-    fn deaf(&self) {
+    fn unresponsive_guest(&self) {
         let host = &self.host;
-        let deafen = || {
+        let freeze_init = || {
             let script = format!("kill -STOP $({} info one-7 | sed -n 's/^P[Ii][Dd]: //p')", host.client());
             host.ok(&["sh", "-c", &script]);
         };
@@ -267,18 +267,18 @@ impl Life<'_> {
         let status = || probe(host, "vm/status/stead-vm-status.sh");
         let shown = "SYNC_STATE=yes\nMISSING_STATE=POWEROFF\nVM = [ ID=\"7\", DEPLOY_ID=\"one-7\", STATE=\"RUNNING\" ]\n";
         set(2);
-        deafen();
-        let late = host.call("shutdown", &OF_ONE7, None);
+        freeze_init();
+        let late = host.call("shutdown", &VM7_ARGS, None);
         set(120);
         assert_eq!(late.code, 1, "{}", late.stderr);
         assert_eq!(status(), shown, "{}", late.stderr);
         self.cancelled();
         self.deploy();
 
-        deafen();
-        let asked = format!("/var/tmp/one/vmm/{}/shutdown one-7 host 7 host", host.driver);
+        freeze_init();
+        let shutdown = format!("/var/tmp/one/vmm/{}/shutdown one-7 host 7 host", host.driver);
         let begin = format!(
-            "{asked} >/dev/null 2>&1 & while flock -n /run/stead-one/locks/one-7 true; do sleep 0.05; done"
+            "{shutdown} >/dev/null 2>&1 & while flock -n /run/stead-one/locks/one-7 true; do sleep 0.05; done"
         );
         host.ok(&["sh", "-c", &begin]);
         assert_eq!(status(), shown, "a VM must be reported as running while it shuts down");
@@ -286,17 +286,17 @@ impl Life<'_> {
     }
 
     fn cancelled(&self) {
-        self.host.done("cancel", &OF_ONE7, None);
+        self.host.call_ok("cancel", &VM7_ARGS, None);
         assert_eq!(self.host.status("one-7"), "absent");
-        self.host.clean();
+        self.host.assert_clean();
     }
 
     fn ended(&self) {
         let host = &self.host;
         host.inside("one-7", "touch /written");
-        host.done("shutdown", &OF_ONE7, None);
+        host.call_ok("shutdown", &VM7_ARGS, None);
         assert_eq!(host.status("one-7"), "absent");
-        host.clean();
+        host.assert_clean();
         host.ok(&["test", "-s", &format!("{DIRECTORY}/idmaps.lxd")]);
 
         // Test cancel, also on an instance that no longer exists. A stale host interface from the last run must not
@@ -305,7 +305,7 @@ impl Life<'_> {
         self.deploy();
         // After the redeploy, root still owns its files, so the owners were not shifted twice.
         host.inside("one-7", "touch /again && ls -ln /written | grep -q ' 0  *0 '");
-        host.done("cancel", &OF_ONE7, None);
+        host.call_ok("cancel", &VM7_ARGS, None);
         self.cancelled();
         if !host.local {
             reused_images(host);
@@ -318,23 +318,23 @@ impl Life<'_> {
 fn reused_images(host: &Host<'_>) {
     let of_one9 = ["one-9", "host", "9", "host"];
     let deployed = |file: &str| {
-        host.done("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
+        host.call_ok("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
         host.inside("one-9", &format!("touch /mine && ls -ln /mine {file} | grep -c ' 0  *0 '"))
     };
     let directory = "/var/lib/one/datastores/0/9";
     host.ok(&["mkdir", directory]);
     host.ok(&["mv", "/var/lib/one/datastores/0/7/disk.0", directory]);
     assert_eq!(deployed("/written"), "2\n");
-    host.done("shutdown", &of_one9, None);
+    host.call_ok("shutdown", &of_one9, None);
     host.prepare(9);
     assert_eq!(deployed("/sbin/init"), "2\n");
-    host.done("cancel", &of_one9, None);
+    host.call_ok("cancel", &of_one9, None);
     // For an image without an init, the error must include the cause from the LXC log.
     host.ok(&["mkfs.ext4", "-qF", &format!("{directory}/disk.0")]);
     let empty = host.call("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", "", "")));
     assert!(empty.code == 1 && empty.stderr.contains("instance one-9 failed to start: "), "{}", empty.stderr);
     assert!(empty.stderr.contains("Failed to exec \"/sbin/init\""), "{}", empty.stderr);
-    host.clean();
+    host.assert_clean();
     host.ok(&["rm", "-r", directory]);
 }
 
@@ -345,7 +345,7 @@ pub fn devices(host: &Host<'_>) {
     let limited = VOLATILE.replace("<TARGET>", "<TOTAL_IOPS_SEC>500</TOTAL_IOPS_SEC><TARGET>");
     let more = format!("{limited}<NUMA_NODE><CPUS>1</CPUS></NUMA_NODE>");
     let deploy = ["/x", "host", "8", "host"];
-    host.done("deploy", &deploy, Some(&vm(8, "", &more, "")));
+    host.call_ok("deploy", &deploy, Some(&vm(8, "", &more, "")));
     // A single number would be read as a CPU count, so expect a range. LXD 5.0 does not apply pinning on these nodes,
     // so only its setting is checked.
     assert_eq!(host.setting("one-8", "limits.cpu"), "1-1");
@@ -365,31 +365,31 @@ pub fn devices(host: &Host<'_>) {
         .collect();
     assert!(limits.contains("500"), "the I/O limit is not set: {limits:?}");
     // The CPUs of all NUMA nodes are combined.
-    host.done("cancel", &["one-8", "host", "8", "host"], None);
+    host.call_ok("cancel", &["one-8", "host", "8", "host"], None);
     let two = format!("{more}<NUMA_NODE><CPUS>0</CPUS></NUMA_NODE>");
-    host.done("deploy", &deploy, Some(&vm(8, "", &two, "")));
+    host.call_ok("deploy", &deploy, Some(&vm(8, "", &two, "")));
     assert_eq!(host.setting("one-8", "limits.cpu"), "0,1");
-    host.done("cancel", &["one-8", "host", "8", "host"], None);
+    host.call_ok("cancel", &["one-8", "host", "8", "host"], None);
 
     let present = host.ok(&["sh", "-c", "ls /sys/bus/pci/devices 2>/dev/null | head -1"]);
     let present = (!present.is_empty()).then(|| present.trim().to_owned());
     let cases =
         [(present, "its host driver provides no GPU or character device"), (Some("0000:ff:1f.7".to_owned()), "not found on this host")];
-    for (address, why) in cases {
+    for (address, message) in cases {
         let Some(address) = address else { continue };
         let pci = format!("<PCI><ADDRESS>{address}</ADDRESS></PCI>");
         let refused = host.call("deploy", &deploy, Some(&vm(8, "", &pci, "")));
-        assert!(refused.code == 1 && refused.stderr.contains(why), "{address}: {}", refused.stderr);
+        assert!(refused.code == 1 && refused.stderr.contains(message), "{address}: {}", refused.stderr);
         assert_eq!(host.status("one-8"), "absent");
     }
-    host.clean();
+    host.assert_clean();
     host.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
 }
 
 /// Returns and clears the logged `ovs-vsctl del-port` calls. Other calls come from the engine and are ignored.
 fn ports_dropped(host: &Host<'_>) -> String {
-    let told = host.ok(&["sh", "-c", "cat /run/ovs-vsctl.log 2>/dev/null; rm -f /run/ovs-vsctl.log"]);
-    told.lines().filter(|l| l.contains("del-port")).map(|l| format!("{l}\n")).collect()
+    let log = host.ok(&["sh", "-c", "cat /run/ovs-vsctl.log 2>/dev/null; rm -f /run/ovs-vsctl.log"]);
+    log.lines().filter(|l| l.contains("del-port")).map(|l| format!("{l}\n")).collect()
 }
 
 /// Runs a probe with the path, arguments and stdin that OpenNebula's monitoring client uses (observed with 6.6.3 and
@@ -406,10 +406,10 @@ pub fn restart(host: &Host<'_>, script: &str) {
         |host: &Host<'_>| host.inside("one-7", "cat /var/boots | wc -l").trim().parse::<u32>().unwrap();
     let before = count(host);
     let of_one7 = ["one-7", "host", "7", "host"];
-    host.done(script, &of_one7, None);
+    host.call_ok(script, &of_one7, None);
     if host.driver == "lxd" {
         assert_eq!(host.status("one-7"), "STOPPED");
-        host.done(script, &of_one7, None);
+        host.call_ok(script, &of_one7, None);
     }
     assert_eq!(host.status("one-7"), "RUNNING");
     eventually("the guest has booted again", || count(host) == before + 1);
@@ -418,10 +418,10 @@ pub fn restart(host: &Host<'_>, script: &str) {
 
 /// Checks the output of `poll` and the probes against the kernel's counters.
 pub fn monitoring(host: &Host<'_>) {
-    let line = host.done("poll", &["one-7", "host", "7", "host"], None);
+    let line = host.call_ok("poll", &["one-7", "host", "7", "host"], None);
     assert!(line.starts_with("STATE=a MEMORY="), "{line}");
     let memory: u64 = line.split("MEMORY=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
-    let (version, of_kernel, _) = kernel_says(host, "one-7", ["memory.usage_in_bytes", "memory.current"]);
+    let (version, of_kernel, _) = read_cgroup_counter(host, "one-7", ["memory.usage_in_bytes", "memory.current"]);
     println!("{}: reported memory is {memory} KiB, cgroup v{version} shows {} KiB", host.driver, of_kernel >> 10);
     assert!((of_kernel >> 10).abs_diff(memory) < 2048, "reported {memory} KiB, but the kernel shows {of_kernel} bytes");
     assert!((100..64 << 10).contains(&memory), "{memory} KiB");
@@ -449,8 +449,8 @@ pub fn monitoring(host: &Host<'_>) {
             host.client()
         ),
     ]);
-    let poll = || host.done("poll", &["one-7", "host", "7", "host"], None);
-    let cpu_time = || kernel_says(host, "one-7", ["cpuacct.usage", "cpu.stat"]);
+    let poll = || host.call_ok("poll", &["one-7", "host", "7", "host"], None);
+    let cpu_time = || read_cgroup_counter(host, "one-7", ["cpuacct.usage", "cpu.stat"]);
     // The second poll measures the interval between the two polls. Read the kernel's counter around each poll to bound
     // the result.
     let (_, before, began) = cpu_time();
@@ -470,7 +470,7 @@ pub fn monitoring(host: &Host<'_>) {
 
 /// Reads an instance's cgroup counter. Returns the cgroup version, the value in bytes or nanoseconds, and the node's
 /// time in nanoseconds.
-fn kernel_says(host: &Host<'_>, instance: &str, files: [&str; 2]) -> (u8, u64, u64) {
+fn read_cgroup_counter(host: &Host<'_>, instance: &str, files: [&str; 2]) -> (u8, u64, u64) {
     for (version, file) in [1, 2].into_iter().zip(files) {
         let find = ["find", "/sys/fs/cgroup", "-path", &format!("*payload*{instance}/{file}")];
         if let Some(path) = host.run(&find, "").stdout.lines().next() {

@@ -9,7 +9,7 @@ const NODES: [&str; 3] = ["node1", "node2", "node3"];
 const DAEMON: &str = "/usr/libexec/incus/incusd";
 
 #[stead_test(engine, exclusive("one"), extended)]
-fn a_member_that_dies_keeps_no_other_from_deploying() {
+fn member_failure_does_not_block_deploys() {
     let w = World::new(&["incus-node"]);
     let image = image(&w);
     let cluster = "one-dead";
@@ -31,8 +31,8 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
         host.call("deploy", &["/x", "host", &number, "host"], Some(&vm(id, "", "", "")))
     };
     let deployed = |id: u32| {
-        let answer = deploy(id);
-        assert!(answer.code == 0, "{}", answer.stderr);
+        let output = deploy(id);
+        assert!(output.code == 0, "{}", output.stderr);
         assert_eq!(host.status(&format!("one-{id}")), "RUNNING");
     };
     let signal = |host: &Host<'_>, signal: &str| {
@@ -57,11 +57,11 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     signal(third, "KILL");
     let refused = deploy(3);
     assert_eq!(refused.code, 1, "{}", refused.stderr);
-    let mut away = [leader.node, third.node];
-    away.sort_unstable();
-    let says = format!("1 answers, and 2 are needed; {} do not answer", away.join(", "));
+    let mut offline = [leader.node, third.node];
+    offline.sort_unstable();
+    let expected = format!("1 answers, and 2 are needed; {} do not answer", offline.join(", "));
     assert!(
-        refused.stderr.contains("the cluster has no quorum") && refused.stderr.contains(&says),
+        refused.stderr.contains("the cluster has no quorum") && refused.stderr.contains(&expected),
         "{}",
         refused.stderr
     );
@@ -71,14 +71,14 @@ fn a_member_that_dies_keeps_no_other_from_deploying() {
     leader.ok(&["nft", "delete table ip gone"]);
     signal(leader, "CONT");
     eventually("deploys succeed again", || {
-        let answer = deploy(3);
-        println!("{}", answer.stderr);
-        answer.code == 0
+        let output = deploy(3);
+        println!("{}", output.stderr);
+        output.code == 0
     });
     for id in 1..=3 {
-        host.done("cancel", &[&format!("one-{id}"), "host", &id.to_string(), "host"], None);
+        host.call_ok("cancel", &[&format!("one-{id}"), "host", &id.to_string(), "host"], None);
     }
-    host.clean();
+    host.assert_clean();
     host.ok(&["ip", "link", "del", "onebr0"]);
     w.down(cluster);
 }

@@ -15,7 +15,7 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
     let document = vm(8, "", NIC, "");
     let running = action("one-8", &vm(8, "one-8", NIC, ""));
     let down = "/var/lib/one/datastores/ssh/down";
-    one.done("deploy", &["/x", a, "8", a], Some(&document));
+    one.call_ok("deploy", &["/x", a, "8", a], Some(&document));
     assert_eq!(one.setting("one-8", "boot.autostart"), "false");
     one.inside("one-8", "echo precious >/precious");
 
@@ -27,46 +27,46 @@ pub fn another_members_instance(hosts: &[Host<'_>; 2]) {
         // If the old host is unreachable, nothing is deleted and the error includes the command to run there.
         from.ok(&["touch", down]);
         let refused = to.call("deploy", &["/x", name, "8", name], Some(&document));
-        let says = format!("instance one-8 is stopped on cluster member {}", from.node);
-        assert!(refused.code == 1 && refused.stderr.contains(&says), "{}", refused.stderr);
+        let expected = format!("instance one-8 is stopped on cluster member {}", from.node);
+        assert!(refused.code == 1 && refused.stderr.contains(&expected), "{}", refused.stderr);
         assert!(refused.stderr.contains("/vmm/incus/release one-8 "), "{}", refused.stderr);
         assert_eq!(from.ok(&["cat", &format!("{ROOT}/precious")]), "precious\n");
         from.ok(&["rm", down]);
-        to.done("deploy", &["/x", name, "8", name], Some(&document));
+        to.call_ok("deploy", &["/x", name, "8", name], Some(&document));
         assert_eq!(
             to.inside("one-8", "cat /precious; touch /again && ls -ln /again | grep -c ' 0  *0 '"),
             "precious\n1\n"
         );
-        from.clean();
+        from.assert_clean();
     }
     // `release` fails for a running instance.
     let held = one.call("release", &["one-8", one.node, a, "8", a], None);
     assert!(held.code == 1 && held.stderr.contains("instance one-8 is already running"), "{}", held.stderr);
 
     // A saved VM with a snapshot stays on its member. Restoring it on the other host works, but drops the snapshot.
-    one.done("snapshot_create", &["one-8", "0", "8", a], None);
+    one.call_ok("snapshot_create", &["one-8", "0", "8", a], None);
     let checkpoint = "/var/lib/one//datastores/0/8/checkpoint";
-    one.done("save", &["one-8", checkpoint, a, "8", a], None);
-    two.done("restore", &[checkpoint, b, "one-8", "8", b], Some(&running));
+    one.call_ok("save", &["one-8", checkpoint, a, "8", a], None);
+    two.call_ok("restore", &[checkpoint, b, "one-8", "8", b], Some(&running));
     assert_eq!(two.inside("one-8", "cat /precious"), "precious\n");
 
     // Cancelling a stopped instance from another host releases it on its member.
     power_off(two);
-    one.done("cancel", &["one-8", a, "8", a], None);
+    one.call_ok("cancel", &["one-8", a, "8", a], None);
     assert_eq!(one.status("one-8"), "absent");
-    two.clean();
+    two.assert_clean();
 
     // When the VM is terminated after the guest powered off, OpenNebula deletes its directory without calling a script.
-    two.done("deploy", &["/x", b, "8", b], Some(&document));
+    two.call_ok("deploy", &["/x", b, "8", b], Some(&document));
     power_off(two);
-    let remains = "echo '<x/>' | /var/tmp/one/im/incus.d/../incus-probes.d/host/system/stead-vm-remains.sh";
+    let cleanup = "echo '<x/>' | /var/tmp/one/im/incus.d/../incus-probes.d/host/system/stead-vm-remains.sh";
     two.ok(&["rm", "-r", "/var/lib/one/datastores/0/8"]);
-    let look = || hosts.iter().map(|host| host.ok(&["sh", "-c", remains])).collect::<String>();
-    assert_eq!((look(), two.status("one-8").as_str()), (String::new(), "STOPPED"));
+    let run_cleanup = || hosts.iter().map(|host| host.ok(&["sh", "-c", cleanup])).collect::<String>();
+    assert_eq!((run_cleanup(), two.status("one-8").as_str()), (String::new(), "STOPPED"));
     // Backdate the marker to skip the grace period.
     two.ok(&["touch", "-d", "1 hour ago", "/run/stead-one/gone/one-8"]);
-    assert_eq!((look(), two.status("one-8").as_str()), (String::new(), "absent"));
-    two.clean();
+    assert_eq!((run_cleanup(), two.status("one-8").as_str()), (String::new(), "absent"));
+    two.assert_clean();
 }
 
 /// Powers off the instance from inside the guest. The signal is repeated because init may not have a handler yet, and
@@ -115,13 +115,13 @@ fn every_script_is_refused(one: &Host<'_>, two: &Host<'_>, document: &str, runni
     for (script, own, stdin) in calls {
         let arguments = [own, &["8", b][..]].concat();
         let refused = two.call(script, &arguments, *stdin);
-        let says = ["instance one-8 is on cluster member node1", "instance one-8 is running on cluster member node1"];
+        let expected = ["instance one-8 is on cluster member node1", "instance one-8 is running on cluster member node1"];
         assert!(refused.code == 1, "{script}: {}{}", refused.stdout, refused.stderr);
-        assert!(says.iter().any(|s| refused.stderr.contains(s)), "{script}: {}", refused.stderr);
+        assert!(expected.iter().any(|s| refused.stderr.contains(s)), "{script}: {}", refused.stderr);
         assert_eq!(state(), before, "{script} modified the instance");
     }
     // Monitoring on the other host does not report the instance.
-    assert_eq!(two.done("poll", &["one-8", b, "8", b], None), "STATE=-\n");
-    assert!(!two.done("poll", &["-t"], None).contains("one-8"));
+    assert_eq!(two.call_ok("poll", &["one-8", b, "8", b], None), "STATE=-\n");
+    assert!(!two.call_ok("poll", &["-t"], None).contains("one-8"));
     assert_eq!(one.inside("one-8", "cat /precious; ls /tmp"), "precious\nsince-when\n");
 }

@@ -42,10 +42,10 @@ fn every_script_on_lxd() {
 }
 
 #[stead_test(engine, exclusive("one"))]
-fn twenty_vms_at_once_and_broken_ones_among_them() {
+fn twenty_concurrent_deploys_with_some_failures() {
     with_host("one-many", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
-        let together = parts.run("concurrent deploys", || twenty_at_once(host));
+        let together = parts.run("concurrent deploys", || deploy_concurrently(host));
         for id in MANY {
             cancel(host, id);
         }
@@ -54,18 +54,18 @@ fn twenty_vms_at_once_and_broken_ones_among_them() {
             for id in MANY.take(4) {
                 deploy(host, id);
             }
-            let (alone, count) = (began.elapsed().as_secs_f64() / 4.0, MANY.count());
+            let (single, count) = (began.elapsed().as_secs_f64() / 4.0, MANY.count());
             for id in MANY.take(4) {
                 cancel(host, id);
             }
             if let Some(together) = together {
-                let (together, apart) = (together.as_secs_f64(), alone * count as f64);
-                println!("{count} concurrent deploys took {together:.1} s and a single one takes {alone:.2} s, a \
-                 speedup of {:.1} over sequential deploys", apart / together);
+                let (together, sequential) = (together.as_secs_f64(), single * count as f64);
+                println!("{count} concurrent deploys took {together:.1} s and a single one takes {single:.2} s, a \
+                 speedup of {:.1} over sequential deploys", sequential / together);
             }
         });
         parts.run("locks", || locks(host));
-        host.clean();
+        host.assert_clean();
         parts.end();
     });
 }
@@ -75,15 +75,15 @@ const MANY: Range<u32> = 100..120;
 
 fn deploy(host: &Host<'_>, id: u32) {
     let number = id.to_string();
-    host.done("deploy", &["/x", "host", &number, "host"], Some(&vm(id, "", "", "")));
+    host.call_ok("deploy", &["/x", "host", &number, "host"], Some(&vm(id, "", "", "")));
 }
 
 fn cancel(host: &Host<'_>, id: u32) {
-    host.done("cancel", &[&format!("one-{id}"), "host", &id.to_string(), "host"], None);
+    host.call_ok("cancel", &[&format!("one-{id}"), "host", &id.to_string(), "host"], None);
 }
 
 /// Deploys 20 VMs concurrently, three of which have a blank root disk. Returns the total time.
-fn twenty_at_once(host: &Host<'_>) -> Duration {
+fn deploy_concurrently(host: &Host<'_>) -> Duration {
     let broken = |id: u32| id.is_multiple_of(7);
     for id in MANY {
         host.prepare(id);
@@ -94,7 +94,7 @@ fn twenty_at_once(host: &Host<'_>) -> Duration {
         }
     }
     let began = Instant::now();
-    let answers: Vec<(u32, Answer)> = thread::scope(|scope| {
+    let outputs: Vec<(u32, CommandOutput)> = thread::scope(|scope| {
         let started: Vec<_> = MANY
             .map(|id| {
                 let call = move || {
@@ -108,14 +108,14 @@ fn twenty_at_once(host: &Host<'_>) -> Duration {
         started.into_iter().map(|(id, t)| (id, t.join().unwrap())).collect()
     });
     let together = began.elapsed();
-    for (id, answer) in &answers {
+    for (id, output) in &outputs {
         let name = format!("one-{id}");
         if broken(*id) {
-            assert_eq!(answer.code, 1, "{name}: {}", answer.stderr);
-            assert!(answer.stderr.contains("disk 0 has no filesystem"), "{}", answer.stderr);
+            assert_eq!(output.code, 1, "{name}: {}", output.stderr);
+            assert!(output.stderr.contains("disk 0 has no filesystem"), "{}", output.stderr);
             assert_eq!(host.status(&name), "absent");
         } else {
-            assert_eq!((answer.code, answer.stdout.trim()), (0, name.as_str()), "{}", answer.stderr);
+            assert_eq!((output.code, output.stdout.trim()), (0, name.as_str()), "{}", output.stderr);
             assert_eq!(host.status(&name), "RUNNING");
             host.inside(&name, &format!("echo {id} >/mine"));
         }
@@ -160,7 +160,7 @@ fn locks(host: &Host<'_>) {
 
 /// Kills a deploy at successive points in time. Each time, the next deploy must succeed and leave nothing behind.
 #[stead_test(engine, exclusive("one"))]
-fn a_deploy_killed_at_any_moment_is_done_over() {
+fn killed_deploy_can_be_retried() {
     with_host("one-kill", "incus", "6.6.0", |host| {
         host.prepare(7);
         host.ok(&["truncate", "-s", "24M", "/var/lib/one/datastores/0/7/disk.2"]);
@@ -189,35 +189,35 @@ fn a_deploy_killed_at_any_moment_is_done_over() {
             assert_eq!(host.status("one-7"), "RUNNING");
             assert_eq!(host.setting("one-7", "user.one_status"), "1");
             host.inside("one-7", "touch /data/written && cat /context/context.sh");
-            host.done("cancel", &of_one7, None);
-            host.clean();
+            host.call_ok("cancel", &of_one7, None);
+            host.assert_clean();
         }
         println!("killed the deploy {killed} times");
         assert!(killed > 3);
-        host.done("cancel", &of_one7, None);
+        host.call_ok("cancel", &of_one7, None);
         // Cancelling after a killed deploy also cleans up.
         let kill = "/var/tmp/one/vmm/incus/deploy /x host 7 host </run/document >/dev/null 2>&1 & p=$!; sleep 0.5; kill -9 $p; wait $p";
         host.run(&["sh", "-c", kill], "");
-        host.done("cancel", &of_one7, None);
+        host.call_ok("cancel", &of_one7, None);
         assert_eq!(host.status("one-7"), "absent");
-        host.clean();
+        host.assert_clean();
     });
 }
 
 #[stead_test(engine, exclusive("one"))]
-fn instances_of_others_are_imported_and_never_deleted() {
+fn wild_instances_are_imported_and_never_deleted() {
     with_host("one-wild", "incus", "6.6.0", |host| {
         let mut parts = Parts::new();
         parts.run("imported", || imported(host));
         parts.run("unmanaged instance with a VM's name", || {
             host.ok(&["incus", "init", "--empty", "one-50"]);
-            let answer = host.call("deploy", &["/x", "host", "50", "host"], Some(&vm(50, "", "", "")));
-            let why = "was not created by OpenNebula";
-            assert!(answer.code == 1 && answer.stderr.contains(why), "{}", answer.stderr);
-            host.done("cancel", &["one-50", "host", "50", "host"], None);
+            let output = host.call("deploy", &["/x", "host", "50", "host"], Some(&vm(50, "", "", "")));
+            let expected = "was not created by OpenNebula";
+            assert!(output.code == 1 && output.stderr.contains(expected), "{}", output.stderr);
+            host.call_ok("cancel", &["one-50", "host", "50", "host"], None);
             assert_eq!(host.status("one-50"), "STOPPED");
             host.ok(&["incus", "delete", "one-50"]);
-            host.clean();
+            host.assert_clean();
         });
         parts.run("installed and uninstalled", || installed_and_uninstalled(host));
         parts.end();
@@ -238,27 +238,27 @@ fn imported(host: &Host<'_>) {
     let imported = vm(42, "one-9-copy", NIC, "");
     let document = action("one-9-copy", &imported);
     let of_it = ["one-9-copy", "host", "42", "host"];
-    host.done("shutdown", &of_it, None);
+    host.call_ok("shutdown", &of_it, None);
     assert_eq!(host.status("one-9-copy"), "STOPPED");
-    let deployed = host.done("deploy", &["/x", "host", "42", "host"], Some(&imported));
+    let deployed = host.call_ok("deploy", &["/x", "host", "42", "host"], Some(&imported));
     assert_eq!((deployed.as_str(), host.status("one-9-copy").as_str()), ("one-9-copy\n", "RUNNING"));
     let nic = ["one-9-copy", "02:00:c0:a8:00:01", "onebr0", "-", "bridge", "one-7-0", "42", "host"];
-    host.done("attach_nic", &nic, Some(&document));
-    host.done("detach_nic", &["one-9-copy", "02:00:c0:a8:00:01", "42", "host"], Some(&document));
-    host.done("reboot", &of_it, None);
+    host.call_ok("attach_nic", &nic, Some(&document));
+    host.call_ok("detach_nic", &["one-9-copy", "02:00:c0:a8:00:01", "42", "host"], Some(&document));
+    host.call_ok("reboot", &of_it, None);
     assert_eq!(host.status("one-9-copy"), "RUNNING");
     for (script, arguments) in [
         ("save", &["one-9-copy", "/var/lib/one/datastores/0/x", "host", "42", "host"][..]),
         ("attach_disk", &["one-9-copy", "/x", "vdb", "1", "x", "42", "host"][..]),
         ("resize_disk", &["one-9-copy", "0", "99", "x", "host", "42", "host"][..]),
     ] {
-        let answer = host.call(script, arguments, Some(&document));
-        assert!(answer.code == 1 && answer.stderr.contains("imported"), "{script}: {}", answer.stderr);
+        let output = host.call(script, arguments, Some(&document));
+        assert!(output.code == 1 && output.stderr.contains("imported"), "{script}: {}", output.stderr);
     }
-    host.done("cancel", &of_it, None);
+    host.call_ok("cancel", &of_it, None);
     assert_eq!(host.status("one-9-copy"), "STOPPED");
     host.ok(&["incus", "delete", "one-9-copy"]);
-    host.clean();
+    host.assert_clean();
 }
 
 /// Tests that a second install changes nothing and that uninstall restores the remotes.
@@ -285,7 +285,7 @@ fn installed_and_uninstalled(host: &Host<'_>) {
 
 /// Runs the scripts as oneadmin through real sudo, with only the rule that `stead one check` prints.
 #[stead_test(engine, exclusive("one"))]
-fn oneadmin_runs_scripts_by_sudo() {
+fn oneadmin_runs_scripts_through_sudo() {
     with_host("one-sudo", "incus", "6.6.0", |host| {
         // The image does not include sudo, so download Debian's package.
         let packages = host.world.state.join("packages");
@@ -314,8 +314,8 @@ fn oneadmin_runs_scripts_by_sudo() {
         assert!(refused.code == 1 && refused.stdout.is_empty(), "{}: {}", refused.code, refused.stderr);
         assert!(refused.stderr.contains("sudo: "), "{}", refused.stderr);
         let check = "/usr/local/bin/stead one check --driver incus";
-        let told = admin(check, "").stdout;
-        let (_, rule) = told.split_once("add this rule to /etc/sudoers.d/stead-one: ").unwrap();
+        let output = admin(check, "").stdout;
+        let (_, rule) = output.split_once("add this rule to /etc/sudoers.d/stead-one: ").unwrap();
         let rule = format!("{}\n", rule.lines().next().unwrap().trim());
         host.run(&["sh", "-c", "umask 227; cat >/etc/sudoers.d/stead-one"], &rule);
         host.ok(&["visudo", "--check", "--strict"]);
@@ -334,7 +334,7 @@ fn oneadmin_runs_scripts_by_sudo() {
         }
         let cancelled = admin("/var/tmp/one/vmm/incus/cancel one-7 host 7 host", "");
         assert_eq!(cancelled.code, 0, "{}", cancelled.stderr);
-        host.clean();
+        host.assert_clean();
     });
 }
 
@@ -372,7 +372,7 @@ fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
         let device = host.ok(&["sh", "-c", volume]).trim().to_owned();
         let disk = "<DISK><DISK_ID>2</DISK_ID><TYPE>fs</TYPE><DISK_TYPE>BLOCK</DISK_TYPE><TARGET>/data</TARGET>\
                     <TOTAL_IOPS_SEC>500</TOTAL_IOPS_SEC></DISK>";
-        host.done("deploy", &["/x", "host", "7", "host"], Some(&vm(7, "", disk, "")));
+        host.call_ok("deploy", &["/x", "host", "7", "host"], Some(&vm(7, "", disk, "")));
         host.inside("one-7", "touch /data/written && ls -ln /data/written | grep -q ' 0  *0 '");
         lifecycle::monitoring(host);
         let limits = host.ok(&["sh", "-c", "cat /sys/fs/cgroup/lxc.payload.one-7/io.max"]);
@@ -382,14 +382,14 @@ fn values_of_cgroup_v2_and_logical_volumes_on_a_kernel_of_its_own() {
         );
         host.ok(&["sh", "-c", &grow]);
         let document = action("one-7", &vm(7, "one-7", disk, ""));
-        host.done("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&document));
+        host.call_ok("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&document));
         let size = host.inside("one-7", "df -k /data | grep data");
         let size: u64 = size.split_whitespace().rev().nth(4).unwrap().parse().unwrap();
         assert!(size > 48 << 10, "the volume's filesystem did not grow: {size} KiB");
-        host.done("cancel", &["one-7", "host", "7", "host"], None);
+        host.call_ok("cancel", &["one-7", "host", "7", "host"], None);
         // The driver must leave the volume unused, so that the transfer driver can remove it.
         host.ok(&["dmsetup", "remove", "vg--one--0-lv--one--7--2"]);
         host.ok(&["losetup", "--detach", &device]);
-        host.clean();
+        host.assert_clean();
     });
 }

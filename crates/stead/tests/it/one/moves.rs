@@ -9,22 +9,22 @@ use stead_testkit::stead_test;
 /// node.
 #[stead_test(engine, exclusive("one"))]
 fn vms_move_between_members_of_a_cluster() {
-    between([("one-move", "node1"), ("one-move", "node2")], |hosts| {
+    with_two_hosts([("one-move", "node1"), ("one-move", "node2")], |hosts| {
         moves(hosts);
-        imported_ones_move(hosts);
+        migrate_imported_instance(hosts);
         members::another_members_instance(hosts);
     });
 }
 
 #[stead_test(engine, exclusive("one"))]
 fn vms_move_between_hosts_that_share_datastores_only() {
-    between([("one-move-a", "node1"), ("one-move-b", "node1")], moves);
+    with_two_hosts([("one-move-a", "node1"), ("one-move-b", "node1")], moves);
 }
 
 /// OpenNebula's names for the two hosts.
 pub const NAMES: [&str; 2] = ["host-a", "host-b"];
 
-fn between(places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
+fn with_two_hosts(places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 2])) {
     let w = World::new(&["incus-node"]);
     let image = image(&w);
     let mut clusters: Vec<&str> = places.iter().map(|(cluster, _)| *cluster).collect();
@@ -65,8 +65,8 @@ fn between(places: [(&'static str, &'static str); 2], work: impl Fn(&[Host<'_>; 
     let answer = |call: &str| {
         let [one, _] = &hosts;
         let read = |file: &str| one.ok(&["cat", &format!("{call}/{file}")]);
-        let asked = read("taken");
-        let words: Vec<&str> = asked.split_whitespace().collect();
+        let request = read("taken");
+        let words: Vec<&str> = request.split_whitespace().collect();
         let script = words[1].rsplit('/').next().unwrap();
         let is_called = |host: &Host<'_>, name: &str| name == words[0] || host.node == words[0];
         let other = hosts.iter().zip(NAMES).find(|(host, name)| is_called(host, name)).unwrap().0;
@@ -110,10 +110,10 @@ fn moves(hosts: &[Host<'_>; 2]) {
     one.ok(&["mkdir", "-p", "/var/lib/one/datastores/1"]);
     one.prepare(7);
     let document = action("one-7", &vm(7, "one-7", NIC, ""));
-    one.done("deploy", &["/x", a, "7", a], Some(&vm(7, "", NIC, "")));
+    one.call_ok("deploy", &["/x", a, "7", a], Some(&vm(7, "", NIC, "")));
     one.inside("one-7", "echo moved >/state");
-    one.done("migrate", &["one-7", b, a, "7", a], Some(&document));
-    one.clean();
+    one.call_ok("migrate", &["one-7", b, a, "7", a], Some(&document));
+    one.assert_clean();
     let runs_on = |host: &Host<'_>| {
         let root = "/var/lib/incus/storage-pools/default/containers/one-7/rootfs";
         host.status("one-7") == "RUNNING" && host.run(&["mountpoint", "-q", root], "").code == 0
@@ -126,46 +126,46 @@ fn moves(hosts: &[Host<'_>; 2]) {
     assert_eq!(left.code == 0, one.cluster != two.cluster, "{}", left.stderr);
     assert!(runs_on(two));
     // Migration is rejected if the VM has snapshots, because they would be lost.
-    two.done("snapshot_create", &["one-7", "0", "7", b], None);
-    let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    assert!(answer.code == 1 && answer.stderr.contains("snapshots"), "{}", answer.stderr);
-    two.done("snapshot_delete", &["one-7", "snap-0", "7", b], None);
+    two.call_ok("snapshot_create", &["one-7", "0", "7", b], None);
+    let output = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
+    assert!(output.code == 1 && output.stderr.contains("snapshots"), "{}", output.stderr);
+    two.call_ok("snapshot_delete", &["one-7", "snap-0", "7", b], None);
     // An unreachable destination or a missing bridge is detected before the VM is stopped.
     two.inside("one-7", "touch /tmp/not-restarted");
     let down = "/var/lib/one/datastores/ssh/down";
     one.ok(&["touch", down]);
-    let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
+    let output = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
     assert!(
-        answer.code == 1 && answer.stderr.contains("No route to host; migration requires SSH access"),
+        output.code == 1 && output.stderr.contains("No route to host; migration requires SSH access"),
         "{}",
-        answer.stderr
+        output.stderr
     );
     one.ok(&["rm", down]);
     one.ok(&["ip", "link", "del", "onebr0"]);
-    let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    assert!(answer.code == 1 && answer.stderr.contains("bridge onebr0 not found on this host"), "{}", answer.stderr);
+    let output = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
+    assert!(output.code == 1 && output.stderr.contains("bridge onebr0 not found on this host"), "{}", output.stderr);
     two.inside("one-7", "ls /tmp/not-restarted");
     one.ok(&["ip", "link", "add", "onebr0", "type", "bridge"]);
     // If the destination fails after the VM was stopped, the VM restarts on the source.
     let e2fsck = "/usr/local/sbin/e2fsck";
     one.ok(&["sh", "-c", &format!("printf '#!/bin/sh\\nexit 8\\n' >{e2fsck} && chmod +x {e2fsck}")]);
-    let answer = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    assert!(answer.code == 1 && answer.stderr.contains("migration failed on host"), "{}", answer.stderr);
+    let output = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
+    assert!(output.code == 1 && output.stderr.contains("migration failed on host"), "{}", output.stderr);
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state; ls /tmp"), "moved\nnot-restarted\n");
-    one.clean();
+    one.assert_clean();
     one.ok(&["rm", e2fsck]);
     // Migrate back through the frontend, which delegates to the VM's host. The first restore result is lost, so the
     // call is retried. Then save the VM on one host and restore it on the other.
     one.ok(&["touch", "/var/lib/one/datastores/ssh/lost"]);
     let frontend = Host { local: true, ..*one };
-    frontend.done("migrate_local", &["one-7", a, b, "7", b], Some(&document));
+    frontend.call_ok("migrate_local", &["one-7", a, b, "7", b], Some(&document));
     assert!(runs_on(one) && !runs_on(two));
-    two.clean();
+    two.assert_clean();
     let checkpoint = "/var/lib/one//datastores/0/7/checkpoint";
-    one.done("save", &["one-7", checkpoint, a, "7", a], None);
-    one.clean();
-    two.done("restore", &[checkpoint, b, "one-7", "7", b], Some(&document));
+    one.call_ok("save", &["one-7", checkpoint, a, "7", a], None);
+    one.assert_clean();
+    two.call_ok("restore", &[checkpoint, b, "one-7", "7", b], Some(&document));
     assert!(runs_on(two) && !runs_on(one));
     assert_eq!(two.inside("one-7", "cat /state"), "moved\n");
 
@@ -173,27 +173,27 @@ fn moves(hosts: &[Host<'_>; 2]) {
     // second copy.
     one.ok(&["sh", "-c", "echo 'touch down' >/var/lib/one/datastores/ssh/lost"]);
     let lost = two.call("migrate", &["one-7", a, b, "7", b], Some(&document));
-    let says = |answer: &Answer, what: &str| {
+    let assert_not_started = |output: &CommandOutput, what: &str| {
         let sent = "cannot start instance one-7: it was migrated to host host-a and may be running there";
-        assert!(answer.code == 1 && answer.stderr.contains(sent), "{}", answer.stderr);
-        assert!(answer.stderr.contains(what), "{}", answer.stderr);
+        assert!(output.code == 1 && output.stderr.contains(sent), "{}", output.stderr);
+        assert!(output.stderr.contains(what), "{}", output.stderr);
         assert!(runs_on(one) && !runs_on(two));
     };
-    says(&lost, "No route to host");
+    assert_not_started(&lost, "No route to host");
     let deploy = || two.call("deploy", &["/x", b, "7", b], Some(&vm(7, "", NIC, "")));
-    says(&deploy(), "No route to host");
+    assert_not_started(&deploy(), "No route to host");
     one.ok(&["rm", down]);
-    says(&deploy(), "instance one-7 is already running");
-    one.done("shutdown", &["one-7", a, "7", a], None);
-    one.clean();
+    assert_not_started(&deploy(), "instance one-7 is already running");
+    one.call_ok("shutdown", &["one-7", a, "7", a], None);
+    one.assert_clean();
     assert_eq!(deploy().code, 0);
     two.ok(&["test", "!", "-e", checkpoint]);
-    two.done("shutdown", &["one-7", b, "7", b], None);
-    two.clean();
+    two.call_ok("shutdown", &["one-7", b, "7", b], None);
+    two.assert_clean();
 }
 
 /// Imported instances are stored in the engine's pool, so the engine migrates them.
-fn imported_ones_move(hosts: &[Host<'_>; 2]) {
+fn migrate_imported_instance(hosts: &[Host<'_>; 2]) {
     let [one, two] = hosts;
     one.ok(&["incus", "init", "--empty", "web", "--target", "node1"]);
     let root = "/var/lib/incus/storage-pools/default/containers/web/rootfs";
@@ -204,11 +204,11 @@ fn imported_ones_move(hosts: &[Host<'_>; 2]) {
     one.ok(&["incus", "start", "web"]);
     let document = action("web", &vm(42, "web", "", ""));
     let location = || one.ok(&["incus", "list", "web", "--format", "csv", "-c", "nsL"]).trim().to_owned();
-    let stranger = one.call("migrate", &["web", "elsewhere", "node1", "42", "node1"], Some(&document));
-    assert!(stranger.code == 1 && stranger.stderr.contains("not a member"), "{}", stranger.stderr);
+    let unknown_host = one.call("migrate", &["web", "elsewhere", "node1", "42", "node1"], Some(&document));
+    assert!(unknown_host.code == 1 && unknown_host.stderr.contains("not a member"), "{}", unknown_host.stderr);
     assert_eq!(location(), "web,RUNNING,node1");
     one.inside("web", "echo moved >/state");
-    one.done("migrate", &["web", "node2", "node1", "42", "node1"], Some(&document));
+    one.call_ok("migrate", &["web", "node2", "node1", "42", "node1"], Some(&document));
     assert_eq!(location(), "web,RUNNING,node2");
     assert_eq!(two.inside("web", "cat /state"), "moved\n");
     one.ok(&["incus", "delete", "-f", "web"]);

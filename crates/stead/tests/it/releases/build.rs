@@ -1,6 +1,6 @@
 //! Builds a released commit and its `incus-node` image, cached across test runs.
 
-use crate::common::said;
+use crate::common::decode_output;
 use std::{
     env,
     fs::{self, File},
@@ -74,6 +74,6 @@ fn git() -> Command {
 
 #[track_caller]
 fn run(command: &mut Command) {
-    let said = said(command.stdin(Stdio::null()).output().unwrap());
+    let said = decode_output(command.stdin(Stdio::null()).output().unwrap());
     assert!(said.code == 0, "{command:?}: {}\n{}", said.stdout, said.stderr);
 }

@@ -13,9 +13,9 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 /// Grace period before a stopping instance is killed. It is short because the node is low on memory meanwhile.
 const GRACE: Duration = Duration::from_secs(5);
 /// Timeout for starting an instance.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Prefix of a container's cgroup in both engines. Monitor processes are in separate cgroups.
-const CONTAINER: &str = "lxc.payload.";
+const CONTAINER_CGROUP_PREFIX: &str = "lxc.payload.";
 
 /// Reclaims the inactive page cache of all containers. Returns `false` if the kernel does not support it. Blocks on
 /// I/O.
@@ -23,7 +23,7 @@ pub fn reclaim(cgroups: &Path) -> io::Result<bool> {
     for entry in fs::read_dir(cgroups)? {
         let cgroup = entry?.path();
         let name = cgroup.file_name().and_then(|name| name.to_str());
-        if !name.is_some_and(|name| name.starts_with(CONTAINER)) {
+        if !name.is_some_and(|name| name.starts_with(CONTAINER_CGROUP_PREFIX)) {
             continue;
         }
         let stat = fs::read_to_string(cgroup.join("memory.stat")).unwrap_or_default();
@@ -44,19 +44,19 @@ pub async fn stop(client: &Client, id: &Id) -> Result<bool, Error> {
     if set(StateAction::Stop).await.is_ok() {
         return Ok(false);
     }
-    let Err(refused) = set(StateAction::Kill).await else { return Ok(true) };
+    let Err(kill_error) = set(StateAction::Kill).await else { return Ok(true) };
     // The instance may have stopped on its own in the meantime.
     match client.instance_state(&id.project, &id.name).await {
         Ok(state) if state.status.starts_with("Stop") => Ok(false),
-        _ => Err(refused),
+        _ => Err(kill_error),
     }
 }
 
 /// Records in the instance's config that it was stopped because of memory pressure.
 pub async fn mark(client: &Client, id: &Id, now: OffsetDateTime) -> Result<(), Error> {
     let now = now.replace_nanosecond(0).unwrap_or(now).format(&Rfc3339).unwrap_or_default();
-    let why = Config::from([(STOPPED.to_owned(), format!("memory pressure, {now}"))]);
-    client.patch_instance(&id.project, &id.name, &why, &Devices::new()).await
+    let reason = Config::from([(STOPPED.to_owned(), format!("memory pressure, {now}"))]);
+    client.patch_instance(&id.project, &id.name, &reason, &Devices::new()).await
 }
 
 /// Live-migrates an instance. On failure it keeps running on this member.
@@ -70,7 +70,7 @@ pub async fn move_stopped(client: &Client, id: &Id, to: &str) -> Result<(), Erro
     let Id { project, name } = id;
     let from = client.instance(project, name).await?.value.location;
     client.move_instance(project, name, &Move::to(to)).await?;
-    let started = client.set_instance_state(project, name, StateAction::Start, START_PATIENCE).await;
+    let started = client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await;
     if started.is_err() {
         let _ = client.move_instance(project, name, &Move::to(from)).await;
     }
@@ -84,7 +84,7 @@ mod tests {
     use stead_testkit::fake::{Fake, Usage};
 
     #[tokio::test]
-    async fn a_stopped_instance_says_why_and_a_moved_one_runs() {
+    async fn stopped_instance_records_the_reason_and_moved_instance_runs() {
         let fake = Fake::cluster(Dialect::Incus, 2).start();
         for name in ["stopped", "moved"] {
             let new = NewInstance { name: name.into(), ..NewInstance::default() };
@@ -100,8 +100,8 @@ mod tests {
         let found = client.instance("default", "stopped").await.unwrap().value;
         assert_eq!(found.config[STOPPED], "memory pressure, 2027-01-15T08:00:00Z");
         move_stopped(&client, &id("moved"), "node2").await.unwrap();
-        assert_eq!(fake.whereabouts("default", "moved").unwrap(), ("node2".into(), "Running".into()));
-        assert_eq!(fake.whereabouts("default", "stopped").unwrap(), ("node1".into(), "Stopped".into()));
+        assert_eq!(fake.location_and_status("default", "moved").unwrap(), ("node2".into(), "Running".into()));
+        assert_eq!(fake.location_and_status("default", "stopped").unwrap(), ("node1".into(), "Stopped".into()));
     }
 
     #[test]

@@ -22,10 +22,10 @@ pub fn candidates(
     let here = instances.iter().filter(|i| i.location == member && i.status == "Running");
     here.map(|i| Candidate {
         id: Id { project: i.project.clone(), name: i.name.clone() },
-        kept: kept(i),
+        protected: protection(i),
         priority: priority(i),
         started_s: started_s(i),
-        uses: i.state.as_ref().map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0)),
+        usage: i.state.as_ref().map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0)),
         targets: match rules.tie(i) {
             Some(_) => BTreeSet::new(),
             None => targets(i, instances, others, projects),
@@ -36,7 +36,7 @@ pub fn candidates(
 }
 
 /// Returns the reason why an instance must not be stopped, if any.
-fn kept(i: &Instance) -> Option<&'static str> {
+fn protection(i: &Instance) -> Option<&'static str> {
     if protects(i.setting(OOM_SKIP)) {
         return Some("has user.oomSkip set");
     }
@@ -65,21 +65,21 @@ fn targets(i: &Instance, all: &[Instance], others: &[&Member], projects: &[Proje
     }
     let admits = |m: &&&Member| {
         let excluded = projects.iter().any(|p| p.name == i.project && p.excludes(m));
-        let by_hand = m.config.get("scheduler.instance").is_some_and(|v| v != "all");
+        let is_manual = m.config.get("scheduler.instance").is_some_and(|v| v != "all");
         let in_group = setting("volatile.cluster.group").is_none_or(|g| m.groups.iter().any(|of| of == g));
         let has_roles = setting(ROLES)
             .is_none_or(|roles| roles.split(',').all(|role| m.roles.iter().any(|r| r == role.trim())));
-        let apart = setting(GROUP).is_none_or(|group| {
+        let is_spread = setting(GROUP).is_none_or(|group| {
             let of_group = |o: &Instance| o.project == i.project && o.setting(GROUP) == Some(group);
             !all.iter().any(|o| o.location == m.server_name && of_group(o))
         });
         m.status == "Online"
             && m.architecture == i.architecture
             && !excluded
-            && !by_hand
+            && !is_manual
             && in_group
             && has_roles
-            && apart
+            && is_spread
     };
     others.iter().filter(admits).map(|m| m.server_name.clone()).collect()
 }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_of_this_member_are_told_apart() {
+    fn candidates_are_this_members_running_instances() {
         let state = |at: &str| Some(InstanceState { started_at: at.into(), ..InstanceState::default() });
         let all = [
             instance("plain", "a", &[]),
@@ -131,7 +131,7 @@ mod tests {
             instance("elsewhere", "b", &[]),
         ];
         let found = candidates("a", &all, &[], &[], &MoveRules::default());
-        let said: Vec<_> = found.iter().map(|c| (c.id.name.as_str(), c.kept.is_some(), c.priority)).collect();
+        let actual: Vec<_> = found.iter().map(|c| (c.id.name.as_str(), c.protected.is_some(), c.priority)).collect();
         let plain = (0, 0);
         let expected = [
             ("plain", false, plain),
@@ -140,7 +140,7 @@ mod tests {
             ("passing", true, (-3, 0)),
             ("again", false, plain),
         ];
-        assert_eq!(said, expected);
+        assert_eq!(actual, expected);
         assert_eq!(found[4].started_s - found[0].started_s, 10);
     }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_of_placement_hold_for_moves() {
+    fn moves_respect_placement_rules() {
         let members = [
             member("b", &["ssd"], &[]),
             member("c", &[], &[("scheduler.instance", "manual")]),
@@ -184,12 +184,12 @@ mod tests {
         let projects = [Project { name: "bound".into(), config: restricted, ..Project::default() }];
         let others: Vec<&Member> = members.iter().collect();
         let found = candidates("a", &all, &others, &projects, &MoveRules::default());
-        let said: Vec<_> = found
+        let actual: Vec<_> = found
             .iter()
             .map(|c| format!("{}: {}", c.id, c.targets.iter().cloned().collect::<Vec<_>>().join(" ")))
             .collect();
         let expected =
             ["free: b d", "fast: b", "pinned: ", "stays: ", "web1: d", "near: ", "old: ", "bound/bound: "];
-        assert_eq!(said, expected);
+        assert_eq!(actual, expected);
     }
 }

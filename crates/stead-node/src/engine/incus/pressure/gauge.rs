@@ -3,7 +3,7 @@
 //! A VM or bare-metal node uses /proc/meminfo. A container is also limited by its cgroup, v2 or v1. cgroup v1 has no
 //! pressure notifications, so callers must also poll.
 
-use crate::readiness::watched;
+use crate::readiness::register;
 use futures_util::future::{pending, select_all};
 use rustix::fs::{Mode, OFlags};
 use std::{
@@ -26,7 +26,7 @@ pub struct Memory {
 
 impl Memory {
     /// Returns whether less memory is available than the policy requires.
-    pub fn is_short(&self, rules: Pressure) -> bool {
+    pub fn is_low(&self, rules: Pressure) -> bool {
         self.available < rules.free
     }
 }
@@ -38,17 +38,17 @@ pub struct Gauge {
     /// The node's own v2 cgroup, which is the root cgroup if the node has its own kernel.
     cgroup: Option<PathBuf>,
     /// The node's v1 memory cgroup.
-    first: Option<PathBuf>,
+    cgroup_v1: Option<PathBuf>,
 }
 
 impl Gauge {
     /// Creates a gauge from the mount points of proc and the cgroup hierarchies.
     pub fn at(proc: &Path, cgroups: &Path) -> Self {
-        let folders = [cgroups.to_owned(), cgroups.join("unified")];
-        let cgroup = folders.into_iter().find(|folder| folder.join("cgroup.controllers").exists());
-        let first =
-            Some(cgroups.join("memory")).filter(|folder| folder.join("memory.limit_in_bytes").exists());
-        Self { proc: proc.to_owned(), cgroup, first }
+        let dirs = [cgroups.to_owned(), cgroups.join("unified")];
+        let cgroup = dirs.into_iter().find(|dir| dir.join("cgroup.controllers").exists());
+        let v1 =
+            Some(cgroups.join("memory")).filter(|dir| dir.join("memory.limit_in_bytes").exists());
+        Self { proc: proc.to_owned(), cgroup, cgroup_v1: v1 }
     }
 
     /// Returns the node's v2 cgroup directory, if there is one.
@@ -65,8 +65,8 @@ impl Gauge {
             Ok::<_, io::Error>(Bytes(kib << 10))
         };
         let host = Memory { total: value("MemTotal:")?, available: value("MemAvailable:")? };
-        let own = self.cgroup.as_deref().and_then(limited);
-        Ok(match own.or_else(|| self.first.as_deref().and_then(limited_by_first)) {
+        let own = self.cgroup.as_deref().and_then(cgroup_v2_memory);
+        Ok(match own.or_else(|| self.cgroup_v1.as_deref().and_then(cgroup_v1_memory)) {
             Some(own) => {
                 Memory { total: own.total.min(host.total), available: own.available.min(host.available) }
             }
@@ -75,8 +75,8 @@ impl Gauge {
     }
 
     /// Subscribes to pressure notifications. Returns `None` if the kernel provides none.
-    pub fn bell(&self) -> Option<Bell> {
-        let own = self.cgroup.as_ref().map(|folder| folder.join("memory.pressure"));
+    pub fn subscribe(&self) -> Option<PressureEvents> {
+        let own = self.cgroup.as_ref().map(|dir| dir.join("memory.pressure"));
         let stalls = own.into_iter().chain([self.proc.join("pressure/memory")]).find_map(|file| {
             let file = open(&file, OFlags::RDWR)?;
             rustix::io::write(&file, TRIGGER.as_bytes()).ok()?;
@@ -84,10 +84,10 @@ impl Gauge {
         });
         // `memory.events` changes when the node reaches its limit.
         let events =
-            self.cgroup.as_ref().and_then(|folder| open(&folder.join("memory.events"), OFlags::RDONLY));
+            self.cgroup.as_ref().and_then(|dir| open(&dir.join("memory.events"), OFlags::RDONLY));
         let files = stalls.into_iter().chain(events);
-        let files: Vec<_> = files.filter_map(|file| watched(file, Interest::PRIORITY).ok()).collect();
-        (!files.is_empty()).then_some(Bell(files))
+        let files: Vec<_> = files.filter_map(|file| register(file, Interest::PRIORITY).ok()).collect();
+        (!files.is_empty()).then_some(PressureEvents(files))
     }
 }
 
@@ -97,7 +97,7 @@ fn open(path: &Path, flags: OFlags) -> Option<std::os::fd::OwnedFd> {
 
 /// Returns the memory within a v2 cgroup's limit, if it has one. Only inactive page cache and reclaimable slab count as
 /// available.
-fn limited(cgroup: &Path) -> Option<Memory> {
+fn cgroup_v2_memory(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
     let limit = ["memory.max", "memory.high"].into_iter().filter_map(number).min()?;
@@ -109,7 +109,7 @@ fn limited(cgroup: &Path) -> Option<Memory> {
 }
 
 /// Returns the memory within a v1 cgroup's limit, which is a huge number if unlimited.
-fn limited_by_first(cgroup: &Path) -> Option<Memory> {
+fn cgroup_v1_memory(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
     let limit = number("memory.limit_in_bytes")?;
@@ -126,14 +126,14 @@ pub fn value_of(text: &str, key: &str) -> Option<u64> {
 
 /// Open kernel files that signal memory pressure.
 #[derive(Debug)]
-pub struct Bell(Vec<AsyncFd<std::os::fd::OwnedFd>>);
+pub struct PressureEvents(Vec<AsyncFd<std::os::fd::OwnedFd>>);
 
-impl Bell {
+impl PressureEvents {
     /// Waits for the next notification. PSI triggers fire at most once per 2 s window.
-    pub async fn rings(&self) {
-        let calls = self.0.iter().map(|file| Box::pin(file.ready(Interest::PRIORITY)));
-        match select_all(calls).await.0 {
-            Ok(mut call) => call.clear_ready(),
+    pub async fn next(&self) {
+        let waits = self.0.iter().map(|file| Box::pin(file.ready(Interest::PRIORITY)));
+        match select_all(waits).await.0 {
+            Ok(mut guard) => guard.clear_ready(),
             // The runtime is shutting down.
             Err(_) => pending().await,
         }
@@ -145,13 +145,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_memory() {
+    fn reads_host_memory() {
         let memory = Gauge::at(Path::new("/proc"), Path::new("/nowhere")).read().unwrap();
         assert!(Bytes(0) < memory.available && memory.available < memory.total, "{memory:?}");
     }
 
     #[test]
-    fn a_container_has_what_its_limits_leave() {
+    fn cgroup_limits_reduce_available_memory() {
         let dir = tempfile::tempdir().unwrap();
         let (proc, cgroup) = (dir.path().join("proc"), dir.path().join("cgroup"));
         for folder in [&proc, &cgroup] {
@@ -179,13 +179,13 @@ mod tests {
         assert_eq!(read(), of(Bytes::gib(4), Bytes::gib(2)));
 
         // A v1 memory cgroup, next to a v2 hierarchy without the memory controller.
-        let first = cgroup.join("memory");
-        fs::create_dir(&first).unwrap();
+        let v1 = cgroup.join("memory");
+        fs::create_dir(&v1).unwrap();
         fs::remove_file(cgroup.join("memory.max")).unwrap();
         fs::remove_file(cgroup.join("memory.high")).unwrap();
-        fs::write(first.join("memory.limit_in_bytes"), "536870912\n").unwrap();
-        fs::write(first.join("memory.usage_in_bytes"), "419430400\n").unwrap();
-        fs::write(first.join("memory.stat"), "inactive_file 7\ntotal_inactive_file 104857600\n").unwrap();
+        fs::write(v1.join("memory.limit_in_bytes"), "536870912\n").unwrap();
+        fs::write(v1.join("memory.usage_in_bytes"), "419430400\n").unwrap();
+        fs::write(v1.join("memory.stat"), "inactive_file 7\ntotal_inactive_file 104857600\n").unwrap();
         assert_eq!(read(), of(Bytes::mib(512), Bytes::mib(212)));
     }
 }

@@ -14,8 +14,8 @@ mod plan;
 
 use super::{Incus, IncusError, engine};
 use crate::{blocking::blocking, cgroups, chain};
-use gauge::{Bell, Gauge, Memory};
-use plan::{Candidate, Climb, Facts, Id, Next, Step};
+use gauge::{PressureEvents, Gauge, Memory};
+use plan::{Candidate, Escalation, Facts, Id, Next, Step};
 use std::{collections::BTreeMap, future::pending, path::Path, time::Duration};
 use stead_incus::{
     Scope,
@@ -28,22 +28,22 @@ use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Poll interval between pressure notifications. Reading the memory takes microseconds.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a step, so that the freed memory shows up in the kernel's counters.
-const SETTLE: Duration = Duration::from_secs(1);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// If pressure returns within this time, escalation continues instead of restarting from the first step.
-const RELIEVED: Duration = Duration::from_secs(30);
+const ESCALATION_RESET: Duration = Duration::from_secs(30);
 /// Poll interval when no instance can be stopped.
-const STUCK: Duration = Duration::from_secs(10);
+const EXHAUSTED_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for engine requests. The engine is slow after its own pages have been evicted.
-const ASK: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The local instances, and the available bytes on each other member.
-type Seen = (Vec<Candidate>, BTreeMap<String, u64>);
+type Snapshot = (Vec<Candidate>, BTreeMap<String, u64>);
 
 impl Incus {
     /// Relieves memory pressure until the node stops. Returns immediately if no policy is configured.
-    pub(super) async fn keep_memory_free(&self) {
+    pub(super) async fn relieve_memory_pressure(&self) {
         let Some(rules) = self.spec.pressure else { return };
         let gauge = Gauge::at(Path::new("/proc"), Path::new(cgroups::ROOT));
         match gauge.read() {
@@ -59,24 +59,24 @@ impl Incus {
                 return self.handle.warn_unmet(format!("memory pressure: cannot read /proc/meminfo: {e}"));
             }
         }
-        let bell = gauge.bell();
-        if bell.is_none() {
+        let events = gauge.subscribe();
+        if events.is_none() {
             self.handle.warn("memory pressure: this kernel has no pressure notifications, so memory is polled every 2 s");
         }
-        Ladder { incus: self, rules, gauge, bell, climb: Climb::default(), said: String::new() }
+        Controller { incus: self, rules, gauge, events, escalation: Escalation::default(), last_reason: String::new() }
             .watch()
             .await;
     }
 
     /// Lists this member's instances and, if moves are enabled, their possible targets.
-    async fn look_at_instances(&self, rules: Pressure) -> Result<Seen, IncusError> {
-        let server = self.client.fetch::<Server>(&requests::server::get().within(ASK)).await;
+    async fn observe_instances(&self, rules: Pressure) -> Result<Snapshot, IncusError> {
+        let server = self.client.fetch::<Server>(&requests::server::get().within(REQUEST_TIMEOUT)).await;
         let member = server.map_err(engine("read this member's server info"))?.environment.server_name;
         // Only request memory usage if it is needed, because the engine runs a process per instance for it.
         let detail = if rules.moves { Detail::State } else { Detail::Settings };
-        let all = requests::instances::list(Scope::AllProjects, detail, None).within(ASK);
+        let all = requests::instances::list(Scope::AllProjects, detail, None).within(REQUEST_TIMEOUT);
         let all: Vec<Instance> = self.client.list(&all).await.map_err(engine("list instances"))?;
-        let (mut members, mut projects, mut rooms) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let (mut members, mut projects, mut capacity) = (Vec::new(), Vec::new(), BTreeMap::new());
         let mut move_rules = MoveRules::default();
         if rules.moves {
             let pools = self.client.storage_pools().await.map_err(engine("list storage pools"))?;
@@ -87,93 +87,93 @@ impl Incus {
             members.retain(|m| m.server_name != member && m.status == "Online");
             projects = self.client.projects().await.map_err(engine("list projects"))?;
             for name in members.iter().map(|m| &m.server_name) {
-                let ask = requests::server::resources(Some(name)).within(super::WATCH_TIMEOUT);
+                let request = requests::server::resources(Some(name)).within(super::STATUS_TIMEOUT);
                 // A member that does not respond is not a move target.
-                if let Ok(Resources { memory, .. }) = self.client.fetch(&ask).await {
-                    rooms.insert(name.clone(), memory.total.saturating_sub(memory.used));
+                if let Ok(Resources { memory, .. }) = self.client.fetch(&request).await {
+                    capacity.insert(name.clone(), memory.total.saturating_sub(memory.used));
                 }
             }
         }
         let others: Vec<&Member> = members.iter().collect();
-        Ok((candidates::candidates(&member, &all, &others, &projects, &move_rules), rooms))
+        Ok((candidates::candidates(&member, &all, &others, &projects, &move_rules), capacity))
     }
 }
 
 /// The control loop that reacts to memory pressure.
-struct Ladder<'a> {
+struct Controller<'a> {
     incus: &'a Incus,
     rules: Pressure,
     gauge: Gauge,
-    bell: Option<Bell>,
-    climb: Climb,
+    events: Option<PressureEvents>,
+    escalation: Escalation,
     /// The last reported reason why no step could be taken.
-    said: String,
+    last_reason: String,
 }
 
-impl Ladder<'_> {
+impl Controller<'_> {
     async fn watch(&mut self) {
-        let mut short_at = Instant::now();
+        let mut low_at = Instant::now();
         loop {
-            let Some(memory) = self.short() else {
-                if short_at.elapsed() > RELIEVED {
-                    self.climb = Climb::default();
-                    self.said.clear();
+            let Some(memory) = self.low_memory() else {
+                if low_at.elapsed() > ESCALATION_RESET {
+                    self.escalation = Escalation::default();
+                    self.last_reason.clear();
                 }
-                let rings = async {
-                    match &self.bell {
-                        Some(bell) => bell.rings().await,
+                let notified = async {
+                    match &self.events {
+                        Some(events) => events.next().await,
                         None => pending().await,
                     }
                 };
-                let _ = timeout(LOOK, rings).await;
+                let _ = timeout(POLL_INTERVAL, notified).await;
                 continue;
             };
-            short_at = Instant::now();
+            low_at = Instant::now();
             sleep(self.step(memory).await).await;
         }
     }
 
     /// Returns the current memory if it is low.
-    fn short(&self) -> Option<Memory> {
-        self.gauge.read().ok().filter(|memory| memory.is_short(self.rules))
+    fn low_memory(&self) -> Option<Memory> {
+        self.gauge.read().ok().filter(|memory| memory.is_low(self.rules))
     }
 
     /// Takes the next step, if there is one. Returns the delay before the next check.
     async fn step(&mut self, before: Memory) -> Duration {
-        let seen = match self.climb.needs_instances() {
-            true => self.incus.look_at_instances(self.rules).await,
-            false => Ok(Seen::default()),
+        let snapshot = match self.escalation.needs_instances() {
+            true => self.incus.observe_instances(self.rules).await,
+            false => Ok(Snapshot::default()),
         };
-        let (instances, rooms) = match seen {
-            Ok(seen) => seen,
+        let (instances, capacity) = match snapshot {
+            Ok(snapshot) => snapshot,
             Err(e) => {
-                self.say_once(before, &chain(&e));
-                return LOOK;
+                self.report_once(before, &chain(&e));
+                return POLL_INTERVAL;
             }
         };
         // Check again, because querying the engine can be slow.
-        let Some(memory) = self.short() else { return Duration::ZERO };
+        let Some(memory) = self.low_memory() else { return Duration::ZERO };
         let facts =
-            Facts { rules: self.rules, memory, climb: &self.climb, instances: &instances, rooms: &rooms };
+            Facts { rules: self.rules, memory, escalation: &self.escalation, instances: &instances, capacity: &capacity };
         match plan::next(facts) {
-            Next::Rest => Duration::ZERO,
-            Next::Stuck => {
-                self.say_once(memory, &nothing_left(&instances));
-                STUCK
+            Next::Idle => Duration::ZERO,
+            Next::Exhausted => {
+                self.report_once(memory, &exhausted_reason(&instances));
+                EXHAUSTED_POLL_INTERVAL
             }
             Next::Take(step) => {
-                self.climb.note(&step, &instances);
-                let what = self.take(&step).await;
-                sleep(SETTLE).await;
+                self.escalation.record(&step, &instances);
+                let what = self.apply_step(&step).await;
+                sleep(SETTLE_TIME).await;
                 let now = self.gauge.read().map_or_else(|e| e.to_string(), |now| mib(now.available));
-                self.note(memory, &format!("{what}; {now} available now"));
+                self.report(memory, &format!("{what}; {now} available now"));
                 Duration::ZERO
             }
         }
     }
 
     /// Carries out a step and returns a description for the timeline.
-    async fn take(&self, step: &Step) -> String {
+    async fn apply_step(&self, step: &Step) -> String {
         let client = &self.incus.client;
         match step {
             Step::Reclaim => {
@@ -216,36 +216,36 @@ impl Ladder<'_> {
     fn begin_move(&self, id: Id, to: String) {
         let (client, handle) = (self.incus.client.clone(), self.incus.handle.clone());
         tokio::spawn(async move {
-            let said = match act::move_stopped(&client, &id, &to).await {
+            let outcome = match act::move_stopped(&client, &id, &to).await {
                 Ok(()) => format!("{id} is now running on {to}"),
                 Err(e) => {
                     let _ = act::mark(&client, &id, OffsetDateTime::now_utc()).await;
                     format!("cannot start {id} on {to}, so it stays stopped: {}", chain(&e))
                 }
             };
-            handle.note(EventKind::Pressure, format!("memory pressure: {said}"));
+            handle.event(EventKind::Pressure, format!("memory pressure: {outcome}"));
         });
     }
 
-    fn say_once(&mut self, memory: Memory, why: &str) {
-        if self.said != why {
-            why.clone_into(&mut self.said);
-            self.note(memory, why);
+    fn report_once(&mut self, memory: Memory, reason: &str) {
+        if self.last_reason != reason {
+            reason.clone_into(&mut self.last_reason);
+            self.report(memory, reason);
         }
     }
 
-    fn note(&self, memory: Memory, what: &str) {
+    fn report(&self, memory: Memory, what: &str) {
         let text = format!(
             "memory pressure: {} available, less than {}: {what}",
             mib(memory.available),
             mib(self.rules.free)
         );
-        self.incus.handle.note(EventKind::Pressure, text);
+        self.incus.handle.event(EventKind::Pressure, text);
     }
 }
 
-fn nothing_left(instances: &[Candidate]) -> String {
-    let kept = instances.iter().filter_map(|i| Some(format!("{} {}", i.id, i.kept?)));
+fn exhausted_reason(instances: &[Candidate]) -> String {
+    let kept = instances.iter().filter_map(|i| Some(format!("{} {}", i.id, i.protected?)));
     let kept: Vec<String> = kept.collect();
     match kept.is_empty() {
         true => "no running instances left to stop".to_owned(),

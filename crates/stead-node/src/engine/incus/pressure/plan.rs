@@ -29,13 +29,13 @@ impl fmt::Display for Id {
 pub struct Candidate {
     pub id: Id,
     /// The reason why the instance must not be stopped, if any.
-    pub kept: Option<&'static str>,
+    pub protected: Option<&'static str>,
     /// Instances with a higher priority are stopped first.
     pub priority: (i64, i64),
     /// Start time, in Unix seconds.
     pub started_s: i64,
     /// Memory usage, in bytes.
-    pub uses: u64,
+    pub usage: u64,
     /// Members that the instance may be moved to.
     pub targets: BTreeSet<String>,
     /// Whether the instance supports live migration.
@@ -62,22 +62,22 @@ pub enum Step {
 
 /// The steps taken since memory became low.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Climb {
+pub struct Escalation {
     reclaimed: bool,
     moved: BTreeSet<Run>,
     stopped: BTreeSet<Run>,
     /// Bytes reserved on each member for instances that are being moved there.
-    promised: BTreeMap<String, u64>,
+    reserved: BTreeMap<String, u64>,
 }
 
-impl Climb {
+impl Escalation {
     /// Records a step, whether or not it succeeds. It is not repeated unless the instance is restarted.
-    pub fn note(&mut self, step: &Step, instances: &[Candidate]) {
+    pub fn record(&mut self, step: &Step, instances: &[Candidate]) {
         let of = |id: &Id| instances.iter().find(|i| i.id == *id);
         match step {
             Step::Reclaim => self.reclaimed = true,
             Step::Move { id, to, .. } => {
-                *self.promised.entry(to.clone()).or_default() += of(id).map_or(0, |i| i.uses);
+                *self.reserved.entry(to.clone()).or_default() += of(id).map_or(0, |i| i.usage);
                 self.moved.extend(of(id).map(Candidate::run));
             }
             Step::Stop { id } => self.stopped.extend(of(id).map(Candidate::run)),
@@ -94,49 +94,49 @@ impl Climb {
 pub struct Facts<'a> {
     pub rules: Pressure,
     pub memory: Memory,
-    pub climb: &'a Climb,
+    pub escalation: &'a Escalation,
     /// May be empty unless [`Escalation::needs_instances`] is true.
     pub instances: &'a [Candidate],
     /// Available bytes on each other member. Empty unless moves are enabled.
-    pub rooms: &'a BTreeMap<String, u64>,
+    pub capacity: &'a BTreeMap<String, u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     /// Enough memory is available.
-    Rest,
+    Idle,
     Take(Step),
     /// Memory is low, but no step is left.
-    Stuck,
+    Exhausted,
 }
 
 /// Chooses the next step. Each step is taken at most once while the pressure lasts, so escalation terminates.
 pub fn next(facts: Facts<'_>) -> Next {
-    let Facts { rules, memory, climb, instances, rooms } = facts;
-    if !memory.is_short(rules) {
-        return Next::Rest;
+    let Facts { rules, memory, escalation, instances, capacity } = facts;
+    if !memory.is_low(rules) {
+        return Next::Idle;
     }
-    if !climb.reclaimed {
+    if !escalation.reclaimed {
         return Next::Take(Step::Reclaim);
     }
     let mut left: Vec<&Candidate> =
-        instances.iter().filter(|i| i.kept.is_none() && !climb.stopped.contains(&i.run())).collect();
+        instances.iter().filter(|i| i.protected.is_none() && !escalation.stopped.contains(&i.run())).collect();
     left.sort_by_key(|i| (Reverse(i.priority), i.started_s, &i.id));
     if rules.moves {
-        let room = |member: &String| {
-            let promised = climb.promised.get(member).copied().unwrap_or(0);
-            rooms.get(member).map_or(0, |available| available.saturating_sub(promised))
+        let available_on = |member: &String| {
+            let promised = escalation.reserved.get(member).copied().unwrap_or(0);
+            capacity.get(member).map_or(0, |available| available.saturating_sub(promised))
         };
-        for i in left.iter().filter(|i| !climb.moved.contains(&i.run())) {
-            let fits = |member: &&String| room(member) >= i.uses.saturating_add(rules.free.0);
-            if let Some(to) = i.targets.iter().filter(fits).max_by_key(|member| room(member)) {
+        for i in left.iter().filter(|i| !escalation.moved.contains(&i.run())) {
+            let fits = |member: &&String| available_on(member) >= i.usage.saturating_add(rules.free.0);
+            if let Some(to) = i.targets.iter().filter(fits).max_by_key(|member| available_on(member)) {
                 return Next::Take(Step::Move { id: i.id.clone(), to: to.clone(), live: i.live });
             }
         }
     }
     match left.first() {
         Some(i) => Next::Take(Step::Stop { id: i.id.clone() }),
-        None => Next::Stuck,
+        None => Next::Exhausted,
     }
 }
 
@@ -155,22 +155,22 @@ mod tests {
     fn candidate(name: &str, started_s: i64) -> Candidate {
         Candidate {
             id: id(name),
-            kept: None,
+            protected: None,
             priority: (0, 0),
             started_s,
-            uses: 100 * MIB,
+            usage: 100 * MIB,
             targets: BTreeSet::new(),
             live: false,
         }
     }
 
     /// Returns the steps taken on a node whose memory stays low.
-    fn climb(rules: Pressure, instances: &[Candidate], rooms: &[(&str, u64)]) -> Vec<String> {
-        let rooms = rooms.iter().map(|(member, mib)| ((*member).to_owned(), mib * MIB)).collect();
+    fn escalate(rules: Pressure, instances: &[Candidate], capacity: &[(&str, u64)]) -> Vec<String> {
+        let capacity = capacity.iter().map(|(member, mib)| ((*member).to_owned(), mib * MIB)).collect();
         let memory = Memory { total: Bytes::gib(1), available: Bytes::mib(1) };
-        let (mut climb, mut steps) = (Climb::default(), Vec::new());
-        while let Next::Take(step) = next(Facts { rules, memory, climb: &climb, instances, rooms: &rooms }) {
-            climb.note(&step, instances);
+        let (mut climb, mut steps) = (Escalation::default(), Vec::new());
+        while let Next::Take(step) = next(Facts { rules, memory, escalation: &climb, instances, capacity: &capacity }) {
+            climb.record(&step, instances);
             steps.push(match step {
                 Step::Reclaim => "reclaim".to_owned(),
                 Step::Move { id, to, .. } => format!("{id} to {to}"),
@@ -181,38 +181,38 @@ mod tests {
     }
 
     #[test]
-    fn instances_are_stopped_in_their_order() {
+    fn instances_are_stopped_in_priority_order() {
         let instances = [
             candidate("young", 30),
             candidate("old", 10),
-            Candidate { kept: Some("user.oomSkip"), ..candidate("skipped", 1) },
+            Candidate { protected: Some("user.oomSkip"), ..candidate("skipped", 1) },
             Candidate { priority: (0, 5), ..candidate("first", 40) },
         ];
-        let steps = climb(Pressure::default(), &instances, &[]);
+        let steps = escalate(Pressure::default(), &instances, &[]);
         assert_eq!(steps, ["reclaim", "stop first", "stop old", "stop young"]);
     }
 
     #[test]
     fn an_instance_that_was_started_again_is_stopped_again() {
-        let (rules, rooms) = (Pressure::default(), BTreeMap::new());
+        let (rules, capacity) = (Pressure::default(), BTreeMap::new());
         let memory = Memory { total: Bytes::gib(1), available: Bytes::mib(1) };
-        let mut climb = Climb::default();
-        climb.note(&Step::Reclaim, &[]);
+        let mut climb = Escalation::default();
+        climb.record(&Step::Reclaim, &[]);
         let stop = Step::Stop { id: id("web") };
         let mut step = |started_s| {
             let instances = [candidate("web", started_s)];
-            let next = next(Facts { rules, memory, climb: &climb, instances: &instances, rooms: &rooms });
-            climb.note(&stop, &instances);
+            let next = next(Facts { rules, memory, escalation: &climb, instances: &instances, capacity: &capacity });
+            climb.record(&stop, &instances);
             next
         };
         assert_eq!(
             [1, 1, 2].map(&mut step),
-            [Next::Take(stop.clone()), Next::Stuck, Next::Take(stop.clone())]
+            [Next::Take(stop.clone()), Next::Exhausted, Next::Take(stop.clone())]
         );
     }
 
     #[test]
-    fn instances_are_moved_to_the_most_room_before_any_is_stopped() {
+    fn instances_move_to_the_emptiest_member_before_any_is_stopped() {
         let to = |members: &[&str]| members.iter().map(|m| (*m).to_owned()).collect();
         let instances = [
             Candidate { targets: to(&["b", "c"]), ..candidate("one", 1) },
@@ -222,12 +222,12 @@ mod tests {
         ];
         let moves = Pressure { moves: true, ..Pressure::default() };
         // Each move needs 100 MiB plus the 64 MiB reserve, which fits once on b and twice on c.
-        let rooms = [("b", 170), ("c", 300)];
-        let steps = climb(moves, &instances, &rooms);
+        let capacity = [("b", 170), ("c", 300)];
+        let steps = escalate(moves, &instances, &capacity);
         let moved = ["reclaim", "one to c", "two to c", "three to b"];
         let stopped = ["stop one", "stop two", "stop three", "stop pinned"];
         assert_eq!(steps, [&moved[..], &stopped].concat());
-        assert_eq!(climb(Pressure::default(), &instances, &rooms), [&moved[..1], &stopped].concat());
+        assert_eq!(escalate(Pressure::default(), &instances, &capacity), [&moved[..1], &stopped].concat());
     }
 
     prop_compose! {
@@ -241,9 +241,9 @@ mod tests {
         ) -> Candidate {
             let targets = [("b", on_b), ("c", on_c)];
             Candidate {
-                kept,
+                protected: kept,
                 priority: (0, priority),
-                uses: uses * MIB,
+                usage: uses * MIB,
                 targets: targets.iter().filter(|(_, may)| *may).map(|(m, _)| (*m).to_owned()).collect(),
                 ..candidate("", started_s)
             }
@@ -253,13 +253,13 @@ mod tests {
     proptest! {
         /// Simulates a node on which each step either frees the instance's memory or fails.
         #[test]
-        fn a_climb_takes_no_more_steps_than_needed_and_ends(
+        fn escalation_is_minimal_and_terminates(
             found in vec((any_candidate(), any::<bool>()), 0..8),
             free_mib in 16u64..512,
             available in 0u64..1024,
             cold in 0u64..200,
             moves: bool,
-            rooms in vec(0u64..1000, 2),
+            capacity in vec(0u64..1000, 2),
         ) {
             let rules = Pressure { free: Bytes::mib(free_mib), moves };
             let mut world: Vec<(Candidate, bool)> = found;
@@ -267,24 +267,24 @@ mod tests {
                 i.id = id(&n.to_string());
             }
             let all = world.clone();
-            let rooms = BTreeMap::from([("b".to_owned(), rooms[0] * MIB), ("c".to_owned(), rooms[1] * MIB)]);
+            let capacity = BTreeMap::from([("b".to_owned(), capacity[0] * MIB), ("c".to_owned(), capacity[1] * MIB)]);
             let mut available = available * MIB;
-            let (mut climb, mut taken) = (Climb::default(), Vec::new());
+            let (mut climb, mut taken) = (Escalation::default(), Vec::new());
             loop {
                 let instances: Vec<Candidate> = world.iter().map(|(i, _)| i.clone()).collect();
                 let memory = Memory { total: Bytes::gib(8), available: Bytes(available) };
-                let next = next(Facts { rules, memory, climb: &climb, instances: &instances, rooms: &rooms });
+                let next = next(Facts { rules, memory, escalation: &climb, instances: &instances, capacity: &capacity });
                 let short = available < rules.free.0;
                 let step = match next {
-                    Next::Rest => {
+                    Next::Idle => {
                         prop_assert!(!short);
                         break;
                     }
-                    Next::Stuck => {
+                    Next::Exhausted => {
                         prop_assert!(short);
                         // Every unprotected instance has been tried.
                         let tried = |i: &Candidate| taken.contains(&Step::Stop { id: i.id.clone() });
-                        prop_assert!(instances.iter().all(|i| i.kept.is_some() || tried(i)));
+                        prop_assert!(instances.iter().all(|i| i.protected.is_some() || tried(i)));
                         break;
                     }
                     Next::Take(step) => step,
@@ -299,27 +299,27 @@ mod tests {
                     }
                     Step::Move { id, to, .. } => {
                         let i = instances.iter().find(|i| i.id == *id).unwrap();
-                        prop_assert!(moves && i.targets.contains(to) && rooms[to] >= i.uses + rules.free.0);
+                        prop_assert!(moves && i.targets.contains(to) && capacity[to] >= i.usage + rules.free.0);
                         Some(id)
                     }
                     Step::Stop { id } => Some(id),
                 };
                 if let Some(id) = gone {
                     let at = world.iter().position(|(i, _)| i.id == *id).unwrap();
-                    prop_assert!(world[at].0.kept.is_none(), "{step:?} targets a protected instance");
+                    prop_assert!(world[at].0.protected.is_none(), "{step:?} targets a protected instance");
                     let before = |i: &Candidate| (Reverse(i.priority), i.started_s);
                     if matches!(step, Step::Stop { .. }) {
                         let earlier = |i: &Candidate| {
-                            i.kept.is_none() && before(i) < before(&world[at].0)
+                            i.protected.is_none() && before(i) < before(&world[at].0)
                                 && !taken.contains(&Step::Stop { id: i.id.clone() })
                         };
                         prop_assert!(!instances.iter().any(earlier), "{step:?} is out of order");
                     }
                     if world[at].1 {
-                        available += world.remove(at).0.uses;
+                        available += world.remove(at).0.usage;
                     }
                 }
-                climb.note(&step, &instances);
+                climb.record(&step, &instances);
                 taken.push(step);
                 prop_assert!(taken.len() <= 1 + 2 * all.len());
             }

@@ -48,7 +48,7 @@ impl Run for Channel {
 
 /// The cluster and project of a channel command.
 #[derive(Debug, Args)]
-struct Place {
+struct ChannelArgs {
     #[command(flatten)]
     target: Target,
     /// The project whose instances use the channels.
@@ -59,20 +59,20 @@ struct Place {
     json: bool,
 }
 
-impl Place {
+impl ChannelArgs {
     async fn client(&self, app: &App) -> Result<Client> {
         let client = self.target.client(app).await?;
         // Fail early if the cluster has no quorum, because later requests would hang.
-        self.target.answer(app, client.projects()).await?;
+        self.target.with_quorum(app, client.projects()).await?;
         Ok(client)
     }
     async fn channels<'a>(&'a self, client: &'a Client) -> Result<Channels<'a>> {
-        Ok(Channels::of(client, &self.project).await?)
+        Ok(Channels::open(client, &self.project).await?)
     }
 }
 
 /// Connects to a source cluster by name, preferring a remote over a local cluster.
-async fn other(app: &App, name: &RemoteName) -> Result<Client> {
+async fn connect_to_source(app: &App, name: &RemoteName) -> Result<Client> {
     match remotes(app).get(name) {
         Ok(remote) => Ok(remote.connect().await?),
         Err(unknown @ RemoteError::Unknown(_)) => {
@@ -92,7 +92,7 @@ fn now() -> Timestamp {
 }
 
 /// Prints the result of moving a channel.
-fn tell(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
+fn print_moved(app: &App, moved: &Moved, json: bool) -> Result<Exit> {
     if json {
         app.output.json(moved)?;
         return Ok(Exit::SUCCESS);

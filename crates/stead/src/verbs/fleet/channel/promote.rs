@@ -1,6 +1,6 @@
 //! `stead fleet channel promote`.
 
-use super::{Place, now, tell};
+use super::{ChannelArgs, now, print_moved};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -18,16 +18,16 @@ pub struct Promote {
     /// The channel to update.
     to: ChannelName,
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 impl Run for Promote {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
             let channels = self.place.channels(&client).await?;
             let image = channels.target(&self.from).await?;
-            tell(app, &channels.set(&self.to, &image, now()).await?, self.place.json)
+            print_moved(app, &channels.set(&self.to, &image, now()).await?, self.place.json)
         })
     }
 }

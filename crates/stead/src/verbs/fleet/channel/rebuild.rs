@@ -1,16 +1,16 @@
 //! `stead fleet channel rebuild`.
 
-use super::Place;
+use super::ChannelArgs;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::alone,
+    fleet_work::with_lock,
 };
 use clap::Args;
 use std::time::Duration;
 use stead_fleet::channel::{
     ChannelName,
-    rebuild::{Event, Pace, Plan},
+    rebuild::{Event, Timing, Plan},
     short,
 };
 
@@ -42,12 +42,12 @@ pub struct Rebuild {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 impl Run for Rebuild {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
             let channels = self.place.channels(&client).await?;
             if self.dry_run {
@@ -58,32 +58,32 @@ impl Run for Rebuild {
                 }
                 return Ok(Exit::SUCCESS);
             }
-            let pace = Pace {
+            let timing = Timing {
                 stop_timeout: Duration::from_secs(self.stop_timeout.into()),
                 settle: Duration::from_secs(self.settle.into()),
             };
-            let (plan, left) = alone(app, &client, "rebuild", self.take_over, async |stop| {
+            let (plan, left) = with_lock(app, &client, "rebuild", self.take_over, async |stop| {
                 let plan = channels.plan_rebuild(&self.channel, &self.instances).await?;
-                let tell = |event| {
-                    app.output.note(match event {
-                        Event::Begins(instance) => format!("rebuilding {instance}"),
-                        Event::Restores(instance) => format!("restoring {instance} from its copy"),
+                let emit = |event| {
+                    app.output.print_err(match event {
+                        Event::Started(instance) => format!("rebuilding {instance}"),
+                        Event::Restoring(instance) => format!("restoring {instance} from its copy"),
                         Event::Done(instance) => format!("{instance} now has image {}", short(&plan.image)),
                     });
                 };
-                let left = channels.rebuild(&plan, pace, stop, &tell).await?;
+                let left = channels.rebuild(&plan, timing, stop, &emit).await?;
                 Ok((plan, left))
             })
             .await?;
             let done = &plan.instances[..plan.instances.len() - left.len()];
-            let staying = &plan.staying;
+            let skipped = &plan.skipped;
             if self.place.json {
-                let all = serde_json::json!({ "done": done, "left": left, "staying": staying });
+                let all = serde_json::json!({ "done": done, "left": left, "staying": skipped });
                 app.output.json(&all)?;
             } else {
-                let staying = staying.iter().map(|(id, why)| format!("{id} is skipped: {why}\n"));
+                let skipped = skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
                 let end = format!("{} rebuilt, {} remaining\n", done.len(), left.len());
-                app.output.print(staying.chain([end]).collect::<String>())?;
+                app.output.print(skipped.chain([end]).collect::<String>())?;
             }
             Ok(Exit::success_if(left.is_empty()))
         })
@@ -96,7 +96,7 @@ fn text(plan: &Plan) -> String {
         .instances
         .iter()
         .map(|id| format!("{id}: rebuild from {image}, which deletes the contents of its root disk\n"));
-    let staying = plan.staying.iter().map(|(id, why)| format!("{id} is skipped: {why}\n"));
-    let text: String = rebuilt.chain(staying).collect();
+    let skipped = plan.skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
+    let text: String = rebuilt.chain(skipped).collect();
     if text.is_empty() { format!("every instance of {} already has image {image}\n", plan.channel) } else { text }
 }

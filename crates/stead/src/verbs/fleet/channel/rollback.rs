@@ -1,6 +1,6 @@
 //! `stead fleet channel rollback`.
 
-use super::{Place, tell};
+use super::{ChannelArgs, print_moved};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -16,15 +16,15 @@ pub struct Rollback {
     /// The channel to roll back.
     channel: ChannelName,
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 impl Run for Rollback {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
             let channels = self.place.channels(&client).await?;
-            tell(app, &channels.roll_back(&self.channel).await?, self.place.json)
+            print_moved(app, &channels.roll_back(&self.channel).await?, self.place.json)
         })
     }
 }

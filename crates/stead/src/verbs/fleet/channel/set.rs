@@ -1,9 +1,9 @@
 //! `stead fleet channel set`.
 
-use super::{Place, now, other, tell};
+use super::{ChannelArgs, now, connect_to_source, print_moved};
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Error, Result},
+    error::{ResultExt, Error, Result},
     verbs::fleet::directory,
 };
 use clap::Args;
@@ -31,13 +31,13 @@ pub struct Set {
     #[arg(long)]
     vm: bool,
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 enum Source<'a> {
     /// An alias or fingerprint on the cluster.
-    Here(&'a str),
+    Cluster(&'a str),
     /// The URL of a public image server, and an alias on it.
     Server(&'a str, &'a str),
     /// An image in the local store.
@@ -47,7 +47,7 @@ enum Source<'a> {
 impl<'a> Source<'a> {
     fn parse(image: &'a str, dialect: Dialect) -> Result<Self> {
         Ok(match image.rsplit_once(':') {
-            None => Self::Here(image),
+            None => Self::Cluster(image),
             Some(("store", name)) => Self::Store(name),
             Some(("images", alias)) => Self::Server(dialect.image_server(), alias),
             Some((server, alias)) if server.starts_with("https://") && !alias.starts_with("//") => {
@@ -68,35 +68,35 @@ impl Run for Set {
         if self.vm && (self.from.is_some() || !self.image.contains(':') || self.image.starts_with("store:")) {
             return Err(Error::bad_input("--vm applies only to an image from an image server"));
         }
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
             let channels = self.place.channels(&client).await?;
             let image = match &self.from {
                 Some(from) => {
-                    let from = other(app, from).await?;
-                    let from = Channels::of(&from, &self.place.project).await?;
-                    let folder = directory(app);
-                    stead_files::private_dir(&folder).context(format!("cannot create {}", folder.display()))?;
-                    channels.copy(&from, &self.image, &folder).await?
+                    let from = connect_to_source(app, from).await?;
+                    let from = Channels::open(&from, &self.place.project).await?;
+                    let dir = directory(app);
+                    stead_files::private_dir(&dir).context(format!("cannot create {}", dir.display()))?;
+                    channels.copy(&from, &self.image, &dir).await?
                 }
                 None => match Source::parse(&self.image, client.dialect())? {
-                    Source::Here(image) => image.to_owned(),
+                    Source::Cluster(image) => image.to_owned(),
                     Source::Server(server, alias) => {
                         let kind =
                             if self.vm { InstanceKind::VirtualMachine } else { InstanceKind::Container };
                         channels.fetch(server, alias, kind).await?
                     }
-                    Source::Store(name) => uploaded(app, &channels, &name.parse()?).await?,
+                    Source::Store(name) => upload(app, &channels, &name.parse()?).await?,
                 },
             };
             let moved = channels.set(&self.channel, &image, now()).await?;
-            tell(app, &moved, self.place.json)
+            print_moved(app, &moved, self.place.json)
         })
     }
 }
 
 /// Uploads an image from the local store and returns its fingerprint.
-async fn uploaded(app: &App, channels: &Channels<'_>, name: &ImageName) -> Result<String> {
+async fn upload(app: &App, channels: &Channels<'_>, name: &ImageName) -> Result<String> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(name)?;
     let Some(instance) = &manifest.instance else {
@@ -111,9 +111,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_found_in_four_places() {
+    fn parses_image_sources() {
         let of = |image| Source::parse(image, Dialect::Incus);
-        assert_eq!(of("alpine/3.21").unwrap(), Source::Here("alpine/3.21"));
+        assert_eq!(of("alpine/3.21").unwrap(), Source::Cluster("alpine/3.21"));
         let public = Source::Server("https://images.linuxcontainers.org", "alpine/3.21");
         assert_eq!(of("images:alpine/3.21").unwrap(), public);
         let own = Source::Server("https://images.example:8443/lab", "alpine/3.21");

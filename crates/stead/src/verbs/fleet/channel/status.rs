@@ -1,6 +1,6 @@
 //! `stead fleet channel status`.
 
-use super::Place;
+use super::ChannelArgs;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -17,12 +17,12 @@ use stead_fleet::channel::{self, Follower, record::Lag, short};
 #[derive(Debug, Args)]
 pub struct Status {
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 impl Run for Status {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
             let status = self.place.channels(&client).await?.status().await?;
             match self.place.json {
@@ -46,7 +46,7 @@ fn text(status: &channel::Status) -> String {
             c.name.to_string(),
             shown(&c.image),
             c.since.map_or("-".to_owned(), |since| since.strftime("%F %R UTC").to_string()),
-            shown(&c.former),
+            shown(&c.previous),
             format!("{}", followers.count()),
             old.to_string(),
         ]
@@ -61,7 +61,7 @@ fn text(status: &channel::Status) -> String {
                 Lag::Behind(1) => "1 version behind".to_owned(),
                 Lag::Behind(n) => format!("{n} versions behind"),
                 Lag::Withdrawn => "rolled back".to_owned(),
-                Lag::Foreign => "not in the channel".to_owned(),
+                Lag::Unrelated => "not in the channel".to_owned(),
             };
             let may = if f.may_be_rebuilt { "yes" } else { "no" };
             vec![

@@ -1,9 +1,9 @@
 //! `stead fleet channel sync`.
 
-use super::{Place, now, other};
+use super::{ChannelArgs, now, connect_to_source};
 use crate::{
     cli::{App, Exit, Run},
-    error::{Doing, Result},
+    error::{ResultExt, Result},
     verbs::fleet::directory,
 };
 use clap::Args;
@@ -25,25 +25,25 @@ pub struct Sync {
     #[arg(long, value_name = "NAME")]
     from: RemoteName,
     #[command(flatten)]
-    place: Place,
+    place: ChannelArgs,
 }
 
 impl Run for Sync {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let client = self.place.client(app).await?;
-            let here = self.place.channels(&client).await?;
-            let there = other(app, &self.from).await?;
-            let there = Channels::of(&there, &self.place.project).await?;
-            let names = if self.channels.is_empty() { there.names().await? } else { self.channels };
-            let folder = directory(app);
-            stead_files::private_dir(&folder).context(format!("cannot create {}", folder.display()))?;
+            let target = self.place.channels(&client).await?;
+            let source = connect_to_source(app, &self.from).await?;
+            let source = Channels::open(&source, &self.place.project).await?;
+            let names = if self.channels.is_empty() { source.names().await? } else { self.channels };
+            let dir = directory(app);
+            stead_files::private_dir(&dir).context(format!("cannot create {}", dir.display()))?;
             let mut all = Vec::new();
             for name in names {
-                let image = here.copy(&there, &there.target(&name).await?, &folder).await?;
-                let moved = here.set(&name, &image, now()).await?;
+                let image = target.copy(&source, &source.target(&name).await?, &dir).await?;
+                let moved = target.set(&name, &image, now()).await?;
                 if moved.from.as_ref() != Some(&moved.to) {
-                    app.output.note(format!("{name} now points to {}", short(&moved.to)));
+                    app.output.print_err(format!("{name} now points to {}", short(&moved.to)));
                 }
                 all.push(moved);
             }

@@ -1,13 +1,13 @@
 //! `stead fleet sysctl apply`.
 
-use super::{Members, text};
+use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
 };
 use clap::Args;
 use stead_fleet::contract::{
-    self, Told,
+    self, MemberResult,
     plan::{State, Step},
 };
 
@@ -21,15 +21,15 @@ use stead_fleet::contract::{
 #[derive(Debug, Args)]
 pub struct Apply {
     #[command(flatten)]
-    members: Members,
+    members: SysctlArgs,
 }
 
 impl Run for Apply {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let (client, shell, plan) = self.members.plan(app).await?;
-            let tell = |told| line(told).into_iter().for_each(|line| app.output.note(line));
-            let after = contract::apply(&client, shell.as_ref(), &plan, &tell).await?;
+            let emit = |result| line(result).into_iter().for_each(|line| app.output.print_err(line));
+            let after = contract::apply(&client, shell.as_ref(), &plan, &emit).await?;
             if self.members.json {
                 app.output.json(&after)?;
             } else {
@@ -40,13 +40,13 @@ impl Run for Apply {
                     &text
                 })?;
             }
-            Ok(Exit::success_if(after.is_kept()))
+            Ok(Exit::success_if(after.is_satisfied()))
         })
     }
 }
 
 /// Describes the changes on a member, one per line.
-fn line((member, done): Told) -> Vec<String> {
+fn line((member, done): MemberResult) -> Vec<String> {
     let step = |step: Step| match step {
         Step::Set(key, value) => Some(format!("{member}: set {key} to {value}")),
         Step::Load(name) => Some(format!("{member}: loaded module {name}")),
@@ -54,6 +54,6 @@ fn line((member, done): Told) -> Vec<String> {
     };
     match done {
         Ok(steps) => steps.into_iter().filter_map(step).collect(),
-        Err(why) => vec![format!("{member}: {why}")],
+        Err(reason) => vec![format!("{member}: {reason}")],
     }
 }

@@ -46,7 +46,7 @@ impl Run for Sysctl {
 
 /// The cluster and the shell access to its members.
 #[derive(Debug, Args)]
-struct Members {
+struct SysctlArgs {
     #[command(flatten)]
     target: Target,
     #[command(flatten)]
@@ -56,27 +56,27 @@ struct Members {
     json: bool,
 }
 
-impl Members {
+impl SysctlArgs {
     /// Connects to the cluster and compares its members' kernels with the requirements.
     async fn plan(&self, app: &App) -> Result<(Client, Box<dyn Shell>, Plan)> {
         let client = self.target.client(app).await?;
         // Fail early if the cluster has no quorum, because later requests would hang.
-        self.target.answer(app, client.members()).await?;
-        let shell = self.shell.of(app, self.target.cluster.as_ref(), &client).await?;
+        self.target.with_quorum(app, client.members()).await?;
+        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
         let plan = contract::plan(&client, shell.as_ref()).await?;
         Ok((client, shell, plan))
     }
 }
 
 /// Renders the items selected by `include`, followed by all problems.
-fn text(plan: &Plan, are_shown: impl Fn(&Item) -> bool) -> String {
+fn text(plan: &Plan, include: impl Fn(&Item) -> bool) -> String {
     let row = |m: &MemberPlan, item: &Item| {
         let state = match &item.state {
             State::Met => "ok".to_owned(),
             State::Differs(value) => format!("will be {value}"),
-            State::Surplus(value) => format!("no longer required; will be {value}"),
-            State::Lacking(why) => format!("cannot be met: {why}"),
-            State::Fleeting(why) => format!("ok until reboot: {why}"),
+            State::Unused(value) => format!("no longer required; will be {value}"),
+            State::Unsatisfiable(reason) => format!("cannot be met: {reason}"),
+            State::NotPersistent(reason) => format!("ok until reboot: {reason}"),
         };
         vec![
             m.member.clone(),
@@ -89,7 +89,7 @@ fn text(plan: &Plan, are_shown: impl Fn(&Item) -> bool) -> String {
     };
     let items = plan.members.iter().flat_map(|m| m.items.iter().map(move |item| (m, item)));
     let rows: Vec<Vec<String>> =
-        items.filter(|(_, item)| are_shown(item)).map(|(m, item)| row(m, item)).collect();
+        items.filter(|(_, item)| include(item)).map(|(m, item)| row(m, item)).collect();
     let mut text = match rows.is_empty() {
         true => String::new(),
         false => output::table(&["MEMBER", "PARAMETER", "CURRENT", "REQUIRED", "BY", "STATE"], &rows),
@@ -98,7 +98,7 @@ fn text(plan: &Plan, are_shown: impl Fn(&Item) -> bool) -> String {
         for item in m.items.iter().filter(|item| !item.missed_by.is_empty()) {
             text += &format!("{} on {}: the requirement for {} is not met\n", item.missed_by.join(", "), m.member, item.what);
         }
-        text.extend(m.unknown.iter().map(|why| format!("cannot inspect {}: {why}\n", m.member)));
+        text.extend(m.unknown.iter().map(|reason| format!("cannot inspect {}: {reason}\n", m.member)));
     }
     text.extend(plan.refused.iter().map(|refused| format!("refused: {refused}\n")));
     text

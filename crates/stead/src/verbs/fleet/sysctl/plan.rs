@@ -1,6 +1,6 @@
 //! `stead fleet sysctl plan`.
 
-use super::{Members, text};
+use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -14,12 +14,12 @@ use stead_fleet::contract::plan::State;
 #[derive(Debug, Args)]
 pub struct Plan {
     #[command(flatten)]
-    members: Members,
+    members: SysctlArgs,
 }
 
 impl Run for Plan {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let (_, _, plan) = self.members.plan(app).await?;
             if self.members.json {
                 app.output.json(&plan)?;

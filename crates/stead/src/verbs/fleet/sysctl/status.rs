@@ -1,6 +1,6 @@
 //! `stead fleet sysctl status`.
 
-use super::{Members, text};
+use super::{SysctlArgs, text};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -15,12 +15,12 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct Status {
     #[command(flatten)]
-    members: Members,
+    members: SysctlArgs,
 }
 
 impl Run for Status {
     fn run(self, app: &App) -> Result<Exit> {
-        app.wait(async {
+        app.block_on(async {
             let (_, _, plan) = self.members.plan(app).await?;
             if self.members.json {
                 app.output.json(&plan)?;
@@ -28,7 +28,7 @@ impl Run for Status {
                 let text = text(&plan, |_| true);
                 app.output.print(if text.is_empty() { "no instance has kernel requirements\n" } else { &text })?;
             }
-            Ok(Exit::success_if(plan.is_kept()))
+            Ok(Exit::success_if(plan.is_satisfied()))
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Fault injection tests for the chart's pods in `nested` mode.
 
-use super::{CHART, CLUSTER, IMAGE, KEPT, Pods, RELEASE, end, form, kubernetes};
-use crate::common::{World, said};
+use super::{CHART, CLUSTER, IMAGE, KEPT, Pods, RELEASE, uninstall, form, kubernetes};
+use crate::common::{World, decode_output};
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -42,28 +42,28 @@ engine: {kind: lxd}
 impl Pods<'_> {
     /// Runs a command in the pod's container, not on its node.
     #[track_caller]
-    fn beside(&self, pod: &str, command: &[&str]) -> String {
+    fn exec_in_pod(&self, pod: &str, command: &[&str]) -> String {
         self.kube.ok(&[&["exec", pod, "--"], command].concat())
     }
 
     #[track_caller]
-    fn says(&self, pod: &str, words: &str) {
+    fn wait_for_log(&self, pod: &str, words: &str) {
         wait::within(EMULATED, &format!("{pod} logs {words:?}"), || {
             self.kube.run(&["logs", pod]).stdout.contains(words)
         });
     }
 
     #[track_caller]
-    fn has_event(&self, pod: &str, reason: &str, words: &str) {
-        let those = format!("--field-selector=involvedObject.name={pod},reason={reason}");
+    fn wait_for_event(&self, pod: &str, reason: &str, words: &str) {
+        let selector = format!("--field-selector=involvedObject.name={pod},reason={reason}");
         wait::within(EMULATED, &format!("{pod} has an event {reason} with {words:?}"), || {
-            self.kube.ok(&["get", "events", &those, "-o", "jsonpath={.items[*].message}"]).contains(words)
+            self.kube.ok(&["get", "events", &selector, "-o", "jsonpath={.items[*].message}"]).contains(words)
         });
     }
 
     /// Waits until exactly `count` pods are ready and the cluster has exactly that many members.
     #[track_caller]
-    fn is_whole(&self, count: usize) {
+    fn wait_until_healthy(&self, count: usize) {
         wait::within(EMULATED, &format!("{count} pods are ready"), || {
             let pods = self.kube.json(&["get", "pods", "-l", "app.kubernetes.io/name=stead"]);
             let pods = pods["items"].as_array().unwrap();
@@ -73,25 +73,25 @@ impl Pods<'_> {
             };
             pods.len() == count && pods.iter().all(is_ready)
         });
-        self.has_members(count);
+        self.wait_for_members(count);
         let all = self.engine(0, &["cluster", "list", "--format", "csv"]);
         assert_eq!(all.lines().filter(|line| line.starts_with(RELEASE)).count(), count, "{all}");
     }
 
     /// Returns an instance's state and location according to `pod`.
-    fn place(&self, pod: u32, instance: &str) -> String {
+    fn instance_location(&self, pod: u32, instance: &str) -> String {
         self.node(pod, &[self.client, "list", instance, "-f", "csv", "-c", "sL"]).stdout.trim().to_owned()
     }
 
     #[track_caller]
-    fn runs_elsewhere(&self, asked: u32, instance: &str, than: &str) {
-        wait::within(EMULATED, &format!("{instance} has moved away from {than}"), || {
-            self.place(asked, instance).strip_prefix("RUNNING,").is_some_and(|member| member != than)
+    fn wait_until_moved(&self, pod: u32, instance: &str, old_member: &str) {
+        wait::within(EMULATED, &format!("{instance} has moved away from {old_member}"), || {
+            self.instance_location(pod, instance).strip_prefix("RUNNING,").is_some_and(|member| member != old_member)
         });
     }
 
     /// Prints the pods' logs if a part has failed.
-    fn explain(&self, parts: &Parts) {
+    fn print_logs_on_failure(&self, parts: &Parts) {
         if parts.any_failed() {
             let logs = ["logs", "-l", "app.kubernetes.io/name=stead", "--prefix", "--tail=60"];
             println!("{}{}", self.kube.run(&["get", "pods"]).stdout, self.kube.run(&logs).stdout);
@@ -112,18 +112,18 @@ fn pods_serve_and_outlast_faults() {
     let mut parts = Parts::new();
     form(&pods, &mut parts);
     if !parts.any_failed() {
-        for stage in [before_a_release, serve, replace, scale, lose] {
+        for stage in [check_examples_and_preflight, serve, replace, scale, lose] {
             stage(&pods, &mut parts);
         }
     }
-    pods.explain(&parts);
-    end(&pods, &mut parts, &KEPT);
+    pods.print_logs_on_failure(&parts);
+    uninstall(&pods, &mut parts, &KEPT);
     parts.end();
     w.down(CLUSTER);
 }
 
 /// Checks that need no running member.
-fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
+fn check_examples_and_preflight(pods: &Pods<'_>, parts: &mut Parts) {
     parts.run("the API server accepts every example, and PodSecurity warns only about the documented ones", || {
         pods.kube.ok(&["create", "namespace", "strict"]);
         pods.kube.ok(&["label", "namespace", "strict", "pod-security.kubernetes.io/warn=restricted"]);
@@ -133,7 +133,7 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
             let routes = ["--set-json", "ingressRoute.hosts=[]", "--set-json", "tlsRoute.hosts=[]"];
             let template = ["template", "other", CHART, "-n", "strict", "--values", path.to_str().unwrap()];
             let objects = pods.w.file("objects", &pods.helm(&[&template[..], &routes].concat()));
-            let said = pods.kube.run(&[
+            let output = pods.kube.run(&[
                 "apply",
                 "-n",
                 "strict",
@@ -142,9 +142,9 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
                 "-f",
                 &objects,
             ]);
-            assert!(said.code == 0 && said.stdout.contains("statefulset"), "{path:?}: {said:?}");
-            let has_rights = path.ends_with("nested.yaml") || path.ends_with("taps.yaml");
-            assert_eq!(said.stderr.contains("PodSecurity"), has_rights, "{path:?}: {said:?}");
+            assert!(output.code == 0 && output.stdout.contains("statefulset"), "{path:?}: {output:?}");
+            let is_privileged = path.ends_with("nested.yaml") || path.ends_with("taps.yaml");
+            assert_eq!(output.stderr.contains("PodSecurity"), is_privileged, "{path:?}: {output:?}");
         }
     });
     parts.run("the preflight check names the layer that blocks each mode", || {
@@ -174,7 +174,7 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
             }
             let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
             pods.kube.ok(&["create", "-f", &pods.w.file("pod", &pod.to_string())]);
-            words.iter().for_each(|words| pods.says(name, words));
+            words.iter().for_each(|words| pods.wait_for_log(name, words));
             pods.kube.ok(&["delete", "pod", name]);
         }
     });
@@ -184,9 +184,9 @@ fn before_a_release(pods: &Pods<'_>, parts: &mut Parts) {
 fn serve(pods: &Pods<'_>, parts: &mut Parts) {
     parts.run("the node gets its share of the pod's limits, and the user's preseed", || {
         assert_eq!(pods.engine(1, &["config", "get", "user.note"]).trim(), "mine");
-        assert!(pods.beside("lab-0", &["stead", "pod", "console"]).contains("stead-node"));
+        assert!(pods.exec_in_pod("lab-0", &["stead", "pod", "console"]).contains("stead-node"));
         let machines: Value =
-            serde_json::from_str(&pods.beside("lab-0", &["stead", "machine", "ls", "--json"])).unwrap();
+            serde_json::from_str(&pods.exec_in_pod("lab-0", &["stead", "machine", "ls", "--json"])).unwrap();
         assert_eq!((&machines[0]["memory"], &machines[0]["cpus"]), (&json!("1GiB"), &json!(1)));
     });
     parts.run("health and metrics are served, and one member leads", || {
@@ -206,40 +206,40 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
             all.matches("stead_pod_quorum 1\n").count() == 3
                 && all.matches("stead_engine_leads 1\n").count() == 1
         });
-        pods.has_event("lab-1", "EngineOnline", "online");
+        pods.wait_for_event("lab-1", "EngineOnline", "online");
     });
     parts.run("the stock client connects with a token, through a LoadBalancer and a forwarded port", || {
         let incus = |in_cluster: bool, home: &str, args: &[&str]| {
             let netns = format!("stead-{CLUSTER}");
-            let way: &[&str] =
+            let program: &[&str] =
                 if in_cluster { &["ip", "netns", "exec", &netns, "incus"] } else { &["incus"] };
             let mut command = Command::new("timeout");
-            command.arg("200").args(way).args(args).env("INCUS_CONF", pods.w.state.join(home));
-            said(command.stdin(Stdio::null()).output().unwrap())
+            command.arg("200").args(program).args(args).env("INCUS_CONF", pods.w.state.join(home));
+            decode_output(command.stdin(Stdio::null()).output().unwrap())
         };
         let mut forward = pods.kube.command(&["port-forward", "service/lab", ":8443"]);
-        let mut forward = Ends(forward.stdout(Stdio::piped()).spawn().unwrap());
+        let mut forward = KillOnDrop(forward.stdout(Stdio::piped()).spawn().unwrap());
         let mut lines = BufReader::new(forward.0.stdout.take().unwrap()).lines();
         let forwarded = lines.next().unwrap().unwrap().split(' ').nth(2).unwrap().to_owned();
         let balanced =
-            wait::answer(EMULATED, "the Service has an address", || pods.kube.addresses(RELEASE).pop());
+            wait::wait_for_value(EMULATED, "the Service has an address", || pods.kube.addresses(RELEASE).pop());
         let balanced = std::net::SocketAddr::new(balanced, 8443).to_string();
         for (in_cluster, name, address) in [(true, "balanced", balanced), (false, "forwarded", forwarded)] {
-            let token = pods.beside("lab-1", &["stead", "pod", "token", name]);
+            let token = pods.exec_in_pod("lab-1", &["stead", "pod", "token", name]);
             let url = format!("https://{address}");
             let add = ["remote", "add", "lab", &url, "--accept-certificate", "--token", token.trim()];
             for args in [&add[..], &["launch", "lab:tiny", &format!("lab:{name}")]] {
-                let said = incus(in_cluster, name, args);
-                assert!(said.code == 0, "{name}: {args:?}: {said:?}");
+                let output = incus(in_cluster, name, args);
+                assert!(output.code == 0, "{name}: {args:?}: {output:?}");
             }
             // Each command opens a new connection, which may reach any member.
             for _ in 0..4 {
-                let said = incus(
+                let output = incus(
                     in_cluster,
                     name,
                     &["exec", &format!("lab:{name}"), "--", "sh", "-c", "hostname; sleep 1"],
                 );
-                assert_eq!(said.stdout.trim(), name, "{said:?}");
+                assert_eq!(output.stdout.trim(), name, "{output:?}");
             }
             assert_eq!(incus(in_cluster, name, &["delete", "--force", &format!("lab:{name}")]).code, 0);
             assert_ne!(incus(in_cluster, &format!("{name}-thief"), &add).code, 0, "a token was accepted twice");
@@ -252,27 +252,27 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
         };
         assert!(total() < 2 << 30);
         // Resize the image directly, because this cluster cannot expand volumes.
-        pods.beside("lab-2", &["busybox", "truncate", "-s", "3072M", "/storage/storage.raw"]);
+        pods.exec_in_pod("lab-2", &["busybox", "truncate", "-s", "3072M", "/storage/storage.raw"]);
         wait::within(EMULATED, "the pool has 3 GiB", || total() == 3 << 30);
-        pods.has_event("lab-2", "DiskGrown", "3GiB");
+        pods.wait_for_event("lab-2", "DiskGrown", "3GiB");
     });
     parts.run("memory pressure stops an evictable instance and publishes an event", || {
         pods.engine(2, &["launch", "tiny", "kept", "--target", "lab-2", "-c", "user.oomSkip=true"]);
         pods.engine(2, &["launch", "tiny", "victim", "--target", "lab-2"]);
         let fill = "mount -t tmpfs -o size=720m none /mnt && head -c 700M /dev/zero >/mnt/all";
         assert_eq!(pods.node(2, &["sh", "-c", fill]).code, 0);
-        pods.has_event("lab-2", "MemoryPressure", "stopped victim");
-        pods.says("lab-2", "stopped victim");
+        pods.wait_for_event("lab-2", "MemoryPressure", "stopped victim");
+        pods.wait_for_log("lab-2", "stopped victim");
         assert_eq!(pods.node(2, &["umount", "/mnt"]).code, 0);
-        assert_eq!(["kept", "victim"].map(|name| pods.place(2, name)), ["RUNNING,lab-2", "STOPPED,lab-2"]);
+        assert_eq!(["kept", "victim"].map(|name| pods.instance_location(2, name)), ["RUNNING,lab-2", "STOPPED,lab-2"]);
         pods.engine(2, &["delete", "--force", "kept", "victim"]);
     });
 }
 
 /// Kills a child process on drop.
-struct Ends(std::process::Child);
+struct KillOnDrop(std::process::Child);
 
-impl Drop for Ends {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
@@ -280,20 +280,20 @@ impl Drop for Ends {
 
 /// Checks pods that are deleted and recreated.
 fn replace(pods: &Pods<'_>, parts: &mut Parts) {
-    let at_home = || {
-        pods.is_whole(3);
-        pods.talk();
-        assert_eq!(["near", "far"].map(|name| pods.place(2, name)), ["RUNNING,lab-0", "RUNNING,lab-1"]);
+    let check_restored = || {
+        pods.wait_until_healthy(3);
+        pods.check_connectivity();
+        assert_eq!(["near", "far"].map(|name| pods.instance_location(2, name)), ["RUNNING,lab-0", "RUNNING,lab-1"]);
     };
     parts.run("instances run on other members while their pod is down", || {
         for (pod, instance) in [("lab-0", "near"), ("lab-1", "far")] {
             // Keep the replacement pod from being scheduled.
             pods.kube.ok(&["cordon", "node1"]);
             pods.kube.ok(&["delete", "pod", pod]);
-            pods.runs_elsewhere(2, instance, pod);
-            pods.has_event(pod, "Evacuates", "move to other members");
+            pods.wait_until_moved(2, instance, pod);
+            pods.wait_for_event(pod, "Evacuates", "move to other members");
             pods.kube.ok(&["uncordon", "node1"]);
-            at_home();
+            check_restored();
         }
     });
     parts.run("the disruption budget allows only one eviction", || {
@@ -308,7 +308,7 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
         let second = evict("lab-1");
         pods.kube.ok(&["uncordon", "node1"]);
         assert!(second.stderr.contains("disruption budget"), "{second:?}");
-        at_home();
+        check_restored();
     });
     parts.run("a rollout restart replaces one member at a time", || {
         pods.kube.ok(&["rollout", "restart", "statefulset/lab"]);
@@ -319,12 +319,12 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
             status["observedGeneration"] == set["metadata"]["generation"]
                 && status["currentRevision"] == status["updateRevision"]
         });
-        at_home();
+        check_restored();
     });
     parts.run("a force-deleted pod keeps its data", || {
         pods.engine(1, &["exec", "far", "--", "sh", "-c", "echo kept >/kept; /bin/busybox sync; sleep 1"]);
         pods.kube.ok(&["delete", "pod", "lab-1", "--force", "--grace-period=0"]);
-        at_home();
+        check_restored();
         assert_eq!(pods.engine(1, &["file", "pull", "far/kept", "-"]), "kept\n");
     });
     parts.run("members survive a one-minute outage of the Kubernetes API", || {
@@ -340,7 +340,7 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
         let api = "p=$(pidof kube-apiserver) && kill -STOP $p && sleep 60 && kill -CONT $p";
         pods.w.ok(&["exec", CLUSTER, "node1", "--", "sh", "-c", api]);
         wait::within(EMULATED, "the API responds", || pods.kube.run(&["get", "pods"]).code == 0);
-        at_home();
+        check_restored();
         assert_eq!(restarts(), before);
     });
 }
@@ -352,16 +352,16 @@ fn scale(pods: &Pods<'_>, parts: &mut Parts) {
     parts.run("a pod logs expired join tokens and retries with a new one", || {
         pods.engine(0, &["config", "set", "cluster.join_token_expiry=0S"]);
         pods.helm(&["upgrade", RELEASE, CHART, "--reuse-values", "--set", "replicas=4"]);
-        pods.says("lab-3", "expired");
+        pods.wait_for_log("lab-3", "expired");
         pods.engine(0, &["config", "unset", "cluster.join_token_expiry"]);
-        pods.is_whole(4);
+        pods.wait_until_healthy(4);
     });
     parts.run("scaling down moves the pod's instance and removes its member", || {
         pods.engine(0, &["launch", "tiny", "last", "--target", "lab-3"]);
         pods.helm(&["rollback", RELEASE]);
-        pods.is_whole(3);
-        pods.runs_elsewhere(0, "last", "lab-3");
-        pods.has_event("lab-3", "Leaves", "leaving the cluster");
+        pods.wait_until_healthy(3);
+        pods.wait_until_moved(0, "last", "lab-3");
+        pods.wait_for_event("lab-3", "Leaves", "leaving the cluster");
         assert_eq!(authority(), before);
     });
 }
@@ -377,24 +377,24 @@ fn lose(pods: &Pods<'_>, parts: &mut Parts) {
         }
         let twin = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "twin" }, "spec": spec });
         pods.kube.ok(&["create", "-f", &pods.w.file("twin", &twin.to_string())]);
-        pods.says("twin", "belongs to another cluster member");
+        pods.wait_for_log("twin", "belongs to another cluster member");
         pods.kube.ok(&["delete", "pod", "twin"]);
-        pods.is_whole(3);
+        pods.wait_until_healthy(3);
     });
     parts.run("pod 0 rejoins after losing its volumes, and does not bootstrap a second cluster", || {
         pods.kube.ok(&["cordon", "node1"]);
         pods.kube.ok(&["delete", "pod", "lab-0"]);
         pods.kube.ok(&["delete", "pvc", "data-lab-0", "storage-lab-0"]);
         pods.kube.ok(&["uncordon", "node1"]);
-        pods.says("lab-0", "as a joining member");
-        pods.is_whole(3);
-        pods.runs_elsewhere(0, "near", "lab-0");
+        pods.wait_for_log("lab-0", "as a joining member");
+        pods.wait_until_healthy(3);
+        pods.wait_until_moved(0, "near", "lab-0");
     });
     parts.run("scaling down by two moves all instances to the remaining pod", || {
         pods.kube.ok(&["scale", "statefulset/lab", "--replicas=1"]);
-        pods.is_whole(1);
+        pods.wait_until_healthy(1);
         for instance in ["near", "far"] {
-            wait::within(EMULATED, instance, || pods.place(0, instance) == "RUNNING,lab-0");
+            wait::within(EMULATED, instance, || pods.instance_location(0, instance) == "RUNNING,lab-0");
         }
     });
 }
@@ -417,18 +417,18 @@ fn an_lxd_cluster_in_pods_without_volumes() {
                 == json!({ "lab-1": "joins", "lab-2": "joins" })
         });
         run(0);
-        pods.is_whole(3);
-        assert!(pods.beside("lab-0", &["stead", "pod", "token", "me"]).starts_with("ey"));
+        pods.wait_until_healthy(3);
+        assert!(pods.exec_in_pod("lab-0", &["stead", "pod", "token", "me"]).starts_with("ey"));
     });
     parts.run("instances on two members reach each other by name", || pods.launch());
     parts.run("a recreated pod replaces its old member, which had an instance", || {
-        pods.says("lab-1", "will be lost when the pod is deleted");
+        pods.wait_for_log("lab-1", "will be lost when the pod is deleted");
         pods.kube.ok(&["delete", "pod", "lab-1"]);
-        pods.is_whole(3);
+        pods.wait_until_healthy(3);
         assert_eq!(pods.engine(1, &["list", "-f", "csv", "-c", "ns"]).trim(), "near,RUNNING");
     });
-    pods.explain(&parts);
-    end(&pods, &mut parts, &["secret/lab-authority"]);
+    pods.print_logs_on_failure(&parts);
+    uninstall(&pods, &mut parts, &["secret/lab-authority"]);
     parts.end();
     w.down(CLUSTER);
 }
