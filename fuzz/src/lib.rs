@@ -2,30 +2,29 @@
 
 use bytes::BytesMut;
 use std::{
-    fs,
-    io::{self, Read, Write},
+    fs, io,
+    io::{Read, Write},
     path::Path,
     sync::Arc,
     time::Duration,
 };
-use stead_agent::{
-    files::unpack,
-    frame::{self, Frame},
-};
+use stead_agent::{files::unpack, frame, frame::Frame};
 use stead_fleet::{
     database::{Log, replay::replay, sqlite::Database},
-    health::look::{age_in_message, ages_in_table},
-    note::EvacuationRecord,
-    upgrade::kernel::HostKernels,
+    health::probe::{age_in_message, ages_in_table},
+    maintenance::record::EvacuationRecord,
+    upgrade::host::kernel::HostKernels,
 };
 use stead_image::{
     ImageError,
-    compression::decompressed,
-    kernel::{config::Config, needs},
+    archive::{
+        compression::decompressed,
+        tarball::{TarError, TarPolicy, walk},
+    },
+    kernel::config::Config,
     oci,
     programs::{elf, gomod},
     secrets,
-    tarball::{TarError, TarPolicy, walk},
 };
 use stead_incus::{
     Envelope, JoinToken, TrustToken, envelope, events, metrics,
@@ -37,7 +36,8 @@ use stead_incus::{
 };
 use stead_machine::parsers::{MetadataService, firecracker_refusal};
 use stead_metal::{
-    dhcp::{self, Offer},
+    dhcp,
+    dhcp::Offer,
     tftp::{Reply, Request, Transfer},
 };
 use stead_model::{
@@ -47,18 +47,15 @@ use stead_model::{
     programs::{VersionOf, VersionPart},
 };
 use stead_node::api::{Route, route};
-use stead_one::{disks, document, instance, lxdrc, payload, raw};
-use stead_os::{
-    gpt::Table,
-    mountinfo,
-    qmp::{self, Message as QmpMessage},
-};
+use stead_one::{disks, document, instance, instance::raw, lxdrc, payload};
+use stead_os::{gpt::Table, mountinfo, qmp, qmp::Message as QmpMessage};
 use stead_placement::{Policy, check, place, plan};
 use stead_switch::{
-    control::{self, Response},
+    control,
+    control::Response,
     frame::{FrameReader, FrameTracker, MAX_FRAME_BYTES, TooLong, length_prefix},
     switch::{Machine, Switch},
-    vhost::{message, rehearsal::loopback},
+    vhost::{harness::loopback, message},
 };
 use tokio_tungstenite::tungstenite::{
     Message, WebSocket,
@@ -358,7 +355,8 @@ pub fn oci_layout(data: &[u8]) {
     let documents: Vec<&[u8]> = text.split("\n---\n").map(str::as_bytes).collect();
     let (index, others) = (documents[0], &documents[1..]);
     let any = |n: u64| {
-        let missing = || ImageError::Input { subject: "layout".into(), reason: "has no such document".into() };
+        let missing =
+            || ImageError::Input { subject: "layout".into(), reason: "has no such document".into() };
         let at = n.checked_rem(others.len() as u64).ok_or_else(missing)?;
         Ok(others[usize::try_from(at).unwrap_or(0)].to_vec())
     };
@@ -555,7 +553,7 @@ pub fn fleet_answers(data: &[u8]) {
         let same = HostKernels { newest: Some(kernels.running.clone()), running: kernels.running };
         assert!(!same.is_outdated());
     }
-    let config = [(stead_fleet::note::KEY.to_owned(), text.into_owned())].into();
+    let config = [(stead_fleet::maintenance::record::KEY.to_owned(), text.into_owned())].into();
     let _ = EvacuationRecord::read(&Member { config, ..Member::default() });
 }
 
@@ -624,7 +622,7 @@ pub fn kernel_config(data: &[u8]) {
     let Ok(config) = Config::read(data) else { return };
     let again = Config::parse(&config.to_string()).expect("a written configuration can be read");
     assert!(config.differences(&again).is_empty());
-    assert!(!needs::check(&config, &needs::Purpose::ALL).is_empty());
+    assert!(!requirements::check(&config, &requirements::Purpose::ALL).is_empty());
 }
 
 /// The frames of a machine's stream do not depend on how the stream is cut into pieces, and they are written as they were read.
@@ -633,7 +631,8 @@ pub fn switch_frames(data: &[u8]) {
     let whole = switched(data, data.len().max(1));
     let cut = data.first().map_or(1, |n| usize::from(*n) % 7 + 1);
     assert_eq!(whole, switched(data, cut), "frames depend on how the stream is cut");
-    let written: Vec<u8> = whole.0.iter().flat_map(|frame| [&length_prefix(frame)[..], frame].concat()).collect();
+    let written: Vec<u8> =
+        whole.0.iter().flat_map(|frame| [&length_prefix(frame)[..], frame].concat()).collect();
     assert!(data.starts_with(&written));
     let mut watch = FrameTracker::default();
     assert_eq!(data.chunks(cut).find_map(|piece| watch.advance(piece).err()), whole.1);
@@ -689,7 +688,8 @@ pub fn switch_requests(data: &[u8]) {
     (0..2).for_each(|_| assert!(switch.plug(Machine::default()).is_some()));
     for (n, line) in data.split(|b| *b == b'\n').enumerate() {
         let now = Duration::from_secs(n as u64);
-        let answer = control::handle_request(&mut switch, line, now, |_, _| Err(io::ErrorKind::NotFound.into()));
+        let answer =
+            control::handle_request(&mut switch, line, now, |_, _| Err(io::ErrorKind::NotFound.into()));
         assert!(!matches!(answer, Response::Refused(refusal) if refusal.message.is_empty()));
         (0..9).for_each(|_| switch.receive(n % 2, &[0xff; 60], now));
         switch.advance(now);
@@ -719,7 +719,7 @@ pub fn tftp_packets(data: &[u8]) {
     let mut transfer = Transfer::new(&request, Arc::new(vec![7; 2000]));
     for packet in data.chunks(4) {
         assert!(transfer.next().is_none_or(|next| next.len() <= 1472));
-        if transfer.receive(packet) == Reply::End {
+        if transfer.receive(packet) == Reply::Abort {
             break;
         }
     }

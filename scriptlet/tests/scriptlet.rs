@@ -15,7 +15,8 @@ use std::fmt::Write;
 use stead_placement::{
     Policy, Snapshot,
     place::place,
-    scriptlet::{self, View},
+    scriptlet,
+    scriptlet::View,
     snapshot::{InstanceKind, Member, MemberState, Schedulable, Workload},
 };
 

@@ -19,8 +19,11 @@ use std::{
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
-use stead_model::format::{Format, Stored};
-use stead_model::{NodeName, node::AgentSpec};
+use stead_model::{
+    NodeName,
+    format::{Format, Stored},
+    node::AgentSpec,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 

@@ -5,9 +5,10 @@
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
+    access::{client_env, remote},
     blocking::blocking,
-    client_env, remote,
-    up::{self, UpReport, UpRequest},
+    up,
+    up::{UpReport, UpRequest},
 };
 use futures_util::future::join_all;
 use std::{

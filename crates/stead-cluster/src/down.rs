@@ -2,10 +2,10 @@
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
+    access::remote,
+    apply::{machines, machines::save_state},
     blocking::blocking,
-    claim, files, identities,
-    machines::{self, save_state},
-    remote,
+    state::{claim, files, identities},
 };
 use futures_util::future::join_all;
 use std::fs;
@@ -60,7 +60,7 @@ pub async fn down(
     let nodes = layout.existing_nodes()?;
     let mut errors = Vec::new();
     // Each node needs a file descriptor for its lock or its connection.
-    stead_os::origin::raise_open_file_limit();
+    stead_os::process_state::raise_open_file_limit();
     nodes.iter().for_each(|node| events.node(node, "stopping", ""));
     let stopped = match mode {
         DownMode::Delete => machines::kill_all(&layout, &nodes).await?,

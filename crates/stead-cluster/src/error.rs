@@ -4,7 +4,7 @@ use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
-use stead_machine::{TeardownError, network::watch::CaptureError};
+use stead_machine::{TeardownError, network::capture::CaptureError};
 use stead_model::{ClusterName, Failure, FailureKind, NodeName};
 use stead_os::CommandError;
 use tokio::task::JoinError;
@@ -15,11 +15,7 @@ pub enum ClusterError {
     #[error("cluster {0} not found on this host")]
     NoCluster(ClusterName),
     #[error("node {node} not found in cluster {cluster}; its nodes are {}", .have.join(", "))]
-    NoNode {
-        cluster: ClusterName,
-        node: String,
-        have: Vec<String>,
-    },
+    NoNode { cluster: ClusterName, node: String, have: Vec<String> },
     #[error("machine {0} not found")]
     NoMachine(NodeName),
     #[error("machine {0} is not running")]
@@ -30,10 +26,7 @@ pub enum ClusterError {
     #[error("cluster {0} is locked by another command")]
     Busy(ClusterName),
     #[error("the name {cluster} is already used on this host by a cluster in state directory {}", .state_dir.display())]
-    NameTaken {
-        cluster: ClusterName,
-        state_dir: PathBuf,
-    },
+    NameTaken { cluster: ClusterName, state_dir: PathBuf },
     #[error("cannot {action} {path}")]
     File {
         action: &'static str,
@@ -42,10 +35,7 @@ pub enum ClusterError {
         source: io::Error,
     },
     #[error("state file {path} is damaged: {reason}")]
-    Damaged {
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     /// The request is invalid for this cluster.
     #[error("{0}")]
     Refused(String),
@@ -138,17 +128,10 @@ pub enum ClusterError {
     #[error(
         "disk {disk} holds the storage pool of {node}, but the cluster file no longer lists it as a storage disk"
     )]
-    PoolDropped {
-        node: NodeName,
-        disk: String,
-        file: PathBuf,
-    },
+    PoolDropped { node: NodeName, disk: String, file: PathBuf },
     /// A member that is down cannot be evacuated.
     #[error("cannot remove {node}: it is down, and its instances and volumes would be lost ({names})")]
-    DownWithData {
-        node: NodeName,
-        names: String,
-    },
+    DownWithData { node: NodeName, names: String },
     /// A command on a node failed.
     #[error("node {node}: {reason}")]
     Program {
@@ -180,18 +163,11 @@ pub enum ClusterError {
     },
     /// The cluster changed while each plan was being applied.
     #[error("cluster {cluster} kept changing; gave up after {plans} plans; last change: {reason}")]
-    Unsettled {
-        cluster: ClusterName,
-        plans: usize,
-        reason: String,
-    },
+    Unsettled { cluster: ClusterName, plans: usize, reason: String },
     /// The last copy of the engine's state was lost while a plan was being applied. A command never initialises a new
     /// cluster unless its first plan did.
     #[error("cluster {cluster}: {reason}, and no remaining member has the engine's state")]
-    StateLost {
-        cluster: ClusterName,
-        reason: String,
-    },
+    StateLost { cluster: ClusterName, reason: String },
     /// A command on this host failed.
     #[error("cannot {action} {path}")]
     Command {

@@ -9,9 +9,7 @@ use tokio::sync::mpsc::UnboundedSender;
 #[serde(tag = "event", rename_all = "lowercase")]
 pub enum Event {
     /// A step of the operation has started.
-    Step {
-        text: String,
-    },
+    Step { text: String },
     /// A node made progress.
     Node {
         node: NodeName,
@@ -21,9 +19,7 @@ pub enum Event {
         detail: String,
     },
     /// A warning for the operator.
-    Warning {
-        text: String,
-    },
+    Warning { text: String },
 }
 
 /// An event sink. It is cheap to clone, and drops events if the receiver is gone.

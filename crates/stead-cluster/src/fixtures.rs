@@ -2,8 +2,8 @@
 
 use crate::{
     ClusterError, Layout, Record,
-    desired::{Desired, Inputs, desired},
-    observe::{Observed, ObservedNode},
+    apply::observe::{Observed, ObservedNode},
+    plan::desired::{Desired, Inputs, desired},
 };
 use std::{collections::BTreeMap, path::Path};
 use stead_agent::Identity;
@@ -96,7 +96,7 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         templates: "/t".into(),
         fleet: "/f".into(),
     })?;
-    crate::machines::state_disk::add(&mut wanted);
+    crate::apply::machines::state_disk::add(&mut wanted);
     Ok(wanted)
 }
 

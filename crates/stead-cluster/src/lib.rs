@@ -8,59 +8,33 @@
 //! Machines and networks are implemented in `stead-machine`, the node's software in `stead-node`, and images in
 //! `stead-image`.
 
+pub mod access;
 pub mod alone;
+pub mod apply;
+pub mod archive;
 pub mod backup;
-pub mod bare;
 mod blocking;
-mod bystanders;
-pub mod check;
-mod claim;
-pub mod client_env;
-mod compat;
-pub mod containers;
-pub mod desired;
-pub mod dial;
 pub mod down;
 pub mod error;
 pub mod event;
-mod execute;
-pub mod files;
 #[cfg(test)]
 mod fixtures;
-mod formats;
-mod health;
-mod identities;
-pub mod kubeconfig;
 pub mod lab;
-pub mod layout;
 pub mod lost;
-mod machines;
-mod manifests;
-mod members;
-pub mod observe;
-pub mod parcel;
+pub mod metal;
 pub mod plan;
 pub mod power;
-mod prepare;
-mod quorum;
-pub mod record;
-pub mod remote;
 #[cfg(test)]
 mod scenarios;
-mod site;
-mod starts;
+pub mod state;
 pub mod status;
-pub mod token;
 pub mod up;
-mod upgrade;
 pub mod vm_config;
-mod wait;
 
 pub use error::ClusterError;
 pub use event::{Event, Events};
-pub use layout::Layout;
 pub use plan::Plan;
-pub use record::Record;
+pub use state::{layout::Layout, record::Record};
 
 use std::path::PathBuf;
 use stead_image::Store;

@@ -2,7 +2,7 @@
 //!
 //! Otherwise the next `up` would start them as members of the old cluster, and two of them could form a second quorum.
 
-use crate::{ClusterError, Layout, machines};
+use crate::{ClusterError, Layout, apply::machines};
 use std::{fs, path::PathBuf};
 use stead_model::NodeName;
 
@@ -44,7 +44,8 @@ mod tests {
         for turn in 1..=2 {
             fs::create_dir_all(&disks).unwrap();
             fs::write(disks.join("data.raw"), format!("{turn}")).unwrap();
-            let aside = quarantine_disks(&layout, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
+            let aside =
+                quarantine_disks(&layout, &[node.clone(), NodeName::new("node9").unwrap()]).await.unwrap();
             assert_eq!(aside, [layout.node(&node).join(format!("lost-disks-{turn}"))]);
             assert_eq!(fs::read_to_string(aside[0].join("data.raw")).unwrap(), format!("{turn}"));
             assert!(!disks.exists());

@@ -2,10 +2,13 @@
 
 use crate::{
     ClusterError, Host, Record,
-    health::serde_name,
-    identities,
-    machines::state_disk,
-    observe::{self, Agents, ObservedNode},
+    apply::{
+        machines::state_disk,
+        observe,
+        observe::{Agents, ObservedNode},
+    },
+    plan::health::serde_name,
+    state::identities,
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
@@ -103,9 +106,9 @@ pub async fn status_with_agents(
     known: Agents,
 ) -> Result<ClusterStatus, ClusterError> {
     // Each node needs a file descriptor for its connection.
-    stead_os::origin::raise_open_file_limit();
+    stead_os::process_state::raise_open_file_limit();
     let layout = host.layout(cluster);
-    crate::formats::check_cluster(&layout)?;
+    crate::state::formats::check_cluster(&layout)?;
     let record = Record::require(&layout)?;
     let operator = identities::operator(&layout).ok();
     let (observed, agents) = observe::observe(&layout, operator.as_ref(), known).await?;
@@ -179,8 +182,10 @@ pub async fn status_with_agents(
     }
     warnings.extend(unmet.iter().map(|(text, nodes)| format!("{}: {text}", abbreviate(nodes))));
     let mut instances = Vec::new();
-    let online =
-        nodes.iter().filter(|n| n.engine.part != Some(KubernetesRole::Worker) && n.phase != "stopping").find(|n| {
+    let online = nodes
+        .iter()
+        .filter(|n| n.engine.part != Some(KubernetesRole::Worker) && n.phase != "stopping")
+        .find(|n| {
             n.agent.as_ref().and_then(|s| s.engine.as_ref()).is_some_and(|e| e.state == EngineState::Online)
         });
     if let Some(agent) = online.and_then(|n| agents.get(&n.name)) {

@@ -1,12 +1,13 @@
 //! `stead up` and `stead scale`: prepare the request, then observe, plan, verify and apply.
 
 use crate::{
-    ClusterError, Events, Host, Plan, Record, down, execute, lab,
-    machines::state_disk,
-    observe::{self, Agents},
+    ClusterError, Events, Host, Plan, Record,
+    apply::{
+        execute, local::LocalCluster, machines::state_disk, observe, observe::Agents, prepare,
+        prepare::Prepared,
+    },
+    down, lab,
     plan::{Action, Step, StepId},
-    prepare::{self, Prepared},
-    site::LocalCluster,
 };
 use serde::Serialize;
 use std::time::Instant;
@@ -41,7 +42,7 @@ async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Pre
 
 /// Returns the plan for a request without applying it. Only the image store's layer cache may change.
 pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result<Plan, ClusterError> {
-    crate::formats::check_cluster(&host.layout(&request.spec.name))?;
+    crate::state::formats::check_cluster(&host.layout(&request.spec.name))?;
     let prepared = prepare(host, request, events).await?;
     let observed = observe::settled(
         &prepared.layout,
@@ -89,7 +90,7 @@ pub async fn reimage_together(
 ) -> Result<(), ClusterError> {
     let layout = host.layout(cluster);
     let _lock = layout.take_lock()?;
-    stead_os::origin::raise_open_file_limit();
+    stead_os::process_state::raise_open_file_limit();
     down::finish_pending_stops(&layout).await?;
     let Record { mut spec, base_dir, .. } = Record::require(&layout)?;
     spec.image = image;
@@ -122,7 +123,7 @@ async fn up_to(
     let layout = host.layout(&request.spec.name);
     let _lock = layout.take_lock()?;
     // Each node needs a file descriptor for its connection.
-    stead_os::origin::raise_open_file_limit();
+    stead_os::process_state::raise_open_file_limit();
     // Finish interrupted shutdowns first, so that the plan does not rely on machines that are stopping.
     down::finish_pending_stops(&layout).await?;
     let is_gone = |node: &NodeName| !layout.node(node).join("lock").exists();
@@ -137,7 +138,7 @@ async fn up_to(
     if let Some(only) = only {
         prepared.keep_others(std::slice::from_ref(only))?;
     }
-    crate::compat::replace_network_supervisor(host, &layout, events).await?;
+    crate::apply::compat::replace_network_supervisor(host, &layout, events).await?;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
     let mut site = LocalCluster::new(host, prepared, events);

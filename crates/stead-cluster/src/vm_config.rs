@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf};
 use stead_model::{
     Bytes, MacAddress, MachineFile, Memory, SpecError,
     machine::{Cpus, DiskWord, NicKind, NicWord, RngWord},
-    rates::{Limits, Rate},
+    rate_limit::{Limits, Rate},
     text,
 };
 

@@ -7,13 +7,15 @@ pub mod input;
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};
 use serde::Serialize;
 use std::{
-    fs::{self, DirBuilder, File, Permissions},
-    io::{self, Read, Seek, SeekFrom, Write},
+    fs,
+    fs::{DirBuilder, File, Permissions},
+    io,
+    io::{Read, Seek, SeekFrom, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::Path,
     time::{Duration, Instant},
 };
-use stead_model::format::{self, Stored};
+use stead_model::{format, format::Stored};
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 

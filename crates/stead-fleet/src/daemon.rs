@@ -63,17 +63,21 @@ impl Daemon {
     async fn detect(shell: &dyn Shell, member: &MemberName) -> Result<Self, String> {
         if !shell.reaches(&member.0) {
             return Err(
-                "no shell access to the member; pass --shell, for example --shell 'ssh root@{member}'".to_owned()
+                "no shell access to the member; pass --shell, for example --shell 'ssh root@{member}'"
+                    .to_owned(),
             );
         }
-        let directories =
-            EngineFacts::all().flat_map(|f| f.sockets).filter_map(|socket| socket.strip_suffix(SOCKET_SUFFIX));
+        let directories = EngineFacts::all()
+            .flat_map(|f| f.sockets)
+            .filter_map(|socket| socket.strip_suffix(SOCKET_SUFFIX));
         let argv: Vec<String> =
             ["sh", "-c", DETECT_SCRIPT, "sh"].into_iter().chain(directories).map(str::to_owned).collect();
         let output = shell.run(&member.0, &argv).await?;
         match output.code {
             0 => Self::parse(&output.stdout),
-            code if output.stderr.trim().is_empty() => Err(format!("the command to detect its daemon exited with status {code}")),
+            code if output.stderr.trim().is_empty() => {
+                Err(format!("the command to detect its daemon exited with status {code}"))
+            }
             _ => Err(output.stderr.trim().to_owned()),
         }
     }
@@ -87,7 +91,8 @@ impl Daemon {
             dialect.facts().sockets.iter().any(|socket| socket.strip_suffix(SOCKET_SUFFIX) == Some(directory))
         };
         let dialect = [Dialect::Incus, Dialect::Lxd].into_iter().find(keeps);
-        let dialect = dialect.ok_or_else(|| format!("unexpected output from the daemon detection script: {answer:?}"))?;
+        let dialect = dialect
+            .ok_or_else(|| format!("unexpected output from the daemon detection script: {answer:?}"))?;
         let manager = match first {
             _ if directory.starts_with("/var/snap/") => ServiceManager::Snap,
             "systemd" => ServiceManager::Systemd,

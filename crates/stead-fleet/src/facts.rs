@@ -3,11 +3,10 @@
 //! The results keep the engine's own types. [`crate::observe::snapshot`] converts them for the planner.
 
 use crate::{
-    contract::{Kernels, needs::Requirements},
-    ground::ClusterResources,
-    power::is_evacuated,
+    instance::power::is_evacuated,
+    observe::{resources::ClusterResources, usage::Usage},
     shell::NoShell,
-    usage::Usage,
+    sysctl::{Kernels, requirements::Requirements},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::{
@@ -82,7 +81,11 @@ impl Facts {
     }
     /// Returns the kernel requirements of all instances that have any.
     pub fn kernel_requirements(&self) -> Vec<Requirements> {
-        self.instances.iter().map(|i| Requirements::parse(&i.expanded_config)).filter(|n| !n.is_empty()).collect()
+        self.instances
+            .iter()
+            .map(|i| Requirements::parse(&i.expanded_config))
+            .filter(|n| !n.is_empty())
+            .collect()
     }
     pub fn member(&self, name: &str) -> Option<&Member> {
         self.members.iter().map(|m| &m.member).find(|m| m.server_name == name)
@@ -238,7 +241,10 @@ async fn gather_details(
     let mut facts = Facts {
         fingerprint: server.environment.certificate_fingerprint.clone(),
         virtual_machines: server.environment.driver.contains("qemu"),
-        refresh_migration: client.has(Feature::RefreshMigration).await.map_err(request_failed("API extensions"))?,
+        refresh_migration: client
+            .has(Feature::RefreshMigration)
+            .await
+            .map_err(request_failed("API extensions"))?,
         resources: resources.map_err(request_failed("pools, volumes and networks"))?,
         kernels: Kernels::default(),
         members,
@@ -252,7 +258,11 @@ async fn gather_details(
 }
 
 /// Lists the members. This is the first request that needs the database.
-async fn list_members(client: &Client, known: &Known, options: GatherOptions<'_>) -> Result<Vec<Member>, FactsError> {
+async fn list_members(
+    client: &Client,
+    known: &Known,
+    options: GatherOptions<'_>,
+) -> Result<Vec<Member>, FactsError> {
     let members = client.members();
     tokio::pin!(members);
     let listed = tokio::select! {
@@ -283,7 +293,9 @@ async fn gather_member(
             match report(client, &name, has_state).await {
                 // The member that forwards the request cannot reach the target. Retry until heartbeats show whether it
                 // is offline.
-                Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => sleep(POLL_INTERVAL).await,
+                Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => {
+                    sleep(POLL_INTERVAL).await
+                }
                 done => return done,
             }
         }
@@ -291,7 +303,8 @@ async fn gather_member(
     let gone = async {
         sleep(SLOW_NOTICE_DELAY).await;
         (options.on_wait)(format!("waiting for {name}, which is not responding"));
-        let deadline = Instant::now() + if is_evacuated(&member) { EVACUATED_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
+        let deadline =
+            Instant::now() + if is_evacuated(&member) { EVACUATED_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
         while Instant::now() < deadline && !is_offline(client, &name).await {
             sleep(POLL_INTERVAL).await;
         }

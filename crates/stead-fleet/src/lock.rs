@@ -12,8 +12,10 @@ use std::{
 };
 use stead_files::Durability;
 use stead_incus::{Client, Error, types::Config};
-use stead_model::format::{self, Format, FormatError, NewerFormat, Plain, Stored};
-use stead_model::{Failure, FailureKind};
+use stead_model::{
+    Failure, FailureKind, format,
+    format::{Format, FormatError, NewerFormat, Plain, Stored},
+};
 use stead_os::{PathContext, PathError};
 
 /// The server configuration key that holds the lock.
@@ -35,7 +37,8 @@ pub struct Holder {
     /// `user@host`.
     pub by: String,
     /// The operation, such as `upgrade`.
-    #[serde(rename = "doing")] pub operation: String,
+    #[serde(rename = "doing")]
+    pub operation: String,
     pub since: Timestamp,
     /// Identifies the holder's state directory.
     pub id: String,
@@ -86,11 +89,16 @@ impl Failure for LockError {
             Self::Held(_) => {
                 Some("if that command is no longer running and will not be resumed, pass --take-over".into())
             }
-            Self::HeldLocally(_) => Some("wait for it to finish, or stop it and rerun this command to resume its work".into()),
-            Self::Vanishes => Some(format!("another program is overwriting the server configuration; make it preserve {KEY}")),
+            Self::HeldLocally(_) => {
+                Some("wait for it to finish, or stop it and rerun this command to resume its work".into())
+            }
+            Self::Vanishes => Some(format!(
+                "another program is overwriting the server configuration; make it preserve {KEY}"
+            )),
             Self::Request { source, .. } if matches!(**source, Error::Timeout { .. }) => Some(
                 "the cluster rejects configuration changes while a member's daemon hangs; find that member \
-                 with `stead fleet health` and stop its daemon".into(),
+                 with `stead fleet health` and stop its daemon"
+                    .into(),
             ),
             Self::Request { source, .. } => source.hint(),
             Self::File(_) | Self::Newer(_) => None,
@@ -133,7 +141,9 @@ impl Lock {
             return Err(LockError::Newer(newer));
         }
         let existing = current_holder(&config);
-        if let Some(holder) = existing.filter(|existing| (&existing.id, &existing.operation) == (&holder.id, &holder.operation)) {
+        if let Some(holder) =
+            existing.filter(|existing| (&existing.id, &existing.operation) == (&holder.id, &holder.operation))
+        {
             return Ok(Self { holder, _local: local });
         }
         let text = format::encode(&holder).expect("a lock holder always serializes").to_string();
@@ -168,7 +178,9 @@ async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> 
     let began = Instant::now();
     loop {
         match client.change_config(&changed).await {
-            Err(Error::Api { message, .. }) if message.contains(PEER_NOTIFY_FAILED) && began.elapsed() < MEMBER_SHUTDOWN_TIMEOUT => {
+            Err(Error::Api { message, .. })
+                if message.contains(PEER_NOTIFY_FAILED) && began.elapsed() < MEMBER_SHUTDOWN_TIMEOUT =>
+            {
                 tokio::time::sleep(SETTLE_DELAY).await;
             }
             done => return done,
@@ -234,13 +246,23 @@ mod tests {
     use stead_testkit::fake::{Fake, Fault};
 
     fn claim<'a>(directory: &'a tempfile::TempDir, by: &'a str) -> Claim<'a> {
-        Claim { directory: directory.path(), by, operation: "upgrade", now: Timestamp::now(), take_over: false }
+        Claim {
+            directory: directory.path(),
+            by,
+            operation: "upgrade",
+            now: Timestamp::now(),
+            take_over: false,
+        }
     }
 
     #[tokio::test]
     async fn lock_is_not_acquired_until_read_back() {
-        let ann =
-            Holder { by: "ann".into(), operation: String::new(), since: Timestamp::UNIX_EPOCH, id: "a".into() };
+        let ann = Holder {
+            by: "ann".into(),
+            operation: String::new(),
+            since: Timestamp::UNIX_EPOCH,
+            id: "a".into(),
+        };
         let never = confirm(&ann, async || Ok(None)).await;
         assert!(matches!(never, Err(LockError::Vanishes)), "{never:?}");
         let tries = Cell::new(0);
@@ -262,12 +284,12 @@ mod tests {
         let fake = Fake::cluster(Dialect::Incus, 3).start();
         let (client, [ann, bob]) = (fake.client(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
         let (a, b) = (claim(&ann, "ann"), claim(&bob, "bob"));
-        let (lock, named, winner, loser) = match tokio::join!(Lock::acquire(&client, a), Lock::acquire(&client, b))
-        {
-            (Ok(lock), Err(LockError::Held(named))) => (lock, named, a, b),
-            (Err(LockError::Held(named)), Ok(lock)) => (lock, named, b, a),
-            both => panic!("{both:?}"),
-        };
+        let (lock, named, winner, loser) =
+            match tokio::join!(Lock::acquire(&client, a), Lock::acquire(&client, b)) {
+                (Ok(lock), Err(LockError::Held(named))) => (lock, named, a, b),
+                (Err(LockError::Held(named)), Ok(lock)) => (lock, named, b, a),
+                both => panic!("{both:?}"),
+            };
         assert_eq!(named.by, winner.by);
         assert!(matches!(Lock::acquire(&client, winner).await, Err(LockError::HeldLocally(_))));
 
@@ -280,7 +302,8 @@ mod tests {
         client.change_config(|_| Some(Config::new())).await.unwrap_err();
 
         let taken_over = Lock::acquire(&client, Claim { take_over: true, ..loser }).await.unwrap();
-        let holder = async || current_holder(&client.server().await.unwrap().value.config).map(|holder| holder.by);
+        let holder =
+            async || current_holder(&client.server().await.unwrap().value.config).map(|holder| holder.by);
         continued.release(&client).await.unwrap();
         assert_eq!(holder().await.as_deref(), Some(loser.by));
         taken_over.release(&client).await.unwrap();

@@ -3,10 +3,11 @@
 //! `stead_placement::place` chooses their members.
 
 use crate::{
-    amounts, contract,
     facts::Facts,
+    instance::units,
+    observe::{snapshot, usage},
     shell::{NoShell, Shell},
-    snapshot, usage,
+    sysctl,
 };
 use std::path::Path;
 use stead_incus::{
@@ -24,15 +25,9 @@ use stead_placement::{
 #[derive(Debug, thiserror::Error)]
 pub enum NewInstanceError {
     #[error("profile {profile} not found in project {project}")]
-    NoProfile {
-        project: String,
-        profile: String,
-    },
+    NoProfile { project: String, profile: String },
     #[error("{key}: {value:?} is not a valid size or limit")]
-    Amount {
-        key: String,
-        value: String,
-    },
+    Amount { key: String, value: String },
     /// The new instances conflict with existing ones, for example because a name is taken.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
@@ -75,9 +70,9 @@ impl LaunchOptions {
     /// Validates limits and sizes. The engines would reject invalid values, and the planner would ignore them.
     pub fn check(&self) -> Result<(), NewInstanceError> {
         let is_amount = |key: &str, value: &str| match key {
-            "limits.memory" => amounts::memory_mib(value, 1).is_some(),
-            "limits.cpu" => amounts::cpu_milli(value).is_some(),
-            "size" => amounts::bytes(value).is_some(),
+            "limits.memory" => units::memory_mib(value, 1).is_some(),
+            "limits.cpu" => units::cpu_milli(value).is_some(),
+            "size" => units::bytes(value).is_some(),
             _ => true,
         };
         let settings = self.config.iter().map(|(key, value)| (key.clone(), value));
@@ -110,7 +105,7 @@ pub async fn place(
 ) -> Result<Placement, NewInstanceError> {
     facts.usage = usage::measure(client, &facts, policy, &NoShell, Some(cache_dir)).await;
     let mut batch = workloads(client, &facts, names, options).await?;
-    contract::add_constraints(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
+    sysctl::add_constraints(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
     Ok(stead_placement::place(&snapshot::snapshot(&facts), policy, &batch)?)
 }
 

@@ -8,16 +8,19 @@
 //! runs them.
 
 use crate::{
-    aim::Goal,
-    facts::{self, GatherOptions, FactsError},
-    journal::JournalError,
-    lock::{self, Claim, LockError},
-    newcomers::{self, LaunchOptions, NewInstanceError},
-    plan::{self, PlanError, ObserveOptions},
-    power,
-    rebalance::{self, Clock, Event, Limits, OutsideWindow, RebalanceError, Request},
+    facts,
+    facts::{FactsError, GatherOptions},
+    instance::power,
+    lock,
+    lock::{Claim, LockError},
+    newcomers,
+    newcomers::{LaunchOptions, NewInstanceError},
+    observe::snapshot::Rejections,
+    plan,
+    plan::{ObserveOptions, PlanError, goal::Goal},
+    rebalance,
+    rebalance::{Clock, Event, Limits, OutsideWindow, RebalanceError, Request, journal::JournalError},
     shell::Shell,
-    snapshot::Rejections,
 };
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -159,7 +162,11 @@ impl fmt::Display for Step {
 }
 
 /// Returns the provisioning steps in order. `best` is the member that placement chose for the instance.
-pub fn steps(found: Option<&InstanceState>, best: Option<&MemberName>, options: &ProvisionOptions) -> Vec<Step> {
+pub fn steps(
+    found: Option<&InstanceState>,
+    best: Option<&MemberName>,
+    options: &ProvisionOptions,
+) -> Vec<Step> {
     let mut steps = Vec::new();
     match (found, &options.image, best) {
         (None, image, member) => {
@@ -195,21 +202,12 @@ pub enum ProvisionError {
     #[error("image {0} not found in the cluster")]
     NoImage(String),
     #[error("cannot place {instance}: {reason}")]
-    NoMember {
-        instance: InstanceId,
-        reason: String,
-    },
+    NoMember { instance: InstanceId, reason: String },
     /// The instance is running but does not execute commands.
     #[error("{instance} did not accept commands within {} s of starting", timeout.as_secs())]
-    NotResponding {
-        instance: InstanceId,
-        timeout: Duration,
-    },
+    NotResponding { instance: InstanceId, timeout: Duration },
     #[error("the bootstrap script exited with status {code} in {instance}")]
-    Script {
-        instance: InstanceId,
-        code: i32,
-    },
+    Script { instance: InstanceId, code: i32 },
     /// The instance has a temporary name because a move is in progress.
     #[error("{0} is being moved")]
     MoveInProgress(InstanceId),
@@ -256,7 +254,8 @@ impl Failure for ProvisionError {
             Self::NoInstance(_) => Some("pass --create IMAGE to create it".into()),
             Self::NoImage(_) => Some(
                 "list the cluster's images with `incus image list` or `lxc image list`, and local images \
-                 with `stead image ls`".into(),
+                 with `stead image ls`"
+                    .into(),
             ),
             Self::MoveInProgress(_) => {
                 Some("if the move was interrupted, run `stead fleet rebalance` to finish it".into())
@@ -343,7 +342,8 @@ impl Task<'_> {
         found: Option<&InstanceState>,
         emit: &dyn Fn(String),
     ) -> Result<Option<MemberName>, ProvisionError> {
-        let server = self.client.server_info().await.map_err(request_failed("get the server's information"))?;
+        let server =
+            self.client.server_info().await.map_err(request_failed("get the server's information"))?;
         let is_settled = found.is_some_and(|found| self.options.no_move || found.completed_scripts.is_some());
         if !server.environment.server_clustered || is_settled {
             return Ok(None);
@@ -416,7 +416,8 @@ impl Task<'_> {
     }
 
     async fn lock_placement(&self) -> Result<Lock, ProvisionError> {
-        let server = self.client.server_info().await.map_err(request_failed("get the server's information"))?;
+        let server =
+            self.client.server_info().await.map_err(request_failed("get the server's information"))?;
         let path = self.journals.join(format!("{}.placing", server.environment.certificate_fingerprint));
         let lock = path.clone();
         let take =
@@ -430,7 +431,10 @@ impl Task<'_> {
         let source = self.source(image).await?;
         let new = newcomers::new_instance(self.client, name, source, self.launch).await?;
         let member = member.map(|member| member.0.as_str());
-        self.client.create_instance(project, member, &new).await.map_err(request_failed("create the instance"))
+        self.client
+            .create_instance(project, member, &new)
+            .await
+            .map_err(request_failed("create the instance"))
     }
 
     /// Resolves the image by alias or fingerprint. If the cluster does not have it, uploads the files under that alias.
@@ -628,7 +632,9 @@ async fn write(
 }
 
 async fn read_marker(client: &Client, id: &InstanceId) -> Result<Option<BTreeSet<String>>, ProvisionError> {
-    let text = read(client, id, MARKER_FILE).await.map_err(request_failed("read the instance's provisioning marker"))?;
+    let text = read(client, id, MARKER_FILE)
+        .await
+        .map_err(request_failed("read the instance's provisioning marker"))?;
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
 
@@ -681,9 +687,13 @@ mod tests {
         let again = ProvisionOptions { rerun: true, ..options.clone() };
         assert_eq!(lines(Some(&done), None, &again)[0], "run the bootstrap script in it");
         // A script with different contents runs again.
-        let changed = ProvisionOptions { script: Some(Script::new(b"apt-get upgrade\n".to_vec())), ..options };
+        let changed =
+            ProvisionOptions { script: Some(Script::new(b"apt-get upgrade\n".to_vec())), ..options };
         assert_eq!(lines(Some(&done), None, &changed)[0], "run the bootstrap script in it");
-        assert_eq!(lines(Some(&InstanceState { running: false, ..new }), None, &ProvisionOptions::default()), ["start it"]);
+        assert_eq!(
+            lines(Some(&InstanceState { running: false, ..new }), None, &ProvisionOptions::default()),
+            ["start it"]
+        );
     }
 
     #[test]

@@ -2,16 +2,10 @@
 //!
 //! `stead_placement::scriptlet` generates the text.
 
-use crate::{
-    facts::{self, FactsError},
-    snapshot::snapshot,
-};
+use crate::{facts, facts::FactsError, observe::snapshot::snapshot};
 use stead_incus::{Client, Error, Feature, types::Config};
 use stead_model::{Failure, FailureKind};
-use stead_placement::{
-    Policy,
-    scriptlet::{self, View},
-};
+use stead_placement::{Policy, scriptlet, scriptlet::View};
 
 /// The server configuration key that holds the scriptlet.
 const KEY: &str = "instances.placement.scriptlet";
@@ -43,7 +37,9 @@ impl Failure for ScriptletError {
     fn hint(&self) -> Option<String> {
         match self {
             Self::Facts(source) => source.hint(),
-            Self::Unsupported(_) => Some("use `stead fleet place` to choose members for new instances instead".into()),
+            Self::Unsupported(_) => {
+                Some("use `stead fleet place` to choose members for new instances instead".into())
+            }
             Self::Unmanaged => Some("pass --force to replace or remove it".into()),
             Self::Request { source, .. } => source.hint(),
         }

@@ -4,7 +4,8 @@ use crate::error::{IoContext, Result};
 use sha2::{Digest as _, Sha256};
 use std::{
     fs::File,
-    io::{self, Read, Write},
+    io,
+    io::{Read, Write},
     path::Path,
 };
 use stead_model::Digest;

@@ -1,6 +1,10 @@
 //! Errors from building and storing images, with their hints.
 
-use crate::{bzimage::BzImageError, kernel::configure::RejectedOption, tarball::TarError, tools::Tool};
+use crate::{
+    archive::tarball::TarError,
+    kernel::{bzimage::BzImageError, configure::RejectedOption},
+    tools::Tool,
+};
 use std::{io, path::PathBuf};
 use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
@@ -32,9 +36,7 @@ pub enum ImageError {
         source: BzImageError,
     },
     #[error("image \"{name}\" not found")]
-    NoImage {
-        name: ImageName,
-    },
+    NoImage { name: ImageName },
     #[error("cannot {operation} {path}")]
     Io {
         /// A verb that completes "cannot ...", such as "open".
@@ -58,9 +60,7 @@ pub enum ImageError {
     },
     /// Kconfig dropped or changed some of the requested options.
     #[error("some kernel options could not be set{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
-    KernelOptions {
-        lost: Vec<RejectedOption>,
-    },
+    KernelOptions { lost: Vec<RejectedOption> },
     #[error("{tool} failed ({status}){}", detail_suffix(.stderr))]
     ToolFailed {
         /// The command line.
@@ -89,9 +89,7 @@ pub enum ImageError {
         missing: bool,
     },
     #[error("cannot reach the Go module proxy: {detail}")]
-    GoProxy {
-        detail: String,
-    },
+    GoProxy { detail: String },
     #[error("cannot build Go package {package}{}", detail_suffix(.detail))]
     GoBuild {
         package: String,
@@ -105,25 +103,13 @@ pub enum ImageError {
         suite: String,
     },
     #[error("Debian suite {suite} not found{}", detail_suffix(.detail))]
-    NoSuite {
-        suite: String,
-        detail: String,
-    },
+    NoSuite { suite: String, detail: String },
     #[error("cannot reach the Debian mirror: {detail}")]
-    Mirror {
-        detail: String,
-    },
+    Mirror { detail: String },
     #[error("not enough disk space: {path} has {free} free, but the build needs about {needed}")]
-    Space {
-        path: PathBuf,
-        free: Bytes,
-        needed: Bytes,
-    },
+    Space { path: PathBuf, free: Bytes, needed: Bytes },
     #[error("building {target} requires root: {reason}")]
-    Privilege {
-        target: String,
-        reason: String,
-    },
+    Privilege { target: String, reason: String },
     /// The image was built by a newer version of Stead.
     #[error("cannot read image {}", .image.short())]
     Newer {
@@ -134,9 +120,7 @@ pub enum ImageError {
     },
     /// A file in the store is missing or has the wrong contents.
     #[error("the image store is corrupt: {detail}")]
-    Corrupt {
-        detail: String,
-    },
+    Corrupt { detail: String },
 }
 
 fn detail_suffix(text: &str) -> String {
@@ -161,9 +145,10 @@ impl Failure for ImageError {
                 let packages: Vec<&str> = missing.iter().map(|tool| tool.package).collect();
                 Some(format!("install them with `apt-get install {}`", packages.join(" ")))
             }
-            Self::KernelOptions { .. } => {
-                Some("enable the missing dependencies in the kernel configuration, or remove the options".to_owned())
-            }
+            Self::KernelOptions { .. } => Some(
+                "enable the missing dependencies in the kernel configuration, or remove the options"
+                    .to_owned(),
+            ),
             Self::ToolTooOld { tool, needed, .. } => Some(format!(
                 "install {tool} {needed} or newer and put it first in PATH (on Debian: golang-go from \
                  backports or a newer suite)"
@@ -189,7 +174,9 @@ impl ImageError {
             Self::Recipe(_)
                 | Self::Input { .. }
                 | Self::Archive {
-                    source: TarError::Rejected { .. } | TarError::Malformed { .. } | TarError::TooLarge { .. },
+                    source: TarError::Rejected { .. }
+                        | TarError::Malformed { .. }
+                        | TarError::TooLarge { .. },
                     ..
                 }
                 | Self::Download { missing: true, .. }

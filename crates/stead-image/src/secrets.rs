@@ -3,8 +3,8 @@
 //! Host keys and IDs that packages generate at install time are removed from a bootstrapped tree and, where possible,
 //! regenerated at boot. Private keys in the user's own files produce a warning but are never removed.
 
-use crate::tarball::{Entry, Kind};
-use std::io::{self, Read};
+use crate::archive::tarball::{Entry, Kind};
+use std::{io, io::Read};
 use stead_model::{Recipe, recipe::Onboot};
 
 /// How a removed identity is regenerated.
@@ -48,7 +48,11 @@ pub const IDENTITIES: &[Identity] = &[
         files: &["etc/dropbear/dropbear_*_host_key"],
         regeneration: Regeneration::Never,
     },
-    Identity { name: "tinyssh-host-keys", files: &["etc/tinyssh/sshkeydir/*"], regeneration: Regeneration::Never },
+    Identity {
+        name: "tinyssh-host-keys",
+        files: &["etc/tinyssh/sshkeydir/*"],
+        regeneration: Regeneration::Never,
+    },
     Identity { name: "rndc-key", files: &["etc/bind/rndc.key"], regeneration: Regeneration::Never },
     Identity {
         name: "unbound-control-keys",
@@ -81,7 +85,11 @@ pub const IDENTITIES: &[Identity] = &[
         files: &["var/lib/systemd/random-seed", "var/lib/urandom/random-seed", "boot/loader/random-seed"],
         regeneration: Regeneration::Automatic,
     },
-    Identity { name: "dbus-machine-id", files: &["var/lib/dbus/machine-id"], regeneration: Regeneration::Automatic },
+    Identity {
+        name: "dbus-machine-id",
+        files: &["var/lib/dbus/machine-id"],
+        regeneration: Regeneration::Automatic,
+    },
 ];
 
 /// Returns the identity that an entry belongs to, if any.
@@ -127,7 +135,10 @@ pub fn warnings(left_out: &[String], regenerates: bool) -> Vec<String> {
                 }
                 Regeneration::Never => "it is not regenerated at boot".to_owned(),
             };
-            Some(format!("removed /{} because it must be unique to each machine; {reason}", identity.files[0]))
+            Some(format!(
+                "removed /{} because it must be unique to each machine; {reason}",
+                identity.files[0]
+            ))
         })
         .collect()
 }
@@ -339,7 +350,9 @@ mod tests {
         let messages = warnings(&left_out, true);
         assert_eq!(
             messages,
-            ["removed /etc/munge/munge.key because it must be unique to each machine; it is not regenerated at boot"]
+            [
+                "removed /etc/munge/munge.key because it must be unique to each machine; it is not regenerated at boot"
+            ]
         );
         assert_eq!(warnings(&left_out, false).len(), 3);
     }

@@ -6,7 +6,8 @@ use crate::error::Result;
 use rustix::process::{Pid, Signal, kill_process, set_parent_process_death_signal};
 use std::{
     collections::HashSet,
-    io::{self, Read},
+    io,
+    io::Read,
     os::unix::process::CommandExt,
     process::{Child, ChildStdout, Command, ExitStatus, Stdio},
     sync::Mutex,
@@ -70,7 +71,12 @@ pub fn output(program: &Program) -> Result<Output> {
 /// Starts a program with the given stdio.
 pub fn spawn(program: &Program, stdin: Stdio, stdout: Stdio, stderr: Stdio) -> Result<Child> {
     let mut command = program.command()?;
-    Ok(command.stdin(stdin).stdout(stdout).stderr(stderr).spawn().map_err(|e| program.io_error("start", e))?)
+    Ok(command
+        .stdin(stdin)
+        .stdout(stdout)
+        .stderr(stderr)
+        .spawn()
+        .map_err(|e| program.io_error("start", e))?)
 }
 
 /// Converts a non-zero exit status into an error that includes the end of stderr.

@@ -100,7 +100,9 @@ pub enum Error {
         source: serde_json::Error,
     },
     /// The server is too old to support a required feature.
-    #[error("{feature} requires the API extension {extension}, which the server at {endpoint} does not support")]
+    #[error(
+        "{feature} requires the API extension {extension}, which the server at {endpoint} does not support"
+    )]
     Extension {
         /// The required feature.
         feature: Feature,
@@ -139,7 +141,9 @@ pub enum Error {
     },
     /// The server has no record of the operation, because it finished more than five seconds ago or the server
     /// restarted. Inspect the affected object to find out whether the operation succeeded.
-    #[error("the outcome of {request} is unknown: the server no longer has a record of operation {operation}")]
+    #[error(
+        "the outcome of {request} is unknown: the server no longer has a record of operation {operation}"
+    )]
     OutcomeUnknown {
         /// The request that started the operation.
         request: String,

@@ -93,7 +93,9 @@ pub enum Tie {
 impl fmt::Display for Tie {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Hardware { device, kind } => write!(f, "device {device} ({kind}) passes through host hardware"),
+            Self::Hardware { device, kind } => {
+                write!(f, "device {device} ({kind}) passes through host hardware")
+            }
             Self::HostPath { device, source } => {
                 write!(f, "disk {device} mounts {source}, which is not in a storage pool")
             }
@@ -104,7 +106,10 @@ impl fmt::Display for Tie {
                 write!(f, "device {device} ({kind}) depends on the host's addresses or routes")
             }
             Self::Forward { network, listen_address } => {
-                write!(f, "network forward {listen_address} on network {network} targets the instance on this member")
+                write!(
+                    f,
+                    "network forward {listen_address} on network {network} targets the instance on this member"
+                )
             }
             Self::UnknownDevice { device, kind } => {
                 write!(f, "device {device} has unknown type {kind:?}")
@@ -226,13 +231,15 @@ impl MoveRules {
             // On LXD 5.0.2, `CanMigrate` crashes the daemon for a disk that has no pool.
             "auto" if self.is_old_lxd && instance.expanded_devices.values().any(is_host_disk) => false,
             "auto" => {
-                instance.expanded_devices.iter().any(|(name, device)| match self.device_blocker(name, device) {
-                    Some(Tie::UnknownDevice { .. }) => false,
-                    // Newer Incus versions can move NICs on physical networks.
-                    _ if value(device, "type") == "nic" => {
-                        value(device, "network").is_empty() && unmanaged(device)
+                instance.expanded_devices.iter().any(|(name, device)| {
+                    match self.device_blocker(name, device) {
+                        Some(Tie::UnknownDevice { .. }) => false,
+                        // Newer Incus versions can move NICs on physical networks.
+                        _ if value(device, "type") == "nic" => {
+                            value(device, "network").is_empty() && unmanaged(device)
+                        }
+                        tie => tie.is_some(),
                     }
-                    tie => tie.is_some(),
                 })
             }
             value => Evacuation::parse(Some(value)) == Some(Evacuation::Stop),

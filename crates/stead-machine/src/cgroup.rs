@@ -16,8 +16,8 @@ use stead_model::{Bytes, ClusterName, NodeName};
 use stead_os::{
     PathError,
     cgroup::{
-        CgroupHandles, Hierarchy, Version, enable_controllers, hierarchies, container_root, processes, signal_below, subtree,
-        thaw_below, move_processes_to_leaf,
+        CgroupHandles, Hierarchy, Version, container_root, enable_controllers, hierarchies,
+        move_processes_to_leaf, processes, signal_below, subtree, thaw_below,
     },
     mountinfo,
 };
@@ -72,7 +72,8 @@ fn writable_hierarchies() -> Result<Vec<Hierarchy>, CgroupError> {
     let mut found: Vec<Hierarchy> = hierarchies(&mounts).into_iter().filter(|h| !h.read_only).collect();
     // Container runtimes mount v1 hierarchies at the container's own cgroup, so only v2 needs adjusting.
     if let Some(unified) = found.iter_mut().find(|h| h.version == Version::V2) {
-        let own = unified.root.join(container_root(&fs::read_to_string("/proc/1/cgroup").unwrap_or_default()));
+        let own =
+            unified.root.join(container_root(&fs::read_to_string("/proc/1/cgroup").unwrap_or_default()));
         if own.is_dir() {
             unified.root = own;
         }
@@ -94,8 +95,8 @@ fn standalone_paths(name: &str, dir: &Path) -> [PathBuf; 3] {
     let (stead, standalone) = (PathBuf::from("stead"), PathBuf::from("stead/-alone"));
     // Add a hash of the directory, because another state directory may have a machine with the same name.
     let digest = Sha256::digest(dir.as_os_str().as_encoded_bytes());
-    let own =
-        standalone.join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
+    let own = standalone
+        .join(format!("{name}-{:02x}{:02x}{:02x}{:02x}", digest[0], digest[1], digest[2], digest[3]));
     [stead, standalone, own]
 }
 
@@ -126,14 +127,20 @@ impl Cgroups {
     }
 
     /// Like [`Self::create`], but for the standalone machine in `dir`.
-    pub(crate) fn create_standalone(name: &str, dir: &Path, cpus: u32, memory: Bytes) -> Result<Self, CgroupError> {
+    pub(crate) fn create_standalone(
+        name: &str,
+        dir: &Path,
+        cpus: u32,
+        memory: Bytes,
+    ) -> Result<Self, CgroupError> {
         Self::create_at(&standalone_paths(name, dir), Some(cpus), Some(memory))
     }
 
     /// Returns the existing cgroups of a standalone machine, which may be none.
     pub(crate) fn find_standalone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
         let [.., own] = standalone_paths(name, dir);
-        let leaves = writable_hierarchies()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
+        let leaves =
+            writable_hierarchies()?.iter().map(|h| h.root.join(&own)).filter(|leaf| leaf.exists()).collect();
         Ok(Self { leaves, fresh: false })
     }
 
@@ -149,7 +156,11 @@ impl Cgroups {
         failures.into_result()
     }
 
-    fn create_at(below: &[PathBuf; 3], cpus: Option<u32>, memory: Option<Bytes>) -> Result<Self, CgroupError> {
+    fn create_at(
+        below: &[PathBuf; 3],
+        cpus: Option<u32>,
+        memory: Option<Bytes>,
+    ) -> Result<Self, CgroupError> {
         let mut tries = 0;
         loop {
             match Self::try_create(below, cpus, memory) {
@@ -180,7 +191,8 @@ impl Cgroups {
             {
                 move_processes_to_leaf(&h.root).map_err(CgroupError::Vacate)?;
             }
-            let levels = [h.root.clone(), h.root.join(stead), h.root.join(cluster_path), h.root.join(node_path)];
+            let levels =
+                [h.root.clone(), h.root.join(stead), h.root.join(cluster_path), h.root.join(node_path)];
             let leaf = &levels[3];
             for pair in levels.windows(2) {
                 let created = create_level(h, &pair[0], &pair[1])?;
@@ -231,7 +243,9 @@ impl Cgroups {
 fn create_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupError> {
     if h.version == Version::V2 {
         // Ignore failures here. Setting a limit reports a missing controller later.
-        enable_controllers(parent, |controller| ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller));
+        enable_controllers(parent, |controller| {
+            ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller)
+        });
     }
     let created = match fs::create_dir(path) {
         Ok(()) => true,
@@ -298,7 +312,8 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
         }
     };
     let groups = machines.iter().map(|m| node_paths(&m.cluster, &m.name));
-    let leaves = groups.flat_map(|[_, _, node_path]| hierarchies.iter().map(move |h| h.root.join(&node_path)));
+    let leaves =
+        groups.flat_map(|[_, _, node_path]| hierarchies.iter().map(move |h| h.root.join(&node_path)));
     // Most cgroups are already empty and have no children.
     let occupied: Vec<PathBuf> =
         leaves.filter(|leaf| fs::remove_dir(leaf).is_err() && leaf.exists()).collect();
@@ -337,7 +352,10 @@ fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
                 return Err(CgroupError::Remove { path, source });
             }
             None if Instant::now() > deadline => {
-                let source = io::Error::new(io::ErrorKind::ResourceBusy, "a process in the cgroup did not exit after SIGKILL");
+                let source = io::Error::new(
+                    io::ErrorKind::ResourceBusy,
+                    "a process in the cgroup did not exit after SIGKILL",
+                );
                 return Err(CgroupError::Remove { path: top.to_owned(), source });
             }
             _ => thread::sleep(Duration::from_millis(10)),

@@ -4,13 +4,15 @@
 //! does is defined elsewhere.
 
 use crate::{
-    files::{self, Durability, Holders, Lock, RotatingLog},
+    files,
+    files::{Durability, Holders, Lock, RotatingLog},
     sys,
 };
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal, setsid};
 use std::{
     ffi::OsStr,
-    fs::{self, File},
+    fs,
+    fs::File,
     io,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
@@ -90,10 +92,7 @@ pub enum DaemonError {
     },
     /// The supervisor survived SIGKILL.
     #[error("supervisor {pid} in {} did not exit after SIGKILL", .path.display())]
-    Unkillable {
-        path: PathBuf,
-        pid: i32,
-    },
+    Unkillable { path: PathBuf, pid: i32 },
 }
 
 /// Starts `exe args…` as a detached supervisor and waits until `is_up` accepts its PID. Output goes to
@@ -117,7 +116,9 @@ pub(crate) fn start(
         _ => {}
     }
     let log_path = dir.join("supervisor.log");
-    RotatingLog::open(log_path.clone(), MAX_LOG_BYTES).and_then(|mut l| l.rotate_if_full()).map_err(prepare)?;
+    RotatingLog::open(log_path.clone(), MAX_LOG_BYTES)
+        .and_then(|mut l| l.rotate_if_full())
+        .map_err(prepare)?;
     let log = File::options().append(true).create(true).open(&log_path).map_err(prepare)?;
     let log_start = log.metadata().map_err(prepare)?.len();
     let mut command = Command::new(exe);
@@ -147,7 +148,11 @@ pub(crate) fn start(
             return Err(DaemonError::ExitedEarly { path, status, log: log_tail() });
         }
         if Instant::now() > deadline {
-            let error = DaemonError::StartTimeout { path: dir.to_owned(), seconds: timeout.as_secs(), log: log_tail() };
+            let error = DaemonError::StartTimeout {
+                path: dir.to_owned(),
+                seconds: timeout.as_secs(),
+                log: log_tail(),
+            };
             let _ = child.kill();
             let _ = child.wait();
             return Err(error);

@@ -6,7 +6,8 @@ use rustix::{
     io::Errno,
 };
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
@@ -14,10 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_model::Bytes;
-use stead_os::{
-    LoopDevice, PathContext, PathError, Program,
-    loops::{self, Options},
-};
+use stead_os::{LoopDevice, PathContext, PathError, Program, loop_device, loop_device::Options};
 use tempfile::NamedTempFile;
 
 /// How long the kernel may take to detach a loop device after its machine has exited.
@@ -140,7 +138,7 @@ fn lock_drive(path: &Path) -> io::Result<File> {
 pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
     let until = Instant::now() + DETACH_TIMEOUT;
     loop {
-        let found = loops::find(file).ok()?.into_iter().next()?;
+        let found = loop_device::find(file).ok()?.into_iter().next()?;
         if Instant::now() > until {
             return Some(found.device);
         }

@@ -2,8 +2,10 @@
 //! problem. It changes nothing on the host.
 
 use crate::{
-    backend::{self, ALL},
-    host::{self, Device, HostFacts, NAMESPACES, Probed, Tool},
+    backend,
+    backend::ALL,
+    host,
+    host::{Device, HostFacts, NAMESPACES, Probed, Tool},
     spec::Accelerator,
 };
 use serde::Serialize;
@@ -193,9 +195,11 @@ fn kvm(facts: &HostFacts) -> Check {
                 .to_owned(),
             Some("if this host is a VM, enable nested virtualisation on its hypervisor"),
         ),
-        (Device::Inaccessible, _) => {
-            (Verdict::Warn, "cannot open /dev/kvm".to_owned(), Some("run stead as root, or add your user to the kvm group"))
-        }
+        (Device::Inaccessible, _) => (
+            Verdict::Warn,
+            "cannot open /dev/kvm".to_owned(),
+            Some("run stead as root, or add your user to the kvm group"),
+        ),
         (Device::Missing, Some(flag)) => (
             Verdict::Warn,
             format!("the CPU supports {flag}, but /dev/kvm does not exist"),
@@ -203,8 +207,11 @@ fn kvm(facts: &HostFacts) -> Check {
         ),
         (Device::Missing, None) => (
             Verdict::Warn,
-            "/dev/kvm does not exist and the CPU supports neither vmx nor svm; qemu will use emulation".to_owned(),
-            Some("enable virtualisation in the firmware or, if this host is a VM, nested virtualisation on its hypervisor"),
+            "/dev/kvm does not exist and the CPU supports neither vmx nor svm; qemu will use emulation"
+                .to_owned(),
+            Some(
+                "enable virtualisation in the firmware or, if this host is a VM, nested virtualisation on its hypervisor",
+            ),
         ),
     };
     check("kvm", verdict, detail, fix)
@@ -264,7 +271,9 @@ fn cgroups(facts: &HostFacts) -> Check {
             "cgroups",
             Verdict::Warn,
             format!("{version}, without {}: limits on these resources cannot be set", missing.join(", ")),
-            Some("boot without cgroup_disable=, or configure the container runtime to delegate these controllers"),
+            Some(
+                "boot without cgroup_disable=, or configure the container runtime to delegate these controllers",
+            ),
         ),
     }
 }
@@ -319,8 +328,7 @@ fn subids(facts: &HostFacts) -> Check {
 
 /// Evaluates [`HostFacts::containers`].
 pub fn containers(capacity: u64) -> Check {
-    let detail =
-        format!("the kernel's per-user limits allow about {capacity} more system containers");
+    let detail = format!("the kernel's per-user limits allow about {capacity} more system containers");
     let verdict = if capacity >= ENOUGH_CONTAINERS { Verdict::Ok } else { Verdict::Warn };
     check(
         "containers",

@@ -3,11 +3,7 @@
 //!
 //! This is faster than passt and the userspace switch, but requires CAP_NET_ADMIN and `/dev/net/tun`.
 
-use crate::{
-    LinkError, links,
-    netlink::{self, Links},
-    relay, sys, uplink,
-};
+use crate::{LinkError, links, netlink, netlink::Links, passt, relay, sys};
 use ipnet::Ipv4Net;
 use std::{
     collections::BTreeSet,
@@ -85,7 +81,7 @@ pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
             .and_then(|tap| sys::persist_tap(&tap))
             .map_err(|source| KernelNetError::Tap { name, source })?;
     }
-    let gateway = Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1);
+    let gateway = Ipv4Net::new_assert(passt::GATEWAY, passt::ADDRESS.1);
     let mtu = netlink::with(None, async |links: Links| {
         let outer = links.default_interfaces().await?.into_iter().filter_map(|(name, _)| {
             fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse::<u16>().ok()
@@ -122,7 +118,7 @@ pub fn connect(port: u16, peers: &BTreeSet<IpAddr>) -> Result<(), KernelNetError
 /// # Errors
 /// Fails if the port is in use.
 pub async fn relay(port: u16) -> io::Result<()> {
-    relay::relay(port, false, (uplink::ADDRESS.0, port).into()).await
+    relay::relay(port, false, (passt::ADDRESS.0, port).into()).await
 }
 
 fn nft(rules: &str) -> Result<(), CommandError> {
@@ -137,12 +133,12 @@ fn resolver() -> Option<Ipv4Addr> {
 
 /// Returns nftables rules that masquerade the machine's egress and admit only connections to published ports.
 fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
-    let (machine, prefix) = uplink::ADDRESS;
+    let (machine, prefix) = passt::ADDRESS;
     let network = Ipv4Net::new_assert(machine, prefix).trunc();
     let ports: Vec<String> = published.iter().map(u16::to_string).collect();
     let ports = ports.join(", ");
     let names = resolver.map_or(String::new(), |resolver| {
-        let virtual_resolver = uplink::RESOLVER;
+        let virtual_resolver = passt::RESOLVER;
         format!(
             "iifname \"{EGRESS_TAP}\" ip daddr {virtual_resolver} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}; "
         )

@@ -3,11 +3,7 @@
 //! This module manages the mount points under one directory. The layer files belong to the image store, and nodes stack
 //! the layers themselves.
 
-use crate::{
-    TeardownError,
-    files::{self, Lock},
-    teardown::Failures,
-};
+use crate::{TeardownError, files, files::Lock, teardown::Failures};
 use rustix::{
     io::Errno,
     mount::{MountFlags, UnmountFlags},
@@ -19,7 +15,7 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
-use stead_os::{LoopDevice, PathError, loops::Options, mountinfo};
+use stead_os::{LoopDevice, PathError, loop_device::Options, mountinfo};
 
 /// A failure to mount or unmount a layer.
 #[derive(Debug, thiserror::Error)]
@@ -141,7 +137,9 @@ fn unmount(dir: &Path, selected: impl Fn(&str) -> bool) -> Result<(), TeardownEr
     }
     match fs::read_dir(&dir) {
         Ok(entries) => {
-            for at in entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.is_dir() && selected(&name(p))) {
+            for at in
+                entries.filter_map(|e| Some(e.ok()?.path())).filter(|p| p.is_dir() && selected(&name(p)))
+            {
                 failures.record(fs::remove_dir(&at).map_err(|source| LayerError::Unmount { at, source }));
             }
         }

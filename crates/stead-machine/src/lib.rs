@@ -9,12 +9,14 @@
 
 pub mod backend;
 mod cgroup;
+mod child;
 pub mod console;
 mod daemon;
 pub mod disks;
 pub mod doctor;
 mod error;
 mod files;
+mod frame_relay;
 mod guest;
 pub mod host;
 pub mod kernel_net;
@@ -24,6 +26,7 @@ mod metadata;
 mod netlink;
 pub mod netns;
 pub mod network;
+pub mod passt;
 pub mod relay;
 pub mod session;
 pub mod spec;
@@ -31,10 +34,7 @@ mod spec_drive;
 pub mod supervise;
 mod sys;
 pub mod teardown;
-mod tether;
-pub mod uplink;
 pub mod vm;
-mod wire;
 
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {

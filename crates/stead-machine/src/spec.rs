@@ -2,8 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use stead_model::format::{Format, Stored};
-use stead_model::{Bytes, ClusterName, MacAddress, NodeName, RemoteName, cluster::Backend};
+use stead_model::{
+    Bytes, ClusterName, MacAddress, NodeName, RemoteName,
+    cluster::Backend,
+    format::{Format, Stored},
+};
 
 /// A machine in a cluster. Stored as `<dir>/machine.json`. All paths are absolute.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -159,7 +162,8 @@ impl Stored for MachineState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absence {
     /// A message that describes the instance's state.
-    #[serde(rename = "why")] pub reason: String,
+    #[serde(rename = "why")]
+    pub reason: String,
     /// Whether the instance is simply stopped or rebooting, as opposed to being unreachable.
     pub is_off: bool,
 }

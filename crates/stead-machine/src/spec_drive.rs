@@ -1,10 +1,6 @@
 //! Builds the drive from which a VM reads its node spec. The drive is a plain tar archive.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::Path,
-};
+use std::{fs, fs::File, io, io::Write, path::Path};
 use stead_model::node::VmBoot;
 
 /// The sector size in bytes. A block device's size must be a multiple of it.

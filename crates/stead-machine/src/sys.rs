@@ -75,7 +75,7 @@ fn setup_child(setup: &ChildSetup, parent: Option<&OwnedFd>) -> io::Result<()> {
         report(rustix::process::setsid().map(drop), b"cannot start a new session\n")?;
     }
     if setup.block_termination {
-        stead_os::origin::block_termination_signals();
+        stead_os::process_state::block_termination_signals();
     }
     report(setup.cgroups.enter(), b"cannot join the cgroups\n")?;
     if let Some(flags) = setup.unshare {

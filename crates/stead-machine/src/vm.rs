@@ -3,8 +3,8 @@
 //! A standalone machine is described this way from the start, and the backends convert cluster nodes to it.
 
 use crate::{
-    Accelerator, MachineError, MachineSpec,
-    files::{self, Durability},
+    Accelerator, MachineError, MachineSpec, files,
+    files::Durability,
     links::{LinkKind, link_name},
     spec::MachineDisk,
     spec_drive,
@@ -15,13 +15,13 @@ use std::{
     net::Ipv4Addr,
     path::{Path, PathBuf},
 };
-use stead_model::format::{Format, Stored};
 use stead_model::{
     Bytes, MacAddress, NodeSpec,
     cluster::Backend,
+    format::{Format, Stored},
     machine::{ConsoleRate, MachineType, PublishWord, RngWord},
     node::{Fork, RootUpper, VmBoot},
-    rates::Limits,
+    rate_limit::Limits,
 };
 use stead_os::{PathContext, chain, note};
 
@@ -156,7 +156,9 @@ impl Vm {
         });
         Ok(Vm {
             name: format!("{}/{}", spec.cluster, spec.name),
-            accelerator: Some(spec.accelerator.ok_or_else(|| refuse("the spec does not name an accelerator"))?),
+            accelerator: Some(
+                spec.accelerator.ok_or_else(|| refuse("the spec does not name an accelerator"))?,
+            ),
             dir: spec.dir.clone(),
             cpus: spec.cpus.unwrap_or(DEFAULT_CPUS),
             memory: spec.memory.unwrap_or(DEFAULT_MEMORY),
@@ -386,7 +388,8 @@ pub enum Link {
         publish: Vec<PublishWord>,
     },
     /// A management NIC that only forwards host ports to the machine at [`MANAGEMENT_ADDRESS`]. It provides no egress.
-    #[serde(rename = "in")] Management(Vec<PublishWord>),
+    #[serde(rename = "in")]
+    Management(Vec<PublishWord>),
     /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.
     Socket(PathBuf),
 }

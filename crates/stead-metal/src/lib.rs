@@ -9,14 +9,14 @@
 //! ```
 //! The server does not assign addresses or generate specs. The caller supplies the spec for each machine.
 
-pub mod book;
 pub mod dhcp;
 mod error;
 mod event;
+pub mod inventory;
+pub mod server;
 pub mod tftp;
-pub mod web;
 
-pub use book::{Inventory, Machine};
 pub use error::ServeError;
 pub use event::{Event, EventSink};
-pub use web::{Server, Settings};
+pub use inventory::{Inventory, Machine};
+pub use server::{Server, Settings};

@@ -262,10 +262,12 @@ pub struct EngineStatus {
     /// Whether the node was the database leader at the last check. Stopping the leader is slower, because leadership
     /// must be transferred.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "leads")] pub is_leader: bool,
+    #[serde(rename = "leads")]
+    pub is_leader: bool,
     /// Whether bootstrap failed because the configuration is invalid, so that retrying cannot help.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "refused")] pub failed_permanently: bool,
+    #[serde(rename = "refused")]
+    pub failed_permanently: bool,
 }
 
 /// An instance, as reported by the engine.
@@ -435,7 +437,8 @@ pub struct RemoveMemberRequest {
     /// On Kubernetes, this precedes a restart of the machine, after which the member is restored. On Incus and LXD, it
     /// precedes the removal; if sent to the member itself, it also deletes the leftovers of failed copies in its pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[serde(rename = "stays")] pub drain_only: bool,
+    #[serde(rename = "stays")]
+    pub drain_only: bool,
 }
 
 /// Cancels an interrupted removal. The node waits for its own work on the removal to finish, then restores the member
@@ -562,7 +565,10 @@ mod tests {
         assert!(!status(ready(1200), 1449).settled());
         assert!(status(ready(1200), 1450).settled());
         let checked = ServiceStatus { checked: true, ..ready(1200) };
-        assert!(status(checked, 1200).settled(), "a service that passed its readiness check should be settled");
+        assert!(
+            status(checked, 1200).settled(),
+            "a service that passed its readiness check should be settled"
+        );
         let waiting = ServiceStatus { state: ServiceState::Waiting, ..ready(1200) };
         assert!(status(waiting, 1240).settled(), "services that are not ready should be ignored");
     }

@@ -239,7 +239,8 @@ impl Migration<'_> {
         for (name, value) in arguments.clone() {
             let is_etcd = part == "etcd.local";
             let here = |of: &str| of == part || (of.is_empty() && !is_etcd);
-            let removed = REMOVED_ARGUMENTS.iter().any(|(of, names)| here(of) && names.contains(&name.as_str()));
+            let removed =
+                REMOVED_ARGUMENTS.iter().any(|(of, names)| here(of) && names.contains(&name.as_str()));
             if removed || (is_etcd && name.starts_with("experimental-")) {
                 self.note(&format!("{part}.{key}.{name}"), "the component no longer supports this argument");
                 continue;

@@ -7,7 +7,8 @@
 use crate::{
     names::{ImageName, NameError},
     recipe::{DiskMatch, DiskRule, File, Filesystem, Onboot, Restart, Service},
-    text::{self, SpecError},
+    text,
+    text::SpecError,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -113,9 +114,9 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
             from.kernel.cmdline
         ));
     }
-    parts
-        .skipped
-        .extend(from.kernel.ucode.map(|_| "CPU microcode: the firmware's version is used instead".to_owned()));
+    parts.skipped.extend(
+        from.kernel.ucode.map(|_| "CPU microcode: the firmware's version is used instead".to_owned()),
+    );
     for image in &from.init {
         parts.init(image);
     }
@@ -125,7 +126,9 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
     for container in &from.services {
         parts.service(container);
     }
-    parts.skipped.extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
+    parts
+        .skipped
+        .extend(from.onshutdown.iter().map(|c| format!("shutdown container {} ({})", c.name, c.image)));
     parts.skipped.extend((!from.volumes.is_empty()).then(|| "volumes".to_owned()));
     let files = from.files.into_iter().map(|file| parts.file(file)).collect();
     let disks = parts.disk().into_iter().collect();
@@ -140,8 +143,9 @@ pub fn import(file: &str, yaml: &str, name: ImageName) -> Result<Imported, SpecE
         services: parts.services,
         disks,
     };
-    let failed =
-        |e: &dyn std::fmt::Display| SpecError::for_key(file, yaml, "", format!("cannot serialize the recipe: {e}"));
+    let failed = |e: &dyn std::fmt::Display| {
+        SpecError::for_key(file, yaml, "", format!("cannot serialize the recipe: {e}"))
+    };
     let value = serde_json::to_value(&out).map_err(|e| failed(&e))?;
     let recipe = serde_saphyr::to_string(&without_defaults(value)).map_err(|e| failed(&e))?;
     Ok(Imported { recipe, skipped: parts.skipped })
@@ -202,9 +206,9 @@ impl Parts {
 
     fn init(&mut self, image: &str) {
         match standard_name(image) {
-            Some("containerd") => self.skipped.push(
-                "containerd: not needed, because Stead runs services as processes".to_owned(),
-            ),
+            Some("containerd") => self
+                .skipped
+                .push("containerd: not needed, because Stead runs services as processes".to_owned()),
             Some("ca-certificates") => self.packages.push("ca-certificates"),
             Some("firmware" | "firmware-all") => {
                 self.skipped.push("firmware: add the Debian firmware packages for your devices".to_owned());
@@ -218,9 +222,9 @@ impl Parts {
         let args: Vec<&str> = container.command.iter().map(String::as_str).collect();
         match standard_name(&container.image) {
             Some("dhcpcd") => self.note_dhcp(),
-            Some("ip") => {
-                self.skipped.push(format!("{}: configure addresses and routes in the node spec", container.name))
-            }
+            Some("ip") => self
+                .skipped
+                .push(format!("{}: configure addresses and routes in the node spec", container.name)),
             Some("format") => {
                 let filesystem = match option(&args, "-type") {
                     Some("xfs") => Filesystem::Xfs,
@@ -275,10 +279,9 @@ impl Parts {
             }
             Some("openntpd" | "ntpd" | "chronyd") => add("chrony", &["/usr/sbin/chronyd", "-d"]),
             Some("dhcpcd") => self.note_dhcp(),
-            Some("getty") => self.skipped.push(
-                "getty: use `stead shell` instead, or add a service for console logins"
-                    .to_owned(),
-            ),
+            Some("getty") => self
+                .skipped
+                .push("getty: use `stead shell` instead, or add a service for console logins".to_owned()),
             Some(name) if BUILT_IN.contains(&name) => {}
             _ => self.skip(container),
         }
@@ -296,7 +299,8 @@ impl Parts {
             file;
         let path = format!("/{}", path.trim_start_matches('/'));
         if let Some(metadata) = metadata {
-            self.skipped.push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
+            self.skipped
+                .push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
         }
         // Recipes do not expand `~`. An optional file would be skipped silently, and it is usually an SSH key.
         let in_home = source.as_ref().filter(|source| source.starts_with('~'));
@@ -379,7 +383,9 @@ trust: {org: [linuxkit]}
         let read = Recipe::from_yaml("recipe.yaml", &recipe).unwrap_or_else(|e| panic!("{e}\n{recipe}"));
         assert_eq!(read.name.as_str(), "k8s-node");
         assert_eq!(read.files[0].path, "/root/.ssh/authorized_keys");
-        assert!(!read.files[0].optional && left_out.iter().any(|message| message.contains("~/.ssh/id_rsa.pub")));
+        assert!(
+            !read.files[0].optional && left_out.iter().any(|message| message.contains("~/.ssh/id_rsa.pub"))
+        );
         assert_eq!(read.files[1].contents.as_deref(), Some("hello"));
         let disk = &read.system.disks[0];
         assert_eq!((disk.label.as_str(), disk.mount.as_deref()), ("NODE", Some("/var/node")));
@@ -388,9 +394,13 @@ trust: {org: [linuxkit]}
         assert_eq!(read.system.services[0].name, "sshd");
         assert!(!recipe.contains("null") && !recipe.contains("false"), "{recipe}");
         let reported = |what: &str| left_out.iter().any(|message| message.contains(what));
-        for what in
-            ["linuxkit/kernel:6.6.13", "console=tty0", "redis:7-alpine", "containerd", "build metadata (yaml)"]
-        {
+        for what in [
+            "linuxkit/kernel:6.6.13",
+            "console=tty0",
+            "redis:7-alpine",
+            "containerd",
+            "build metadata (yaml)",
+        ] {
             assert!(reported(what), "{what} was not reported: {left_out:#?}");
         }
         assert!(!reported("sysctl"), "{left_out:#?}");

@@ -4,10 +4,11 @@
 use crate::{
     cluster::BackendChoice,
     names::{ImageName, MacAddress, NodeName},
-    rates::{RateUnit, Limits, Rate},
+    rate_limit::{Limits, Rate, RateUnit},
     recipe::OciBase,
     sizes::{Bytes, Memory},
-    text::{self, MAX_ENTRIES, SpecError},
+    text,
+    text::{MAX_ENTRIES, SpecError},
 };
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;
@@ -146,10 +147,7 @@ impl MachineFile {
         match given.into_iter().filter(|given| *given).count() {
             1 => {}
             0 => {
-                return Err((
-                    "image",
-                    "is missing; set one of `image`, `container` and `kernel`".into(),
-                ));
+                return Err(("image", "is missing; set one of `image`, `container` and `kernel`".into()));
             }
             _ => {
                 return Err((
@@ -165,7 +163,10 @@ impl MachineFile {
             return Err(("keep", "cannot be used with `kernel`; attach a disk to store data instead".into()));
         }
         if self.kernel.is_some() && self.fork == Some(true) {
-            return Err(("fork", "cannot be used with `kernel`, because only images support boot snapshots".into()));
+            return Err((
+                "fork",
+                "cannot be used with `kernel`, because only images support boot snapshots".into(),
+            ));
         }
         if self.metadata.is_some() && self.fork == Some(true) {
             return Err((
@@ -174,7 +175,10 @@ impl MachineFile {
             ));
         }
         if self.kernel.is_some() && !self.command.is_empty() {
-            return Err(("command", "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts".into()));
+            return Err((
+                "command",
+                "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts".into(),
+            ));
         }
         if let Some(size) = self.keep_size.filter(|size| *size < MIN_KEEP_SIZE || size.0 > 1 << 46) {
             return Err(("keep_size", format!("{size} is not between {MIN_KEEP_SIZE} and 64TiB")));
@@ -183,7 +187,8 @@ impl MachineFile {
         if users == 0 && !self.publish.is_empty() {
             return Err((
                 "publish",
-                "requires a `user` interface; on other interfaces, connect to the machine's own address".into(),
+                "requires a `user` interface; on other interfaces, connect to the machine's own address"
+                    .into(),
             ));
         }
         if users > 1 {
@@ -288,7 +293,12 @@ impl Cpus {
 impl FromStr for Cpus {
     type Err = ArgError;
     fn from_str(s: &str) -> Result<Self, ArgError> {
-        let bad = || ArgError(format!("invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%", truncate(s)));
+        let bad = || {
+            ArgError(format!(
+                "invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%",
+                truncate(s)
+            ))
+        };
         match s.strip_suffix('%') {
             Some(percent) => match percent.trim_end().parse() {
                 Ok(p @ 1..=100) => Ok(Self::Percent(p)),
@@ -315,7 +325,8 @@ fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), 
     let (mut rest, mut found) = (text, Vec::new());
     while let Some((before, option)) = rest.rsplit_once(':') {
         let (key, value) = option.split_once('=').unwrap_or((option, ""));
-        let looks_like_option = option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
+        let looks_like_option =
+            option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
         match known.contains(&key) {
             true if found.iter().any(|(other, _)| *other == key) => {
                 return Err(ArgError(format!("{:?} sets option {key} twice", truncate(text))));
@@ -357,7 +368,10 @@ impl FromStr for DiskWord {
             _ => (place, false),
         };
         if path.is_empty() || path.contains('\0') {
-            return Err(ArgError(format!("disk {:?} has no path; expected PATH, PATH:ro or PATH:rw", truncate(s))));
+            return Err(ArgError(format!(
+                "disk {:?} has no path; expected PATH, PATH:ro or PATH:rw",
+                truncate(s)
+            )));
         }
         let mut disk = Self { path: path.into(), read_only, ..Self::default() };
         for (key, value) in options {
@@ -427,7 +441,10 @@ impl FromStr for NicWord {
     type Err = ArgError;
     fn from_str(s: &str) -> Result<Self, ArgError> {
         let bad = |reason: &str| {
-            ArgError(format!("network interface {:?} {reason}; expected user, switch:PATH or a tap device name", truncate(s)))
+            ArgError(format!(
+                "network interface {:?} {reason}; expected user, switch:PATH or a tap device name",
+                truncate(s)
+            ))
         };
         let (place, options) = options(s, &["rx", "tx", "rx-ops", "tx-ops", "mtu", "address"])?;
         let (plug, mac) = match place.rsplit_once('/').map(|(plug, mac)| (plug, mac.parse())) {
@@ -465,7 +482,11 @@ impl FromStr for NicWord {
                 _ => {
                     let mtu = value.parse().ok().filter(|mtu| *mtu >= MIN_MTU);
                     nic.mtu = Some(mtu.ok_or_else(|| {
-                        ArgError(format!("invalid MTU {:?}; expected a number from {MIN_MTU} to {}", truncate(value), u16::MAX))
+                        ArgError(format!(
+                            "invalid MTU {:?}; expected a number from {MIN_MTU} to {}",
+                            truncate(value),
+                            u16::MAX
+                        ))
                     })?);
                 }
             }
@@ -564,10 +585,7 @@ pub enum JailWord {
     /// A dedicated user ID derived from the machine's name.
     Auto,
     /// An explicit user and group.
-    User {
-        uid: u32,
-        gid: u32,
-    },
+    User { uid: u32, gid: u32 },
 }
 
 impl JailWord {
@@ -594,7 +612,10 @@ impl FromStr for JailWord {
         let id = |text: &str| text.parse().ok().filter(|id| (1..u32::MAX).contains(id));
         let ids = s.split_once(':').and_then(|(uid, gid)| Some((id(uid)?, id(gid)?)));
         let (uid, gid) = ids.ok_or_else(|| {
-            ArgError(format!("invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs", truncate(s)))
+            ArgError(format!(
+                "invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs",
+                truncate(s)
+            ))
         })?;
         Ok(Self::User { uid, gid })
     }

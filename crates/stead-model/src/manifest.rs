@@ -1,7 +1,12 @@
 //! The image manifest, which lists the artifacts that a build added to the store.
 
-use crate::format::{Format, Stored};
-use crate::{cluster::EngineKind, names::ImageName, recipe::RecipeKind, sizes::Bytes};
+use crate::{
+    cluster::EngineKind,
+    format::{Format, Stored},
+    names::ImageName,
+    recipe::RecipeKind,
+    sizes::Bytes,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt, path::Path, str::FromStr};

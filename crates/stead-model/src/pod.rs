@@ -8,7 +8,8 @@ use crate::{
     preseed,
     pressure::Pressure,
     sizes::{Bytes, Memory},
-    text::{self, SpecError},
+    text,
+    text::SpecError,
 };
 use ipnet::Ipv4Net;
 use schemars::JsonSchema;
@@ -227,8 +228,7 @@ impl PodFile {
         let mut pod: Self = text::from_yaml(file, yaml)?;
         let reject = |key: &str, reason: String| Err(SpecError::for_key(file, yaml, key, reason));
         if pod.lan.prefix_len() > 24 || pod.lan.prefix_len() < 8 {
-            let reason =
-                format!("the prefix length of {} must be between /8 and /24", pod.lan);
+            let reason = format!("the prefix length of {} must be between /8 and /24", pod.lan);
             return reject("lan", reason);
         }
         if pod.peers.is_some() && pod.authority.is_none() {
@@ -254,8 +254,9 @@ impl PodFile {
             if !options.preseed.is_null() {
                 options.preseed = preseed::parse_raw(file, yaml)?;
             }
-            preseed::check(options.kind, &options.preseed)
-                .map_err(|(key, reason)| SpecError::for_key(file, yaml, &format!("engine.preseed{key}"), reason))?;
+            preseed::check(options.kind, &options.preseed).map_err(|(key, reason)| {
+                SpecError::for_key(file, yaml, &format!("engine.preseed{key}"), reason)
+            })?;
             if let Some(pressure) = options.pressure {
                 let memory = pod.memory.amount();
                 pressure

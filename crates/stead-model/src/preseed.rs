@@ -3,10 +3,7 @@
 //! Each scalar is preserved exactly as written. The meaning of a plain scalar such as `1.50` or `yes` depends on the
 //! engine and its version (Incus 6.0 keeps the text, while LXD applies YAML 1.1), so the node interprets it later.
 
-use crate::{
-    cluster::EngineKind,
-    text::{self, SpecError},
-};
+use crate::{cluster::EngineKind, text, text::SpecError};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_saphyr::Spanned;
@@ -81,7 +78,8 @@ impl<'de> Deserialize<'de> for RawScalar {
                 Ok(RawScalar::plain(v.to_string()))
             }
             fn visit_map<A: serde::de::MapAccess<'de>>(self, mut map: A) -> Result<RawScalar, A::Error> {
-                let other = || serde::de::Error::custom("expected a string, number or boolean, found a mapping");
+                let other =
+                    || serde::de::Error::custom("expected a string, number or boolean, found a mapping");
                 let (key, text) = map.next_entry::<String, String>()?.ok_or_else(other)?;
                 match key.as_str() {
                     "plain" if map.next_key::<String>()?.is_none() => Ok(RawScalar::Plain(text)),
@@ -151,7 +149,9 @@ impl<T: Scalars> Scalars for BTreeMap<String, T> {
 type Settings<S> = BTreeMap<String, Option<S>>;
 
 /// Distinguishes an explicit `null`, which removes the generated value, from a missing key.
-fn explicit_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(d: D) -> Result<Option<Option<T>>, D::Error> {
+fn explicit_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    d: D,
+) -> Result<Option<Option<T>>, D::Error> {
     Option::deserialize(d).map(Some)
 }
 
@@ -277,7 +277,8 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
     if kind.has_control_planes() {
         return Err((
             String::new(),
-            "a preseed is for Incus and LXD only; configure Kubernetes in the `kubernetes` section".to_owned(),
+            "a preseed is for Incus and LXD only; configure Kubernetes in the `kubernetes` section"
+                .to_owned(),
         ));
     }
     let settings = preseed.get("config").and_then(Value::as_object);
@@ -294,7 +295,9 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
             let path = format!(".config.{key}");
             return Err((
                 path,
-                format!("{key:?} is not a server setting; server settings have a prefix, as in core.proxy_http"),
+                format!(
+                    "{key:?} is not a server setting; server settings have a prefix, as in core.proxy_http"
+                ),
             ));
         }
     }

@@ -51,7 +51,10 @@ impl Pressure {
             return fail("", "a pressure policy cannot be used when there is no engine".to_owned());
         }
         if kind.has_control_planes() {
-            return fail("", "a pressure policy is for Incus and LXD only; Kubernetes has its own pod eviction".to_owned());
+            return fail(
+                "",
+                "a pressure policy is for Incus and LXD only; Kubernetes has its own pod eviction".to_owned(),
+            );
         }
         if self.free < MIN_FREE {
             return fail(

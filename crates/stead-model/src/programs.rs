@@ -87,7 +87,10 @@ pub struct Pick {
 
 impl Pick {
     fn names(&self) -> ProgramNames<'_> {
-        ProgramNames { name: self.name.as_deref().unwrap_or_else(|| last_part(&self.path)), links: &self.links }
+        ProgramNames {
+            name: self.name.as_deref().unwrap_or_else(|| last_part(&self.path)),
+            links: &self.links,
+        }
     }
 }
 
@@ -246,18 +249,25 @@ impl Programs {
         }
         if let Some(go) = &self.go {
             if !self.members.is_empty() {
-                return err("members", "this key is valid only with `url` or `path`; use `packages` for a Go module".into());
+                return err(
+                    "members",
+                    "this key is valid only with `url` or `path`; use `packages` for a Go module".into(),
+                );
             }
             go.check().map_err(|(key, reason)| (format!("go.{key}"), reason))?;
         }
         if let Some(path) = &self.path
             && !is_path(path)
         {
-            return err("path", format!("{path:?} is not valid; it must have 1 to 4095 bytes and no control characters"));
+            return err(
+                "path",
+                format!("{path:?} is not valid; it must have 1 to 4095 bytes and no control characters"),
+            );
         }
         for (key, set) in [("name", self.name.is_some()), ("links", !self.links.is_empty())] {
             if set && (self.go.is_some() || !self.members.is_empty()) {
-                let reason = "this key is valid only for a single program; set it next to each entry's `path` instead";
+                let reason =
+                    "this key is valid only for a single program; set it next to each entry's `path` instead";
                 return err(key, reason.into());
             }
         }
@@ -309,9 +319,10 @@ impl GoSource {
                 }
                 let version = self.version.as_deref().unwrap_or_default();
                 if !is_version(version) {
-                    let reason =
-                        format!("{version:?} is not a fixed version such as v1.2.3; branches and \"latest\" are \
-                         not reproducible");
+                    let reason = format!(
+                        "{version:?} is not a fixed version such as v1.2.3; branches and \"latest\" are \
+                         not reproducible"
+                    );
                     return err("version", reason);
                 }
                 if let Some(sum) = &self.sum
@@ -356,10 +367,18 @@ impl GoSource {
             let plain = |b: u8| b.is_ascii_graphic() && !b"'\"\\".contains(&b);
             match value {
                 Variable::Text(text) if !text.bytes().all(plain) => {
-                    return err("variables", format!("the value {text:?} of {name} must be printable ASCII without spaces, quotes or backslashes"));
+                    return err(
+                        "variables",
+                        format!(
+                            "the value {text:?} of {name} must be printable ASCII without spaces, quotes or backslashes"
+                        ),
+                    );
                 }
                 Variable::VersionOf(of) if !is_import_path(&of.version_of) => {
-                    return err("variables", format!("variable {name}: {:?} is not a valid module path", of.version_of));
+                    return err(
+                        "variables",
+                        format!("variable {name}: {:?} is not a valid module path", of.version_of),
+                    );
                 }
                 _ => {}
             }
@@ -394,8 +413,7 @@ pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(
 /// Returns the normalized absolute path of a file in the image. `/bin`, `/sbin` and `/lib` are resolved to their `/usr`
 /// equivalents.
 pub fn image_path(dir: &str, name: &str) -> String {
-    let mut parts =
-        dir.split('/').chain(name.split('/')).filter(|p| !p.is_empty() && *p != ".").peekable();
+    let mut parts = dir.split('/').chain(name.split('/')).filter(|p| !p.is_empty() && *p != ".").peekable();
     let merged = parts.peek().is_some_and(|p| ["bin", "sbin", "lib", "lib64"].contains(p));
     parts.fold(if merged { "/usr".to_owned() } else { String::new() }, |path, part| path + "/" + part)
 }
@@ -451,7 +469,9 @@ fn check_url(url: &str) -> Result<(), String> {
     };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     if host.contains('@') {
-        return Err("the URL must not contain credentials, because the recipe is stored with the image".into());
+        return Err(
+            "the URL must not contain credentials, because the recipe is stored with the image".into()
+        );
     }
     if host.is_empty()
         || host.starts_with(':')
@@ -524,10 +544,7 @@ mod tests {
                 format!("- {{go: {{module: a.b/c, version: latest, {go}}}}}\n"),
                 "\"latest\" is not a fixed version such as v1.2.3",
             ),
-            (
-                format!("- {{go: {{module: a.b/c, version: v1.0.0, sum: x, {go}}}}}\n"),
-                "is not a go.sum hash",
-            ),
+            (format!("- {{go: {{module: a.b/c, version: v1.0.0, sum: x, {go}}}}}\n"), "is not a go.sum hash"),
             (
                 "- {go: {dir: d, packages: [-x]}}\n".into(),
                 "must be relative to the module (./cmd/x) or an import path",
@@ -550,7 +567,10 @@ mod tests {
                 format!("- {{{url}}}\n- {{{url}, name: b, links: [a]}}\n"),
                 "r.yaml:6:3: programs[1].name: /usr/local/bin/a is installed twice",
             ),
-            (format!("- {{{url}, to: /usr/bin, name: taken}}\n"), "/usr/bin/taken is also listed in \"files\""),
+            (
+                format!("- {{{url}, to: /usr/bin, name: taken}}\n"),
+                "/usr/bin/taken is also listed in \"files\"",
+            ),
             ("- {pat: a}\n".into(), "did you mean \"path\"?"),
         ] {
             let error = recipe(&programs).unwrap_err();

@@ -2,9 +2,11 @@
 
 use crate::{
     cluster::EngineKind,
-    images::{self, ImageSource, Reference},
     names::ImageName,
-    programs::{self, Programs},
+    oci,
+    oci::{ImageSource, Reference},
+    programs,
+    programs::Programs,
     text,
     text::{MAX_ENTRIES, SpecError, check_count},
 };
@@ -141,18 +143,27 @@ impl ContainerConfig {
         for name in &self.names {
             let full = name.parse::<Reference>().map_err(|reason| ("container.names".to_owned(), reason))?;
             if full.digest.is_some() || full.to_string() != *name {
-                return err("names", format!("{name:?} is not a fully qualified image reference; expected registry/name:tag"));
+                return err(
+                    "names",
+                    format!("{name:?} is not a fully qualified image reference; expected registry/name:tag"),
+                );
             }
         }
         let word = |w: &String| !w.contains('\0');
         if !self.entrypoint.iter().chain(&self.command).all(word)
             || self.entrypoint.first().is_some_and(String::is_empty)
         {
-            return err("entrypoint", "the program name must not be empty, and arguments must not contain NUL bytes".into());
+            return err(
+                "entrypoint",
+                "the program name must not be empty, and arguments must not contain NUL bytes".into(),
+            );
         }
         for (name, value) in &self.environment {
             if name.is_empty() || name.contains(['=', '\0']) || !word(value) {
-                return err("environment", format!("{name:?} is not a valid variable name, or its value contains a NUL byte"));
+                return err(
+                    "environment",
+                    format!("{name:?} is not a valid variable name, or its value contains a NUL byte"),
+                );
             }
         }
         if let Some(dir) = &self.working_directory
@@ -595,12 +606,17 @@ impl Recipe {
                 return err("kernel".into(), KERNEL_SOURCE_ERROR);
             }
             if self.kind != RecipeKind::Node {
-                return err("kernel".into(), "only a node image has a kernel; other images use their host's kernel");
+                return err(
+                    "kernel".into(),
+                    "only a node image has a kernel; other images use their host's kernel",
+                );
             }
         }
         match (&self.container, self.kind) {
             (Some(container), RecipeKind::Container) => container.check()?,
-            (Some(_), _) => return err("container".into(), "the `container` section requires `kind: container`"),
+            (Some(_), _) => {
+                return err("container".into(), "the `container` section requires `kind: container`");
+            }
             _ => {}
         }
         if self.kind == RecipeKind::Container && self.system != SystemSpec::default() {
@@ -621,7 +637,10 @@ impl Recipe {
             let word = |s: &String| is_debian_name(s);
             for (key, values) in [("packages", &d.packages), ("components", &d.components)] {
                 if let Some(bad) = values.iter().find(|v| !word(v)) {
-                    return Err((format!("base.debian.{key}"), format!("{bad:?} is not a valid Debian name")));
+                    return Err((
+                        format!("base.debian.{key}"),
+                        format!("{bad:?} is not a valid Debian name"),
+                    ));
                 }
             }
             // mmdebstrap also accepts the path of a sources.list file, or sources.list lines.
@@ -658,7 +677,7 @@ impl Recipe {
         {
             return Err(("carries".into(), format!("{} is listed twice", twice.1)));
         }
-        images::check_all(&self.images)?;
+        oci::check_all(&self.images)?;
         for f in &self.files {
             let sources = usize::from(f.contents.is_some())
                 + usize::from(f.source.is_some())
@@ -674,12 +693,18 @@ impl Recipe {
                 ));
             }
             if !f.path.starts_with('/') || f.path.split('/').any(|p| p == "..") || f.path.contains('\0') {
-                return Err(("files".into(), format!("path {:?} must be absolute and must not contain \"..\"", f.path)));
+                return Err((
+                    "files".into(),
+                    format!("path {:?} must be absolute and must not contain \"..\"", f.path),
+                ));
             }
             if let Some(m) = &f.mode
                 && u32::from_str_radix(m, 8).map_or(true, |m| m > 0o7777)
             {
-                return Err(("files".into(), format!("{} has the invalid mode {m:?}; expected an octal number up to 7777", f.path)));
+                return Err((
+                    "files".into(),
+                    format!("{} has the invalid mode {m:?}; expected an octal number up to 7777", f.path),
+                ));
             }
         }
         self.system.check()
@@ -732,7 +757,10 @@ impl SystemSpec {
         // The hostname is written to /etc/hostname and /etc/hosts.
         let is_separator = |c: char| c.is_whitespace() || c.is_control();
         if let Some(bad) = self.hostname.as_ref().filter(|name| name.trim_end().contains(is_separator)) {
-            return Err(("hostname".into(), format!("{bad:?} must not contain whitespace or control characters")));
+            return Err((
+                "hostname".into(),
+                format!("{bad:?} must not contain whitespace or control characters"),
+            ));
         }
         for (key, value) in &self.sysctl {
             let at = || format!("sysctl.{key}");
@@ -758,7 +786,10 @@ impl SystemSpec {
             {
                 return Err((
                     at("name"),
-                    format!("{:?} is not a valid service name; use letters, digits, '-', '_', '.' and '@'", s.name),
+                    format!(
+                        "{:?} is not a valid service name; use letters, digits, '-', '_', '.' and '@'",
+                        s.name
+                    ),
                 ));
             }
             if !names.insert(s.name.as_str()) {
@@ -769,7 +800,10 @@ impl SystemSpec {
             }
             if let Some(signal) = s.stop_signal.as_deref().filter(|s| !is_signal(s)) {
                 let known = STOP_SIGNALS.join(", ");
-                return Err((at("stop_signal"), format!("{signal:?} is not a supported stop signal, expected one of {known}")));
+                return Err((
+                    at("stop_signal"),
+                    format!("{signal:?} is not a supported stop signal, expected one of {known}"),
+                ));
             }
             if let Some(Readiness::Command(command)) = &s.ready
                 && command.is_empty()
@@ -779,12 +813,14 @@ impl SystemSpec {
             if let Some(c) = &s.cgroup
                 && (c.starts_with('/') || c.split('/').any(|p| p.is_empty() || p == ".." || p == "."))
             {
-                return Err((at("cgroup"), format!("service {} has the invalid cgroup {c:?}; expected a relative path", s.name)));
+                return Err((
+                    at("cgroup"),
+                    format!("service {} has the invalid cgroup {c:?}; expected a relative path", s.name),
+                ));
             }
         }
-        start_order(&self.services).map_err(|cycle| {
-            ("services".to_owned(), format!("dependency cycle: {}", cycle.join(" -> ")))
-        })?;
+        start_order(&self.services)
+            .map_err(|cycle| ("services".to_owned(), format!("dependency cycle: {}", cycle.join(" -> "))))?;
         for d in &self.disks {
             if d.label.is_empty() || d.label.len() > 12 {
                 return Err((
@@ -946,7 +982,9 @@ mod tests {
     fn validation_errors_report_line_and_key() {
         let err = |t: String| Recipe::from_yaml("r.yaml", &t).unwrap_err().to_string();
         assert!(err(GOOD.replace("sysctl", "sysctls")).starts_with("r.yaml:5:1: unknown key \"sysctls\""));
-        assert!(err(GOOD.replace("after: [b]", "after: [c]")).contains("depends on the unknown service \"c\""));
+        assert!(
+            err(GOOD.replace("after: [b]", "after: [c]")).contains("depends on the unknown service \"c\"")
+        );
         assert!(
             err(GOOD.replace("command: [/bin/b]", "command: [/bin/b]\n  after: [a]"))
                 .contains("dependency cycle: a -> b")

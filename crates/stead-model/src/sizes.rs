@@ -6,7 +6,9 @@ use std::{borrow::Cow, fmt, str::FromStr};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    #[error("invalid size {0:?}; expected a number with an optional unit (B, KiB, MiB, GiB, TiB, kB, MB, GB, TB)")]
+    #[error(
+        "invalid size {0:?}; expected a number with an optional unit (B, KiB, MiB, GiB, TiB, kB, MB, GB, TB)"
+    )]
     InvalidSize(String),
     /// A small memory size has no unit, which is probably a mistake.
     #[error("memory size {0:?} has no unit; write {0}MiB for mebibytes or {0}B for bytes")]

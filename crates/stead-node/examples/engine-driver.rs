@@ -12,11 +12,11 @@ use stead_model::{
     node::EngineSpec,
 };
 use stead_node::{
-    cgroups::Tree,
-    engine::{self, Engine},
+    engine,
+    engine::Engine,
     handle::Handle,
-    reaper::Reaper,
-    services::Supervisor,
+    init::services::Supervisor,
+    sys::{cgroups::Tree, reaper::Reaper},
 };
 use stead_os::chain;
 use tokio::sync::mpsc;

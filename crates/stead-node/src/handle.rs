@@ -1,14 +1,16 @@
 //! State shared by all parts of a running node: the status that the agent reports, and the stop request.
 
-use crate::{log::Log, reaper::Reaper};
+use crate::sys::{log::Log, reaper::Reaper};
 use std::{
     collections::VecDeque,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
-use stead_model::agent::{DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent};
-use stead_model::node::NodeSpec;
+use stead_model::{
+    agent::{DiskStatus, EventKind, NodePhase, NodeStatus, ServiceStatus, TimelineEvent},
+    node::NodeSpec,
+};
 use tokio::sync::watch;
 
 /// Number of most recent events kept in the timeline, so that a crash-looping service cannot exhaust memory.

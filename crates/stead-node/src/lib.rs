@@ -10,36 +10,13 @@
 //! - [`handle`] and [`sys`] hold the state and the system helpers that all three share.
 
 pub mod api;
-pub mod blocking;
-pub mod boot;
-pub mod cgroups;
-mod claim;
-mod clock;
-pub mod command;
-pub mod connect;
-mod contract;
-mod data_disk;
-pub mod disks;
 pub mod engine;
-pub mod files;
 pub mod handle;
-mod hardware;
-mod identity;
+pub mod init;
 #[cfg(test)]
 mod layers;
-pub mod log;
-pub mod modules;
-pub mod mounts;
-pub mod network;
-pub mod power;
-pub mod program;
-mod readiness;
-pub mod reaper;
-pub mod rescue;
 pub mod run;
-pub mod services;
-pub mod slots;
-pub mod state;
-pub mod sysctl;
+pub mod subcommands;
+pub mod sys;
 
 use stead_os::chain;

@@ -1,5 +1,15 @@
 //! Command-line entry point of `stead-node`.
 
+use stead_node::{
+    handle::print_console,
+    init::{
+        boot::first_stage,
+        slots::{SlotError, Slots},
+        state::{BootState, Mode},
+    },
+    run,
+    subcommands::program,
+};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -12,13 +22,6 @@ use stead_model::{
     metal::SlotStatus,
     node::{NamespaceBoot, NodeRevision},
 };
-use stead_node::{
-    boot::first,
-    handle::print_console,
-    program, run,
-    slots::{SlotError, Slots},
-    state::{BootState, Mode},
-};
 
 const USAGE: &str =
     "usage: stead-node check FILE | namespace FILE | run | connect ADDRESS:PORT | --version | --revision
@@ -28,7 +31,7 @@ Run as PID 1 without a command, it is the init process of a VM or a system conta
 
 fn main() -> ExitCode {
     if is_init() {
-        stead_os::origin::reset();
+        stead_os::process_state::reset();
     }
     let arguments: Vec<String> =
         std::env::args_os().skip(1).map(|a| a.to_string_lossy().into_owned()).collect();
@@ -45,11 +48,15 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         ["check", file] => check(file),
-        ["namespace", file] if is_init() => run_as_init(Mode::Namespace, || first::namespace(Path::new(file))),
+        ["namespace", file] if is_init() => {
+            run_as_init(Mode::Namespace, || first_stage::namespace(Path::new(file)))
+        }
         ["run"] if is_init() => run_as_init(Mode::Namespace, load_boot_state),
-        [] if is_init() && instance.exists() => run_as_init(Mode::Namespace, || first::namespace(instance)),
+        [] if is_init() && instance.exists() => {
+            run_as_init(Mode::Namespace, || first_stage::namespace(instance))
+        }
         // Ignore the arguments: the kernel passes unrecognised command-line parameters to init.
-        _ if is_init() => run_as_init(Mode::Vm, first::vm),
+        _ if is_init() => run_as_init(Mode::Vm, first_stage::vm),
         ["as", user, directory, "--", command @ ..] => program::exec_as(user, directory, command),
         ["main", args @ ..] => program::run_main(args),
         ["connect", address] => connect(address),
@@ -86,7 +93,7 @@ fn connect(address: &str) -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    stead_node::connect::bridge_stdio(parsed).map_or_else(
+    stead_node::subcommands::connect::bridge_stdio(parsed).map_or_else(
         |e| {
             eprintln!("stead-node: {address}: {e}");
             ExitCode::FAILURE
@@ -165,7 +172,9 @@ fn run_as_init(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
         match catch_unwind(AssertUnwindSafe(|| run::node(state))) {
             Ok(Ok(())) => print_console(format_args!("the kernel did not stop the machine")),
             Ok(Err(e)) => print_console(format_args!("{e}")),
-            Err(_) => after.rescue = Some("the second boot stage panicked; see the console for details".into()),
+            Err(_) => {
+                after.rescue = Some("the second boot stage panicked; see the console for details".into())
+            }
         }
         thread::sleep(Duration::from_secs(1));
         state = after;

@@ -1,25 +1,23 @@
 //! The second boot stage: starts the network, agent, disks, services and engine, and later shuts them down in order.
 
 use crate::{
-    api,
-    blocking::blocking,
-    cgroups::{self, Tree},
-    claim, clock,
-    command::base_command,
-    contract, disks,
-    engine::{self, Engine},
+    api, engine,
+    engine::Engine,
     handle::{Handle, Stop, print_console},
-    identity,
-    modules::{self, Module},
-    mounts::{self, mount_filesystem},
-    network::{apply::Netlink, dhcp, files},
-    power,
-    reaper::Reaper,
-    rescue,
-    services::{self, Supervisor},
-    slots,
-    state::{BootState, Mode, Upper},
-    sysctl,
+    init::{
+        clock, disks, identity, instance_sysctls, modules,
+        modules::Module,
+        netboot,
+        network::{dhcp, files, netlink::Netlink},
+        power, rescue, services,
+        services::Supervisor,
+        slots,
+        state::{BootState, Mode, Upper},
+    },
+    sys::{
+        blocking::blocking, cgroups, cgroups::Tree, command::base_command, mounts, mounts::mount_filesystem,
+        reaper::Reaper, sysctl,
+    },
 };
 use rustix::{
     mount::mount_bind,
@@ -70,7 +68,7 @@ pub fn node(state: BootState) -> io::Result<()> {
 async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
     let reaper = Reaper::start(rustix::process::getpid() == rustix::process::Pid::INIT)?;
     let mode = state.mode;
-    claim::acquire_spec_and_disk(&mut state, &reaper).await;
+    netboot::acquire_spec_and_disk(&mut state, &reaper).await;
     let handle = new_handle(&state, reaper)?;
     power::listen(&handle);
     if let Some(slots) = state.metal.as_ref().and_then(|bare| bare.slots.clone()) {
@@ -95,7 +93,8 @@ async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
 }
 
 fn new_handle(state: &BootState, reaper: Reaper) -> io::Result<Handle> {
-    let spec = state.spec.clone().or_else(rescue::placeholder_spec).ok_or_else(|| io::Error::other("no spec"))?;
+    let spec =
+        state.spec.clone().or_else(rescue::placeholder_spec).ok_or_else(|| io::Error::other("no spec"))?;
     let log_dir = PathBuf::from(LOG_DIR);
     let _ = fs::DirBuilder::new().recursive(true).mode(0o750).create(&log_dir);
     let handle = Handle::new(spec, state.started(), state.boot_id.clone(), log_dir, reaper);
@@ -152,7 +151,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let kind = spec.engine.as_ref().map(|e| e.kind).or(standalone.map(|_| system.engine));
     let facts = kind.and_then(EngineKind::facts);
     let in_rescue = in_rescue || failed.is_some();
-    let engine = spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::create(e, &spec.name, handle));
+    let engine =
+        spec.engine.clone().filter(|_| !in_rescue).and_then(|e| engine::create(e, &spec.name, handle));
     let listening = serve_agent(&spec, handle, engine.clone());
     let deferred = tokio::spawn(deferred.load_after(listening, handle.clone(), state.mode));
     if in_rescue {
@@ -165,13 +165,13 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
         load_modules(facts, handle);
     }
     let outcomes = disks::set_up(&system.disks, handle, in_namespace).await;
-    claim::store(state, handle).await;
+    netboot::store(state, handle).await;
     if let Some(reason) = facts.and_then(|facts| unusable_state(&system.disks, &outcomes, facts.directory)) {
         return Booted { failed: Some(reason), ..Booted::default() };
     }
     if let Some(facts) = facts {
         keep_engine_off_overlay(state, facts, handle).await;
-        contract::apply(Path::new(facts.directory), in_namespace, handle).await;
+        instance_sysctls::apply(Path::new(facts.directory), in_namespace, handle).await;
     }
     if let Some(engine) = &engine {
         // This must follow the mount of the engine's directory.
@@ -185,8 +185,8 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     services::run_onboot(&system.onboot, handle, &tree).await;
     let supervisor = Supervisor::start(system.services, handle, &tree);
     if !in_namespace || engine.is_some() {
-        tokio::spawn(disks::room::monitor(handle.clone()));
-        tokio::spawn(disks::growth::monitor(handle.clone(), in_namespace));
+        tokio::spawn(disks::health::monitor(handle.clone()));
+        tokio::spawn(disks::resize::monitor(handle.clone(), in_namespace));
     }
     if !in_namespace {
         tokio::spawn(clock::monitor(handle.clone()));
@@ -397,7 +397,8 @@ async fn shut_down(handle: &Handle, stop: Stop, Booted { supervisor, engine, .. 
         let until = Instant::now() + deadline.saturating_sub(UNMOUNT_RESERVE).max(deadline / 2);
         if let Some(engine) = engine {
             // An engine without quorum never responds.
-            let ends = tokio::time::timeout(ENGINE_SHUTDOWN_TIMEOUT.min(deadline / 4), engine.before_shutdown());
+            let ends =
+                tokio::time::timeout(ENGINE_SHUTDOWN_TIMEOUT.min(deadline / 4), engine.before_shutdown());
             if let Ok(Err(e)) = ends.await {
                 handle.warn(crate::chain(&e));
             }

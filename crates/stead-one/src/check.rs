@@ -30,7 +30,13 @@ pub struct CheckResult {
     pub text: String,
 }
 
-fn check_result(name: &'static str, passed: bool, failure_status: CheckStatus, pass_text: &str, fail_text: &str) -> CheckResult {
+fn check_result(
+    name: &'static str,
+    passed: bool,
+    failure_status: CheckStatus,
+    pass_text: &str,
+    fail_text: &str,
+) -> CheckResult {
     let verdict = if passed { CheckStatus::Good } else { failure_status };
     CheckResult { name, verdict, text: (if passed { pass_text } else { fail_text }).to_owned() }
 }
@@ -42,19 +48,26 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
     let mut results = Vec::new();
     match Engine::connect(context, rc).await {
         Ok(engine) => {
-            let text =
-                format!("{} is reachable; its state directory is {}", engine.client.dialect(), engine.directory.display());
+            let text = format!(
+                "{} is reachable; its state directory is {}",
+                engine.client.dialect(),
+                engine.directory.display()
+            );
             results.push(CheckResult { name: "engine", verdict: CheckStatus::Good, text });
             results.push(match engine.client.storage_pools().await.map_err(EngineError::from) {
                 Ok(pools) => check_result(
                     "storage pool",
-                    pools.iter().any(|p| p.driver == "dir" && rc.storage_pool.as_ref().is_none_or(|n| *n == p.name)),
+                    pools
+                        .iter()
+                        .any(|p| p.driver == "dir" && rc.storage_pool.as_ref().is_none_or(|n| *n == p.name)),
                     Bad,
                     "found a storage pool that uses the dir driver",
                     "no usable storage pool with the dir driver: create one with `incus storage create one \
                      dir` or `lxc storage create one dir`",
                 ),
-                Err(error) => CheckResult { name: "storage pool", verdict: Bad, text: stead_os::chain(&error) },
+                Err(error) => {
+                    CheckResult { name: "storage pool", verdict: Bad, text: stead_os::chain(&error) }
+                }
             });
             results.push(check_result(
                 "shifted mounts",
@@ -69,7 +82,9 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
             let text = "skipped: run this command as root to check the engine".to_owned();
             results.push(CheckResult { name: "engine", verdict: Limited, text });
         }
-        Err(error) => results.push(CheckResult { name: "engine", verdict: Bad, text: stead_os::chain(&error) }),
+        Err(error) => {
+            results.push(CheckResult { name: "engine", verdict: Bad, text: stead_os::chain(&error) })
+        }
     }
     results.push(check_result(
         "datastores",
@@ -94,7 +109,13 @@ pub async fn check(context: &Context, rc: &Lxdrc) -> Vec<CheckResult> {
         ("btrfs", &["mkfs.btrfs", "btrfstune", "btrfs"][..], "btrfs-progs"),
     ] {
         let fail_text = format!("{name} disks require {} (Debian: {package})", programs.join(", "));
-        results.push(check_result(name, installed(programs), Limited, "the filesystem tools are installed", &fail_text));
+        results.push(check_result(
+            name,
+            installed(programs),
+            Limited,
+            "the filesystem tools are installed",
+            &fail_text,
+        ));
     }
     let nbd = Path::new("/sys/block/nbd0").exists() && installed(&["qemu-nbd"]);
     let export = Path::new("/dev/fuse").exists() && installed(&["qemu-storage-daemon"]);
@@ -162,16 +183,32 @@ fn check_sudo(context: &Context) -> CheckResult {
         return check_result("sudo", true, CheckStatus::Bad, "this check was run through sudo", "");
     }
     if !rustix::process::geteuid().is_root() {
-        let allowed = stead_os::Program::new(sudo_list[0]).args(&sudo_list[1..]).args(driver_command).run().is_ok();
+        let allowed =
+            stead_os::Program::new(sudo_list[0]).args(&sudo_list[1..]).args(driver_command).run().is_ok();
         let fail_text = fail_text("the current user is not allowed to run the driver as root");
-        return check_result("sudo", allowed, CheckStatus::Bad, "the current user is allowed to run the driver as root", &fail_text);
+        return check_result(
+            "sudo",
+            allowed,
+            CheckStatus::Bad,
+            "the current user is allowed to run the driver as root",
+            &fail_text,
+        );
     }
     // Root always passes a sudo check, so run the check as oneadmin.
-    let result = stead_os::Program::new("runuser").args(["-u", ONEADMIN, "--"]).args(sudo_list).args(driver_command).run();
+    let result = stead_os::Program::new("runuser")
+        .args(["-u", ONEADMIN, "--"])
+        .args(sudo_list)
+        .args(driver_command)
+        .run();
     match result {
-        Ok(_) => check_result("sudo", true, CheckStatus::Bad, "oneadmin is allowed to run the driver as root", ""),
+        Ok(_) => {
+            check_result("sudo", true, CheckStatus::Bad, "oneadmin is allowed to run the driver as root", "")
+        }
         Err(error) => {
-            let fail_text = fail_text(&format!("oneadmin is not allowed to run the driver as root ({})", stead_os::chain(&error)));
+            let fail_text = fail_text(&format!(
+                "oneadmin is not allowed to run the driver as root ({})",
+                stead_os::chain(&error)
+            ));
             check_result("sudo", false, CheckStatus::Bad, "", &fail_text)
         }
     }

@@ -5,9 +5,10 @@
 
 use crate::{
     context::Context,
-    document::{self, DocumentError, Vm},
+    document,
+    document::{DocumentError, Vm},
     ids::InstanceName,
-    instance::{DOCUMENT_KEY, Facts, STATUS_KEY, Visibility, InstanceSpec},
+    instance::{DOCUMENT_KEY, Facts, InstanceSpec, STATUS_KEY, Visibility},
     lxdrc::Lxdrc,
 };
 use base64::Engine as _;
@@ -19,10 +20,8 @@ use std::{
 use stead_incus::{
     Client, Dialect, Endpoint, Error, Scope, Tagged,
     quorum::{Known, KnownMember, NoQuorum, by_majority},
-    requests::{
-        self,
-        instances::{Detail, InstanceSource, NewInstance, StateAction, list},
-    },
+    requests,
+    requests::instances::{Detail, InstanceSource, NewInstance, StateAction, list},
     types::{Config, Devices, Instance, OperationStatus},
 };
 
@@ -82,10 +81,7 @@ pub enum EngineError {
     )]
     NoPool,
     #[error("storage pool {name:?} (set in lxdrc) uses the {driver} driver, but the dir driver is required")]
-    PoolDriver {
-        name: String,
-        driver: String,
-    },
+    PoolDriver { name: String, driver: String },
     #[error("storage pool {0:?} (set in lxdrc) not found")]
     UnknownPool(String),
     #[error("cannot parse the VM document stored in instance {name}")]
@@ -112,16 +108,10 @@ pub enum EngineError {
         "instance {name} is on cluster member {member}, which is offline: start that member, or, if you \
          are certain that it is no longer running, force-remove it from the cluster and deploy again"
     )]
-    MemberDown {
-        name: InstanceName,
-        member: String,
-    },
+    MemberDown { name: InstanceName, member: String },
     /// The instance is on another member, and its disks can only be mounted there.
     #[error("instance {name} is on cluster member {member}, not on this host")]
-    OnOtherMember {
-        name: InstanceName,
-        member: String,
-    },
+    OnOtherMember { name: InstanceName, member: String },
 }
 
 impl EngineError {
@@ -167,7 +157,8 @@ impl Engine {
         let Some(socket) = candidates.iter().find(|s| s.exists()) else {
             return Err(EngineError::NoSocket(candidates.iter().map(|c| c.display().to_string()).collect()));
         };
-        let client = retry_until_ready(async || Client::discover(Endpoint::Unix(socket.clone())).await).await?;
+        let client =
+            retry_until_ready(async || Client::discover(Endpoint::Unix(socket.clone())).await).await?;
         let server: Value = client.fetch(&requests::server::get()).await?;
         let text = |pointer: &str| server.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let clustered = server.pointer("/environment/server_clustered").and_then(Value::as_bool);
@@ -212,7 +203,9 @@ impl Engine {
     pub fn require_local(&self, instance: &Instance, name: &InstanceName) -> Result<(), EngineError> {
         match self.is_local(instance) {
             true => Ok(()),
-            false => Err(EngineError::OnOtherMember { name: name.clone(), member: instance.location.clone() }),
+            false => {
+                Err(EngineError::OnOtherMember { name: name.clone(), member: instance.location.clone() })
+            }
         }
     }
 
@@ -241,7 +234,9 @@ impl Engine {
                 Err(e) => match self.offline_member_of(name).await {
                     Some(member) => return Err(EngineError::MemberDown { name: name.clone(), member }),
                     // The instance's member is starting, or has just failed and is not yet marked offline.
-                    None if e.is_unready() && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                    None if e.is_unready() && Instant::now() < deadline => {
+                        tokio::time::sleep(POLL_INTERVAL).await
+                    }
                     None => return Err(e.into()),
                 },
             }
@@ -356,7 +351,11 @@ impl Engine {
         Ok(())
     }
     /// Sets whether monitoring reports the instance.
-    pub async fn set_visibility(&self, name: &InstanceName, visibility: Visibility) -> Result<(), EngineError> {
+    pub async fn set_visibility(
+        &self,
+        name: &InstanceName,
+        visibility: Visibility,
+    ) -> Result<(), EngineError> {
         self.patch(name, &Config::from([(STATUS_KEY.to_owned(), visibility.value().to_owned())])).await
     }
     /// Merges `config` into the instance's configuration.
@@ -376,7 +375,8 @@ impl Engine {
             change(&mut put.config, &mut put.devices);
             put
         };
-        let change = retry_while_busy(async || self.client.change_instance(PROJECT, name.as_str(), &changed).await);
+        let change =
+            retry_while_busy(async || self.client.change_instance(PROJECT, name.as_str(), &changed).await);
         Ok(self.with_quorum(change).await??)
     }
     /// Deletes a stopped local instance.
@@ -393,9 +393,12 @@ impl Engine {
             |e: &Error| matches!(e, Error::Api { message, .. } if message.ends_with("is running"));
         let deadline = Instant::now() + DELETE_TIMEOUT;
         loop {
-            let deleted = retry_while_busy(async || self.client.delete_instance(PROJECT, name.as_str()).await);
+            let deleted =
+                retry_while_busy(async || self.client.delete_instance(PROJECT, name.as_str()).await);
             match self.with_quorum(deleted).await? {
-                Err(e) if still_running(&e) && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+                Err(e) if still_running(&e) && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
                 Err(e) if !e.is_not_found() => return Err(e.into()),
                 _ => return Ok(()),
             }
@@ -466,11 +469,15 @@ fn host_of(url: &str) -> Option<&str> {
 
 /// Parses the VM document stored in an instance's configuration. Returns `None` if there is none, which means that
 /// OpenNebula did not create the instance.
-pub fn stored_document(instance: &Instance, name: &InstanceName) -> Result<Option<(Vm, String)>, EngineError> {
+pub fn stored_document(
+    instance: &Instance,
+    name: &InstanceName,
+) -> Result<Option<(Vm, String)>, EngineError> {
     let Some(packed) = instance.config.get(DOCUMENT_KEY).filter(|v| !v.is_empty()) else { return Ok(None) };
     let text = base64::engine::general_purpose::STANDARD.decode(packed).ok();
     let text = text.and_then(|t| String::from_utf8(t).ok()).unwrap_or_default();
-    let read = document::read(&text).map_err(|source| EngineError::StoredDocument { name: name.clone(), source })?;
+    let read =
+        document::read(&text).map_err(|source| EngineError::StoredDocument { name: name.clone(), source })?;
     Ok(Some(read))
 }
 
@@ -525,7 +532,8 @@ mod tests {
 
     #[test]
     fn driver_is_derived_from_script_path() {
-        let found = |path: &str| parse_script_path(Path::new(path)).map(|(r, d)| (r.display().to_string(), d.name()));
+        let found =
+            |path: &str| parse_script_path(Path::new(path)).map(|(r, d)| (r.display().to_string(), d.name()));
         assert_eq!(found("/var/tmp/one/vmm/lxd/deploy"), Some(("/var/tmp/one".into(), "lxd")));
         assert_eq!(found("/var/tmp/one/vmm/incus/deploy"), Some(("/var/tmp/one".into(), "incus")));
         assert_eq!(

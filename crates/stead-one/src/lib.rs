@@ -19,12 +19,11 @@ pub mod engine;
 pub mod ids;
 pub mod install;
 pub mod instance;
+pub mod log;
 pub mod lxdrc;
 pub mod monitor;
 pub mod payload;
 mod quoting;
-pub mod raw;
-pub mod say;
 pub mod scripts;
 
 pub use context::Context;

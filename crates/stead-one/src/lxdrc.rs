@@ -211,7 +211,8 @@ impl Reader<'_> {
                 "width" => vnc.width = self.number(&path, value, 80, 4096, "80 to 4096 pixels")?,
                 "height" => vnc.height = self.number(&path, value, 80, 4096, "80 to 4096 pixels")?,
                 "timeout" => {
-                    vnc.timeout_s = self.number(&path, value, 0, u64::from(u32::MAX), "a number of seconds")?;
+                    vnc.timeout_s =
+                        self.number(&path, value, 0, u64::from(u32::MAX), "a number of seconds")?;
                 }
                 "allow_no_password" => match value {
                     Value::Bool(flag) => vnc.allow_no_password = flag,

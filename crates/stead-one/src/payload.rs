@@ -4,7 +4,7 @@
 //! frontend. Parsing the XML is left to [`crate::document`].
 
 use base64::Engine as _;
-use std::io::{self, Read};
+use std::{io, io::Read};
 
 /// Maximum size of a decoded document. A typical one is a few dozen KiB. Context scripts and a long history add to
 /// that, but OpenNebula must fit the document into a database column and a command argument.

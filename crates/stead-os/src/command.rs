@@ -312,7 +312,10 @@ impl Program {
             Outcome::Exited => {}
             Outcome::OutputTooLarge => {
                 kill(&mut child);
-                return Err(CommandError::OutputTooLarge { command: self.line(), limit_bytes: self.output_bytes });
+                return Err(CommandError::OutputTooLarge {
+                    command: self.line(),
+                    limit_bytes: self.output_bytes,
+                });
             }
             Outcome::TimedOut => {
                 kill(&mut child);
@@ -331,7 +334,11 @@ impl Program {
 
     /// Builds the error for a failed run that the caller managed itself.
     pub fn failed(&self, status: impl fmt::Display, stderr: &[u8], stdout: &[u8]) -> CommandError {
-        CommandError::Failed { command: self.line(), status: status.to_string(), output: output_tail(stderr, stdout) }
+        CommandError::Failed {
+            command: self.line(),
+            status: status.to_string(),
+            output: output_tail(stderr, stdout),
+        }
     }
 
     pub fn name(&self) -> String {
@@ -547,7 +554,8 @@ mod tests {
         assert!(matches!(Program::new("/etc/passwd").run(), Err(CommandError::Missing { .. })));
         assert!(find("sh").is_some_and(|p| p.ends_with("sh")) && find("/no/sh").is_none());
         assert!(
-            find_preferring_user_path("sh").is_some_and(|p| p.ends_with("sh")) && find_preferring_user_path("stead-no-such-program").is_none()
+            find_preferring_user_path("sh").is_some_and(|p| p.ends_with("sh"))
+                && find_preferring_user_path("stead-no-such-program").is_none()
         );
         let error = sh("true").directory("/no/such/directory").run().unwrap_err();
         assert!(matches!(error, CommandError::Io { operation: "start", .. }), "{error:?}");
@@ -586,7 +594,10 @@ mod tests {
         assert!(matches!(error, CommandError::OutputTooLarge { limit_bytes: 5, .. }), "{error:?}");
         // This would never return without the bound on each read.
         let (_, error) = time_out_after_output("yes >&2");
-        assert!(matches!(&error, CommandError::TimedOut { output, .. } if output.ends_with("y\ny")), "{error:?}");
+        assert!(
+            matches!(&error, CommandError::TimedOut { output, .. } if output.ends_with("y\ny")),
+            "{error:?}"
+        );
     }
 
     #[test]

@@ -7,22 +7,22 @@
 pub mod cgroup;
 pub mod command;
 mod error;
+pub mod file_lock;
 pub mod gpt;
-pub mod listen;
-pub mod locks;
-pub mod loops;
+pub mod loop_device;
 pub mod mountinfo;
-pub mod origin;
 pub mod packet;
+mod path;
 pub mod poll;
+pub mod process_state;
 #[cfg(feature = "qmp")]
 pub mod qmp;
-mod resolve;
 pub mod route;
+pub mod unix_listener;
 #[cfg(feature = "qmp")]
-pub mod socket;
+pub mod unix_stream;
 
 pub use command::{CommandError, Output, Program};
 pub use error::{Chain, PathContext, PathError, chain, note};
-pub use loops::LoopDevice;
-pub use resolve::resolved;
+pub use loop_device::LoopDevice;
+pub use path::resolved;

@@ -123,7 +123,11 @@ impl PacketSocket {
     /// # Panics
     /// Panics if `buffer` is smaller than an Ethernet header with a VLAN tag.
     pub fn receive<'b>(&self, buffer: &'b mut [u8]) -> io::Result<Packet<'b>> {
-        assert!(buffer.len() > ADDRESSES_BYTES + TAG_BYTES, "a buffer of {} bytes is too small for a frame", buffer.len());
+        assert!(
+            buffer.len() > ADDRESSES_BYTES + TAG_BYTES,
+            "a buffer of {} bytes is too small for a frame",
+            buffer.len()
+        );
         // Reserve space to reinsert a VLAN tag that the kernel stripped.
         let data = &mut buffer[TAG_BYTES..];
         let mut into = libc::iovec { iov_base: data.as_mut_ptr().cast(), iov_len: data.len() };

@@ -5,7 +5,7 @@
 //!
 //! The `qapi` crate is not used because its build script generates code for all 25,000 lines of QEMU's schema.
 
-use crate::{PathError, socket};
+use crate::{PathError, unix_stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use std::{
@@ -40,9 +40,7 @@ pub enum QmpError {
     #[error("did not receive a QMP greeting from QEMU: {0}")]
     Greeting(&'static str),
     #[error("the connection to QEMU closed before it responded to {command}")]
-    Closed {
-        command: &'static str,
-    },
+    Closed { command: &'static str },
     /// No response arrived in time. QEMU may still execute the command.
     #[error("QEMU did not respond to {command} within {} s", after.as_secs_f32())]
     TimedOut {
@@ -52,10 +50,7 @@ pub enum QmpError {
     },
     /// QEMU returned an error.
     #[error("QEMU rejected {command}: {refusal}")]
-    Rejected {
-        command: &'static str,
-        refusal: ErrorResponse,
-    },
+    Rejected { command: &'static str, refusal: ErrorResponse },
     /// The response does not have the expected type.
     #[error("cannot parse QEMU's response to {command}")]
     InvalidResponse {
@@ -439,7 +434,8 @@ impl Qmp {
     /// Fails if the socket's directory does not exist, nothing listens in time, or the peer is not QEMU.
     pub async fn connect(socket: &Path, time_limit: Duration) -> Result<Self, QmpError> {
         let deadline = Instant::now() + time_limit;
-        let stream = socket::connect(socket, deadline).await.map_err(PathError::new("connect to", socket))?;
+        let stream =
+            unix_stream::connect(socket, deadline).await.map_err(PathError::new("connect to", socket))?;
         let (reading, writing) = stream.into_split();
         let mut lines = BufReader::new(reading);
         match timeout_at(deadline, greeting(&mut lines)).await {
@@ -454,12 +450,17 @@ impl Qmp {
     }
 
     /// Sends a command and waits up to `time_limit` for the response. Commands may be executed concurrently.
-    pub async fn execute<C: Command>(&self, command: &C, time_limit: Duration) -> Result<C::Response, QmpError> {
+    pub async fn execute<C: Command>(
+        &self,
+        command: &C,
+        time_limit: Duration,
+    ) -> Result<C::Response, QmpError> {
         let answer = match timeout(time_limit, self.request(command)).await {
             Ok(answer) => answer?,
             Err(_) => return Err(QmpError::TimedOut { command: C::NAME, after: time_limit }),
         };
-        serde_json::from_value(answer).map_err(|source| QmpError::InvalidResponse { command: C::NAME, source })
+        serde_json::from_value(answer)
+            .map_err(|source| QmpError::InvalidResponse { command: C::NAME, source })
     }
 
     async fn request<C: Command>(&self, command: &C) -> Result<Value, QmpError> {
@@ -687,7 +688,10 @@ mod tests {
         assert_eq!(qmp.event().await.unwrap().data["reason"], "guest-shutdown");
         assert_eq!(qmp.event().await, None);
         let error = qmp.execute(&SystemPowerdown {}, TIMEOUT).await.unwrap_err();
-        assert_eq!(error.to_string(), "the connection to QEMU closed before it responded to system_powerdown");
+        assert_eq!(
+            error.to_string(),
+            "the connection to QEMU closed before it responded to system_powerdown"
+        );
     }
 
     #[tokio::test(flavor = "current_thread")]
@@ -746,7 +750,10 @@ mod tests {
             let (answer, ()) = tokio::join!(Qmp::connect(&socket, TIMEOUT), async {
                 listener.accept().await.unwrap().0.write_all(reply.as_bytes()).await.unwrap();
             });
-            assert_eq!(answer.unwrap_err().to_string(), format!("did not receive a QMP greeting from QEMU: {reason}"));
+            assert_eq!(
+                answer.unwrap_err().to_string(),
+                format!("did not receive a QMP greeting from QEMU: {reason}")
+            );
             std::fs::remove_file(&socket).unwrap();
         }
         let _silent = UnixListener::bind(&socket).unwrap();

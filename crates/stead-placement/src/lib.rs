@@ -7,34 +7,21 @@
 //! It does no I/O and reads no clock, so taking snapshots and performing moves is up to the caller. Results do not
 //! depend on the order of the snapshot's lists.
 
-mod audit;
-mod balance;
 pub mod check;
-mod economy;
-mod exact;
-mod exchange;
-mod item;
-mod levels;
 pub mod load;
+mod model;
 pub mod place;
 pub mod plan;
 mod planner;
 pub mod policy;
-mod problem;
-mod repair;
-mod schedule;
 pub mod scriptlet;
-mod search;
 pub mod settings;
 pub mod snapshot;
-mod standing;
-mod state;
-mod why;
 
 pub use check::check;
+pub use model::problem::Resource;
 pub use place::place;
 pub use plan::{Plan, Report};
 pub use planner::plan;
 pub use policy::Policy;
-pub use problem::Resource;
 pub use snapshot::Snapshot;

@@ -1,9 +1,9 @@
 //! Summarises member load for display, using the planner's accounting rules.
 
 use crate::{
+    model::problem::{Problem, Resource, UNCOUNTED},
     plan::Plan,
     policy::Policy,
-    problem::{Problem, Resource, UNCOUNTED},
     snapshot::{MemberName, Snapshot},
 };
 use serde::Serialize;

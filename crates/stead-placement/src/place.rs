@@ -3,14 +3,17 @@
 //! Existing instances are never moved to free up capacity.
 
 use crate::{
-    levels::{Levels, utilisation_ppm},
+    model::{
+        explain,
+        fair_share::{Levels, utilisation_ppm},
+        problem,
+        problem::{Bits, Problem, Resource, UNCOUNTED},
+        state::{PairsChange, State},
+    },
     plan::{Finding, Hindrance, Verdict},
     policy::{GroupMode, GroupStrength, Policy},
-    problem::{self, Bits, Problem, Resource, UNCOUNTED},
     settings::{GroupId, InstanceSettings},
     snapshot::{Amounts, InstanceId, MemberName, Snapshot, SnapshotError, Workload},
-    state::{PairsChange, State},
-    why,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
@@ -316,7 +319,8 @@ impl<'p> Batch<'p> {
     fn run(mut self) -> Placement {
         let members = self.p.members.len();
         // Check whether each unit fits individually, ignoring the rest of the batch.
-        let fits_individually: Vec<bool> = self.units.iter().map(|unit| (0..members).any(|m| self.takes(unit, m))).collect();
+        let fits_individually: Vec<bool> =
+            self.units.iter().map(|unit| (0..members).any(|m| self.takes(unit, m))).collect();
         let placeable: Vec<usize> = (0..self.units.len()).filter(|n| fits_individually[*n]).collect();
         let mut at: Vec<Option<usize>> = vec![None; self.units.len()];
         for n in &placeable {
@@ -444,22 +448,27 @@ impl<'p> Batch<'p> {
         let group = unit.group.map(|g| &self.groups[g]);
         let across = group.is_some_and(|g| (g.mode, g.domains) == (GroupMode::Spread, GroupStrength::Strict));
         let strict = group.filter(|g| g.strength == GroupStrength::Strict);
-        let reason = match (why::lacking(p, &open, &unit.demand, &free), strict) {
+        let reason = match (explain::lacking(p, &open, &unit.demand, &free), strict) {
             _ if open.is_empty() => "no member is eligible for the instance".to_owned(),
             (Some(lacking), _) => lacking,
             (None, _) if across => {
-                "every failure domain with enough capacity already has an instance of the same group".to_owned()
+                "every failure domain with enough capacity already has an instance of the same group"
+                    .to_owned()
             }
             (None, Some(GroupState { mode: GroupMode::Spread, .. })) => {
-                "every member with enough capacity already has an instance of the same strictly spread group".to_owned()
+                "every member with enough capacity already has an instance of the same strictly spread group"
+                    .to_owned()
             }
             (None, Some(GroupState { on, .. })) if on.len() > 1 => {
                 "the instance's strictly compact group is already split across several members".to_owned()
             }
-            (None, Some(_)) => "the member that hosts the instance's strictly compact group does not have enough capacity".to_owned(),
+            (None, Some(_)) => {
+                "the member that hosts the instance's strictly compact group does not have enough capacity"
+                    .to_owned()
+            }
             (None, None) => "no member has enough capacity".to_owned(),
         };
         let batch = if fits_individually { " after the rest of the batch is placed" } else { "" };
-        format!("{reason}{batch}{}", why::hindered(&reasons))
+        format!("{reason}{batch}{}", explain::hindered(&reasons))
     }
 }

@@ -3,8 +3,8 @@
 //! This module defines the types and their display text. The plan is computed by [`crate::plan()`].
 
 use crate::{
+    model::problem::Resource,
     policy::{Downtime, GroupMode, GroupStrength},
-    problem::Resource,
     settings::GroupId,
     snapshot::{Bar, InstanceId, MemberName, MemberState, PoolName},
 };
@@ -182,7 +182,10 @@ impl fmt::Display for Violation {
                 write!(f, "instances of the strictly compact group {group} are on different members")
             }
             Self::Domains { group, .. } => {
-                write!(f, "instances of group {group} share a failure domain, but the group requires separate domains")
+                write!(
+                    f,
+                    "instances of group {group} share a failure domain, but the group requires separate domains"
+                )
             }
         }
     }

@@ -188,7 +188,9 @@ pub enum Bar {
 impl fmt::Display for Bar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LeftOver(pool) => write!(f, "has a leftover volume with the instance's name in pool {pool}"),
+            Self::LeftOver(pool) => {
+                write!(f, "has a leftover volume with the instance's name in pool {pool}")
+            }
             Self::Volume { pool, name } => write!(f, "has no volume {name} in pool {pool}"),
             Self::Parent(parent) => write!(f, "has no interface {parent}"),
             Self::Project(project) => write!(f, "is not in a cluster group that project {project} may use"),

@@ -19,7 +19,10 @@ use std::{
 };
 use stead_agent::pki::{ClusterCa, OffsetDateTime};
 use stead_model::{ClusterName, NodeName};
-use stead_pod::lan::{self, Event, Options};
+use stead_pod::{
+    lan,
+    lan::{Event, Options},
+};
 use stead_switch::{Server, frame::length_prefix};
 use tokio::sync::watch;
 

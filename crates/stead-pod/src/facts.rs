@@ -17,13 +17,17 @@ pub struct Facts {
     /// The host name, which ends in the pod's ordinal.
     pub hostname: String,
     /// Has CAP_SYS_ADMIN, which is needed to mount and to create namespaces.
-    #[serde(rename = "is_administrator")] pub has_sys_admin: bool,
+    #[serde(rename = "is_administrator")]
+    pub has_sys_admin: bool,
     /// Has CAP_NET_ADMIN.
-    #[serde(rename = "changes_network")] pub has_net_admin: bool,
+    #[serde(rename = "changes_network")]
+    pub has_net_admin: bool,
     /// The cgroup file system is writable.
-    #[serde(rename = "writes_cgroups")] pub has_writable_cgroups: bool,
+    #[serde(rename = "writes_cgroups")]
+    pub has_writable_cgroups: bool,
     /// The pod runs in a user namespace (`hostUsers: false`).
-    #[serde(rename = "has_own_users")] pub has_user_namespace: bool,
+    #[serde(rename = "has_own_users")]
+    pub has_user_namespace: bool,
     /// The lowest memory limit of the enclosing cgroups, if it is below the host's memory.
     pub memory_limit: Option<Bytes>,
     /// Access to `/dev/kvm`.
@@ -72,10 +76,12 @@ impl Access {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Seccomp {
     /// unshare(2).
-    #[serde(rename = "refuses_namespaces")] pub blocks_unshare: bool,
+    #[serde(rename = "refuses_namespaces")]
+    pub blocks_unshare: bool,
     /// pivot_root(2). Detectable only with CAP_SYS_ADMIN, because otherwise the kernel returns the same error as the
     /// filter.
-    #[serde(rename = "refuses_new_root")] pub blocks_pivot_root: bool,
+    #[serde(rename = "refuses_new_root")]
+    pub blocks_pivot_root: bool,
 }
 
 impl Seccomp {
@@ -107,7 +113,8 @@ impl Facts {
                 rustix::fs::access(*cgroup, rustix::fs::Access::WRITE_OK).is_ok()
                     && Path::new(cgroup).join("cgroup.procs").exists()
             }),
-            has_user_namespace: fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| is_user_namespace(&map)),
+            has_user_namespace: fs::read_to_string("/proc/self/uid_map")
+                .is_ok_and(|map| is_user_namespace(&map)),
             memory_limit: memory::limit().filter(|limit| limit.0 < total),
             kvm: Access::probe(Path::new("/dev/kvm")),
             tun: Access::probe(Path::new("/dev/net/tun")),

@@ -117,7 +117,9 @@ pub fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), S
         (Probe::Started | Probe::Ready, _) if health.awaits_peer_upgrade => Ok(()),
         (_, _) => match &health.engine {
             Some(engine) if engine.state == EngineState::Online => match probe {
-                Probe::Ready if health.is_restoring => Err("the member's instances are still being restored".to_owned()),
+                Probe::Ready if health.is_restoring => {
+                    Err("the member's instances are still being restored".to_owned())
+                }
                 _ => Ok(()),
             },
             Some(engine)

@@ -28,8 +28,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::pki::ClusterCa;
-use stead_model::format::NewerFormat;
-use stead_model::{NodeName, pod::LAN_PORT};
+use stead_model::{NodeName, format::NewerFormat, pod::LAN_PORT};
 use tokio::sync::watch;
 
 /// Kubernetes rejects events with a longer note.
@@ -81,7 +80,10 @@ impl MemberRecords {
     /// Fails if a newer release recorded a state for `name` that this release does not recognize and so must not
     /// overwrite.
     pub fn check(&self, name: &NodeName) -> Result<(), NewerFormat> {
-        match self.0.get(name.as_str()).filter(|state| ![JOINING, MEMBER, EVACUATED].contains(&state.as_str()))
+        match self
+            .0
+            .get(name.as_str())
+            .filter(|state| ![JOINING, MEMBER, EVACUATED].contains(&state.as_str()))
         {
             Some(state) => Err(NewerFormat::Content {
                 format: "membership ConfigMap",
@@ -125,8 +127,9 @@ impl Kubernetes {
                 "pod {pod_name} has the host name {name}, which belongs to another cluster member"
             )));
         }
-        let config = Config::incluster()
-            .map_err(|e| invalid(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e))))?;
+        let config = Config::incluster().map_err(|e| {
+            invalid(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e)))
+        })?;
         let namespace = config.default_namespace.clone();
         let client = Client::try_from(config).map_err(api_error("create the Kubernetes client"))?;
         let Some((set, _)) = name.as_str().rsplit_once('-') else {
@@ -154,7 +157,8 @@ impl Kubernetes {
         log: Log<'_>,
     ) {
         let slices: Api<EndpointSlice> = Api::default_namespaced(self.client.clone());
-        let selector = watcher::Config::default().labels(&format!("{SERVICE_LABEL} in ({})", services.join(",")));
+        let selector =
+            watcher::Config::default().labels(&format!("{SERVICE_LABEL} in ({})", services.join(",")));
         let (known, writer) = reflector::store();
         let mut changes = pin!(reflector(writer, watcher(slices, selector)).default_backoff());
         let mut last = None;
@@ -241,8 +245,9 @@ pub async fn ensure_ca_secret(
     secret: &str,
     generate: impl FnOnce() -> Result<ClusterCa, PodError>,
 ) -> Result<bool, PodError> {
-    let config = Config::incluster()
-        .map_err(|e| PodError::Refused(format!("not running in a Kubernetes pod: {}", stead_os::chain(&e))))?;
+    let config = Config::incluster().map_err(|e| {
+        PodError::Refused(format!("not running in a Kubernetes pod: {}", stead_os::chain(&e)))
+    })?;
     let secrets: Api<Secret> =
         Api::default_namespaced(Client::try_from(config).map_err(api_error("create the Kubernetes client"))?);
     if secrets.get_opt(secret).await.map_err(api_error("read the CA Secret"))?.is_some() {
@@ -315,8 +320,9 @@ mod tests {
     #[test]
     fn an_unknown_state_counts_as_a_member_and_is_not_replaced() {
         let [old, new] = ["lab-0", "lab-1"].map(|name| NodeName::new(name).unwrap());
-        let noted =
-            MemberRecords([(old.to_string(), MEMBER.to_owned()), (new.to_string(), "later".to_owned())].into());
+        let noted = MemberRecords(
+            [(old.to_string(), MEMBER.to_owned()), (new.to_string(), "later".to_owned())].into(),
+        );
         assert!(noted.check(&old).is_ok() && noted.is_member(&new));
         assert!(noted.check(&new).unwrap_err().to_string().ends_with("upgrade Stead"));
     }

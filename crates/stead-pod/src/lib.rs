@@ -4,22 +4,22 @@
 //! privileges, ordinals, the LAN between pods, cluster membership and health probes. Creating and running the machine
 //! is left to `stead-standalone` and `stead-machine`.
 
-mod attend;
-pub mod authority;
+pub mod ca;
+pub mod discovery;
 mod error;
 pub mod facts;
 pub mod health;
 pub mod init;
+pub mod instance_dns;
 pub mod kubernetes;
 pub mod lan;
 pub mod membership;
 pub mod memory;
-pub mod names;
-pub mod peers;
+mod monitor;
 pub mod plan;
 mod preflight;
 pub mod run;
-mod versions;
+mod upgrade;
 pub mod volume;
 
 pub use error::PodError;

@@ -2,10 +2,11 @@
 //! scale-down.
 
 use crate::{
+    discovery,
     error::PodError,
     health::NodeHealth,
     kubernetes::{Kubernetes, MemberState},
-    peers, versions,
+    upgrade,
     volume::History,
 };
 use std::{
@@ -169,8 +170,9 @@ pub async fn role_from_peers(
     loop {
         let others = peers.borrow().clone();
         let listed = listed.borrow().clone();
-        let known =
-            |address: &IpAddr| peers::is_local_address(*address) || others.values().any(|other| other == address);
+        let known = |address: &IpAddr| {
+            discovery::is_local_address(*address) || others.values().any(|other| other == address)
+        };
         let unconnected = listed.iter().map(SocketAddr::ip).filter(|address| !known(address));
         let mut unknown: Vec<String> = unconnected.map(|address| address.to_string()).collect();
         for (name, address) in &others {
@@ -191,7 +193,10 @@ pub async fn role_from_peers(
             if history == History::Unknown {
                 return Ok(EngineRole::Join);
             }
-            return Err(format!("cannot determine whether a cluster already exists: no response from {}", unknown.join(" and ")));
+            return Err(format!(
+                "cannot determine whether a cluster already exists: no response from {}",
+                unknown.join(" and ")
+            ));
         }
         if !std::mem::replace(&mut logged, true) {
             log(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
@@ -224,7 +229,11 @@ pub struct Member<'a> {
 pub async fn maintain(member: Member<'_>, health: &watch::Sender<NodeHealth>) {
     health.send_modify(|health| health.is_restoring = member.kubernetes.is_some());
     // Run concurrently: a join takes minutes under emulation, and the health probes must stay up to date.
-    tokio::join!(watch_engine(member, health), reconcile_membership(member, health), versions::watch(member, health));
+    tokio::join!(
+        watch_engine(member, health),
+        reconcile_membership(member, health),
+        upgrade::watch(member, health)
+    );
 }
 
 async fn watch_engine(Member { own, kubernetes, log, .. }: Member<'_>, health: &watch::Sender<NodeHealth>) {

@@ -1,11 +1,6 @@
 //! Plans a pod's mode, memory and addresses from its pod file, ordinal and privileges. This module does no I/O.
 
-use crate::{
-    error::PodError,
-    facts::Facts,
-    names,
-    preflight::{self, backend_for},
-};
+use crate::{error::PodError, facts::Facts, instance_dns, preflight, preflight::backend_for};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::Serialize;
 use serde_json::Value;
@@ -16,13 +11,14 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
-use stead_machine::{kernel_net, uplink};
+use stead_machine::{kernel_net, passt};
 use stead_model::{
     Bytes, ClusterName, EngineFacts, ImageName, MachineFile, Memory, NodeName, PodFile,
     cluster::BackendChoice,
     machine::{DiskWord, NicKind, NicWord, PublishWord},
     node::{AGENT_PORT, ENGINE_PORT, EngineRole, EngineSpec},
-    pod::{self, PodMode},
+    pod,
+    pod::PodMode,
     recipe::{Onboot, Restart, Scalar, Service, SystemSpec},
 };
 
@@ -34,7 +30,7 @@ const MIN_LEASES: u32 = 16;
 const EMULATED_OFFLINE_THRESHOLD: &str = "90";
 /// Networks that the LAN must not overlap.
 const RESERVED_NETWORKS: [(Ipv4Net, &str); 5] = [
-    (Ipv4Net::new_assert(uplink::GATEWAY, uplink::ADDRESS.1), "which is the node's egress network"),
+    (Ipv4Net::new_assert(passt::GATEWAY, passt::ADDRESS.1), "which is the node's egress network"),
     (Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8), "which is reserved"),
     (Ipv4Net::new_assert(Ipv4Addr::LOCALHOST, 8), "which is the loopback network"),
     (Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 16), "which is link-local"),
@@ -61,7 +57,8 @@ pub struct Plan {
     /// Never `auto`.
     pub mode: PodMode,
     /// Preferred modes that were rejected, with the reasons.
-    #[serde(rename = "passed_over")] pub rejected_modes: Vec<RejectedMode>,
+    #[serde(rename = "passed_over")]
+    pub rejected_modes: Vec<RejectedMode>,
     /// Warnings about limitations of the chosen mode in this pod.
     pub drawbacks: Vec<String>,
     pub memory: Memory,
@@ -86,7 +83,8 @@ pub(crate) const RELAY_TARGET: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 8486);
 pub struct RejectedMode {
     pub mode: PodMode,
     /// The unmet requirements.
-    #[serde(rename = "lacks")] pub missing: Vec<String>,
+    #[serde(rename = "lacks")]
+    pub missing: Vec<String>,
 }
 
 impl fmt::Display for RejectedMode {
@@ -123,8 +121,7 @@ pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, Pod
     }
     let (address, leases) = addresses(file.lan, replica).ok_or_else(|| {
         let capacity = (0..=PODS).take_while(|n| addresses(file.lan, *n).is_some()).count();
-        let fix =
-            if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
+        let fix = if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
         PodError::Refused(format!(
             "lan: {} fits only {capacity} pods, but {name} is pod number {}; {fix}",
             file.lan,
@@ -209,9 +206,7 @@ pub enum Lan {
     /// The pod's userspace switch, which has tunnels to the other pods.
     Switch(PathBuf),
     /// A kernel bridge.
-    Kernel {
-        mtu: u16,
-    },
+    Kernel { mtu: u16 },
 }
 
 impl Plan {
@@ -226,7 +221,8 @@ impl Plan {
             ),
         };
         let has_taps = matches!(lan, Lan::Kernel { .. });
-        let egress = NicWord { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicWord::default() };
+        let egress =
+            NicWord { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicWord::default() };
         let lan = NicWord { kind, mtu, address: Some(self.address), ..NicWord::default() };
         let publish = |listen: (Ipv4Addr, u16), port| PublishWord {
             listen: SocketAddr::from(listen),
@@ -307,10 +303,10 @@ impl Plan {
             self.address.netmask(),
             // No IPv6 default route is advertised, because egress is IPv4 only.
             self.address_v6.network(),
-            names::HOSTS_DIR,
+            instance_dns::HOSTS_DIR,
         );
         let mut steps = vec![
-            onboot("lan", words(&format!("mkdir -p {}", names::HOSTS_DIR))),
+            onboot("lan", words(&format!("mkdir -p {}", instance_dns::HOSTS_DIR))),
             onboot("lan rules", vec!["nft".to_owned(), rules]),
         ];
         steps.extend(self.has_balloon.then(|| onboot("balloon", words("modprobe virtio_balloon"))));

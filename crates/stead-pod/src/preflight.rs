@@ -9,12 +9,16 @@ use stead_machine::backend;
 use stead_model::{cluster::Backend, pod::PodMode};
 
 /// The fix that makes the pod's user the owner of its devices.
-pub(crate) const DEVICE_OWNERSHIP_HINT: &str = "set device_ownership_from_security_context = true in containerd or CRI-O";
+pub(crate) const DEVICE_OWNERSHIP_HINT: &str =
+    "set device_ownership_from_security_context = true in containerd or CRI-O";
 
 /// Returns the backend for `mode`. It must support forwarding the pod's ports to the node.
 pub(crate) fn backend_for(mode: PodMode) -> Option<Backend> {
     let has_kernel = mode != PodMode::Nested;
-    backend::ALL.iter().copied().find(|one| one.has_kernel() == has_kernel && backend::has_management_nic(*one))
+    backend::ALL
+        .iter()
+        .copied()
+        .find(|one| one.has_kernel() == has_kernel && backend::has_management_nic(*one))
 }
 
 /// Returns the unmet requirements of `mode`, each with its fix.
@@ -24,17 +28,22 @@ pub(crate) fn unmet_requirements(mode: PodMode, facts: &Facts) -> Vec<String> {
     };
     if mode == PodMode::Nested {
         // Report only the root cause if there is one, because the backend's own checks fail as a result of it.
-        return nested_blocker(facts)
-            .map_or_else(|| backend::unmet_requirements(backend, &facts.host), |reason| vec![reason.to_owned()]);
+        return nested_blocker(facts).map_or_else(
+            || backend::unmet_requirements(backend, &facts.host),
+            |reason| vec![reason.to_owned()],
+        );
     }
     let programs = backend::tools(backend).iter().filter(|tool| !facts.host.has(tool.name));
-    let mut missing: Vec<String> = programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
+    let mut missing: Vec<String> =
+        programs.map(|tool| format!("{} is not installed in the container image", tool.name)).collect();
     if !mode.is_emulated() {
         missing.extend(kvm_blocker(facts));
     }
     if mode.has_taps() {
         if !facts.has_net_admin {
-            missing.push("the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned());
+            missing.push(
+                "the pod lacks the NET_ADMIN capability; run it as root and add the capability".to_owned(),
+            );
         }
         missing.extend(tun_blocker(facts.tun));
         missing.extend(facts.network_obstacles.iter().cloned());
@@ -78,8 +87,7 @@ fn kvm_blocker(facts: &Facts) -> Option<String> {
     if facts.host.cpu_virtualisation.is_none() {
         return Some("the CPU does not support hardware virtualisation".to_owned());
     }
-    let plugin =
-        "request it from a device plugin (chart value kvm.resource), or pass --device /dev/kvm to Docker or Podman";
+    let plugin = "request it from a device plugin (chart value kvm.resource), or pass --device /dev/kvm to Docker or Podman";
     Some(match facts.kvm {
         Access::Opens => return None,
         Access::Missing => format!("the pod has no /dev/kvm; {plugin}"),
@@ -104,7 +112,9 @@ fn tun_blocker(access: Access) -> Option<String> {
              1.20, or {plugin}"
         ),
         Access::Mode { group } => {
-            format!("permission denied on /dev/net/tun; add the pod's user to group {group}, or {DEVICE_OWNERSHIP_HINT}")
+            format!(
+                "permission denied on /dev/net/tun; add the pod's user to group {group}, or {DEVICE_OWNERSHIP_HINT}"
+            )
         }
         Access::NoDriver => "/dev/net/tun has no driver; load the tun module on the host".to_owned(),
     })
@@ -140,13 +150,21 @@ pub(crate) mod tests {
         let mut capable = Facts { has_net_admin: true, kvm: Access::Opens, tun: Access::Opens, ..facts("a") };
         capable.host.cpu_virtualisation = Some("vmx".to_owned());
         (capable.has_sys_admin, capable.has_writable_cgroups) = (true, true);
-        assert_eq!((unmet_requirements(PodMode::VmTap, &capable), nested_blocker(&capable)), (Vec::new(), None));
+        assert_eq!(
+            (unmet_requirements(PodMode::VmTap, &capable), nested_blocker(&capable)),
+            (Vec::new(), None)
+        );
         let filter = Seccomp { blocks_unshare: false, blocks_pivot_root: true };
         let base = || capable.clone();
         for (mode, facts, layer, fix) in [
             (PodMode::Vm, Facts { kvm: Access::Missing, ..base() }, "has no /dev/kvm", "kvm.resource"),
             (PodMode::Vm, Facts { kvm: Access::Cgroup, ..base() }, "device cgroup", "kvm.resource"),
-            (PodMode::Vm, Facts { kvm: Access::Mode { group: 36 }, ..base() }, "permission denied", "group 36"),
+            (
+                PodMode::Vm,
+                Facts { kvm: Access::Mode { group: 36 }, ..base() },
+                "permission denied",
+                "group 36",
+            ),
             (PodMode::Vm, Facts { kvm: Access::NoDriver, ..base() }, "no driver", "kvm_intel"),
             (
                 PodMode::VmTap,
@@ -155,10 +173,20 @@ pub(crate) mod tests {
                 "runc 1.2.4 or crun 1.20",
             ),
             (PodMode::VmTap, Facts { has_net_admin: false, ..base() }, "NET_ADMIN", "add the capability"),
-            (PodMode::Nested, Facts { has_user_namespace: true, ..base() }, "user namespace", "hostUsers: true"),
+            (
+                PodMode::Nested,
+                Facts { has_user_namespace: true, ..base() },
+                "user namespace",
+                "hostUsers: true",
+            ),
             (PodMode::Nested, Facts { has_sys_admin: false, ..base() }, "SYS_ADMIN", "privileged"),
             (PodMode::Nested, Facts { seccomp: filter, ..base() }, "seccomp", "Unconfined"),
-            (PodMode::Nested, Facts { has_writable_cgroups: false, ..base() }, "read-only", "cgroup_writable"),
+            (
+                PodMode::Nested,
+                Facts { has_writable_cgroups: false, ..base() },
+                "read-only",
+                "cgroup_writable",
+            ),
         ] {
             let unmet = unmet_requirements(mode, &facts);
             assert!(

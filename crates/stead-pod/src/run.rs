@@ -1,23 +1,29 @@
 //! Runs a pod: sets up its LAN, starts its machine, maintains membership and health probes, and shuts down.
 
 use crate::{
-    attend::Monitor,
-    authority,
+    ca, discovery,
     error::PodError,
     facts::Facts,
-    health::{self, NodeHealth},
+    health,
+    health::NodeHealth,
+    instance_dns,
     kubernetes::{Kubernetes, MemberState},
-    lan::{self, Event},
-    membership::{self, LeaveMode, Peers},
-    names, peers,
-    plan::{self, Lan, Plan, SERIALS},
-    volume::{self, Owner, History, Record},
+    lan,
+    lan::Event,
+    membership,
+    membership::{LeaveMode, Peers},
+    monitor::Monitor,
+    plan,
+    plan::{Lan, Plan, SERIALS},
+    volume,
+    volume::{History, Owner, Record},
 };
 use std::{
     collections::BTreeSet,
     fs::File,
     future::Future,
-    io::{self, Read, Write},
+    io,
+    io::{Read, Write},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
@@ -29,20 +35,17 @@ use stead_cluster::{
     Host,
     alone::{
         container::BootSource,
-        detached::{Detached, Phase, MachineRecord},
+        detached::{Detached, MachineRecord, Phase},
         member::Member,
     },
 };
-use stead_machine::{
-    console,
-    kernel_net::{self, KernelNetError},
-    relay::{self, relay},
-};
+use stead_machine::{console, kernel_net, kernel_net::KernelNetError, relay, relay::relay};
 use stead_model::{
     EngineFacts, ImageName, NodeName, PodFile,
     agent::EngineState,
     node::{AGENT_PORT, EngineRole},
-    pod::{self, Drain, HEALTH_PORT, LAN_PORT, Volume},
+    pod,
+    pod::{Drain, HEALTH_PORT, LAN_PORT, Volume},
 };
 use stead_os::PathContext;
 use stead_switch::{Options, Server};
@@ -110,7 +113,7 @@ impl Pod {
         plan.rejected_modes.iter().for_each(|one| log(format!("skipping {one}")));
         plan.drawbacks.iter().for_each(|one| log(format!("warning: {one}")));
         // Each tunnel uses three file descriptors.
-        stead_os::origin::raise_open_file_limit();
+        stead_os::process_state::raise_open_file_limit();
         let listener = relay::open(HEALTH_PORT, false).and_then(TcpListener::from_std);
         let listener = listener.at("listen on port 8080 for", Path::new("health"))?;
         let (view, seen) = watch::channel(NodeHealth::default());
@@ -152,9 +155,15 @@ impl Pod {
         let own = Client::new(&client, &plan.name, address, Arc::new(DirectDialer))?;
         let role = async {
             if let Some(kubernetes) = &kubernetes {
-                return Ok(
-                    membership::role_from_configmap(plan.replica, history, &own, kubernetes, &peers, &*log).await
-                );
+                return Ok(membership::role_from_configmap(
+                    plan.replica,
+                    history,
+                    &own,
+                    kubernetes,
+                    &peers,
+                    &*log,
+                )
+                .await);
             }
             if let Some(peers) = &file.peers
                 && plan.replica == 0
@@ -190,16 +199,24 @@ impl Pod {
         let disks = disks.map(|disk| disk.path);
         let machine = plan.machine(file, &lan, disks.clone());
         let origin = BootSource::find(host, &machine, Path::new("/"), &mut drop)?;
-        let request =
-            MachineRecord { member: Some(Box::new(member)), ..MachineRecord::new(machine, PathBuf::from("/"), origin) };
-        log(format!("starting {} from image {} in mode {}, as {}", plan.name, plan.image, plan.mode, describe_role(role)));
+        let request = MachineRecord {
+            member: Some(Box::new(member)),
+            ..MachineRecord::new(machine, PathBuf::from("/"), origin)
+        };
+        log(format!(
+            "starting {} from image {} in mode {}, as {}",
+            plan.name,
+            plan.image,
+            plan.mode,
+            describe_role(role)
+        ));
         let machine = start(host, facts, &plan.name, &request)?;
         let _console = follow_console(&machine, screen)?;
         let mut failed = None;
         let address = SocketAddr::new(plan.address.addr().into(), engine.port);
         let mut kill = false;
         let addresses = plan.addresses();
-        let names = names::sync(&own, &addresses, &peers);
+        let names = instance_dns::sync(&own, &addresses, &peers);
         let kubernetes = kubernetes.as_ref();
         let member = membership::Member {
             own: &own,
@@ -234,7 +251,8 @@ impl Pod {
         let summary = machine.summary()?;
         match summary.phase {
             Phase::Failed | Phase::Lost => {
-                let error = summary.reason.unwrap_or_else(|| "it exited without recording a reason".to_owned());
+                let error =
+                    summary.reason.unwrap_or_else(|| "it exited without recording a reason".to_owned());
                 Err(PodError::Refused(format!("the node of {} failed: {error}", plan.name)))
             }
             _ => Ok(()),
@@ -264,10 +282,21 @@ impl Pod {
                     format!("{name} is leaving the cluster; moving its instances to other members"),
                     false,
                 );
-                let leave_timeout =
-                    fewer.grace_period.saturating_sub(Duration::from_secs(self.file.grace.into()) + SHUTDOWN_MARGIN);
-                let failed = |error: &str| report("LeavesNot", format!("{name} cannot leave the cluster: {error}"), true);
-                if !membership::remove_after_scale_down(own, engine, peers, (fewer.replicas, leave_timeout), failed).await {
+                let leave_timeout = fewer
+                    .grace_period
+                    .saturating_sub(Duration::from_secs(self.file.grace.into()) + SHUTDOWN_MARGIN);
+                let failed = |error: &str| {
+                    report("LeavesNot", format!("{name} cannot leave the cluster: {error}"), true)
+                };
+                if !membership::remove_after_scale_down(
+                    own,
+                    engine,
+                    peers,
+                    (fewer.replicas, leave_timeout),
+                    failed,
+                )
+                .await
+                {
                     let text = format!(
                         "{name} is still a member and its instances are still on its volumes; scale up \
                          again to recover them"
@@ -346,7 +375,7 @@ impl Pod {
                 Ok(())
             }),
             (Some(peers), _) => tasks.spawn(async move {
-                peers::watch_dns(peers.names(), &found, &*telling).await;
+                discovery::watch_dns(peers.names(), &found, &*telling).await;
                 Ok(())
             }),
             (None, _) => return Peering { tasks, listed, peers },
@@ -387,14 +416,21 @@ impl Pod {
     }
 
     fn disks(&self, log: &(dyn Fn(String) + Send + Sync)) -> Result<([volume::Disk; 2], History), PodError> {
-        let (disks, history) =
-            volume::prepare_disks([&self.file.data, &self.file.storage], SERIALS, self.file.sizes(), &self.owner())?;
+        let (disks, history) = volume::prepare_disks(
+            [&self.file.data, &self.file.storage],
+            SERIALS,
+            self.file.sizes(),
+            &self.owner(),
+        )?;
         if disks[0].path == disks[1].path {
             let error = format!("storage: {} is already used as the data disk", disks[0].path.display());
             return Err(PodError::Refused(error));
         }
         for disk in disks.iter().filter(|disk| disk.is_ephemeral) {
-            log(format!("warning: {} is not on a volume and will be lost when the pod is deleted", disk.path.display()));
+            log(format!(
+                "warning: {} is not on a volume and will be lost when the pod is deleted",
+                disk.path.display()
+            ));
         }
         Ok((disks, history))
     }
@@ -403,8 +439,8 @@ impl Pod {
     fn identities(&self) -> Result<(Identity, Identity), PodError> {
         let cluster = &self.plan.cluster;
         let authority = match &self.file.authority {
-            Some(dir) => authority::ensure(dir, cluster)?.0,
-            None => authority::generate(cluster)?,
+            Some(dir) => ca::ensure(dir, cluster)?.0,
+            None => ca::generate(cluster)?,
         };
         let now = OffsetDateTime::now_utc();
         let agent = authority.issue_node(&self.plan.name, &[self.plan.address.addr().into()], now)?;
@@ -439,9 +475,10 @@ fn image(host: &Host, wanted: Option<&ImageName>) -> Result<(ImageName, &'static
         .filter(|(_, engine)| !engine.control_planes);
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
-        (Some(_), Some(_)) => {
-            Err(PodError::Refused("image: the pod contains several images with an engine; choose one with `image` in the pod file".to_owned()))
-        }
+        (Some(_), Some(_)) => Err(PodError::Refused(
+            "image: the pod contains several images with an engine; choose one with `image` in the pod file"
+                .to_owned(),
+        )),
         (None, _) => {
             let named = wanted.map_or(String::new(), |name| format!(" named {name}"));
             Err(PodError::Refused(format!("image: the pod contains no Incus or LXD image{named}")))
@@ -516,7 +553,8 @@ fn follow_console<W: Write + Send + 'static>(
             file = file.or_else(|| File::open(&path).ok());
             match file.as_mut().map_or(Ok(0), |file| file.read(&mut buffer)) {
                 Ok(n @ 1..) => drop(screen.write_all(&buffer[..n]).and_then(|()| screen.flush())),
-                _ if is_over.recv_timeout(CONSOLE_POLL_INTERVAL) == Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
+                _ if is_over.recv_timeout(CONSOLE_POLL_INTERVAL)
+                    == Err(std::sync::mpsc::RecvTimeoutError::Timeout) => {}
                 _ => return,
             }
         }

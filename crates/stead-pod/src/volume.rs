@@ -6,15 +6,20 @@ use ipnet::Ipv4Net;
 use rustix::fs::statvfs;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File},
-    io::{self, Seek, SeekFrom},
+    fs,
+    fs::File,
+    io,
+    io::{Seek, SeekFrom},
     os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 use stead_files::Durability;
 use stead_machine::disks::filesystem_id;
-use stead_model::format::{Format, Stored};
-use stead_model::{Bytes, NodeName, pod::Volume};
+use stead_model::{
+    Bytes, NodeName,
+    format::{Format, Stored},
+    pod::Volume,
+};
 use stead_os::PathContext;
 
 /// The file on the data volume that records that the node has been a member.
@@ -108,8 +113,11 @@ pub fn prepare_disks(
             };
             let now = sizes(&path).map_or(0, |(size, _)| size);
             if now < before {
-                let what =
-                    if now == 0 { "is missing or empty".to_owned() } else { format!("is only {}", Bytes(now)) };
+                let what = if now == 0 {
+                    "is missing or empty".to_owned()
+                } else {
+                    format!("is only {}", Bytes(now))
+                };
                 return Err(PodError::Refused(format!(
                     "{} {what}, but was {} when this node was a cluster member; restore it. If it cannot \
                      be restored, also empty {}, which deletes this member's database and starts the pod \
@@ -177,7 +185,8 @@ fn make_group_writable(file: &Path) {
 /// Returns whether `disk` is an image on a full file system.
 pub fn is_full(disk: &Path) -> bool {
     disk.is_file()
-        && statvfs(disk).is_ok_and(|volume| volume.f_bavail.saturating_mul(volume.f_frsize) < MIN_FREE_SPACE.0)
+        && statvfs(disk)
+            .is_ok_and(|volume| volume.f_bavail.saturating_mul(volume.f_frsize) < MIN_FREE_SPACE.0)
 }
 
 fn resize(file: &Path, bytes: u64) -> io::Result<()> {
@@ -264,7 +273,11 @@ mod tests {
         fs::write(&first.path, "mine").unwrap();
         let again = prepare_disk(&volume, "data", Bytes(2)).unwrap();
         assert!(!again.is_ephemeral);
-        assert!(prepare_disk(&Volume { ephemeral: true, ..volume.clone() }, "data", Bytes(2)).unwrap().is_ephemeral);
+        assert!(
+            prepare_disk(&Volume { ephemeral: true, ..volume.clone() }, "data", Bytes(2))
+                .unwrap()
+                .is_ephemeral
+        );
         assert_eq!(fs::read_to_string(&again.path).unwrap(), "mine");
         let mut watched = DiskWatcher::new(&again.path).unwrap();
         assert_eq!(watched.poll().unwrap(), None);
@@ -296,7 +309,12 @@ mod tests {
         let owner =
             |name: &str, lan: &str| Owner { member: name.parse().unwrap(), lan: lan.parse().unwrap() };
         let open_as = |owner: &Owner| {
-            prepare_disks([&volumes[0], &volumes[1]], ["engine", "pool"], [Bytes::mib(1), Bytes::mib(2)], owner)
+            prepare_disks(
+                [&volumes[0], &volumes[1]],
+                ["engine", "pool"],
+                [Bytes::mib(1), Bytes::mib(2)],
+                owner,
+            )
         };
         let own = owner("a-0", "10.1.0.0/16");
         let open = || open_as(&own);

@@ -21,8 +21,8 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    fmt,
-    io::{self, BufRead, BufReader, Read, Write},
+    fmt, io,
+    io::{BufRead, BufReader, Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     time::Duration,
@@ -313,7 +313,10 @@ mod tests {
             let response =
                 handle_request(&mut switch, line.as_bytes(), NOW, |_, _| Err(io::ErrorKind::NotFound.into()));
             // The response must round-trip through JSON.
-            assert_eq!(serde_json::from_slice::<Response>(&super::line(&response).unwrap()).unwrap(), response);
+            assert_eq!(
+                serde_json::from_slice::<Response>(&super::line(&response).unwrap()).unwrap(),
+                response
+            );
             response
         };
         let request = r#"{"fault":{"port":"web","directions":["to"],"change":{"delay_us":5,"down":true}}}"#;

@@ -32,9 +32,11 @@ impl Failure for SwitchError {
         match self {
             Self::InvalidResponse(..) | Self::Run(_) => FailureKind::Failed,
             // These are caused by the socket path or request that the user gave.
-            Self::AlreadyRunning(_) | Self::PathExists(_) | Self::Bind(_) | Self::NotRunning(..) | Self::Refused(_) => {
-                FailureKind::BadInput
-            }
+            Self::AlreadyRunning(_)
+            | Self::PathExists(_)
+            | Self::Bind(_)
+            | Self::NotRunning(..)
+            | Self::Refused(_) => FailureKind::BadInput,
         }
     }
 

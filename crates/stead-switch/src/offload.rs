@@ -347,7 +347,7 @@ pub(crate) mod tests {
 
     /// Verifies a packet's lengths and checksums, and returns its IP ID, sequence number, flags and payload.
     pub(crate) fn received(packet: &[u8]) -> (u16, u32, u8, Vec<u8>) {
-        let (ip, protocol) = super::payload(packet).unwrap();
+        let (ip, protocol) = payload(packet).unwrap();
         let ip = &packet[ip..];
         let (header, id) = if protocol == IPV6 {
             assert_eq!(usize::from(u16::from_be_bytes([ip[4], ip[5]])), ip.len() - IPV6_BYTES);

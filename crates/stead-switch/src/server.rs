@@ -4,14 +4,15 @@
 //! with tokio, each frame takes 25% more CPU time, and timers have only millisecond resolution.
 
 use crate::{
-    control::{self, MAX_REQUEST_BYTES, Transport},
+    control,
+    control::{MAX_REQUEST_BYTES, Transport},
     error::SwitchError,
     frame::FrameReader,
     outbox::Outbox,
     peer,
     sockets::Sockets,
     switch::{Machine, Switch},
-    vhost::{VhostError, Guest, KickTokens},
+    vhost::{Guest, KickTokens, VhostError},
 };
 use rustix::{
     buffer::spare_capacity,
@@ -23,8 +24,8 @@ use rustix::{
     },
 };
 use std::{
-    fmt,
-    io::{self, Read},
+    fmt, io,
+    io::Read,
     os::{
         fd::{AsFd, OwnedFd},
         unix::net::{UnixListener, UnixStream},
@@ -77,7 +78,9 @@ impl fmt::Display for Event {
         match self {
             Self::Connected { port, machine } => write!(f, "port {port}: {machine} is connected"),
             Self::Disconnected { port, reason: None } => write!(f, "port {port}: disconnected"),
-            Self::Disconnected { port, reason: Some(error) } => write!(f, "port {port}: disconnected: {error}"),
+            Self::Disconnected { port, reason: Some(error) } => {
+                write!(f, "port {port}: disconnected: {error}")
+            }
             Self::NoFreePort(machine) => write!(f, "rejected {machine}: no free port (increase --size)"),
             Self::AcceptFailed(error) => write!(f, "cannot accept a connection: {error}"),
         }
@@ -306,7 +309,12 @@ impl Server {
         }
     }
 
-    fn plug(&mut self, plugged: NewConnection, control_connection: Option<UnixStream>, notify: &mut impl FnMut(Event)) {
+    fn plug(
+        &mut self,
+        plugged: NewConnection,
+        control_connection: Option<UnixStream>,
+        notify: &mut impl FnMut(Event),
+    ) {
         let NewConnection { stream, transport } = plugged;
         let machine = peer::identify(&stream);
         let Some(index) = self.switch.plug(machine.clone()) else {
@@ -318,10 +326,15 @@ impl Server {
                 .map(|socket| Link::Stream { socket, reader: FrameReader::default() }),
             Transport::VhostUser => {
                 let epoll = Arc::clone(&self.epoll);
-                let reports =
-                    KickTokens { epoll, data: [Token::RxKick(index).number(), Token::TxKick(index).number()] };
+                let reports = KickTokens {
+                    epoll,
+                    data: [Token::RxKick(index).number(), Token::TxKick(index).number()],
+                };
                 epoll::add(&self.epoll, &stream, Token::Link(index).data(), epoll::EventFlags::IN)
-                    .map(|()| Link::VhostUser { guest: Box::new(Guest::new(stream, reports)), _control: control_connection })
+                    .map(|()| Link::VhostUser {
+                        guest: Box::new(Guest::new(stream, reports)),
+                        _control: control_connection,
+                    })
                     .map_err(io::Error::from)
             }
         };

@@ -2,7 +2,7 @@
 //! switch is running.
 
 use crate::{
-    control::{with_suffix, control_path},
+    control::{control_path, with_suffix},
     error::SwitchError,
 };
 use std::{
@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 use stead_files::Lock;
-use stead_os::{PathContext, PathError, listen};
+use stead_os::{PathContext, PathError, unix_listener};
 
 /// Large enough for many machines starting at the same time.
 const BACKLOG: i32 = 128;
@@ -63,7 +63,7 @@ impl Sockets {
         let mut files = Files { sockets: [PathBuf::new(), PathBuf::new()], lock_path, _lock: lock };
         let mut listen_at = |index: usize, path: PathBuf| {
             remove_stale(&path)?;
-            let listener = listen::private(&path, BACKLOG).map_err(SwitchError::Bind)?;
+            let listener = unix_listener::private(&path, BACKLOG).map_err(SwitchError::Bind)?;
             files.sockets[index] = path;
             Ok::<_, SwitchError>(listener)
         };

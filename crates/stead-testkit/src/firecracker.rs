@@ -19,7 +19,7 @@ use std::{
     sync::Mutex,
     time::Duration,
 };
-use stead_os::qmp::{self, Qmp};
+use stead_os::{qmp, qmp::Qmp};
 use tokio::net::UnixListener;
 
 /// A Firecracker version as (major, minor).
@@ -307,7 +307,8 @@ async fn serve(socket: &Path) -> ExitCode {
             }
             ("/snapshot/load", _) => {
                 let state = fs::read(word("snapshot_path")).expect("a snapshot");
-                let state: Vec<(String, Value)> = serde_json::from_slice(&state).expect("the saved configuration");
+                let state: Vec<(String, Value)> =
+                    serde_json::from_slice(&state).expect("the saved configuration");
                 let memory = body["mem_backend"]["backend_path"].as_str().expect("a path");
                 drop(end.send(start(&state, Some(memory))));
                 config.lock().expect("no panic").extend(state);

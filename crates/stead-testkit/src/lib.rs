@@ -12,7 +12,7 @@
 //! The fake is fast and deterministic and can inject faults, which suits tests of code that uses the engines' API. It
 //! never replaces a real engine in a test that makes a claim about one.
 
-pub mod body;
+pub mod conformance;
 pub mod counters;
 pub mod fake;
 pub mod firecracker;

@@ -10,7 +10,7 @@
 //! The first argument is the [`Tier`]. The others are the builder methods of [`Needs`]. `cargo test` lists such tests
 //! as ignored. The runner (`cargo xtask test`) reads their declarations, schedules them and counts their skips.
 
-use crate::skip::{self, Skip};
+use crate::{skip, skip::Skip};
 use serde::{Deserialize, Serialize};
 use std::{
     env,

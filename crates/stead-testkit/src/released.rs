@@ -9,7 +9,10 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
 };
-use stead_model::format::{self, FormatError, Stored, VERSION_KEY};
+use stead_model::{
+    format,
+    format::{FormatError, Stored, VERSION_KEY},
+};
 
 /// Returns the root of this checkout.
 pub fn checkout() -> PathBuf {
@@ -42,8 +45,8 @@ impl Recording {
     /// Returns the release named by `STEAD_RECORD_COMMIT` and `STEAD_RECORD_CHECKOUT`, if they are set.
     pub fn requested() -> Option<Self> {
         let commit = env::var_os("STEAD_RECORD_COMMIT")?;
-        let source =
-            env::var_os("STEAD_RECORD_CHECKOUT").expect("STEAD_RECORD_CHECKOUT must point to the release's source tree");
+        let source = env::var_os("STEAD_RECORD_CHECKOUT")
+            .expect("STEAD_RECORD_CHECKOUT must point to the release's source tree");
         Some(Self { checkout: source.into(), directory: checkout().join("releases").join(commit) })
     }
 

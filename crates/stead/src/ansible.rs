@@ -5,9 +5,9 @@
 
 use crate::{
     cli::App,
-    error::{ResultExt, Error, Result},
+    commands::inventory::{group, host_name, literal},
+    error::{Error, Result, ResultExt},
     ssh_link,
-    verbs::inventory::{group, host_name, literal},
 };
 use serde_json::{Map, Value, json};
 use std::{
@@ -59,8 +59,7 @@ impl Host {
             host_name(&id.project),
             host_name(&id.name)
         ));
-        stead_files::private_dir(&directory)
-            .context("cannot create the instance's inventory directory")?;
+        stead_files::private_dir(&directory).context("cannot create the instance's inventory directory")?;
         let instance = instance.write(&directory)?;
         Ok(Self { name: host_name(&id.name), directory, link, instance, needs_proxy })
     }
@@ -130,7 +129,8 @@ impl Host {
             "ControlPath=none".to_owned(),
         ];
         if self.needs_proxy {
-            let [link, instance] = [&self.link, &self.instance].map(|path| shell_quote(path).replace('%', "%%"));
+            let [link, instance] =
+                [&self.link, &self.instance].map(|path| shell_quote(path).replace('%', "%%"));
             let to = SocketAddr::new(address, SSH_PORT);
             options.push(format!("ProxyCommand={link} -F {instance} -W {to} {}", self.name));
         }

@@ -1,7 +1,8 @@
 //! Captures the process environment as a value. No other file in this crate reads it.
 
 use std::{
-    io::{self, IsTerminal},
+    io,
+    io::IsTerminal,
     path::{Path, PathBuf},
 };
 use stead_model::text::Home;

@@ -199,9 +199,14 @@ mod tests {
     use stead_agent::ClientError;
     use stead_cluster::ClusterError;
     use stead_fleet::{
-        channel::ChannelError, contract::SysctlError, facts::FactsError, journal::JournalError,
-        newcomers::NewInstanceError, plan::PlanError, rebalance::RebalanceError, remote::RemoteError,
+        channel::ChannelError,
+        facts::FactsError,
+        newcomers::NewInstanceError,
+        plan::PlanError,
+        rebalance::{RebalanceError, journal::JournalError},
+        remote::RemoteError,
         scriptlet::ScriptletError,
+        sysctl::SysctlError,
     };
     use stead_image::ImageError;
     use stead_incus::Error as EngineError;

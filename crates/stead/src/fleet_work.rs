@@ -2,16 +2,16 @@
 
 use crate::{
     cli::App,
-    error::{ResultExt, Error, Result},
+    commands::fleet::{PolicyFile, Target, directory, event_text},
+    error::{Error, Result, ResultExt},
     member_shell::ShellArgument,
-    verbs::fleet::{PolicyFile, Target, directory, event_text},
 };
 use clap::Args;
 use jiff::{Timestamp, Zoned};
 use std::{path::PathBuf, time::Duration};
 use stead_fleet::{
-    aim::Goal,
     lock::{Claim, Lock},
+    plan::goal::Goal,
     rebalance::{Event, Limits, OutsideWindow, Request},
     shell::Shell,
 };
@@ -146,7 +146,9 @@ async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], s
         }
     };
     either().await;
-    app.output.print_err("stopping after the work in progress; press Ctrl-C again to abort and leave it to the next run");
+    app.output.print_err(
+        "stopping after the work in progress; press Ctrl-C again to abort and leave it to the next run",
+    );
     stop.send_replace(true);
     either().await;
 }

@@ -2,11 +2,11 @@
 
 use crate::{
     cli::App,
+    commands::fleet::{Target, health_now},
     error::{Error, Result},
     member_shell::ShellArgument,
-    verbs::fleet::{Target, health_now},
 };
-use stead_cluster::{Events, Record, remote, up};
+use stead_cluster::{Events, Record, access::remote, up};
 use stead_fleet::{
     health::Health,
     shell::Shell,
@@ -130,7 +130,8 @@ impl World for Hosts<'_> {
             let renewed = async {
                 let nodes = members.iter().map(|m| remote::require_node(&self.app.host, cluster, &m.0));
                 let nodes = nodes.collect::<std::result::Result<Vec<_>, _>>()?;
-                up::reimage_together(&self.app.host, cluster, &nodes, image.parse()?, &Events::none()).await?;
+                up::reimage_together(&self.app.host, cluster, &nodes, image.parse()?, &Events::none())
+                    .await?;
                 Ok::<_, Error>(())
             };
             renewed.await.map_err(|e| e.message())

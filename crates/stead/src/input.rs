@@ -5,7 +5,7 @@
 
 use crate::{
     cli::App,
-    error::{ResultExt, Result},
+    error::{Result, ResultExt},
 };
 use serde::de::DeserializeOwned;
 use std::path::Path;

@@ -7,6 +7,8 @@
 
 mod ansible;
 mod cli;
+mod commands;
+mod console_socket;
 mod context;
 mod error;
 mod fault_args;
@@ -20,11 +22,9 @@ mod logging;
 mod member_shell;
 mod output;
 mod progress;
-mod served_console;
 mod slots;
 mod ssh_link;
-mod unit;
-mod verbs;
+mod systemd_unit;
 
 pub use context::{Context, Terminals};
 pub use output::{Captured, Output};
@@ -34,11 +34,11 @@ use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    stead_os::origin::set_umask();
+    stead_os::process_state::set_umask();
     // SAFETY: the process has just started and has no other threads.
     #[allow(unsafe_code)]
     unsafe {
-        stead_os::origin::extend_path();
+        stead_os::process_state::extend_path();
     }
     let output = Output::from_process();
     let arguments = std::env::args_os();
@@ -58,8 +58,8 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     let arguments: Vec<OsString> = arguments.into_iter().collect();
     // When invoked through a symlink named after an OpenNebula script, act as that script.
     let called = arguments.first().map(PathBuf::from).unwrap_or_default();
-    if let Some(script) = verbs::one::called_as(&called) {
-        return verbs::one::run_as(script, called, &arguments[1..], context, output);
+    if let Some(script) = commands::one::called_as(&called) {
+        return commands::one::run_as(script, called, &arguments[1..], context, output);
     }
     if ssh_link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);

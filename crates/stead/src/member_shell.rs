@@ -8,8 +8,8 @@ use crate::{
 use clap::Args;
 use std::{collections::BTreeSet, fs::File, io::Write as _, path::Path, time::Duration};
 use stead_agent::Event;
-use stead_cluster::{Host, remote};
-use stead_fleet::shell::{TemplateShell, MEMBER, CommandOutput, Shell};
+use stead_cluster::{Host, access::remote};
+use stead_fleet::shell::{CommandOutput, MEMBER, Shell, TemplateShell};
 use stead_incus::{Client, Endpoint};
 use stead_model::{ClusterName, EngineFacts, agent::ExecRequest};
 use stead_os::chain;
@@ -52,7 +52,12 @@ impl ShellArgument {
     }
 
     /// Like [`Self::resolve`], for an engine that does not respond. Assumes that a local member is named `host`.
-    pub fn resolve_offline(&self, app: &App, cluster: Option<&ClusterName>, host: &str) -> Result<Box<dyn Shell>> {
+    pub fn resolve_offline(
+        &self,
+        app: &App,
+        cluster: Option<&ClusterName>,
+        host: &str,
+    ) -> Result<Box<dyn Shell>> {
         if let Some(given) = self.explicit(app, cluster)? {
             return Ok(given);
         }
@@ -65,7 +70,9 @@ impl ShellArgument {
         if let Some(command) = &self.shell {
             let template: Vec<String> = command.split_whitespace().map(str::to_owned).collect();
             if !template.iter().any(|word| word.contains(MEMBER)) {
-                return Err(Error::bad_input(format!("--shell {command:?} must contain the placeholder {MEMBER}")));
+                return Err(Error::bad_input(format!(
+                    "--shell {command:?} must contain the placeholder {MEMBER}"
+                )));
             }
             return Ok(Some(Box::new(TemplateShell { template, local_members: BTreeSet::new() })));
         }
@@ -99,7 +106,9 @@ impl AgentShell {
         while let Some(event) = events.next().await.map_err(|e| chain(&e))? {
             match event {
                 Event::Stdout(bytes) => match &mut to {
-                    Some(file) => file.write_all(&bytes).map_err(|e| format!("cannot write the output: {e}"))?,
+                    Some(file) => {
+                        file.write_all(&bytes).map_err(|e| format!("cannot write the output: {e}"))?
+                    }
                     None => stdout.extend_from_slice(&bytes),
                 },
                 Event::Stderr(bytes) => stderr.extend_from_slice(&bytes),

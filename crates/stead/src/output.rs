@@ -4,7 +4,8 @@ use crate::error::{Error, Result};
 use serde::Serialize;
 use std::{
     fmt::Display,
-    io::{self, Write},
+    io,
+    io::Write,
     sync::{Arc, Mutex, PoisonError},
 };
 use stead_model::text::{one_line, printable};

@@ -4,11 +4,11 @@
 
 use crate::{
     cli::App,
-    error::{ResultExt, Error, Result},
+    error::{Error, Result, ResultExt},
     output,
 };
 use stead_agent::{Client, Event};
-use stead_image::metal::BootImage;
+use stead_image::boot_media::BootImage;
 use stead_model::{ImageName, agent::ExecRequest, metal::SlotStatus};
 use tokio::io::AsyncReadExt;
 
@@ -33,7 +33,11 @@ pub async fn install(app: &App, agent: &Client, name: &ImageName) -> Result<Slot
     run_on_node(agent, &["install", &size.to_string(), slot.digest.as_str()], Some(file)).await
 }
 
-async fn run_on_node(agent: &Client, arguments: &[&str], input: Option<tokio::fs::File>) -> Result<SlotStatus> {
+async fn run_on_node(
+    agent: &Client,
+    arguments: &[&str],
+    input: Option<tokio::fs::File>,
+) -> Result<SlotStatus> {
     let command = std::iter::once(PROGRAM).chain(arguments.iter().copied()).map(str::to_owned).collect();
     let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
     let (mut to, mut from) = agent.exec(&request).await?.split();

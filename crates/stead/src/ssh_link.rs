@@ -8,8 +8,8 @@
 use crate::{
     Context, Output,
     cli::{App, Exit, host, join_session},
-    error::{ResultExt, Error, Result, report},
-    verbs::{exec, fleet::Target, inventory::host_name},
+    commands::{exec, fleet::Target, inventory::host_name},
+    error::{Error, Result, ResultExt, report},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -20,10 +20,13 @@ use std::{
     os::unix::fs::symlink,
     path::{Path, PathBuf},
 };
-use stead_cluster::{Record, remote, status};
+use stead_cluster::{Record, access::remote, status};
 use stead_incus::{Dialect, Printed, requests::exec::Command};
-use stead_model::format::{Format, Stored};
-use stead_model::{ClusterName, agent::ExecRequest};
+use stead_model::{
+    ClusterName,
+    agent::ExecRequest,
+    format::{Format, Stored},
+};
 use stead_placement::snapshot::InstanceId;
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 
@@ -95,7 +98,9 @@ pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output
     let words: Vec<String> = arguments.iter().map(|a| a.to_string_lossy().into_owned()).collect();
     let line = SshArgs::parse(&words);
     let file = line.as_ref().and_then(|line| line.file).map(Path::new);
-    if let (Some(line), Some(file)) = (&line, file.filter(|f| f.file_name().is_some_and(|f| f == CONNECTION_FILE))) {
+    if let (Some(line), Some(file)) =
+        (&line, file.filter(|f| f.file_name().is_some_and(|f| f == CONNECTION_FILE)))
+    {
         return app.block_on_detached(in_instance(&app, line, file)).map_or_else(
             |e| {
                 report(&e, &app.output, false);
@@ -116,7 +121,8 @@ fn usage_error() -> Error {
 
 fn on_node(app: &App, line: Option<SshArgs<'_>>) -> Result<Exit> {
     let Some(SshArgs { host, command: Some(command), .. }) = line else { return Err(usage_error()) };
-    let unknown = || Error::bad_input(format!("unknown host {host}: expected NODE.CLUSTER or INSTANCE.CLUSTER"));
+    let unknown =
+        || Error::bad_input(format!("unknown host {host}: expected NODE.CLUSTER or INSTANCE.CLUSTER"));
     let (name, cluster) = host.rsplit_once('.').ok_or_else(unknown)?;
     let cluster: ClusterName = cluster.parse().map_err(|_| unknown())?;
     let record = Record::require(&app.host.layout(&cluster))?;

@@ -4,7 +4,10 @@ mod public_items;
 
 use std::{collections::BTreeSet, fs, path::PathBuf};
 use stead_node::api::{RouteError, route};
-use stead_testkit::released::{self, Recording, assert_only_grows};
+use stead_testkit::{
+    released,
+    released::{Recording, assert_only_grows},
+};
 
 fn checkout() -> PathBuf {
     Recording::requested().map_or_else(released::checkout, |release| release.checkout)

@@ -9,9 +9,10 @@ mod transport;
 use crate::{
     error::ClientError,
     exec::{ExecInput, ExecSession},
-    frame::{self, Frame, FrameError},
-    query,
-    tls::{self, Identity},
+    frame,
+    frame::{Frame, FrameError},
+    query, tls,
+    tls::Identity,
 };
 use bytes::{Bytes, BytesMut};
 use futures_util::{Stream, stream};
@@ -239,7 +240,9 @@ impl Client {
         let mut sender = self.connect_closing(operation, Closing::Abort).await?;
         let response = self.send(operation, &mut sender, upgrade, self.timeouts.request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(self.protocol(operation, format!("expected HTTP status 101, got {}", response.status())));
+            return Err(
+                self.protocol(operation, format!("expected HTTP status 101, got {}", response.status()))
+            );
         }
         let upgraded =
             hyper::upgrade::on(response).await.map_err(|error| self.transport_error(operation, error))?;
@@ -328,7 +331,8 @@ impl Client {
                     Err(source) => {
                         // Abort the body with an error, so that the node does not treat a truncated archive as
                         // complete.
-                        let _ = chunks.send(Err(io::Error::other("the client failed to read the archive"))).await;
+                        let _ =
+                            chunks.send(Err(io::Error::other("the client failed to read the archive"))).await;
                         return Err(ClientError::Local { operation, node: self.node().clone(), source });
                     }
                 }

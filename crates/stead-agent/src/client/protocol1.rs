@@ -315,7 +315,9 @@ mod tests {
         assert_eq!(rejection(&used, true, false), None);
         assert_eq!(rejection(&["member:renamed"], true, true), None);
         assert!(rejection(&used, true, true).unwrap().ends_with("delete its instances: web"));
-        assert!(rejection(&["member:n2", "ephemeral:job"], false, false).unwrap().ends_with("instances: job"));
+        assert!(
+            rejection(&["member:n2", "ephemeral:job"], false, false).unwrap().ends_with("instances: job")
+        );
         assert!(rejection(&["member:n2", "member:n3"], false, false).unwrap().contains("several members"));
     }
 }

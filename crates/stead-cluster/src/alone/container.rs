@@ -1,7 +1,7 @@
 //! Runs a container image as a machine: combines its layers with a kernel from the image store, and determines the main
 //! program.
 
-use crate::{ClusterError, Host, files};
+use crate::{ClusterError, Host, state::files};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_image::{BuildRequest, Progress, Store, oci, plan::architecture};
+use stead_image::{BuildRequest, Progress, Store, build::plan::architecture, oci};
 use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 
 /// The image that supplies the kernel, if the store has it.
@@ -54,7 +54,8 @@ pub fn is_container(path: &Path) -> bool {
     let end = TAR_MAGIC.0 + TAR_MAGIC.1.len();
     let read = File::open(path).and_then(|file| file.take(end as u64).read_to_end(&mut first));
     read.is_ok()
-        && (first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1) || COMPRESSION_MAGICS.iter().any(|magic| first.starts_with(magic)))
+        && (first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1)
+            || COMPRESSION_MAGICS.iter().any(|magic| first.starts_with(magic)))
 }
 
 /// Builds a bootable image from a container image in the user's private store, reusing cached layers.
@@ -110,7 +111,8 @@ fn kernel_image(host: &Host) -> Result<ImageName, ClusterError> {
     preferred.or_else(|| with_kernel.next()).map(|image| image.name.clone()).ok_or_else(|| {
         ClusterError::Refused(
             "cannot run a container as a machine: no image in the store has a kernel; build one with \
-             `stead image build images/base.yaml`".to_owned(),
+             `stead image build images/base.yaml`"
+                .to_owned(),
         )
     })
 }

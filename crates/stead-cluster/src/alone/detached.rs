@@ -12,11 +12,9 @@
 //! ```
 
 use super::{
-    ResolvedMachine, Console, AgentEndpoint, MachineParams,
-    container::{self, BootSource},
-    member::Member,
+    AgentEndpoint, Console, MachineParams, ResolvedMachine, container, container::BootSource, member::Member,
 };
-use crate::{ClusterError, Events, Host, files, health, wait::WaitTarget};
+use crate::{ClusterError, Events, Host, apply::wait::WaitTarget, plan::health, state::files};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -39,10 +37,10 @@ use stead_machine::{
     supervise,
     vm::{Link, VmSpec},
 };
-use stead_model::format::{Format, Plain, Stored};
 use stead_model::{
     Bytes, ClusterName, Digest, MachineFile, NodeName,
     cluster::Backend,
+    format::{Format, Plain, Stored},
     machine::PublishWord,
     node::{AGENT_PORT, AgentSpec},
 };
@@ -149,7 +147,12 @@ fn disk_fingerprints(spec: &VmSpec) -> Vec<DiskFingerprint> {
     let fingerprint = |path: &PathBuf| {
         let metadata = path.metadata().ok()?;
         let modified_ns = i128::from(metadata.mtime()) * 1_000_000_000 + i128::from(metadata.mtime_nsec());
-        Some(DiskFingerprint { path: path.clone(), inode: (metadata.dev(), metadata.ino()), size: metadata.len(), modified_ns })
+        Some(DiskFingerprint {
+            path: path.clone(),
+            inode: (metadata.dev(), metadata.ino()),
+            size: metadata.len(),
+            modified_ns,
+        })
     };
     images.filter_map(|drive| fingerprint(&drive.path)).collect()
 }
@@ -180,7 +183,8 @@ pub struct Summary {
     pub phase: Phase,
     /// The reason for an unexpected stop or pause.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(rename = "why")] pub reason: Option<String>,
+    #[serde(rename = "why")]
+    pub reason: Option<String>,
     /// The image name, container path or kernel path.
     pub boots: String,
     /// `None` before the first start.
@@ -255,8 +259,10 @@ impl Detached {
         }
         let machine = new.resolve(host, facts, request, None)?;
         if request.attended && !backend::has_management_nic(machine.spec.backend) {
-            let reason =
-                format!("backend {} cannot run a command: it does not support connections to the agent", machine.spec.backend);
+            let reason = format!(
+                "backend {} cannot run a command: it does not support connections to the agent",
+                machine.spec.backend
+            );
             return Err(ClusterError::Refused(reason));
         }
         if new.dir.exists() {
@@ -342,7 +348,9 @@ impl Detached {
             None => new_agent_endpoint(&self.name)?,
         };
         let machine = self.resolve(host, facts, &request, Some(&endpoint))?;
-        if let Some(root_disk) = machine.root_disk().filter(|root_disk| self.has_console_output() && !root_disk.exists()) {
+        if let Some(root_disk) =
+            machine.root_disk().filter(|root_disk| self.has_console_output() && !root_disk.exists())
+        {
             return Err(ClusterError::Refused(format!(
                 "{} is missing; it is the root disk of machine {}",
                 root_disk.display(),
@@ -366,7 +374,8 @@ impl Detached {
 
     /// Resumes a suspended machine. Only the host port that is forwarded to the agent changes.
     fn resume(&self, host: &Host, mut spec: VmSpec) -> Result<(), ClusterError> {
-        let Plain::<Vec<DiskFingerprint>>(before) = files::read_json(&self.fingerprints_file())?.unwrap_or_default();
+        let Plain::<Vec<DiskFingerprint>>(before) =
+            files::read_json(&self.fingerprints_file())?.unwrap_or_default();
         let now = disk_fingerprints(&spec);
         if let Some(changed) = before.iter().find(|disk| !now.contains(disk)) {
             return Err(ClusterError::Refused(format!(
@@ -416,16 +425,17 @@ impl Detached {
             }
         }
         let what = "its services to run";
-        let status = match waited.until(&agent, events, Instant::now() + timeout, what, health::is_settled).await {
-            // A short main program may already have finished.
-            Err(ClusterError::Node { .. }) if self.has_stopped() => return Ok(()),
-            // The supervisor's error is more specific.
-            Err(ClusterError::Node { .. }) if let Some(reason) = self.failure() => {
-                let (node, tail) = (self.name.clone(), String::new());
-                return Err(ClusterError::Node { cluster: None, node, reason, tail });
-            }
-            status => status?,
-        };
+        let status =
+            match waited.until(&agent, events, Instant::now() + timeout, what, health::is_settled).await {
+                // A short main program may already have finished.
+                Err(ClusterError::Node { .. }) if self.has_stopped() => return Ok(()),
+                // The supervisor's error is more specific.
+                Err(ClusterError::Node { .. }) if let Some(reason) = self.failure() => {
+                    let (node, tail) = (self.name.clone(), String::new());
+                    return Err(ClusterError::Node { cluster: None, node, reason, tail });
+                }
+                status => status?,
+            };
         events.node(&self.name, "running", health::uptime(&status));
         Ok(())
     }
@@ -485,7 +495,9 @@ impl Detached {
                 )));
             }
             let _lock = self.lock()?;
-            return supervise::discard_suspended_state(&self.dir).map(|()| None).map_err(|e| self.failed("stop", e));
+            return supervise::discard_suspended_state(&self.dir)
+                .map(|()| None)
+                .map_err(|e| self.failed("stop", e));
         }
         let ran = supervise::observe(&self.dir).is_some();
         self.terminate(kill)?;
@@ -494,9 +506,9 @@ impl Detached {
 
     /// Fails if a newer version of Stead created or started the machine.
     fn refuse_newer(&self) -> Result<(), ClusterError> {
-        crate::formats::refuse_newer::<MachineRecord>(&self.record_file())?;
-        crate::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
-        crate::formats::refuse_newer::<MachineState>(&self.dir.join("state.json"))
+        crate::state::formats::refuse_newer::<MachineRecord>(&self.record_file())?;
+        crate::state::formats::refuse_newer::<VmSpec>(&self.dir.join("machine.json"))?;
+        crate::state::formats::refuse_newer::<MachineState>(&self.dir.join("state.json"))
     }
 
     fn terminate(&self, kill: bool) -> Result<(), ClusterError> {
@@ -523,8 +535,16 @@ impl Detached {
         let _lock = lock.ok_or_else(|| ClusterError::MachineBusy(self.name.clone()))?;
         self.refuse_newer()?;
         // Called once the VM is paused and its disks are flushed.
-        let save_fingerprints = || stead_files::write_json(&self.fingerprints_file(), &Plain(disk_fingerprints(&spec)), Durability::Durable);
-        backend::suspend(&spec, &save_fingerprints).await.map_err(|e| super::backend_error(&self.name, "suspend", e))?;
+        let save_fingerprints = || {
+            stead_files::write_json(
+                &self.fingerprints_file(),
+                &Plain(disk_fingerprints(&spec)),
+                Durability::Durable,
+            )
+        };
+        backend::suspend(&spec, &save_fingerprints)
+            .await
+            .map_err(|e| super::backend_error(&self.name, "suspend", e))?;
         self.terminate(true)
     }
 

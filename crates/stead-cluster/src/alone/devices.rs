@@ -3,11 +3,11 @@
 //! Each change is applied to the running machine and saved for later starts. The backend does the actual hotplug.
 
 use super::{
-    check_disk_unlocked,
+    backend_error, check_disk_unlocked,
     detached::{Detached, MachineRecord},
-    resolve_disk, resolve_link, backend_error, mac_seed,
+    mac_seed, resolve_disk, resolve_link,
 };
-use crate::{ClusterError, files};
+use crate::{ClusterError, state::files};
 use std::{
     collections::BTreeMap,
     fs,
@@ -16,7 +16,8 @@ use std::{
 };
 use stead_agent::{Client, Event};
 use stead_machine::{
-    backend::{self, ChangedDevices, Device},
+    backend,
+    backend::{ChangedDevices, Device},
     supervise,
     vm::{Drive, Nic, VmSpec},
 };
@@ -134,7 +135,9 @@ impl Detached {
         }
         if let Some(balloon) = adjustment.balloon {
             if spec.vm.extras.balloon.is_none() {
-                return Err(refuse("balloon device; create the machine with `stead machine run --balloon`".to_owned()));
+                return Err(refuse(
+                    "balloon device; create the machine with `stead machine run --balloon`".to_owned(),
+                ));
             }
             if balloon >= spec.vm.memory {
                 return Err(ClusterError::Refused(format!(
@@ -195,7 +198,8 @@ impl Detached {
             }
             let command = ["sh", "-c", FIND_DISK_SCRIPT, "sh", &drive.serial];
             if let Ok(agent) = self.agent()
-                && let Ok(Ok((Some(0), output))) = timeout(DISK_DETECTION_TIMEOUT, run(&agent, &command)).await
+                && let Ok(Ok((Some(0), output))) =
+                    timeout(DISK_DETECTION_TIMEOUT, run(&agent, &command)).await
             {
                 names.push(output.trim().to_owned());
             }
@@ -218,7 +222,9 @@ impl Detached {
                 return Err(ClusterError::Refused(reason));
             }
             if word.kind == NicKind::User {
-                let reason = "a `user` NIC cannot be attached; it must be configured when the machine is created".to_owned();
+                let reason =
+                    "a `user` NIC cannot be attached; it must be configured when the machine is created"
+                        .to_owned();
                 return Err(ClusterError::Refused(reason));
             }
             let mut nics = request.file.nics();
@@ -284,7 +290,9 @@ impl Detached {
                 let mac = self.mac(&nics, at);
                 if let Some(nic) = spec.vm.nics.iter().position(|nic| nic.mac == mac) {
                     let device = Device::Nic(spec.vm.nics[nic].clone());
-                    backend::detach(spec, &device).await.map_err(|e| backend_error(self.name(), "change", e))?;
+                    backend::detach(spec, &device)
+                        .await
+                        .map_err(|e| backend_error(self.name(), "change", e))?;
                     spec.vm.nics.remove(nic);
                 }
             }
@@ -304,8 +312,7 @@ impl Detached {
         let _lock = self.lock()?;
         let spec = self.running_spec()?.ok_or_else(|| ClusterError::MachineStopped(self.name().clone()))?;
         if !spec.vm.extras.screen {
-            let reason =
-                format!("machine {} has no display; create it with --screen", self.name());
+            let reason = format!("machine {} has no display; create it with --screen", self.name());
             return Err(ClusterError::Refused(reason));
         }
         let path = self.dir().join("screen.png");

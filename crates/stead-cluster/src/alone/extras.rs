@@ -39,7 +39,8 @@ pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras
 
 /// Checks that the file contains a JSON object. Errors never quote the contents, which may be secret.
 fn check_metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
-    let refuse = |reason: String| Err(ClusterError::Refused(format!("metadata {}: {reason}", path.display())));
+    let refuse =
+        |reason: String| Err(ClusterError::Refused(format!("metadata {}: {reason}", path.display())));
     // The file is read more than once, which a pipe does not allow.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
         return refuse("not a regular file".to_owned());

@@ -4,7 +4,7 @@
 
 use super::{
     ROOT_DISK_SERIAL,
-    detached::{Detached, ROOT_DISK_FILE, MachineRecord},
+    detached::{Detached, MachineRecord, ROOT_DISK_FILE},
 };
 use crate::{ClusterError, Host};
 use ipnet::Ipv4Net;
@@ -39,7 +39,11 @@ impl Detached {
         }
         let file = &mut request.file;
         let root_disk = spec.as_ref().and_then(|spec| {
-            spec.vm.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.clone())
+            spec.vm
+                .drives
+                .iter()
+                .find(|drive| drive.serial == ROOT_DISK_SERIAL)
+                .map(|drive| drive.path.clone())
         });
         (file.name, file.keep) = (None, None);
         file.publish.clear();
@@ -82,7 +86,10 @@ impl Detached {
                 self.name()
             )));
         }
-        let _paused = running.map(PauseGuard::pause).transpose().map_err(ClusterError::file("pause the machine to copy", from))?;
+        let _paused = running
+            .map(PauseGuard::pause)
+            .transpose()
+            .map_err(ClusterError::file("pause the machine to copy", from))?;
         stead_files::copy_sparse(from, to).map_err(ClusterError::file("copy", from))
     }
 }
@@ -149,8 +156,8 @@ impl Drop for PauseGuard {
 /// Fails if the suffix makes the name too long.
 pub fn unused_names(host: &Host, source: &NodeName, count: usize) -> Result<Vec<NodeName>, ClusterError> {
     let taken = |name: &NodeName| Detached::find(host, name).is_ok();
-    let all =
-        (1..).map(|n| NodeName::new(format!("{source}-{n}")).map_err(|e| ClusterError::Refused(e.to_string())));
+    let all = (1..)
+        .map(|n| NodeName::new(format!("{source}-{n}")).map_err(|e| ClusterError::Refused(e.to_string())));
     all.filter(|name| !name.as_ref().is_ok_and(taken)).take(count).collect()
 }
 

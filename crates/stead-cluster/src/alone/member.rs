@@ -42,7 +42,9 @@ impl Member {
         node.system.onboot.extend(self.system.onboot.clone());
         node.system.services.extend(self.system.services.clone());
         node.engine = Some(self.engine.clone());
-        let Some(port) = node.network.interfaces.iter_mut().rfind(|nic| !is_management_nic(nic)) else { return };
+        let Some(port) = node.network.interfaces.iter_mut().rfind(|nic| !is_management_nic(nic)) else {
+            return;
+        };
         let bridge = Interface {
             bridge_ports: Some(vec![port.name.clone()]),
             mtu: port.mtu,

@@ -9,13 +9,14 @@ mod extras;
 pub mod fork;
 pub mod member;
 
-use crate::{ClusterError, Host, compat::ImageNode, files};
+use crate::{ClusterError, Host, apply::compat::ImageNode, state::files};
 use container::Program;
 use ipnet::{IpNet, Ipv4Net};
 use member::Member;
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
+    fs,
+    fs::File,
     io::{Read, Seek, SeekFrom},
     net::Ipv4Addr,
     os::unix::fs::{FileTypeExt, chown},
@@ -26,8 +27,8 @@ use stead_files::Durability;
 use stead_machine::{
     Accelerator, MachineError, backend, disks,
     host::HostFacts,
-    kernel_net, uplink,
-    vm::{Drive, DriveFormat, MANAGEMENT_ADDRESS, Link, Nic, NodeFiles, Vm, VmSpec},
+    kernel_net, passt,
+    vm::{Drive, DriveFormat, Link, MANAGEMENT_ADDRESS, Nic, NodeFiles, Vm, VmSpec},
 };
 use stead_model::{
     Bytes, ClusterName, Digest, Failure, MachineFile, NodeName, NodeSpec,
@@ -36,7 +37,7 @@ use stead_model::{
     node::{AGENT_PORT, AgentSpec, DATA_LABEL, Interface, NetworkSpec, NodeRevision, RootUpper, Route},
     recipe::{Restart, Service, SystemSpec},
 };
-use stead_os::locks;
+use stead_os::file_lock;
 
 /// Lower bound for memory given as a percentage of the host's: enough for a kernel and a few processes.
 const MIN_MEMORY_SHARE: Bytes = Bytes::mib(64);
@@ -148,9 +149,11 @@ impl ResolvedMachine {
         let cpus = file.cpus.map_or(1, |cpus| cpus.count(usable));
         let memory = file.memory.map_or(DEFAULT_MEMORY, |memory| match memory {
             stead_model::Memory::Amount(amount) => amount,
-            share => {
-                share.resolve(facts.memory).max(if params.image.is_some() { MIN_IMAGE_MEMORY } else { MIN_MEMORY_SHARE })
-            }
+            share => share.resolve(facts.memory).max(if params.image.is_some() {
+                MIN_IMAGE_MEMORY
+            } else {
+                MIN_MEMORY_SHARE
+            }),
         });
         let station = mac_seed(&host.machines(), name);
         let nics = (0..).zip(file.nics()).map(|(at, word)| resolve_nic(at, word, &station, params));
@@ -158,8 +161,10 @@ impl ResolvedMachine {
         if let Some(management) = management_nic(backend, &mut nics, &station, params) {
             nics.push(management);
         }
-        let mut disks: Vec<Drive> =
-            (0..).zip(&file.disks).map(|(at, word)| resolve_disk(at, word, base)).collect::<Result<_, _>>()?;
+        let mut disks: Vec<Drive> = (0..)
+            .zip(&file.disks)
+            .map(|(at, word)| resolve_disk(at, word, base))
+            .collect::<Result<_, _>>()?;
         for disk in &mut disks {
             check_disk_unlocked(disk)?;
             if let Some(serial) = params.serials.and_then(|serials| serials.get(&disk.path)) {
@@ -197,7 +202,10 @@ impl ResolvedMachine {
             // Writing to one file through two devices would corrupt it.
             let same = |other: &&Drive| other.path.canonicalize().ok() == new.path.canonicalize().ok();
             if drives.iter().filter(same).any(|other| !(other.read_only && new.read_only)) {
-                return Err(ClusterError::Refused(format!("disk {} is specified more than once", new.path.display())));
+                return Err(ClusterError::Refused(format!(
+                    "disk {} is specified more than once",
+                    new.path.display()
+                )));
             }
             drives.push(new);
         }
@@ -239,7 +247,10 @@ impl ResolvedMachine {
     pub fn check_log(&self, log: &Path) -> Result<(), ClusterError> {
         let real = |path: &Path| path.canonicalize().ok();
         match self.spec.vm.drives.iter().any(|drive| real(log).is_some() && real(&drive.path) == real(log)) {
-            true => Err(ClusterError::Refused(format!("cannot write the console log to {}: it is a disk of the machine", log.display()))),
+            true => Err(ClusterError::Refused(format!(
+                "cannot write the console log to {}: it is a disk of the machine",
+                log.display()
+            ))),
             false => Ok(()),
         }
     }
@@ -249,7 +260,11 @@ impl ResolvedMachine {
         if self.spec.vm.accelerator.is_none() {
             let missing = backend::unmet_requirements(self.spec.backend, facts);
             if !missing.is_empty() {
-                let reason = format!("backend {} is not available on this host: {}", self.spec.backend, missing.join(", "));
+                let reason = format!(
+                    "backend {} is not available on this host: {}",
+                    self.spec.backend,
+                    missing.join(", ")
+                );
                 return Err(ClusterError::Refused(reason));
             }
         }
@@ -270,7 +285,12 @@ impl ResolvedMachine {
     }
 
     pub(crate) fn root_disk(&self) -> Option<&Path> {
-        self.spec.vm.drives.iter().find(|drive| drive.serial == ROOT_DISK_SERIAL).map(|drive| drive.path.as_path())
+        self.spec
+            .vm
+            .drives
+            .iter()
+            .find(|drive| drive.serial == ROOT_DISK_SERIAL)
+            .map(|drive| drive.path.as_path())
     }
 
     pub fn has_agent(&self) -> bool {
@@ -311,13 +331,11 @@ fn backend_error(name: &NodeName, action: &'static str, reason: MachineError) ->
 fn choose_backend(choice: BackendChoice) -> Result<Backend, ClusterError> {
     match choice {
         BackendChoice::Fixed(backend) => Ok(backend),
-        BackendChoice::Auto => {
-            backend::ALL.iter().copied().find(|backend| backend.has_kernel()).ok_or_else(|| {
-                ClusterError::Refused(
-                    "no VM backend is available".to_owned(),
-                )
-            })
-        }
+        BackendChoice::Auto => backend::ALL
+            .iter()
+            .copied()
+            .find(|backend| backend.has_kernel())
+            .ok_or_else(|| ClusterError::Refused("no VM backend is available".to_owned())),
     }
 }
 
@@ -376,7 +394,10 @@ fn image_boot(
     let store = container::store_containing(host, image)?;
     let manifest = store.manifest_of(image)?;
     let boot = manifest.boot.as_ref().ok_or_else(|| {
-        ClusterError::Refused(format!("image {} is not bootable: it does not contain stead-node", manifest.name))
+        ClusterError::Refused(format!(
+            "image {} is not bootable: it does not contain stead-node",
+            manifest.name
+        ))
     })?;
     let kernel = boot.vmlinux.as_ref().zip(boot.initrd.as_ref()).filter(|_| backend.has_kernel());
     if backend.has_kernel() && kernel.is_none() {
@@ -407,7 +428,11 @@ fn image_boot(
         if path.exists() {
             check_no_loop_device(path)?;
         }
-        drives.push(Drive { serial: ROOT_DISK_SERIAL.to_owned(), path: params.base.join(path), ..Drive::default() });
+        drives.push(Drive {
+            serial: ROOT_DISK_SERIAL.to_owned(),
+            path: params.base.join(path),
+            ..Drive::default()
+        });
         node.root = RootUpper::Disk(ROOT_DISK_SERIAL.to_owned());
     }
     Ok(BootConfig {
@@ -447,11 +472,11 @@ fn node_spec(params: MachineParams<'_>, backend: Backend, nics: &[Nic]) -> Resul
             _ => false,
         };
         if has_fixed_address {
-            let (address, prefix) = uplink::ADDRESS;
+            let (address, prefix) = passt::ADDRESS;
             interface.dhcp = false;
             interface.addresses.extend(IpNet::new(address.into(), prefix));
-            interface.routes.push(Route { to: Ipv4Net::default().into(), via: Some(uplink::GATEWAY.into()) });
-            network.nameservers.push(uplink::RESOLVER.into());
+            interface.routes.push(Route { to: Ipv4Net::default().into(), via: Some(passt::GATEWAY.into()) });
+            network.nameservers.push(passt::RESOLVER.into());
         }
         if let Link::Management(_) = nic.link {
             let (address, prefix) = MANAGEMENT_ADDRESS;
@@ -551,7 +576,9 @@ fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, Cluste
     }
     // Seek to get the size, because the metadata of block devices and /proc files does not include it.
     if open.seek(SeekFrom::End(0)).is_ok_and(|size| size == 0) {
-        return Err(refuse("file is empty; set its size first, for example with `truncate --size 10G`".to_owned()));
+        return Err(refuse(
+            "file is empty; set its size first, for example with `truncate --size 10G`".to_owned(),
+        ));
     }
     open.rewind().map_err(|e| refuse(format!("cannot read file: {e}")))?;
     let mut first = [0; QCOW2_HEADER];
@@ -561,8 +588,11 @@ fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, Cluste
         // Never detect the format from the contents: a guest could write a qcow2 header to its raw disk and use it to
         // read any host file.
         return Err(refuse(match looks_like_qcow2 {
-            true => "the file has a qcow2 header, which a guest can forge; if you created it as a qcow2 image, \
-             rename it to end in .qcow2".to_owned(),
+            true => {
+                "the file has a qcow2 header, which a guest can forge; if you created it as a qcow2 image, \
+             rename it to end in .qcow2"
+                    .to_owned()
+            }
             false => "the file is named .qcow2 but is not a qcow2 image".to_owned(),
         }));
     }
@@ -586,7 +616,7 @@ fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive, Cluste
 /// Fails if another machine or a QEMU tool has locked the disk.
 fn check_disk_unlocked(drive: &Drive) -> Result<(), ClusterError> {
     let is_taken =
-        |byte| File::open(&drive.path).and_then(|file| locks::is_locked(&file, byte)).unwrap_or(false);
+        |byte| File::open(&drive.path).and_then(|file| file_lock::is_locked(&file, byte)).unwrap_or(false);
     if is_taken(QEMU_WRITE_LOCK) || !drive.read_only && is_taken(QEMU_DENY_WRITE_LOCK) {
         let reason =
             format!("disk {}: in use by another machine or by a tool such as qemu-img", drive.path.display());
@@ -617,7 +647,12 @@ fn has_external_files(header: &[u8; QCOW2_HEADER]) -> bool {
 /// Returns the management NIC, which lets the host reach the guest regardless of its other networks.
 ///
 /// It carries the agent port, and any published ports whose connections passt would drop.
-fn management_nic(backend: Backend, nics: &mut [Nic], station: &str, params: MachineParams<'_>) -> Option<Nic> {
+fn management_nic(
+    backend: Backend,
+    nics: &mut [Nic],
+    station: &str,
+    params: MachineParams<'_>,
+) -> Option<Nic> {
     if params.image.is_none() || !backend::has_management_nic(backend) {
         return None;
     }
@@ -627,11 +662,12 @@ fn management_nic(backend: Backend, nics: &mut [Nic], station: &str, params: Mac
     });
     let mut ports = Vec::from_iter(to_agent);
     // Only loopback ports can move: replies to other hosts leave through the default route.
-    let is_loopback_tcp = |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
+    let is_loopback_tcp =
+        |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
         if let Link::User { publish } = &mut nic.link
             && publish.iter().any(is_loopback_tcp)
-            && !uplink::keeps_connections()
+            && !passt::keeps_connections()
         {
             ports.extend(publish.iter().copied().filter(is_loopback_tcp));
             publish.retain(|port| !is_loopback_tcp(port));
@@ -648,7 +684,12 @@ fn mac_seed(machines: &Path, name: &NodeName) -> String {
     format!("{}{}/{name}", host.trim(), machines.display())
 }
 
-fn resolve_nic(at: usize, word: NicWord, station: &str, params: MachineParams<'_>) -> Result<Nic, ClusterError> {
+fn resolve_nic(
+    at: usize,
+    word: NicWord,
+    station: &str,
+    params: MachineParams<'_>,
+) -> Result<Nic, ClusterError> {
     let MachineParams { file, base, .. } = params;
     let link = resolve_link(&word.kind, base, &file.publish)?;
     let mac = word.mac.unwrap_or_else(|| Nic::default_mac(station, at));

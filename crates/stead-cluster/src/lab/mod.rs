@@ -7,20 +7,21 @@ mod trace;
 
 pub use trace::{Hop, TracedPath, trace};
 
-use crate::{ClusterError, Host, Layout, Record, blocking::blocking, files};
+use crate::{ClusterError, Host, Layout, Record, blocking::blocking, state::files};
 use std::{collections::BTreeMap, path::PathBuf};
 use stead_machine::{
     MachineSpec, backend,
     network::{
-        HostNetworkSpec, NetworkError,
-        faults::{self, Schedule, TimedFault, Wire, WireFaults, WiresState},
-        watch::{self, CaptureError},
+        HostNetworkSpec, NetworkError, capture,
+        capture::CaptureError,
+        faults,
+        faults::{Schedule, TimedFault, Wire, WireFaults, WiresState},
     },
 };
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, Topology,
+    cluster::topology,
     faults::{Change, Faults},
-    topology,
 };
 
 /// A cluster's topology, with the host side of its machines' links.
@@ -48,8 +49,8 @@ impl Lab {
     }
 
     fn from_spec(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
-        let topology =
-            Topology::from_spec(spec).map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+        let topology = Topology::from_spec(spec)
+            .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<MachineSpec> =
@@ -82,7 +83,10 @@ impl Lab {
     pub fn wire(&self, link: &str) -> Result<Wire, ClusterError> {
         let found = self.topology.wire(link).map_err(ClusterError::Refused)?;
         self.on_host(&found).ok_or_else(|| {
-            ClusterError::NotUp(format!("node {} of cluster {} has never been started", found.node, self.cluster))
+            ClusterError::NotUp(format!(
+                "node {} of cluster {} has never been started",
+                found.node, self.cluster
+            ))
         })
     }
 
@@ -185,7 +189,11 @@ impl Lab {
 }
 
 /// Starts the cluster file's fault timeline if `up` changed the cluster or the faults changed.
-pub(crate) async fn start_timeline(layout: &Layout, spec: &ClusterSpec, is_new: bool) -> Result<(), ClusterError> {
+pub(crate) async fn start_timeline(
+    layout: &Layout,
+    spec: &ClusterSpec,
+    is_new: bool,
+) -> Result<(), ClusterError> {
     let now = faults::schedule(&layout.network());
     if spec.faults.is_empty() && now.timeline.is_empty() && now.persistent.is_empty() {
         return Ok(());
@@ -230,7 +238,7 @@ async fn start(lab: &Lab, timeline: Vec<TimedFault>) -> Result<WiresState, Clust
 
 /// Returns the bytes sent and received on each link, by link name. This call blocks.
 pub fn traffic(lab: &Lab) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> {
-    let counters = watch::counters(&lab.netns)?;
+    let counters = capture::counters(&lab.netns)?;
     let counted = |wire: Wire| Some((wire.name, *counters.get(&wire.device)?));
     Ok(lab.wires().into_iter().filter_map(counted).collect())
 }

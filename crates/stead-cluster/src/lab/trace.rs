@@ -4,12 +4,15 @@
 //! the mark, which reveals the return path. The source node only needs bash.
 
 use super::Lab;
-use crate::{ClusterError, Host, blocking::blocking, remote};
+use crate::{ClusterError, Host, access::remote, blocking::blocking};
 use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
-use stead_machine::network::watch::{PacketTracer, Sighting};
-use stead_model::{ClusterName, NodeName, cluster::ResolvedNic, topology::TopologyNode};
+use stead_machine::network::capture::{PacketTracer, Sighting};
+use stead_model::{
+    ClusterName, NodeName,
+    cluster::{ResolvedNic, topology::TopologyNode},
+};
 
 /// The first traceroute port (IANA).
 const PORT: u16 = 33434;
@@ -30,7 +33,8 @@ pub struct Hop {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct TracedPath {
     /// The nodes from the sender to the last node that received the packet.
-    #[serde(rename = "there")] pub forward: Vec<Hop>,
+    #[serde(rename = "there")]
+    pub forward: Vec<Hop>,
     /// Whether the packet reached its destination.
     pub arrives: bool,
     /// The path of the reply; empty if there was none.
@@ -60,7 +64,8 @@ pub async fn trace(
     let mark = format!("stead-{:016x}:", random()?);
     let (netns, own) = (lab.netns().to_owned(), mark.clone());
     let failed = |source| ClusterError::Watch { cluster: cluster.clone(), source: Box::new(source) };
-    let watcher = blocking("capture packets", move || PacketTracer::new(&netns, &own)).await?.map_err(failed)?;
+    let watcher =
+        blocking("capture packets", move || PacketTracer::new(&netns, &own)).await?.map_err(failed)?;
     let words = [&mark, &address.to_string(), &connections.to_string(), &PORT.to_string()];
     let command = [&["bash", "-c", SEND, "trace"][..], &words.map(String::as_str)].concat();
     remote::run(&agent, &command, "").await?;
@@ -94,10 +99,14 @@ fn destination(lab: &Lab, from: &str, target: &str) -> Result<IpAddr, ClusterErr
     let is_reachable = |nic: &&ResolvedNic| {
         let routes = sender.iter().flat_map(|place| &place.routes);
         let is_on_link = sender.is_some_and(|place| place.nic_on(&nic.network).is_some());
-        is_on_link || routes.into_iter().any(|route| nic.addresses.iter().any(|a| route.to.contains(&a.addr())))
+        is_on_link
+            || routes.into_iter().any(|route| nic.addresses.iter().any(|a| route.to.contains(&a.addr())))
     };
     let others = || place.nics.iter().skip(1).filter(matches_network);
-    let nic = others().find(is_reachable).or_else(|| others().next()).or_else(|| place.nics.iter().find(matches_network));
+    let nic = others()
+        .find(is_reachable)
+        .or_else(|| others().next())
+        .or_else(|| place.nics.iter().find(matches_network));
     let address = nic.and_then(|nic| nic.addresses.first()).map(IpNet::addr);
     address.ok_or_else(|| {
         let on = network.map(|net| format!(" on {net}")).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Lists the instances, volumes and disks that a plan deletes.
 
 use super::steps::{Action, Plan};
-use crate::{machines::state_disk, observe::Observed};
+use crate::apply::{machines::state_disk, observe::Observed};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use stead_model::NodeName;

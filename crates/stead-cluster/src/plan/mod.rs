@@ -4,15 +4,20 @@
 //! Applying it involves no choices: the steps name the member that handles each join or removal, the way each machine
 //! stops, and the node that initialises the cluster.
 
+pub mod check;
 mod deletions;
-mod make;
+pub mod desired;
+pub(crate) mod health;
+pub(crate) mod non_members;
+mod planner;
 mod steps;
 pub mod summary;
+pub(crate) mod supported_changes;
 mod text;
 mod view;
 
 pub use deletions::{Deletion, DeletionKind};
-pub use make::plan;
+pub use planner::plan;
 pub use steps::{Action, NetworkChange, Plan, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;

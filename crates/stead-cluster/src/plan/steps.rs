@@ -48,14 +48,14 @@ pub struct Step {
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub enum Action {
     /// Creates the host network or updates it in place.
-    Network {
-        change: NetworkChange,
-    },
+    Network { change: NetworkChange },
     /// Stops a machine.
     Stop {
         node: NodeName,
-        #[serde(rename = "how")] mode: StopMode,
-        #[serde(rename = "why")] reasons: Vec<String>,
+        #[serde(rename = "how")]
+        mode: StopMode,
+        #[serde(rename = "why")]
+        reasons: Vec<String>,
     },
     /// Starts a machine.
     Start {
@@ -65,21 +65,13 @@ pub enum Action {
         initialises: bool,
     },
     /// Waits until all services of a node without an engine are running.
-    AwaitServices {
-        node: NodeName,
-    },
+    AwaitServices { node: NodeName },
     /// Waits until a node's agent responds and can reach its engine.
-    AwaitAgent {
-        node: NodeName,
-    },
+    AwaitAgent { node: NodeName },
     /// Waits until the initialising node is online as the cluster's first member.
-    Initialise {
-        node: NodeName,
-    },
+    Initialise { node: NodeName },
     /// Waits until a member is online, and adds it to the record.
-    AwaitMember {
-        node: NodeName,
-    },
+    AwaitMember { node: NodeName },
     /// Saves a backup on this host before the control planes are restarted.
     Backup {
         /// The control plane that creates the backup.
@@ -108,7 +100,8 @@ pub enum Action {
         through: NodeName,
         /// Whether the node is a former member that lost its state. Its old membership is removed first.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-        #[serde(rename = "anew")] rejoin: bool,
+        #[serde(rename = "anew")]
+        rejoin: bool,
         /// Whether the node joins as a Kubernetes worker, which does not run the database.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         worker: bool,
@@ -129,20 +122,17 @@ pub enum Action {
         through: NodeName,
     },
     /// Deletes all files of a stopped node, including its disks.
-    Delete {
-        node: NodeName,
-    },
+    Delete { node: NodeName },
     /// Waits until all services are running on all members, and all members report being online at the same time.
-    AwaitSteady {
-        nodes: Vec<NodeName>,
-    },
+    AwaitSteady { nodes: Vec<NodeName> },
 }
 
 /// How the host network changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkChange {
-    #[serde(rename = "make")] Create,
+    #[serde(rename = "make")]
+    Create,
     /// The network is updated in place.
     Update,
 }

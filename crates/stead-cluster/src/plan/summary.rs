@@ -2,7 +2,7 @@
 //! steps and is never executed.
 
 use super::steps::{Action, NetworkChange, Plan};
-use crate::{desired::Desired, observe::Observed};
+use crate::{apply::observe::Observed, plan::desired::Desired};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use stead_model::NodeName;
@@ -24,7 +24,8 @@ pub struct Summary {
 pub enum NetworkAction {
     #[default]
     Keep,
-    #[serde(rename = "make")] Create,
+    #[serde(rename = "make")]
+    Create,
     /// The network is updated in place.
     Update,
 }
@@ -44,7 +45,8 @@ pub enum NodeAction {
     Keep,
     Start,
     Restart {
-        #[serde(rename = "why")] reasons: Vec<String>,
+        #[serde(rename = "why")]
+        reasons: Vec<String>,
     },
 }
 

@@ -2,10 +2,9 @@
 
 use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
-    check::check,
-    desired::Desired,
-    fixtures::{DATA, POOL, as_applied, name, try_desired_state, desired_state},
-    observe::{Observed, ObservedNode},
+    apply::observe::{Observed, ObservedNode},
+    fixtures::{DATA, POOL, as_applied, desired_state, name, try_desired_state},
+    plan::{check::check, desired::Desired},
 };
 use stead_machine::{Accelerator, MachinePhase};
 use stead_model::{
@@ -174,7 +173,8 @@ fn instances_are_listed_as_deleted_only_without_a_pool() {
     observed.records = Some(vec![instance("node1", "c1"), instance("node2", "c2")]);
     (node(&mut observed, "node2").running, node(&mut observed, "node2").status) = (None, None);
     let desired = incus(&format!("nodes: 2\n{POOL}"), 7);
-    let deletes = |observed: &Observed| Vec::from_iter(Deletion::by_node(&verified(&desired, observed).deletes));
+    let deletes =
+        |observed: &Observed| Vec::from_iter(Deletion::by_node(&verified(&desired, observed).deletes));
     assert_eq!(deletes(&observed), ["on node3: disk pool"]);
     node(&mut observed, "node2").has_pool = false;
     assert_eq!(deletes(&observed), ["on node2: instance c2", "on node3: disk pool"]);
@@ -218,7 +218,8 @@ fn plan_round_trips_through_json() {
 
 #[test]
 fn unavailable_backend_is_rejected() {
-    let refused = try_desired_state("nodes: 1\nmachine: {backend: firecracker}", 7, EngineKind::Incus).unwrap_err();
+    let refused =
+        try_desired_state("nodes: 1\nmachine: {backend: firecracker}", 7, EngineKind::Incus).unwrap_err();
     assert!(refused.to_string().contains("node node1: backend firecracker is not available"), "{refused}");
 }
 

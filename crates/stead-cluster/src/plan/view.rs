@@ -1,9 +1,11 @@
 //! Pairs a desired node with its observed state and derives the facts that the planner needs.
 
 use crate::{
-    desired::DesiredNode,
-    machines::state_disk,
-    observe::{Observed, ObservedNode},
+    apply::{
+        machines::state_disk,
+        observe::{Observed, ObservedNode},
+    },
+    plan::desired::DesiredNode,
 };
 use std::collections::BTreeMap;
 use stead_model::{
@@ -78,7 +80,14 @@ impl<'a> View<'a> {
                 (Some(_), _) => Membership::Unknown,
             }
         };
-        Self { desired: want, observed: seen, membership: standing, keeps_state, saves_state, changes: up.map(|o| changes(want, o)) }
+        Self {
+            desired: want,
+            observed: seen,
+            membership: standing,
+            keeps_state,
+            saves_state,
+            changes: up.map(|o| changes(want, o)),
+        }
     }
     pub(super) fn name(&self) -> &'a NodeName {
         &self.desired.machine.name
@@ -166,7 +175,9 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
     }
     match &observed.spec {
         None => reasons.push("its node.json is damaged".to_owned()),
-        Some(s) if comparable(s) != comparable(&desired.spec) => reasons.push("its node spec changed".to_owned()),
+        Some(s) if comparable(s) != comparable(&desired.spec) => {
+            reasons.push("its node spec changed".to_owned())
+        }
         Some(_) => {}
     }
     reasons

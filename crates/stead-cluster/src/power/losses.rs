@@ -1,12 +1,12 @@
 //! Works out which data `reboot`, `stop`, `reset` and `down` are about to destroy, so that they can warn about it.
 
 use crate::{
-    Host, Layout, Record, bare, down, files,
-    machines::state_disk,
-    members::{self, records::Records},
-    observe::ObservedNode,
+    Host, Layout, Record,
+    access::remote,
+    apply::{machines::state_disk, members, members::records::Records, observe::ObservedNode},
+    down, metal,
     plan::{Deletion, DeletionKind},
-    remote,
+    state::files,
 };
 use futures_util::future::{join_all, select_ok};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const MEMBERS_QUERIED: usize = 2;
 ///
 /// `clean` is false if the nodes are killed. An empty `nodes` selects all nodes.
 pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
-    if bare::is_bare_metal(host, cluster).unwrap_or(false) {
+    if metal::is_bare_metal(host, cluster).unwrap_or(false) {
         return join_all(nodes.iter().map(|node| bare_metal_warning(host, cluster, node)))
             .await
             .into_iter()
@@ -44,8 +44,9 @@ pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String],
             continue;
         }
         if !state_disk::has_pools(engine) {
-            warnings
-                .push(format!("{node} has no data disk and will lose its {engine} state and its local volumes"));
+            warnings.push(format!(
+                "{node} has no data disk and will lose its {engine} state and its local volumes"
+            ));
         } else if seen.has_pool {
             warnings.push(format!(
                 "{node} will lose its in-memory {engine} state; its instances remain on its storage disk, \
@@ -77,9 +78,14 @@ async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec
     else {
         return Vec::new();
     };
-    let found =
-        nodes.iter().flat_map(|node| records.for_node(node, members::engine_address(&layout.node_spec_dir(node))));
-    found.map(|instance| format!("stopping {} deletes the ephemeral instance {}", instance.node, instance.name)).collect()
+    let found = nodes
+        .iter()
+        .flat_map(|node| records.for_node(node, members::engine_address(&layout.node_spec_dir(node))));
+    found
+        .map(|instance| {
+            format!("stopping {} deletes the ephemeral instance {}", instance.node, instance.name)
+        })
+        .collect()
 }
 
 /// Returns the warning for a bare-metal node. Only its agent can report whether it found a data disk.
@@ -91,8 +97,12 @@ async fn bare_metal_warning(host: &Host, cluster: &ClusterName, node: &str) -> O
         return None;
     }
     let listed = tokio::time::timeout(LIST_TIMEOUT, agent.instances()).await.ok().and_then(Result::ok);
-    let own: Vec<String> =
-        listed.into_iter().flatten().filter(|instance| instance.node == node).map(|instance| instance.name).collect();
+    let own: Vec<String> = listed
+        .into_iter()
+        .flatten()
+        .filter(|instance| instance.node == node)
+        .map(|instance| instance.name)
+        .collect();
     let own = if own.is_empty() {
         String::new()
     } else {
@@ -110,7 +120,7 @@ pub async fn down_deletions(host: &Host, cluster: &ClusterName) -> Vec<Deletion>
     }
     for node in layout.existing_nodes().unwrap_or_default() {
         let machine = files::read_json(&layout.node(&node).join("machine.json")).unwrap_or_default();
-        let disk_files = crate::observe::disk_files(&layout, &node);
+        let disk_files = crate::apply::observe::disk_files(&layout, &node);
         found.extend(ObservedNode { machine, disk_files, ..ObservedNode::default() }.disks(&node));
     }
     found.sort();

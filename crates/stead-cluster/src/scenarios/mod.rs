@@ -3,11 +3,11 @@
 //! The real planner, checker and executor run against a simulated cluster ([`simulator`]).
 
 mod random;
-mod town;
+mod simulator;
 
 use crate::fixtures::DATA;
+use simulator::Simulator;
 use stead_model::EngineKind;
-use town::Simulator;
 
 /// A sequence of events, and the transcript that is compared with a golden file.
 struct Scenario {
@@ -138,20 +138,18 @@ fn all_die_without_data_disks() {
 fn removal_is_interrupted() {
     let mut s = Scenario::new(EngineKind::Incus);
     s.up("nodes: 3", 1);
-    s.event("`scale 2` is killed while node3 is evacuated", |t| {
-        t.interrupt_removal("node3", "node1", false)
-    });
+    s.event("`scale 2` is killed while node3 is evacuated", |t| t.interrupt_removal("node3", "node1", false));
     s.up("nodes: 3", 1);
-    s.event("`scale 2` is killed, and the engine finishes the removal", |t| t.interrupt_removal("node3", "node1", true));
+    s.event("`scale 2` is killed, and the engine finishes the removal", |t| {
+        t.interrupt_removal("node3", "node1", true)
+    });
     s.up("nodes: 3", 1);
     s.event("`scale 2` is killed, the engine finishes the removal, node1 crashes", |t| {
         t.interrupt_removal("node3", "node1", true);
         t.crash("node1");
     });
     s.up("nodes: 3", 1);
-    s.event("`scale 2` is killed while node3 is evacuated", |t| {
-        t.interrupt_removal("node3", "node1", false)
-    });
+    s.event("`scale 2` is killed while node3 is evacuated", |t| t.interrupt_removal("node3", "node1", false));
     s.up("nodes: 2", 1);
     s.end("a-removal-is-cut-short");
 }

@@ -1,14 +1,17 @@
 //! Property tests on random scenarios and cluster states: plans pass the checker and reach the desired state, and
 //! mutated plans are rejected.
 
-use super::{data, town::Simulator};
+use super::{data, simulator::Simulator};
 use crate::{
     Events,
-    check::{Flaw, check},
-    desired::Desired,
-    fixtures::{as_applied, name, desired_state},
-    observe::Observed,
-    plan::{Action, Plan, Step, StepId, StopMode, plan},
+    apply::observe::Observed,
+    fixtures::{as_applied, desired_state, name},
+    plan::{
+        Action, Plan, Step, StepId, StopMode,
+        check::{Flaw, check},
+        desired::Desired,
+        plan,
+    },
 };
 use proptest::{prelude::*, sample::Index};
 use stead_model::{EngineKind, agent::EngineState};

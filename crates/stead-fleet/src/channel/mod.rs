@@ -12,7 +12,7 @@
 pub mod rebuild;
 pub mod record;
 
-use crate::snapshot::id_of;
+use crate::observe::snapshot::id_of;
 use jiff::Timestamp;
 use rebuild::COPY_OF;
 use record::{Lag, Record, Version};
@@ -25,8 +25,8 @@ use stead_incus::{
     types::{Config, Image, Instance, InstanceKind},
 };
 use stead_model::{
-    Failure, FailureKind,
-    format::{self, FormatError, Stored},
+    Failure, FailureKind, format,
+    format::{FormatError, Stored},
     instance::{CHANNEL, REBUILD},
 };
 use stead_placement::snapshot::InstanceId;
@@ -73,17 +73,11 @@ pub enum ChannelError {
     #[error("channel {0} has no previous version")]
     NoPrevious(ChannelName),
     #[error("image {image} not found on {server}")]
-    NoImage {
-        image: String,
-        server: String,
-    },
+    NoImage { image: String, server: String },
     #[error("image {} is only cached, and the engine will delete it once it is unused", short(.0))]
     Cached(String),
     #[error("cannot rebuild {instance}: {reason}")]
-    NotRebuildable {
-        instance: InstanceId,
-        reason: String,
-    },
+    NotRebuildable { instance: InstanceId, reason: String },
     /// An operation started by an earlier run has not finished.
     #[error("an operation on {0} is still running after an hour")]
     Busy(InstanceId),
@@ -236,12 +230,7 @@ impl<'a> Channels<'a> {
 
     /// Copies an image from another cluster unless it is already present, and returns its fingerprint. The image is
     /// staged in `dir`.
-    pub async fn copy(
-        &self,
-        from: &Channels<'_>,
-        image: &str,
-        dir: &Path,
-    ) -> Result<String, ChannelError> {
+    pub async fn copy(&self, from: &Channels<'_>, image: &str, dir: &Path) -> Result<String, ChannelError> {
         let Image { fingerprint, .. } = from.find(image).await?;
         match self.find(&fingerprint).await {
             Err(ChannelError::NoImage { .. }) => {
@@ -387,7 +376,8 @@ pub struct Channel {
     /// Time at which the current image was added to the channel.
     pub since: Option<Timestamp>,
     /// Fingerprint of the previous image.
-    #[serde(rename = "former")] pub previous: Option<String>,
+    #[serde(rename = "former")]
+    pub previous: Option<String>,
 }
 
 /// An instance that was created from one of a channel's images.
@@ -414,8 +404,11 @@ impl Channels<'_> {
     /// Lists all channels and the instances that follow them.
     pub async fn status(&self) -> Result<Status, ChannelError> {
         let records = self.records().await?;
-        let aliases =
-            self.client.image_aliases(self.image_project).await.map_err(request_failed("list the image aliases"))?;
+        let aliases = self
+            .client
+            .image_aliases(self.image_project)
+            .await
+            .map_err(request_failed("list the image aliases"))?;
         let channels = records.iter().map(|(name, record)| {
             let image = aliases.iter().find(|alias| alias.name == name.0).map(|alias| alias.target.clone());
             let version = |of: &dyn Fn(&str) -> Option<Version>| image.as_deref().and_then(of);

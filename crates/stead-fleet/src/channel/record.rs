@@ -44,7 +44,8 @@ pub enum Lag {
     /// The image was rolled back.
     Withdrawn,
     /// The image is not in the channel's history.
-    #[serde(rename = "foreign")] Unrelated,
+    #[serde(rename = "foreign")]
+    Unrelated,
 }
 
 impl Record {

@@ -4,7 +4,7 @@
 //! formats are defined in `src/fsm.c` and `src/command.h` of cowsql and dqlite.
 
 use super::{
-    FORMAT, Position, batch, read_u64, segment, read_u32, snapshot,
+    FORMAT, Position, batch, read_u32, read_u64, segment, snapshot,
     sqlite::{Database, big_endian},
 };
 use std::collections::BTreeMap;

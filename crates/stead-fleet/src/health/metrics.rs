@@ -19,16 +19,24 @@ pub fn text(health: &Health) -> String {
     };
     let one = |value: String| vec![(String::new(), value)];
     let flag = |yes: bool| u8::from(yes).to_string();
-    family("health", "Overall health: 0 healthy, 1 warning, 2 critical, 3 unknown.", one(health.level.exit_code().to_string()));
-    let quorum = health.quorum;
     family(
-        "quorum",
-        "Whether the cluster has a quorum.",
-        quorum.holds.map_or(vec![], |h| one(flag(h))),
+        "health",
+        "Overall health: 0 healthy, 1 warning, 2 critical, 3 unknown.",
+        one(health.level.exit_code().to_string()),
     );
+    let quorum = health.quorum;
+    family("quorum", "Whether the cluster has a quorum.", quorum.holds.map_or(vec![], |h| one(flag(h))));
     family("voters", "Number of database voters.", one(quorum.voters.to_string()));
-    family("voters_answering", "Number of voters whose API is responding.", one(quorum.answering.to_string()));
-    family("voters_spare", "Number of voters that can fail without loss of quorum.", one(quorum.may_lose.to_string()));
+    family(
+        "voters_answering",
+        "Number of voters whose API is responding.",
+        one(quorum.answering.to_string()),
+    );
+    family(
+        "voters_spare",
+        "Number of voters that can fail without loss of quorum.",
+        one(quorum.may_lose.to_string()),
+    );
     let expires = health.certificate_expires.map_or(vec![], |at| one(at.as_second().to_string()));
     family("certificate_expiry_timestamp_seconds", "Expiry time of the cluster certificate.", expires);
     let mut each = |name: &str, help: &str, value: &dyn Fn(&super::MemberHealth) -> Option<String>| {
@@ -42,9 +50,7 @@ pub fn text(health: &Health) -> String {
     each("member_evacuated", "Whether the member is evacuated.", &|m| {
         Some(flag(m.state.as_deref()? == "evacuated"))
     });
-    each("member_votes", "Whether the member is a database voter.", &|m| {
-        Some(flag(m.role?.votes()))
-    });
+    each("member_votes", "Whether the member is a database voter.", &|m| Some(flag(m.role?.votes())));
     each("member_leads", "Whether the member is the database leader.", &|m| {
         Some(flag(m.role? == Role::Leader))
     });
@@ -54,9 +60,11 @@ pub fn text(health: &Health) -> String {
     each("member_clock_ahead_seconds", "Offset of the member's clock from the cluster median.", &|m| {
         Some(m.clock_ahead_s?.to_string())
     });
-    each("member_certificate_expiry_timestamp_seconds", "Expiry time of the member's server certificate.", &|m| {
-        Some(m.certificate_expires?.as_second().to_string())
-    });
+    each(
+        "member_certificate_expiry_timestamp_seconds",
+        "Expiry time of the member's server certificate.",
+        &|m| Some(m.certificate_expires?.as_second().to_string()),
+    );
     let info = health.members.iter().filter_map(|m| {
         let (version, kernel) = (m.version.as_deref()?, m.kernel.as_deref().unwrap_or_default());
         Some((labels(&[("member", &m.name), ("version", version), ("kernel", kernel)]), "1".to_owned()))
@@ -74,8 +82,10 @@ fn labels(pairs: &[(&str, &str)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Level, MemberHealth, Quorum};
-    use super::*;
+    use super::{
+        super::{Level, MemberHealth, Quorum},
+        *,
+    };
 
     /// Checks the output with the parser that also reads the engines' metrics.
     #[test]

@@ -3,10 +3,11 @@
 //! [`probe()`] collects the data and [`evaluate`] applies the thresholds without any I/O. [`metrics`] exports the
 //! result for Prometheus. Values that the engine does not report are `None` and are never guessed.
 
-pub mod look;
 pub mod metrics;
+pub mod overview;
+pub mod probe;
 
-pub use look::{ProbeOptions, probe};
+pub use probe::{ProbeOptions, probe};
 
 use jiff::{Timestamp, fmt::rfc2822, tz::TimeZone};
 use serde::Serialize;
@@ -59,7 +60,8 @@ pub struct MemberObservation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
-    #[serde(rename = "well")] Healthy,
+    #[serde(rename = "well")]
+    Healthy,
     /// No member could be reached.
     Unknown,
     /// The cluster works but needs attention.
@@ -275,7 +277,11 @@ pub fn evaluate(observation: &Observation) -> Health {
     let voters = members.iter().filter(|m| m.role.is_some_and(Role::votes));
     let answering = voters.clone().filter(|m| m.api == Some(ApiState::Ready)).count();
     let any_reachable = members.iter().any(|m| matches!(m.api, Some(ApiState::Ready | ApiState::Starting)));
-    let quorum = Quorum::new(voters.count(), answering, (observation.database || any_reachable).then_some(observation.database));
+    let quorum = Quorum::new(
+        voters.count(),
+        answering,
+        (observation.database || any_reachable).then_some(observation.database),
+    );
     let leader = members.iter().find(|m| m.role == Some(Role::Leader)).map(|m| m.name.clone());
     let mut health = Health {
         level: Level::Healthy,
@@ -324,7 +330,11 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
         let away = if state == "evacuated" { Level::Warning } else { Level::Critical };
         match m.api {
             Some(ApiState::Ready) if state == "offline" => {
-                add(Level::Critical, Some(m), "is responding, but its heartbeats are not reaching the leader".to_owned());
+                add(
+                    Level::Critical,
+                    Some(m),
+                    "is responding, but its heartbeats are not reaching the leader".to_owned(),
+                );
             }
             Some(ApiState::Ready) | None => {}
             // No API becomes ready without a quorum, and that is already reported.
@@ -332,18 +342,29 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
             Some(ApiState::Starting) => add(
                 Level::Warning,
                 Some(m),
-                "is not ready: its daemon is starting or is waiting for other members to be upgraded".to_owned(),
+                "is not ready: its daemon is starting or is waiting for other members to be upgraded"
+                    .to_owned(),
             ),
-            Some(ApiState::Down) => add(away, Some(m), "is reachable, but its daemon is not running".to_owned()),
+            Some(ApiState::Down) => {
+                add(away, Some(m), "is reachable, but its daemon is not running".to_owned())
+            }
             Some(ApiState::Silent) if holds.is_some() => add(away, Some(m), "is unreachable".to_owned()),
             Some(ApiState::Silent) => {}
         }
         if state == "blocked" {
-            add(Level::Warning, Some(m), "is blocked until it is upgraded to the version of the other members".to_owned());
+            add(
+                Level::Warning,
+                Some(m),
+                "is blocked until it is upgraded to the version of the other members".to_owned(),
+            );
         }
         if let Some(ahead) = m.clock_ahead_s.filter(|s| s.abs() > MAX_CLOCK_SKEW_S) {
             let direction = if ahead > 0 { "ahead of" } else { "behind" };
-            add(Level::Warning, Some(m), format!("has a clock that is {} s {direction} the other members", ahead.abs()));
+            add(
+                Level::Warning,
+                Some(m),
+                format!("has a clock that is {} s {direction} the other members", ahead.abs()),
+            );
         }
         if let Some((level, when)) = m.certificate_expires.and_then(|at| expiry(at, now)) {
             add(level, Some(m), format!("has a certificate that {when}"));
@@ -355,11 +376,7 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
     let versions: BTreeSet<&str> = health.members.iter().filter_map(|m| m.version.as_deref()).collect();
     if versions.len() > 1 {
         let versions: Vec<&str> = versions.into_iter().collect();
-        add(
-            Level::Warning,
-            None,
-            format!("members run different engine versions: {}", versions.join(", ")),
-        );
+        add(Level::Warning, None, format!("members run different engine versions: {}", versions.join(", ")));
     }
     found
 }

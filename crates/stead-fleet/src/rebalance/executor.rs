@@ -3,13 +3,15 @@
 use super::{
     Clock, Event, Limits, Outcome, Summary,
     mover::{Mover, RestartOutcome, now_s},
-    warm::{moved_name, is_abandoned, name_of_original},
+    refresh::{is_abandoned, moved_name, name_of_original},
 };
 use crate::{
-    journal::{Rejection, PendingRestart, Entry, Journal, JournalError, JournalState, UnfinishedMove},
-    power::Power,
+    instance::power::Power,
+    observe::snapshot::{Rejections, id_of},
+    rebalance::journal::{
+        Entry, Journal, JournalError, JournalState, PendingRestart, Rejection, UnfinishedMove,
+    },
     shell::{NoShell, Shell},
-    snapshot::{Rejections, id_of},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use jiff::Timestamp;
@@ -56,7 +58,11 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         stop: watch::Receiver<bool>,
         emit: F,
     ) -> Self {
-        let pending = state.pending_restarts.iter().map(|restart| (restart.instance.clone(), restart.clone())).collect();
+        let pending = state
+            .pending_restarts
+            .iter()
+            .map(|restart| (restart.instance.clone(), restart.clone()))
+            .collect();
         let mover = Mover {
             client,
             journal: RefCell::new(journal),
@@ -126,7 +132,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
                 .clone()
                 .min_by_key(|i| (i.name != name_of_original(&instance.name), i.name != instance.name));
             let home = home.filter(|_| is_abandoned(&instance.name, parts));
-            if let Some(home) = home.filter(|_| !self.mover.pending_restarts.borrow().contains_key(instance)) {
+            if let Some(home) = home.filter(|_| !self.mover.pending_restarts.borrow().contains_key(instance))
+            {
                 let restart = PendingRestart {
                     instance: instance.clone(),
                     home: home.location.as_str().into(),
@@ -169,13 +176,15 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         loop {
             let since = now_s(mover.clock).saturating_sub(mover.limits.stop_timeout.as_secs());
             let is_late = |d: &&PendingRestart| d.shutting_down && d.at_s >= since.max(self.started_s);
-            let late: Vec<PendingRestart> = mover.pending_restarts.borrow().values().filter(is_late).cloned().collect();
+            let late: Vec<PendingRestart> =
+                mover.pending_restarts.borrow().values().filter(is_late).cloned().collect();
             if late.is_empty() || *self.stop.borrow() {
                 return Ok(());
             }
             if !std::mem::replace(&mut announced, true) {
                 let names: Vec<String> = late.iter().map(|d| d.instance.to_string()).collect();
-                let text = format!("waiting in case {} still shuts down and has to be restarted", names.join(", "));
+                let text =
+                    format!("waiting in case {} still shuts down and has to be restarted", names.join(", "));
                 (mover.emit)(Event::Waiting(text));
             }
             for restart in late {
@@ -208,10 +217,18 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
     ///
     /// # Errors
     /// Fails if the journal cannot be written. Running moves are finished first, and no new ones start.
-    pub async fn run(&self, cluster: &str, plan: &Plan, window: StartWindow) -> Result<Summary, JournalError> {
+    pub async fn run(
+        &self,
+        cluster: &str,
+        plan: &Plan,
+        window: StartWindow,
+    ) -> Result<Summary, JournalError> {
         if window == StartWindow::Closed {
             let left = |planned: &Move| (planned.clone(), Outcome::Skipped);
-            return Ok(Summary { moves: plan.moves.iter().map(left).collect(), pending_restarts: Vec::new() });
+            return Ok(Summary {
+                moves: plan.moves.iter().map(left).collect(),
+                pending_restarts: Vec::new(),
+            });
         }
         let mover = &self.mover;
         let pending = mover.pending_restarts.borrow().values().cloned().collect();
@@ -252,7 +269,9 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
             let due = self.due(copied_mib + ready.map_or(0, size));
             match ready {
                 Some(n)
-                    if !stopping && running.len() < mover.limits.parallel.max(1) && began.elapsed() >= due =>
+                    if !stopping
+                        && running.len() < mover.limits.parallel.max(1)
+                        && began.elapsed() >= due =>
                 {
                     begun[n] = true;
                     copied_mib += size(n);
@@ -289,7 +308,10 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         }
         mover.journal.borrow_mut().write(&Entry::Ended { at_s: now_s(mover.clock) })?;
         let outcomes = outcomes.into_iter().map(|o| o.unwrap_or(Outcome::Skipped));
-        Ok(Summary { moves: plan.moves.iter().cloned().zip(outcomes).collect(), pending_restarts: Vec::new() })
+        Ok(Summary {
+            moves: plan.moves.iter().cloned().zip(outcomes).collect(),
+            pending_restarts: Vec::new(),
+        })
     }
 
     /// Returns whether moves may no longer start.

@@ -5,7 +5,7 @@
 //! settings listed here, which the differential test in `crates/stead/tests/it/fleet/differential.rs` covers. Extend
 //! that test before extending a list.
 
-use super::warm::{BASE_SNAPSHOT, name_of_original};
+use super::refresh::{BASE_SNAPSHOT, name_of_original};
 use stead_incus::types::{Config, Instance, Network, Project, StoragePool};
 
 const MAX_NAME_BYTES: usize = 63;

@@ -6,20 +6,23 @@
 //! placements or print anything. The caller supplies the clock and receives progress as [`Event`]s.
 
 mod busy;
-mod campaign;
 mod executor;
+pub mod journal;
 mod method;
 mod mover;
-mod warm;
+pub(crate) mod preflight;
+mod refresh;
+mod run;
+pub mod window;
 
 pub(crate) use busy::is_busy;
-pub use campaign::{OutsideWindow, RebalanceError, Report, Request, rebalance};
-pub(crate) use campaign::{check_records, wait_for_window};
 pub use executor::{Executor, StartWindow};
 pub use method::{MoveMethod, move_method};
 pub(crate) use mover::now_s;
-pub use warm::temporary_instances;
-pub(crate) use warm::{belongs_to, name_of_original};
+pub use refresh::temporary_instances;
+pub(crate) use refresh::{belongs_to, name_of_original};
+pub use run::{OutsideWindow, RebalanceError, Report, Request, rebalance};
+pub(crate) use run::{check_records, wait_for_window};
 
 use jiff::Zoned;
 use std::{collections::BTreeMap, num::NonZeroU64, time::Duration};

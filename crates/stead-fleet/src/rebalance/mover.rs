@@ -9,11 +9,14 @@
 //! start on its target is moved back and started on its source. If that fails too, the journal records a pending
 //! restart.
 
-use super::{Clock, Event, Limits, Outcome, warm::COPY_PREFIX};
+use super::{Clock, Event, Limits, Outcome, refresh::COPY_PREFIX};
 use crate::{
-    journal::{Rejection, PendingRestart, Entry, Journal, JournalError, UnfinishedMove},
-    power::{self, Power},
-    preflight::{self, Obstacle},
+    instance::{power, power::Power},
+    rebalance::{
+        journal::{Entry, Journal, JournalError, PendingRestart, Rejection, UnfinishedMove},
+        preflight,
+        preflight::Obstacle,
+    },
     shell::Shell,
 };
 use std::{
@@ -58,7 +61,8 @@ const LATE_STOP_S: u64 = 600;
 
 /// Returns whether an engine error is caused by a leftover from an earlier move.
 fn is_leftover_error(cause: &str) -> bool {
-    LEFTOVER_ERRORS.iter().any(|l| cause.contains(l)) || cause.contains(LXD_MOVE_PREFIX) && cause.ends_with("file exists")
+    LEFTOVER_ERRORS.iter().any(|l| cause.contains(l))
+        || cause.contains(LXD_MOVE_PREFIX) && cause.ends_with("file exists")
 }
 
 pub struct Mover<'a, F> {
@@ -198,9 +202,9 @@ impl RetryBudget {
             RetryReason::Unavailable(cause) => {
                 self.outages += 1;
                 match self.outages == MAX_ATTEMPTS {
-                    true => {
-                        Next::End(Outcome::Unfinished(format!("a server became unavailable {MAX_ATTEMPTS} times: {cause}")))
-                    }
+                    true => Next::End(Outcome::Unfinished(format!(
+                        "a server became unavailable {MAX_ATTEMPTS} times: {cause}"
+                    ))),
                     false => Next::WaitForServers(cause),
                 }
             }
@@ -245,7 +249,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
             && self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value));
         let left = pending.as_ref().filter(|_| !runs).map(|restart| restart.power);
         let power = begun.map(|b| b.power).or(left);
-        let uuid = begun.and_then(|b| b.uuid.clone()).or(pending.as_ref().and_then(|restart| restart.uuid.clone()));
+        let uuid =
+            begun.and_then(|b| b.uuid.clone()).or(pending.as_ref().and_then(|restart| restart.uuid.clone()));
         let mut state = MoveState {
             power,
             down_since: None,
@@ -329,7 +334,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.journal.borrow_mut().write(&Entry::RestartPending(restart))
     }
 
-    async fn pending_restart(&self, planned: &Move, state: &MoveState, pending: Option<PendingRestart>, cause: &str) -> PendingRestart {
+    async fn pending_restart(
+        &self,
+        planned: &Move,
+        state: &MoveState,
+        pending: Option<PendingRestart>,
+        cause: &str,
+    ) -> PendingRestart {
         let (project, name) = id(planned);
         let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
         // LXD assigns a new UUID on every move. In Incus, a different UUID means a different instance.
@@ -348,8 +359,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Starts an instance that was left stopped, either on its current member or back on its source.
     pub async fn restart(&self, restart: &PendingRestart) -> Result<RestartOutcome, JournalError> {
         // Do not wait for an unavailable server, because that would hold up the rest of the run.
-        let outcome =
-            Box::pin(self.try_restart(restart)).await.unwrap_or_else(|reason| RestartOutcome::Failed(reason.into_message()));
+        let outcome = Box::pin(self.try_restart(restart))
+            .await
+            .unwrap_or_else(|reason| RestartOutcome::Failed(reason.into_message()));
         if outcome == RestartOutcome::Started {
             // Best effort: the next run retries the cleanup.
             let _ = self.clean_up(&restart.instance).await;
@@ -385,7 +397,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Handles an instance that is not found by name, because LXD may have left it under a temporary one.
     async fn restart_renamed(&self, restart: &PendingRestart) -> Result<RestartOutcome, RetryReason> {
         let Some(uuid) = &restart.uuid else { return Ok(RestartOutcome::NotNeeded) };
-        let copy = match self.client.instance(&restart.instance.project, &format!("{LXD_MOVE_PREFIX}{uuid}")).await {
+        let copy = match self
+            .client
+            .instance(&restart.instance.project, &format!("{LXD_MOVE_PREFIX}{uuid}"))
+            .await
+        {
             Ok(copy) => copy.value,
             // The instance was deleted.
             Err(e) if e.is_not_found() => return Ok(RestartOutcome::NotNeeded),
@@ -431,7 +447,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
             };
             let reason = match reason {
                 // The instance may be halfway through its move.
-                RetryReason::Occupied(cause) if state.power.is_some() => return Ok(Outcome::Unfinished(cause)),
+                RetryReason::Occupied(cause) if state.power.is_some() => {
+                    return Ok(Outcome::Unfinished(cause));
+                }
                 RetryReason::Refused(cause) if is_leftover_error(&cause) => {
                     let bar = Bar::LeftOver(PoolName(self.root_pool(planned).await));
                     RetryReason::Obstructed(vec![Obstacle::Rejected(bar)])
@@ -444,7 +462,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
                     self.record_rejection(planned, bar)?;
                 }
             }
-            if matches!(&reason, RetryReason::Obstructed(all) if all.iter().any(Obstacle::is_target_specific)) {
+            if matches!(&reason, RetryReason::Obstructed(all) if all.iter().any(Obstacle::is_target_specific))
+            {
                 self.rejected.borrow_mut().insert(planned.instance.clone());
             }
             match retries.next(reason, Instant::now()) {
@@ -562,7 +581,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
         let is_another = uuid_of(&now).zip(state.uuid.as_ref()).is_some_and(|(is, was)| is != *was);
         if is_another && self.client.dialect() != Dialect::Lxd && !now.config.contains_key(IDENTITY) {
-            return Err(RetryReason::Refused("it was deleted, and another instance has taken its name".into()));
+            return Err(RetryReason::Refused(
+                "it was deleted, and another instance has taken its name".into(),
+            ));
         }
         Ok(Location::AtSource(Box::new(now), members))
     }
@@ -601,7 +622,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let (project, name) = id(planned);
         let there = self.client.instance(project, name).await?.value;
         if there.location != to {
-            let cause = format!("the server reported a successful move, but the instance is on {}", there.location);
+            let cause =
+                format!("the server reported a successful move, but the instance is on {}", there.location);
             self.restore_at_source(planned, power, state).await.map_err(|e| e.after(&cause))?;
             return Err(RetryReason::Refused(cause));
         }
@@ -610,7 +632,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Restores the instance's power state on its target. Moves it back if it fails to start there.
-    async fn start_on_target(&self, planned: &Move, power: Power, state: &mut MoveState) -> Result<(), RetryReason> {
+    async fn start_on_target(
+        &self,
+        planned: &Move,
+        power: Power,
+        state: &mut MoveState,
+    ) -> Result<(), RetryReason> {
         let (ends, to) = (ends(planned), &planned.to);
         let started = self.restore(&ends, &planned.instance, power).await;
         if started.is_ok() && power == Power::Running && std::mem::take(&mut state.had_address) {
@@ -662,7 +689,12 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// LXD 5.0 copies the instance under that name, deletes the original and renames the copy (lxd/instance_post.go).
     /// If the rename fails, only the copy remains. It is moved to the second of `ends`, where the name is also free on
     /// disk.
-    async fn restore_name(&self, ends: &[&str; 2], instance: &InstanceId, uuid: &str) -> Result<(), RetryReason> {
+    async fn restore_name(
+        &self,
+        ends: &[&str; 2],
+        instance: &InstanceId,
+        uuid: &str,
+    ) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         match self.client.instance(project, name).await {
             Ok(_) => return Ok(()),
@@ -724,7 +756,11 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Returns whether the instance is stopped because its source is evacuated rather than because of this move.
-    async fn was_stopped_by_evacuation(&self, planned: &Move, state: &MoveState) -> Result<bool, RetryReason> {
+    async fn was_stopped_by_evacuation(
+        &self,
+        planned: &Move,
+        state: &MoveState,
+    ) -> Result<bool, RetryReason> {
         if state.down_since.is_some() {
             return Ok(false);
         }
@@ -885,7 +921,10 @@ impl<F: Fn(Event)> Mover<'_, F> {
             };
             match available.await {
                 Err(RetryReason::Unavailable(cause)) if Instant::now() > deadline => {
-                    return Err(format!("no response for {} s: {cause}", self.limits.server_timeout.as_secs()));
+                    return Err(format!(
+                        "no response for {} s: {cause}",
+                        self.limits.server_timeout.as_secs()
+                    ));
                 }
                 Err(RetryReason::Unavailable(_)) => {}
                 _ => return Ok(()),
@@ -959,7 +998,10 @@ mod tests {
         for _ in 1..MAX_ATTEMPTS {
             assert_eq!(new.next(RetryReason::Unavailable(cause()), now), Next::WaitForServers(cause()));
         }
-        assert!(matches!(new.next(RetryReason::Unavailable(cause()), now), Next::End(Outcome::Unfinished(_))));
+        assert!(matches!(
+            new.next(RetryReason::Unavailable(cause()), now),
+            Next::End(Outcome::Unfinished(_))
+        ));
 
         let mut resumed = RetryBudget::new(true, &limits);
         for _ in 0..RESUMED_RETRIES {

@@ -3,10 +3,10 @@
 use super::{
     RecoveryError,
     inventory::{Inventory, Item},
-    plan::{Plan, Step, RunMode},
+    plan::{Plan, RunMode, Step},
 };
 use crate::{
-    backup,
+    database::backup,
     shell::{Shell, format_command},
 };
 use std::{
@@ -40,7 +40,9 @@ pub async fn recover(
         on_step(step);
         match step.mode {
             RunMode::SaveOutput => backup::write_dump(shell, &step.member, &step.argv, dir).await?,
-            RunMode::Once | RunMode::Remove => run(shell, step).await.map_err(|reason| failed(step, reason))?,
+            RunMode::Once | RunMode::Remove => {
+                run(shell, step).await.map_err(|reason| failed(step, reason))?
+            }
             RunMode::Retry | RunMode::Move(_) => repeat(shell, plan, step, timeout).await?,
         }
     }
@@ -50,7 +52,8 @@ pub async fn recover(
 async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) -> Result<(), RecoveryError> {
     let began = Instant::now();
     // A move keeps running on the server after its client exits, so do not retry it while it may still be in progress.
-    let attempt_timeout = if step.mode == RunMode::Retry { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
+    let attempt_timeout =
+        if step.mode == RunMode::Retry { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
     loop {
         let reason = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
             Ok(Ok(())) => return Ok(()),
@@ -87,5 +90,7 @@ fn failed(step: &Step, reason: String) -> RecoveryError {
 async fn on_lost_members(shell: &dyn Shell, plan: &Plan) -> Result<Vec<Item>, RecoveryError> {
     let (member, daemon) = &plan.query_member;
     let inventory = Inventory::query(shell, member, daemon).await;
-    Ok(inventory.map_err(|reason| RecoveryError::Query { member: member.clone(), reason })?.items_on(&plan.lost))
+    Ok(inventory
+        .map_err(|reason| RecoveryError::Query { member: member.clone(), reason })?
+        .items_on(&plan.lost))
 }

@@ -7,7 +7,7 @@
 //! The tables are read from a running cluster or from a backup.
 
 use crate::{
-    daemon::{Daemon, table_rows, sql_list},
+    daemon::{Daemon, sql_list, table_rows},
     database::sqlite::Database,
     shell::Shell,
 };
@@ -87,7 +87,8 @@ pub struct Item {
     pub name: String,
     /// Name and driver of the storage pool. `None` for an image or for an instance without a root volume.
     pub pool: Option<(String, String)>,
-    #[serde(rename = "fate")] pub disposition: Disposition,
+    #[serde(rename = "fate")]
+    pub disposition: Disposition,
 }
 
 impl Item {
@@ -114,9 +115,13 @@ impl fmt::Display for Item {
             (Disposition::Moved(to), pool) => {
                 write!(f, "moved to {to} and left stopped; its disk is in {}", pool.unwrap_or_default())
             }
-            (Disposition::Deleted, Some(pool)) => write!(f, "deleted; its data is in the lost member's {pool}"),
+            (Disposition::Deleted, Some(pool)) => {
+                write!(f, "deleted; its data is in the lost member's {pool}")
+            }
             (Disposition::Deleted, None) => write!(f, "deleted; no surviving member has a copy"),
-            (Disposition::Undecided, Some(pool)) => write!(f, "blocks the removal; {pool} may still hold its data"),
+            (Disposition::Undecided, Some(pool)) => {
+                write!(f, "blocks the removal; {pool} may still hold its data")
+            }
             (Disposition::Undecided, None) => write!(f, "blocks the removal; its storage pool is unknown"),
         }
     }
@@ -326,7 +331,8 @@ pub(super) mod tests {
         images_nodes 2 2";
 
     fn describe_items(more: &str) -> Vec<String> {
-        let items = Inventory::parse(&format!("{CLUSTER}\n{more}")).items_on(&["b".into(), "c".into()].into());
+        let items =
+            Inventory::parse(&format!("{CLUSTER}\n{more}")).items_on(&["b".into(), "c".into()].into());
         items.iter().map(Item::to_string).collect()
     }
 

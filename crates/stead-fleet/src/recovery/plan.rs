@@ -6,7 +6,11 @@ use super::{
     Observed, RecoveryError,
     inventory::{Disposition, Inventory, Item},
 };
-use crate::{backup::Manifest, daemon::Daemon, database::Position, shell::format_command};
+use crate::{
+    daemon::Daemon,
+    database::{Position, backup::Manifest},
+    shell::format_command,
+};
 use serde::Serialize;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,9 +24,11 @@ use stead_placement::snapshot::MemberName;
 pub enum RunMode {
     Once,
     /// Retry until the command succeeds.
-    #[serde(rename = "until")] Retry,
+    #[serde(rename = "until")]
+    Retry,
     /// Save the command's output in the backup directory.
-    #[serde(rename = "keep")] SaveOutput,
+    #[serde(rename = "keep")]
+    SaveOutput,
     /// Retry until this instance has left its lost member. The engine refuses the move until that member has missed
     /// enough heartbeats to count as offline.
     Move(Item),
@@ -36,8 +42,10 @@ pub struct Step {
     pub member: MemberName,
     pub argv: Vec<String>,
     /// What the command does, for display.
-    #[serde(rename = "why")] pub description: String,
-    #[serde(rename = "way")] pub mode: RunMode,
+    #[serde(rename = "why")]
+    pub description: String,
+    #[serde(rename = "way")]
+    pub mode: RunMode,
 }
 
 /// Formats the step as `MEMBER: COMMAND`, followed by its description.
@@ -114,7 +122,12 @@ impl Plan {
             add(first, daemon.list_members(), "retries until the cluster responds", RunMode::Retry);
             for (member, daemon) in survivors.iter().filter(|(member, _)| **member != first) {
                 add(member, daemon.start(), "starts the daemon, which rejoins the cluster", RunMode::Once);
-                add(member, daemon.list_members(), "retries until the cluster responds on this member", RunMode::Retry);
+                add(
+                    member,
+                    daemon.list_members(),
+                    "retries until the cluster responds on this member",
+                    RunMode::Retry,
+                );
             }
         }
         add(first, daemon.sql(".dump"), "saves an SQL dump in the backup directory", RunMode::SaveOutput);
@@ -163,7 +176,9 @@ impl Plan {
     /// Filters the items that are currently on the lost members down to those that the plan does not list as deleted.
     pub(super) fn unexpected(&self, now: Vec<Item>) -> Vec<Item> {
         let planned = self.items.as_deref().unwrap_or_default();
-        now.into_iter().filter(|item| item.disposition != Disposition::Deleted || !planned.contains(item)).collect()
+        now.into_iter()
+            .filter(|item| item.disposition != Disposition::Deleted || !planned.contains(item))
+            .collect()
     }
 }
 
@@ -180,7 +195,7 @@ fn shutdown_warning(member: &MemberName, inventory: Option<&Inventory>) -> Strin
 mod tests {
     use super::*;
     use crate::{
-        backup::MemberArchive,
+        database::backup::MemberArchive,
         recovery::{
             inventory::tests::CLUSTER,
             tests::{names, observed},
@@ -205,9 +220,11 @@ mod tests {
     fn the_newest_copy_is_recovered_and_members_are_removed_last() {
         let (observed, inventory) = (observed(&["a", "d"]), Inventory::parse(CLUSTER));
         let text = plan(&observed, Some(&inventory)).to_string();
-        assert!(text.starts_with(
-            "the cluster restarts from the database of d, which ends with entry 870 of term 5"
-        ));
+        assert!(
+            text.starts_with(
+                "the cluster restarts from the database of d, which ends with entry 870 of term 5"
+            )
+        );
         assert!(text.contains("3. d: incus admin cluster recover-from-quorum-loss"), "{text}");
         assert!(text.contains("\ncustom volume data on b (project default): deleted"), "{text}");
         let with_quorum = plan(&Observed { has_quorum: true, ..observed.clone() }, Some(&inventory));

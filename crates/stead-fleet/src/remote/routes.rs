@@ -12,7 +12,7 @@ use stead_incus::{
     Client, Endpoint,
     quorum::{Known, Probed},
 };
-use stead_os::route::{self, RouteError};
+use stead_os::{route, route::RouteError};
 
 /// Checks that this host may connect to `address`. `named` lists the addresses that the user specified.
 ///

@@ -3,13 +3,13 @@
 //! Both kinds of upgrade observe the cluster, compute a plan, check it, and then apply it while saving their progress,
 //! so that an interrupted upgrade can be resumed. They reach the cluster and its hosts through [`World`].
 
-pub mod apply;
-pub mod kernel;
-pub mod plan;
-pub mod progress;
+pub mod engine;
+pub mod host;
 
-pub use apply::{Event, Report, UpgradeError, upgrade};
-pub use plan::{Plan, UpgradeOptions};
+pub use host::{
+    apply::{Event, Report, UpgradeError, upgrade},
+    plan::{Plan, UpgradeOptions},
+};
 
 use crate::health::Health;
 use futures_util::future::LocalBoxFuture;

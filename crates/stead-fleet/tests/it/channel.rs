@@ -54,7 +54,8 @@ async fn interrupted_set_leaves_the_old_or_the_new_image() {
 #[tokio::test]
 async fn copy_transfers_a_missing_image() {
     let dir = tempfile::tempdir().unwrap();
-    let (source, target) = (Fake::cluster(Dialect::Incus, 1).start(), Fake::cluster(Dialect::Incus, 1).start());
+    let (source, target) =
+        (Fake::cluster(Dialect::Incus, 1).start(), Fake::cluster(Dialect::Incus, 1).start());
     let (source, target) = (source.client(), target.client());
     let fingerprint = image(&source, dir.path(), "x").await;
     source.set_image_alias(PROJECT, "x/stable", &fingerprint).await.unwrap();
@@ -189,7 +190,10 @@ async fn rebuild_needs_a_rollback_image_and_stays_with_its_channel() {
     assert_eq!(plan.instances.len(), 2, "{plan:?}");
     client.set_instance_state(PROJECT, "b", StateAction::Start, SOON).await.unwrap();
     let plan = channels.plan_rebuild(&stable(), &[]).await.unwrap();
-    assert!(plan.skipped.iter().any(|(id, why)| id.name == "b" && why.contains("could not be rolled back")), "{plan:?}");
+    assert!(
+        plan.skipped.iter().any(|(id, why)| id.name == "b" && why.contains("could not be rolled back")),
+        "{plan:?}"
+    );
 }
 
 /// Each run fails to rebuild and is killed after a different number of steps. The next run must restore the instance,

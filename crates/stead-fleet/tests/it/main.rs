@@ -2,7 +2,7 @@
 
 mod channel;
 mod rebalance;
+mod refresh;
 mod repair;
-mod unharmed;
+mod safety;
 mod upgrade;
-mod warm;

@@ -9,17 +9,22 @@ use std::{
     time::Duration,
 };
 use stead_fleet::{
-    aim::Goal,
-    facts::{self, GatherOptions},
-    journal::{Journal, JournalState},
-    rebalance::{Event, Executor, Limits, StartWindow, Outcome, OutsideWindow, Request, Summary},
+    facts,
+    facts::GatherOptions,
+    observe::snapshot::snapshot,
+    plan::goal::Goal,
+    rebalance::{
+        Event, Executor, Limits, Outcome, OutsideWindow, Request, StartWindow, Summary,
+        journal::{Journal, JournalState},
+    },
     shell::NoShell,
-    snapshot::snapshot,
 };
 use stead_incus::{Client, Dialect, requests::instances::NewInstance, types::Config};
 use stead_placement::{Plan, Policy, check, plan};
-use stead_testkit::fake::{Fake, Fault, Usage};
-use stead_testkit::wait::eventually_async;
+use stead_testkit::{
+    fake::{Fake, Fault, Usage},
+    wait::eventually_async,
+};
 use tokio::sync::watch;
 
 pub const CLUSTER: &str = "f00";
@@ -58,7 +63,8 @@ async fn rebalance(client: &Client, dir: &Path, limits: Limits, emit: impl Fn(Ev
 
 fn assert_power_states(fake: &Fake) {
     for n in 0..=RUNNING {
-        let (_, status) = fake.location_and_status("default", &format!("c{n}")).expect("the instance must still exist");
+        let (_, status) =
+            fake.location_and_status("default", &format!("c{n}")).expect("the instance must still exist");
         assert_eq!(status, if n < RUNNING { "Running" } else { "Stopped" }, "c{n}");
     }
 }
@@ -250,12 +256,19 @@ async fn interrupt_finishes_the_running_move_and_starts_no_other() {
     let plan = planned(&client).await;
     let (journal, _) = Journal::open(dir.path(), CLUSTER).unwrap();
     let (interrupt, stop) = watch::channel(false);
-    let run =
-        Executor::new(&client, journal, &JournalState::default(), Limits::default(), &Zoned::now, stop, |event| {
+    let run = Executor::new(
+        &client,
+        journal,
+        &JournalState::default(),
+        Limits::default(),
+        &Zoned::now,
+        stop,
+        |event| {
             if let Event::Started { .. } = event {
                 let _ = interrupt.send(true);
             }
-        });
+        },
+    );
     let summary = run.run(CLUSTER, &plan, StartWindow::Always).await.unwrap();
     assert_eq!(summary.count(|o| matches!(o, Outcome::Moved { .. })), 1);
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), plan.moves.len() - 1);
@@ -274,7 +287,8 @@ async fn no_move_starts_after_the_window_closes() {
     // The clock jumps forward by an hour when the first move starts.
     let began = Zoned::now();
     let clock = || &began + Duration::from_secs(if *events.borrow() > 0 { 3600 } else { 0 });
-    let run = Executor::new(&client, journal, &JournalState::default(), Limits::default(), &clock, stop, emit);
+    let run =
+        Executor::new(&client, journal, &JournalState::default(), Limits::default(), &clock, stop, emit);
     let summary = run.run(CLUSTER, &plan, StartWindow::Until(began.timestamp())).await.unwrap();
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), plan.moves.len());
     assert_eq!(*events.borrow(), 0, "a move was started");
@@ -343,7 +357,8 @@ async fn outside_a_window_the_run_waits_or_exits() {
     let all = planned(&fake.client()).await.moves.len();
     let left = |summary: &Summary| summary.count(|o| *o == Outcome::Skipped);
 
-    let (events, summary) = rebalance_in_windows(&fake, &noon, OutsideWindow::Exit, "09:00:00", &[], stop.clone()).await;
+    let (events, summary) =
+        rebalance_in_windows(&fake, &noon, OutsideWindow::Exit, "09:00:00", &[], stop.clone()).await;
     assert_eq!(events, ["ends, opens at 12:00:00"]);
     assert_eq!((summary.moves.len(), left(&summary)), (all, all));
 
@@ -360,7 +375,8 @@ async fn outside_a_window_the_run_waits_or_exits() {
     // The run waits until the window opens.
     let (_ask, stop) = watch::channel(false);
     let opens = [("waits until 12:00:00", "12:00:00")];
-    let (events, summary) = rebalance_in_windows(&fake, &noon, OutsideWindow::Wait, "11:59:59.95", &opens, stop).await;
+    let (events, summary) =
+        rebalance_in_windows(&fake, &noon, OutsideWindow::Wait, "11:59:59.95", &opens, stop).await;
     assert_eq!(events[..2], ["waits until 12:00:00", "begins"]);
     assert_eq!((summary.moves.len(), left(&summary)), (all, 0));
     assert_power_states(&fake);
@@ -374,7 +390,8 @@ async fn remaining_moves_wait_for_the_next_window() {
 
     let closes = [("begins", "13:00:59.95")];
     let fake = unbalanced_cluster();
-    let (events, summary) = rebalance_in_windows(&fake, &windows, OutsideWindow::Exit, "12:30:00", &closes, stop.clone()).await;
+    let (events, summary) =
+        rebalance_in_windows(&fake, &windows, OutsideWindow::Exit, "12:30:00", &closes, stop.clone()).await;
     assert_eq!(events, ["begins", "ended", "closed"]);
     assert_eq!(summary.count(moved), 1);
     assert_eq!(summary.count(|o| *o == Outcome::Skipped), summary.moves.len() - 1);
@@ -382,7 +399,8 @@ async fn remaining_moves_wait_for_the_next_window() {
 
     let next = [closes[0], ("waits until 13:01:00", "13:01:00")];
     let fake = unbalanced_cluster();
-    let (events, summary) = rebalance_in_windows(&fake, &windows, OutsideWindow::Wait, "12:30:00", &next, stop).await;
+    let (events, summary) =
+        rebalance_in_windows(&fake, &windows, OutsideWindow::Wait, "12:30:00", &next, stop).await;
     assert_eq!(events[..4], ["begins", "ended", "waits until 13:01:00", "begins"]);
     assert_eq!(summary.count(|o| !moved(o)), 0, "{summary:?}");
     assert_power_states(&fake);

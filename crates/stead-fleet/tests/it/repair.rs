@@ -7,9 +7,10 @@ use std::{
     sync::Mutex,
 };
 use stead_fleet::{
-    facts::{self, GatherOptions},
-    journal::JournalState,
-    repair::{RepairError, find_leftovers, repair},
+    facts,
+    facts::GatherOptions,
+    maintenance::repair::{RepairError, find_leftovers, repair},
+    rebalance::journal::JournalState,
     shell::{CommandOutput, Shell},
 };
 use stead_incus::{Dialect, requests::instances::NewInstance};
@@ -88,7 +89,11 @@ impl Shell for Members {
     fn reaches(&self, _: &str) -> bool {
         true
     }
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    fn run<'a>(
+        &'a self,
+        member: &'a str,
+        argv: &'a [String],
+    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
         let words: Vec<&str> = argv.iter().map(String::as_str).collect();
         self.commands.lock().unwrap().push(words[..2].join(" "));
         let output = self.answer(member, &words);

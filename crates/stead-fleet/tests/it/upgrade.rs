@@ -1,6 +1,6 @@
 //! Tests that host upgrades abort at the first failure, preserve the quorum, and resume after an interruption.
 
-use crate::unharmed::{placement_of, unbalanced_cluster};
+use crate::safety::{placement_of, unbalanced_cluster};
 use futures_util::future::BoxFuture;
 use jiff::Zoned;
 use std::{
@@ -10,15 +10,16 @@ use std::{
     time::Duration,
 };
 use stead_fleet::{
-    aim::Goal,
-    evacuation,
     health::{ApiState, Health, Level, MemberHealth, Quorum, Role},
-    rebalance::{Limits, OutsideWindow, Request},
-    shell::{NoShell, CommandOutput, Shell},
+    maintenance::evacuation,
+    plan::goal::Goal,
+    rebalance::{Limits, OutsideWindow, Request, window::Window},
+    shell::{CommandOutput, NoShell, Shell},
     upgrade::{
-        Answer, Event, Report, UpgradeError, UpgradeOptions, World, apply::Context, kernel::QUERY, plan::Step, upgrade,
+        Answer, Event, Report, UpgradeError, UpgradeOptions, World,
+        host::{apply::Context, kernel::QUERY, plan::Step},
+        upgrade,
     },
-    window::Window,
 };
 use stead_incus::Client;
 use stead_placement::{Policy, snapshot::MemberName};
@@ -53,7 +54,11 @@ impl World for Hosts<'_> {
             let silent = self.silent.borrow();
             let health = |(n, m): (usize, &stead_incus::types::Member)| MemberHealth {
                 name: m.server_name.clone(),
-                api: Some(if silent.contains(m.server_name.as_str()) { ApiState::Silent } else { ApiState::Ready }),
+                api: Some(if silent.contains(m.server_name.as_str()) {
+                    ApiState::Silent
+                } else {
+                    ApiState::Ready
+                }),
                 state: Some(m.status.to_lowercase()),
                 role: Some(if n == 0 { Role::Leader } else { Role::Voter }),
                 heartbeat_age_ms: None,
@@ -105,7 +110,8 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
     };
     let timeout = Duration::from_secs(30);
     let has_begun = Cell::new(false);
-    let context = Context { world: &hosts, request, timeout, clock: &Zoned::now, emit: &|_| has_begun.set(true) };
+    let context =
+        Context { world: &hosts, request, timeout, clock: &Zoned::now, emit: &|_| has_begun.set(true) };
     let options = UpgradeOptions { reboot: true, ..UpgradeOptions::default() };
     let (_keep, stop) = watch::channel(false);
     let (mut kills, mut steps) = (0, 1);
@@ -136,7 +142,11 @@ impl Shell for FailingShell {
     fn reaches(&self, _: &str) -> bool {
         true
     }
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    fn run<'a>(
+        &'a self,
+        member: &'a str,
+        argv: &'a [String],
+    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
         let installed = if member == "node3" { 10 } else { 9 };
         let (code, stdout) = match argv == QUERY {
             true => (0, format!("6.1.0-9\n/boot/vmlinuz-6.1.0-{installed}\n")),
@@ -246,7 +256,10 @@ async fn member_that_does_not_return_aborts_the_upgrade() {
             ann.hosts.silent.borrow_mut().insert("node2");
         }
     };
-    assert_eq!(ann.fails(&reboot(), stays_away).await, "node2 did not become healthy within 0 s: it is not responding");
+    assert_eq!(
+        ann.fails(&reboot(), stays_away).await,
+        "node2 did not become healthy within 0 s: it is not responding"
+    );
     assert_eq!(ann.hosts.booted(), ["node2"]);
     ann.hosts.silent.take();
     assert_eq!(ann.turns(&reboot(), drop).await, ["node2 node3 node1", ""]);
@@ -269,7 +282,10 @@ async fn failed_step_aborts_the_upgrade() {
         let error = ann.upgrade(&options, true, drop).await.unwrap_err();
         assert_eq!(error.to_string(), format!("node2: cannot {reason}"));
         assert!(ann.hosts.booted().is_empty());
-        assert_eq!(ann.fails(&reboot(), drop).await, "an unfinished upgrade with different options stopped at node2");
+        assert_eq!(
+            ann.fails(&reboot(), drop).await,
+            "an unfinished upgrade with different options stopped at node2"
+        );
     }
     assert_eq!(ann.upgrade(&reboot(), true, drop).await.unwrap().done.len(), 3);
     assert_eq!(ann.client.member("node2").await.unwrap().value.status, "Online");
@@ -291,7 +307,11 @@ async fn a_member_that_was_restored_meanwhile_is_evacuated_again() {
     assert_eq!(placement_of(&fake, "c0").0, "node1");
     let is_empty = |event| {
         if matches!(event, Event::StepStarted(_, Step::Reboot)) {
-            assert_ne!(placement_of(&fake, "c0").0, "node1", "the member was rebooted without being evacuated");
+            assert_ne!(
+                placement_of(&fake, "c0").0,
+                "node1",
+                "the member was rebooted without being evacuated"
+            );
         }
     };
     assert_eq!(ann.turns(&options, is_empty).await, ["node1", ""]);

@@ -6,28 +6,27 @@
 //! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. So does the build directory of an
 //! interrupted build, which the next build resumes.
 
-use super::{
-    KernelParts,
-    config::Config,
-    configure::{self, BuildDir},
-    kernel_blobs, modules_layer,
-};
+use super::{KernelParts, config::Config, configure, configure::BuildDir, kernel_blobs, modules_layer};
 use crate::{
-    apt,
+    archive::tarball::{Devices, TarError, TarPolicy, walk},
+    build::plan::{PlanStep, architecture},
+    debian::apt,
     digest::Key,
     error::{ImageError, IoContext, Result},
-    plan::{PlanStep, architecture},
-    space,
-    steps::{self, Progress, Steps},
-    store::{Scratch, Store},
-    tarball::{Devices, TarError, TarPolicy, walk},
-    tools::{self, DPKG_DEB, TAR, Tool},
+    store::{
+        Scratch, Store, space, steps,
+        steps::{Progress, Steps},
+    },
+    tools,
+    tools::{DPKG_DEB, TAR, Tool},
 };
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File},
-    io::{self, BufRead, BufReader},
+    fs,
+    fs::File,
+    io,
+    io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     thread,
@@ -124,7 +123,10 @@ pub fn merge_fragments(fragments: &[String], dir: &Path) -> Result<Config> {
             path => {
                 let path = dir.join(path);
                 if !path.is_file() {
-                    return Err(ImageError::input(fragment, "expected \"minimal\", \"full\" or the path of a config fragment"));
+                    return Err(ImageError::input(
+                        fragment,
+                        "expected \"minimal\", \"full\" or the path of a config fragment",
+                    ));
                 }
                 let bytes =
                     stead_files::input::read(&path, super::MAX_FILE_BYTES).map_err(|e| bad(fragment, &e))?;
@@ -134,7 +136,8 @@ pub fn merge_fragments(fragments: &[String], dir: &Path) -> Result<Config> {
         merged.merge(more);
     }
     if *merged.get("MODULES") != super::config::Setting::No {
-        let reason = "Stead builds kernels without modules; remove this option (options set to m are built in)";
+        let reason =
+            "Stead builds kernels without modules; remove this option (options set to m are built in)";
         return Err(ImageError::input("CONFIG_MODULES", reason));
     }
     Ok(merged)
@@ -145,7 +148,10 @@ impl Job {
     pub fn observe(request: &KernelRequest) -> Result<Self> {
         let requested = merge_fragments(&request.fragments, &request.dir)?;
         if architecture() != "amd64" {
-            return Err(ImageError::input("kernel", "kernel builds are supported only on amd64 hosts, for amd64"));
+            return Err(ImageError::input(
+                "kernel",
+                "kernel builds are supported only on amd64 hosts, for amd64",
+            ));
         }
         let mut missing: Vec<Tool> = TOOLS.into_iter().filter(|tool| find(tool.name).is_none()).collect();
         if !Path::new(HEADER.0).exists() {
@@ -217,7 +223,11 @@ impl Job {
             ),
             step(
                 "configure",
-                format!("set {} options from {} and resolve their dependencies", self.requested.settings().count(), self.label),
+                format!(
+                    "set {} options from {} and resolve their dependencies",
+                    self.requested.settings().count(),
+                    self.label
+                ),
                 self.key(),
                 cached_kernel.is_some(),
                 configure::resolve(work, out).argv(),
@@ -321,7 +331,9 @@ fn extract_source(deb: &Path, name: &str, scratch: &Scratch) -> Result<PathBuf> 
     walked.map_err(|source| ImageError::Archive { archive: name.to_owned(), source })?;
     tools::check(&unpack, status, b"")?;
     if !found {
-        return Err(ImageError::Corrupt { detail: format!("package {name} does not contain a kernel source tarball") });
+        return Err(ImageError::Corrupt {
+            detail: format!("package {name} does not contain a kernel source tarball"),
+        });
     }
     Ok(target)
 }

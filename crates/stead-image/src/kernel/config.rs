@@ -2,12 +2,8 @@
 //!
 //! Does no I/O. It handles the `.config` format (`Documentation/kbuild/kconfig.rst`), but not the meaning of options.
 
-use crate::{bzimage, compression::decompressed};
-use std::{
-    collections::BTreeMap,
-    fmt::{self, Display},
-    io::{self, Read},
-};
+use crate::{archive::compression::decompressed, kernel::bzimage};
+use std::{collections::BTreeMap, fmt, fmt::Display, io, io::Read};
 use stead_files::input;
 use stead_model::{Failure, FailureKind};
 
@@ -278,7 +274,9 @@ mod tests {
     #[test]
     fn invalid_line_is_reported_with_its_number() {
         let error = |text: &str| Config::parse(text).unwrap_err().to_string();
-        assert!(error("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is not a kernel option"));
+        assert!(
+            error("CONFIG_A=y\nroot:x:0:0\n").starts_with("line 2: \"root:x:0:0\" is not a kernel option")
+        );
         assert!(error("CONFIG_A B=y").starts_with("line 1"));
         assert!(Config::parse("# CONFIG_A was a comment").unwrap().settings().next().is_none());
     }

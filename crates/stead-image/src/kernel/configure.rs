@@ -113,7 +113,11 @@ impl BuildDir {
     /// Expands the requested options into a complete configuration, without checking that all of them were honored.
     fn expand(&self, requested: &Config) -> Result<Config> {
         let mut all = requested.clone();
-        for name in self.options.names().filter(|name| name.starts_with(ENABLED_BY_DEFAULT) && !requested.mentions(name)) {
+        for name in self
+            .options
+            .names()
+            .filter(|name| name.starts_with(ENABLED_BY_DEFAULT) && !requested.mentions(name))
+        {
             all.set(name, Setting::Yes);
         }
         self.write(REQUESTED_FILE, &all)?;
@@ -163,9 +167,13 @@ impl BuildDir {
                 break;
             }
             let known = |name: &str| fragment.settings().any(|(other, _)| other == name);
-            self.write(".config", &complete.clone().filtered(|name, _| !missing.contains(name) || known(name)))?;
+            self.write(
+                ".config",
+                &complete.clone().filtered(|name, _| !missing.contains(name) || known(name)),
+            )?;
             let new_options = self.run("listnewconfig")?;
-            let new_options: Vec<&str> = new_options.lines().filter(|line| line.starts_with("CONFIG_")).collect();
+            let new_options: Vec<&str> =
+                new_options.lines().filter(|line| line.starts_with("CONFIG_")).collect();
             let new_options = Config::parse(&new_options.join("\n"))
                 .map_err(|e| ImageError::Corrupt { detail: format!("output of make listnewconfig: {e}") })?;
             let on_by_default = complete.clone().filtered(|name, setting| {

@@ -46,12 +46,16 @@ impl Options {
 
     /// Returns whether the user can set the option. A configuration has no effect on options without a prompt.
     pub fn has_prompt(&self, name: &str) -> bool {
-        self.known.get(name).is_some_and(|definitions| definitions.iter().any(|definition| definition.has_prompt))
+        self.known
+            .get(name)
+            .is_some_and(|definitions| definitions.iter().any(|definition| definition.has_prompt))
     }
 
     /// Returns whether the option is a member of a `choice` block.
     pub fn is_in_choice(&self, name: &str) -> bool {
-        self.known.get(name).is_some_and(|definitions| definitions.iter().any(|definition| definition.in_choice))
+        self.known
+            .get(name)
+            .is_some_and(|definitions| definitions.iter().any(|definition| definition.in_choice))
     }
 
     pub fn names(&self) -> impl Iterator<Item = &str> {
@@ -116,7 +120,8 @@ impl Options {
                 "config" | "menuconfig" => {
                     let needs = outer.iter().flat_map(|block| block.depends_on.clone()).collect();
                     let of_choice = outer.last().is_some_and(|block| block.is_choice);
-                    let definition = Definition { has_prompt: false, in_choice: of_choice, depends_on: needs };
+                    let definition =
+                        Definition { has_prompt: false, in_choice: of_choice, depends_on: needs };
                     self.known.entry(rest.into()).or_default().push(definition);
                     option = Some(rest.to_owned());
                 }
@@ -141,7 +146,9 @@ impl Options {
                     let needs = rest.strip_prefix("on").or(rest.strip_prefix("if")).unwrap_or(rest).trim();
                     match &option {
                         Some(name) => self.last(name, |definition| definition.depends_on.push(needs.into())),
-                        None => outer.last_mut().into_iter().for_each(|block| block.depends_on.push(needs.into())),
+                        None => {
+                            outer.last_mut().into_iter().for_each(|block| block.depends_on.push(needs.into()))
+                        }
                     }
                 }
                 "select" => {

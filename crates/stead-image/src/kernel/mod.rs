@@ -5,26 +5,27 @@
 //! check them against requirements ([`requirements`]) and build kernels from source ([`build`]).
 
 pub mod build;
+pub mod bzimage;
 pub mod config;
 pub mod configure;
+pub mod initrd;
 pub mod kconfig;
-pub mod needs;
+pub mod modules;
+pub mod requirements;
 
 use crate::{
-    apt, bzimage,
+    archive::{
+        directory, squashfs,
+        tarball::{Entry, Kind, TarError, TarPolicy, Tree, walk},
+    },
+    debian::apt,
     error::{ImageError, IoContext, Result},
-    source, squashfs,
     store::{Scratch, Store},
-    tarball::{Entry, Kind, TarError, TarPolicy, Tree, walk},
-    tools::{self, DEPMOD, DPKG_DEB},
+    tools,
+    tools::{DEPMOD, DPKG_DEB},
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    fs,
-    io::{self, Read},
-    path::Path,
-    process::Stdio,
-};
+use std::{fs, io, io::Read, path::Path, process::Stdio};
 use stead_model::{
     Artifact, Digest, Manifest,
     manifest::{FlatArtifact, Layer},
@@ -202,7 +203,7 @@ fn open_package(reader: impl Read, modules: &Path) -> Result<PackageContents, Ta
     let mut tree = Tree::default();
     walk(
         reader,
-        &TarPolicy { devices: crate::tarball::Devices::Refuse, ..TarPolicy::BASE },
+        &TarPolicy { devices: crate::archive::tarball::Devices::Refuse, ..TarPolicy::BASE },
         |entry, data| {
             tree.add(&entry)?;
             let name = entry.name();
@@ -260,7 +261,7 @@ fn modules_layer(
         for parent in ["usr", "usr/lib", MODULES_DIR] {
             put(sink, &Entry::directory(parent.as_bytes(), 0o755), &mut io::empty())?;
         }
-        source::walk_dir(&dir, false, &mut |mut entry, data| {
+        directory::walk_dir(&dir, false, &mut |mut entry, data| {
             let mut path = format!("{MODULES_DIR}/{release}").into_bytes();
             if !entry.path.is_empty() {
                 path.push(b'/');

@@ -5,23 +5,22 @@
 //! controls only where modules are fetched from and cached (GOPROXY, GOSUMDB, GOMODCACHE, GOCACHE and so on).
 
 use crate::{
-    digest::{self, Key},
+    archive::{directory, tarball::Kind},
+    build::plan::architecture,
+    digest,
+    digest::Key,
     error::{ImageError, IoContext, Result},
-    inputs::Inputs,
-    plan::architecture,
-    programs::{
-        elf,
-        gomod::{self, GoMod},
-    },
-    source,
-    tarball::Kind,
-    tools::{self, GO, Canceller},
+    programs::{elf, gomod, gomod::GoMod},
+    store::inputs::Inputs,
+    tools,
+    tools::{Canceller, GO},
 };
 use serde::Deserialize;
 use std::{
     collections::BTreeMap,
     ffi::OsString,
-    fs::{self, File},
+    fs,
+    fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
@@ -281,7 +280,10 @@ impl Module {
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
         let expected = self.source.sum.as_deref().unwrap_or_default();
         if found.sum != expected {
-            let reason = format!("checksum mismatch: {named} has sum {}, but the recipe specifies {expected}", found.sum);
+            let reason = format!(
+                "checksum mismatch: {named} has sum {}, but the recipe specifies {expected}",
+                found.sum
+            );
             return Err(ImageError::input("programs: go.sum", reason));
         }
         let module = read_gomod(&found.dir)?;
@@ -316,7 +318,10 @@ fn missing_sum(path: &str, version: &str) -> String {
 fn local_module(dir: &Path) -> Result<GoMod> {
     let shown = dir.display().to_string();
     if !dir.is_dir() {
-        return Err(ImageError::input(shown, "not a directory; \"go.dir\" must be a directory with go.mod and go.sum"));
+        return Err(ImageError::input(
+            shown,
+            "not a directory; \"go.dir\" must be a directory with go.mod and go.sum",
+        ));
     }
     let module = read_gomod(dir)?;
     if !module.require.is_empty() && !dir.join("go.sum").is_file() {
@@ -325,7 +330,7 @@ fn local_module(dir: &Path) -> Result<GoMod> {
         return Err(ImageError::input(shown, reason));
     }
     check_replacements(&module, dir)?;
-    source::walk_dir(dir, false, &mut |entry, _| match entry.kind {
+    directory::walk_dir(dir, false, &mut |entry, _| match entry.kind {
         Kind::Symlink(_) => {
             let reason = "symlinks are not allowed in a Go module, because changes to their targets would not be detected";
             Err(ImageError::input(dir.join(entry.name()).display().to_string(), reason))
@@ -359,8 +364,9 @@ fn check_replacements(module: &GoMod, dir: &Path) -> Result<()> {
     for (replaced, dir_path) in module.local_replacements() {
         let inside = !dir_path.starts_with('/') && dir_path.split('/').all(|p| p != "..");
         if !inside {
-            let reason =
-                format!("{replaced} is replaced by {dir_path}, which is outside the module's directory and has no checksum");
+            let reason = format!(
+                "{replaced} is replaced by {dir_path}, which is outside the module's directory and has no checksum"
+            );
             return Err(ImageError::input(dir.join("go.mod").display().to_string(), reason));
         }
     }
@@ -386,7 +392,8 @@ fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
 
 /// Checks that the build produced a static executable.
 fn check_program(package: &str, path: &Path) -> Result<()> {
-    let refuse = |reason: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: reason.to_owned() });
+    let refuse =
+        |reason: &str| Err(ImageError::GoBuild { package: package.to_owned(), detail: reason.to_owned() });
     match elf::identify(&fs::read(path).at("read", path)?) {
         elf::Executable::Elf { interpreter: None, .. } => Ok(()),
         elf::Executable::Elf { interpreter: Some(i), .. } => {
@@ -431,16 +438,10 @@ fn classify_error(go: &Go, module: &str, package: &str, status: &str, output: &s
         return input(format!("a module does not match go.sum: {}", line.trim_start_matches("go: ")));
     }
     if find(&["missing go.sum entry"]).is_some() {
-        return input(
-            "go.sum is missing required modules; run `go mod tidy` and review the result"
-                .into(),
-        );
+        return input("go.sum is missing required modules; run `go mod tidy` and review the result".into());
     }
     if find(&["updates to go.mod needed", "no required module provides package"]).is_some() {
-        return input(
-            "go.mod is missing required modules; run `go mod tidy` and review the result"
-                .into(),
-        );
+        return input("go.mod is missing required modules; run `go mod tidy` and review the result".into());
     }
     let cut = |line: &str| match line.rsplit_once("\": ") {
         // Keep only the message from `path: module@version: Get "url": message`.

@@ -133,8 +133,9 @@ mod tests {
         assert_eq!(of("k8s.io/api", Some(VersionPart::Major)).as_deref(), Some("0"));
         assert_eq!((of("a.b/c", None), of("no.such", None)), (None, None));
         assert_eq!(m.local_replacements().collect::<Vec<_>>(), [("a.b/c", "../c")]);
-        let parts =
-            |text: &str| parse(text).direct_dependencies().into_iter().map(|(m, v)| format!("{m} {v}")).collect::<Vec<_>>();
+        let parts = |text: &str| {
+            parse(text).direct_dependencies().into_iter().map(|(m, v)| format!("{m} {v}")).collect::<Vec<_>>()
+        };
         assert_eq!(parts(TEXT), ["k8s.io/kubernetes v1.37.2"]);
         assert_eq!(
             parts(&TEXT.replace("x/y", "k8s.io/api/cmd/x")),

@@ -4,25 +4,29 @@
 //! programs of all sources. Names, links and directories are applied only in the last step, so renaming a program does
 //! not rebuild it.
 
+pub mod download;
 pub mod elf;
-pub mod fetch;
 pub mod go;
 pub mod gomod;
 
 use crate::{
-    compression::decompressed,
+    archive::{
+        compression::decompressed,
+        merge::Source,
+        tarball,
+        tarball::{Entry, Kind, TarError, TarPolicy},
+    },
     digest::Key,
     error::{ImageError, IoContext, Result},
-    inputs::Inputs,
-    merge::Source,
-    store::{Scratch, Store},
-    tarball::{self, Entry, Kind, TarError, TarPolicy},
-    tools::{self, Canceller, UNSQUASHFS},
+    store::{Scratch, Store, inputs::Inputs},
+    tools,
+    tools::{Canceller, UNSQUASHFS},
 };
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs,
+    fs::File,
     io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
@@ -108,7 +112,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
     let members: Vec<String> =
         programs.members.iter().map(|m| image_path("", &m.path)[1..].to_owned()).collect();
     let mut key = Key::new("program-files-1");
-    key.text(crate::plan::architecture());
+    key.text(crate::build::plan::architecture());
     if let (Some(url), Some(sum)) = (&programs.url, &programs.sha256) {
         let sha256: Digest = format!("sha256:{sum}")
             .parse()
@@ -119,10 +123,17 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
             key.text(programs.label());
         }
         let what = format!("download {url}");
-        let run = fetch::invocation(url);
+        let run = download::invocation(url);
         let argv = run.argv();
         let origin = Origin::Download { url: url.clone(), run: Box::new(run), sha256, members };
-        return Ok(Observed { step, description: what, argv, inputs: key.digest(), modules: BTreeMap::new(), origin });
+        return Ok(Observed {
+            step,
+            description: what,
+            argv,
+            inputs: key.digest(),
+            modules: BTreeMap::new(),
+            origin,
+        });
     }
     let path = base_dir.join(programs.path.as_deref().unwrap_or_default());
     let files = list_files(&path, &members)?;
@@ -155,7 +166,7 @@ impl Observed {
             Origin::Files(files) => files.clone(),
             Origin::Download { url, run, sha256, members } => {
                 let to = scratch.path("download");
-                fetch::download(stopper, run, url, sha256, fetch::MAX_BYTES, &to, |text| note(text))?;
+                download::download(stopper, run, url, sha256, download::MAX_BYTES, &to, |text| note(text))?;
                 if members.is_empty() { vec![to] } else { unpack(&to, url, members, scratch)? }
             }
         };
@@ -183,15 +194,17 @@ impl Observed {
 fn check_executable(file: &Path, shown: &str) -> Result<Option<String>> {
     let size = fs::metadata(file).at("stat", file)?.len();
     if size > MAX_PROGRAM_BYTES {
-        return Err(ImageError::input(shown, format!("the file exceeds the limit of {MAX_PROGRAM_BYTES} bytes")));
+        return Err(ImageError::input(
+            shown,
+            format!("the file exceeds the limit of {MAX_PROGRAM_BYTES} bytes"),
+        ));
     }
     let program = elf::identify(&fs::read(file).at("read", file)?);
     let host = std::env::consts::ARCH;
     match &program {
-        elf::Executable::Other => Err(ImageError::input(
-            shown,
-            "not a 64-bit ELF executable or a script with a #! line",
-        )),
+        elf::Executable::Other => {
+            Err(ImageError::input(shown, "not a 64-bit ELF executable or a script with a #! line"))
+        }
         elf::Executable::Elf { architecture, .. } if *architecture != Some(host) => {
             let found = architecture.unwrap_or("another architecture");
             Err(ImageError::input(shown, format!("built for {found}, but the image is for {host}")))
@@ -223,7 +236,10 @@ fn list_files(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     for member in members {
         let file = path.join(member);
         if !file.is_file() {
-            return Err(ImageError::input(file.display().to_string(), "listed in \"members\" but is not a regular file"));
+            return Err(ImageError::input(
+                file.display().to_string(),
+                "listed in \"members\" but is not a regular file",
+            ));
         }
         files.push(file);
     }
@@ -282,7 +298,10 @@ fn unpack(archive: &Path, url: &str, members: &[String], scratch: &Scratch) -> R
             } else {
                 listed.iter().cloned().collect::<Vec<_>>().join(", ")
             };
-            ImageError::input(url, format!("member {member} not found; executable files in the archive: {has}"))
+            ImageError::input(
+                url,
+                format!("member {member} not found; executable files in the archive: {has}"),
+            )
         })
     };
     found.into_iter().zip(members).map(take).collect()
@@ -326,7 +345,10 @@ pub(crate) fn tree(store: &Store, all: &[Programs], parts: &[ProgramParts]) -> R
     let mut seen = BTreeSet::new();
     let mut put = |path: &str, entry: Entry, blob: Option<PathBuf>| {
         if !seen.insert(path.to_owned()) {
-            return Err(ImageError::input("programs", format!("more than one program is installed as {path}")));
+            return Err(ImageError::input(
+                "programs",
+                format!("more than one program is installed as {path}"),
+            ));
         }
         entries.push((entry, blob));
         Ok(())
@@ -489,7 +511,14 @@ mod tests {
             true,
             "member v1/none not found; executable files in the archive: v1/bin/other, v1/tool",
         );
-        fails("/release.tar.gz", tar, ", members: [v1/link]", Some(trusted), true, "v1/link is not a regular file");
+        fails(
+            "/release.tar.gz",
+            tar,
+            ", members: [v1/link]",
+            Some(trusted),
+            true,
+            "v1/link is not a regular file",
+        );
         fails(
             "/release.tar.gz",
             tar,
@@ -503,8 +532,8 @@ mod tests {
 
         // An endless download stops at the size limit.
         let url = format!("{}/endless", server.address);
-        let run = fetch::invocation(&url).env("CURL_CA_BUNDLE", trusted).env("no_proxy", "*");
-        let e = fetch::download(
+        let run = download::invocation(&url).env("CURL_CA_BUNDLE", trusted).env("no_proxy", "*");
+        let e = download::download(
             &Canceller::default(),
             &run,
             &url,

@@ -1,7 +1,7 @@
 //! Builds Debian bases from the real mirror. Requires root, mmdebstrap and network access to the mirror.
 
 use std::{fs, path::Path, process::Command};
-use stead_image::{BuildRequest, ImageError, Store, build, bzimage, cpio, digest};
+use stead_image::{BuildRequest, ImageError, Store, archive::cpio, build, digest, kernel::bzimage};
 use stead_model::Failure;
 use stead_testkit::{
     skip::{Skip, skip},

@@ -4,16 +4,18 @@ use proptest::{collection::vec, prelude::*, test_runner::TestRunner};
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
-    fs,
-    io::{self, Read, Write},
+    fs, io,
+    io::{Read, Write},
     os::unix::fs::MetadataExt,
     path::Path,
     process::{Command, Stdio},
 };
 use stead_image::{
     ImageError,
-    merge::{Merged, Source},
-    tarball::{Entry, Kind, TarPolicy, Writer},
+    archive::{
+        merge::{Merged, Source},
+        tarball::{Entry, Kind, TarPolicy, Writer},
+    },
 };
 use stead_model::Failure;
 

@@ -7,8 +7,11 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_image::{Store, images::build_layer, plan};
-use stead_model::{images::ImageSource, manifest::Layer};
+use stead_image::{
+    Store,
+    build::images::build_layer, plan,
+};
+use stead_model::{manifest::Layer, oci::ImageSource};
 use stead_testkit::stead_test;
 
 /// Unpacks the layer and returns its archives, sorted by name.

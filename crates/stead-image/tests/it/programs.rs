@@ -161,9 +161,15 @@ fn what_is_wrong_with_a_go_module_is_said() {
     );
     fails_with(&go("packages: [./cmd/none]"), "cannot build Go package ./cmd/none: ");
     fails_with(&go("packages: [./internal/words]"), "not a main package");
-    fails_with(&go("packages: [.], variables: {main.v: {version_of: a.b/c}}"), "go.mod does not specify a version of a.b/c");
+    fails_with(
+        &go("packages: [.], variables: {main.v: {version_of: a.b/c}}"),
+        "go.mod does not specify a version of a.b/c",
+    );
     fails_with("- go: {dir: nowhere, packages: [.]}\n", "not a directory");
-    fails_with("- go: {module: a.b/c, version: v1.0.0, packages: [.]}\n", "go mod download -json a.b/c@v1.0.0");
+    fails_with(
+        "- go: {module: a.b/c, version: v1.0.0, packages: [.]}\n",
+        "go mod download -json a.b/c@v1.0.0",
+    );
 
     fixture.write("multi/go.mod", "module example.com/multi\ngo 1.21\nrequire a.b/c v1.0.0\n");
     fails_with(&go("packages: [.]"), "go.sum is missing");
@@ -240,7 +246,11 @@ fn programs_of_a_path_are_checked() {
     assert_eq!(names("usr/local/bin"), ["o", "other", "python", "script"]);
     assert_eq!(names("opt/x"), ["script"]);
     let again = fixture.build(&store).unwrap();
-    assert_eq!((rebuilt_steps(&again), again.warnings.len()), (Vec::new(), 1), "a cached build must repeat the warning");
+    assert_eq!(
+        (rebuilt_steps(&again), again.warnings.len()),
+        (Vec::new(), 1),
+        "a cached build must repeat the warning"
+    );
 
     let fails_with = |programs: &str, expected: &str| {
         let e = fixture.error(programs);
@@ -249,7 +259,10 @@ fn programs_of_a_path_are_checked() {
     fails_with("- {path: nowhere}\n", "does not exist");
     fails_with("- {path: bin, members: [none]}\n", "listed in \"members\" but is not a regular file");
     fails_with("- {path: bin/README}\n", "not a 64-bit ELF executable or a script");
-    fails_with("- {path: bin}\n- {path: bin/script, name: python}\n", "more than one program is installed as /usr/local/bin/python");
+    fails_with(
+        "- {path: bin}\n- {path: bin/script, name: python}\n",
+        "more than one program is installed as /usr/local/bin/python",
+    );
     let mut elf = vec![0; 64];
     elf[..6].copy_from_slice(b"\x7fELF\x02\x01");
     elf[0x12] = 243;
@@ -297,7 +310,10 @@ fn shipped_recipes_agree_with_their_modules() {
     let expected = format!("v0.{}", version.strip_prefix("v1.").unwrap());
     assert!(module.replace.len() > 30);
     for (part, (by, of)) in &module.replace {
-        assert!(part == by && of.as_ref() == Some(&expected), "{part} => {by} {of:?} does not match Kubernetes {version}");
+        assert!(
+            part == by && of.as_ref() == Some(&expected),
+            "{part} => {by} {of:?} does not match Kubernetes {version}"
+        );
     }
     require_programs(&["go"]);
     let fixture = Fixture::new();

@@ -9,7 +9,9 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, digest, overlay, plan};
+use stead_image::{
+    BuildOutcome, BuildRequest, ImageError, Progress, Store, build, plan, digest, overlay,
+};
 use stead_model::{Failure, ImageName, recipe::OverlayOptions};
 use stead_os::chain;
 use stead_testkit::{
@@ -264,7 +266,11 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     assert!(!files.contains("libc.so"), "the overlay must not include the host's libc: {files}");
     assert_eq!(make().artifact, layer.artifact);
     fs::write(other.join("default/etc/other"), "2\n").unwrap();
-    assert_ne!(make().artifact, layer.artifact, "changing an overlay that the script reads must rebuild the layer");
+    assert_ne!(
+        make().artifact,
+        layer.artifact,
+        "changing an overlay that the script reads must rebuild the layer"
+    );
 
     ovl(
         "served",
@@ -275,13 +281,17 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
     let with = |programs: &str| {
         let programs = serde_json::from_str(programs).unwrap();
         let options = OverlayOptions { path: "ovl/served".into(), programs, ..options.clone() };
-        overlay::build_layer(&store, &options, fixture.dir.path()).map(|made| made.0).map_err(|e| e.to_string())
+        overlay::build_layer(&store, &options, fixture.dir.path())
+            .map(|made| made.0)
+            .map_err(|e| e.to_string())
     };
     let missing = with("[]").unwrap_err();
     assert!(missing.contains("Not executable [one]") && missing.contains("`programs`"), "{missing}");
     fs::write(fixture.path("tool"), "#!/bin/sh\n").unwrap();
     assert!(
-        with(r#"[{"path": "tool", "to": "/opt"}]"#).unwrap_err().contains("programs[0].to: must name an archive")
+        with(r#"[{"path": "tool", "to": "/opt"}]"#)
+            .unwrap_err()
+            .contains("programs[0].to: must name an archive")
     );
     let given = r#"[{"path": "tool", "name": "one", "links": ["too"]}, {"path": "tool", "name": "two", "to": "/flat.tgz"},
         {"path": "tool", "name": "three", "to": "/deep.tar.gz/v1"}, {"path": "tool", "to": "/four.gz"}]"#;
@@ -369,8 +379,14 @@ fn hostile_overlays_leave_nothing_in_the_store() {
     assert!(!fixture.path("escape").exists());
 
     fs::create_dir(fixture.path("pipes")).unwrap();
-    rustix::fs::mknodat(rustix::fs::CWD, fixture.path("pipes/p"), rustix::fs::FileType::Fifo, 0o644.into(), 0)
-        .unwrap();
+    rustix::fs::mknodat(
+        rustix::fs::CWD,
+        fixture.path("pipes/p"),
+        rustix::fs::FileType::Fifo,
+        0o644.into(),
+        0,
+    )
+    .unwrap();
     let e = overlay::build_layer(&store, &options("pipes"), fixture.dir.path()).unwrap_err();
     assert!(e.is_bad_input() && e.to_string().contains("pipes/p"), "{e}");
 }
@@ -415,14 +431,19 @@ fn damaged_archives_are_refused_whatever_they_are_compressed_with() {
         }
         // Corrupt the checksum, which follows the tar's end marker.
         fs::write(fixture.path(&name), at(good.len() - 6)).unwrap();
-        assert!(overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap_err().is_bad_input());
+        assert!(
+            overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap_err().is_bad_input()
+        );
         assert!(store.list().unwrap().is_empty());
         fs::write(fixture.path(&name), &good).unwrap();
         overlay::build_layer(&store, &options(&name), fixture.dir.path()).unwrap();
     }
     let store = fixture.store("plain");
     for (bytes, expected) in [
-        (&plain[..plain.len() - 1024], "the archive has no end marker and is truncated after entry \"etc/b\""),
+        (
+            &plain[..plain.len() - 1024],
+            "the archive has no end marker and is truncated after entry \"etc/b\"",
+        ),
         (&[][..], "the archive is empty"),
         (b"BZh91AY&SY", "unsupported compression bzip2; only gzip, xz and zstd are supported"),
     ] {
@@ -556,7 +577,8 @@ fn bad_input_is_distinguished_from_failure() {
     assert!(fails("name: t\nbase: {tar: none.tar}\n").contains("none.tar does not exist"));
     assert!(fails("name: t\nbase: {tar: base.tar}\noverlays: [none]\n").contains("overlay not found"));
     assert!(
-        fails("name: t\nbase: {tar: base.tar}\nkernel: {package: linux}\n").contains("requires a Debian base")
+        fails("name: t\nbase: {tar: base.tar}\nkernel: {package: linux}\n")
+            .contains("requires a Debian base")
     );
     assert!(
         fails("name: t\nbase: {tar: base.tar}\noverlays: [{path: ovl/one, environment: {A: b}}]\n")
@@ -754,7 +776,10 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
         assert_eq!(cat(&base, "which"), wanted);
     }
     let e = with("{path: oci, ref: v3}").unwrap_err();
-    assert!(e.is_bad_input() && e.to_string().contains("image \"v3\" not found; available images: \"v1\""), "{e}");
+    assert!(
+        e.is_bad_input() && e.to_string().contains("image \"v3\" not found; available images: \"v1\""),
+        "{e}"
+    );
     layout.index(&[layout.image(architectures().1, &[("", tar_of(&[("a", "")]))])]);
     let e = with("oci").unwrap_err();
     assert!(e.is_bad_input() && e.to_string().contains("no image for linux/"), "{e}");
@@ -823,8 +848,13 @@ fn docker_archives_are_bases() {
     fs::write(dir.join("manifest.json"), manifest.to_string()).unwrap();
     let store = fixture.store("s");
     let with = |base: &str| {
-        let tar =
-            Command::new("tar").arg("-cf").arg(fixture.path("saved.tar")).arg("-C").arg(&dir).arg(".").status();
+        let tar = Command::new("tar")
+            .arg("-cf")
+            .arg(fixture.path("saved.tar"))
+            .arg("-C")
+            .arg(&dir)
+            .arg(".")
+            .status();
         assert!(tar.unwrap().success());
         fixture.recipe(&format!("name: t\nbase: {{oci: {base}}}\n"));
         build(&store, &fixture.request(), &mut |_| ())
@@ -853,7 +883,7 @@ fn instances_get_one_root_and_metadata() {
     assert_eq!(cat(&root, "etc/os-release"), "ID=new\n");
     assert_eq!(cat(&root, "etc/motd"), "hello\n");
     let names = |path: PathBuf| -> Vec<String> {
-        let reader = stead_image::compression::decompressed(fs::File::open(path).unwrap()).unwrap();
+        let reader = stead_image::archive::compression::decompressed(fs::File::open(path).unwrap()).unwrap();
         let mut archive = tar::Archive::new(reader);
         archive.entries().unwrap().map(|e| e.unwrap().path().unwrap().display().to_string()).collect()
     };

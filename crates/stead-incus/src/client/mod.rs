@@ -21,8 +21,8 @@ pub use operations::Operation;
 pub use server::Greeting;
 
 use crate::{
-    Dialect, ETag, Error, Feature, Request, Tagged,
-    envelope::{self, Envelope},
+    Dialect, ETag, Error, Feature, Request, Tagged, envelope,
+    envelope::Envelope,
     requests,
     transport::{Answer, Endpoint, Transport},
     types::{OperationStatus, Server},
@@ -239,9 +239,10 @@ pub(crate) fn response_error(request: &Request, response: &Answer) -> Error {
     let (code, message) = match envelope::parse(&response.body) {
         Ok(Envelope::Error { code, message }) if code != 0 => (code, message),
         Ok(Envelope::Error { message, .. }) => (response.status.as_u16(), message),
-        _ => {
-            (response.status.as_u16(), response.status.canonical_reason().unwrap_or("no reason given").to_owned())
-        }
+        _ => (
+            response.status.as_u16(),
+            response.status.canonical_reason().unwrap_or("no reason given").to_owned(),
+        ),
     };
     match code {
         412 => Error::Changed { request: request.to_string() },

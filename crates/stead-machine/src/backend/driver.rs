@@ -6,13 +6,15 @@ use crate::{
     host::{HostFacts, Probed, Tool},
     links::LinkKind,
     spec::Accelerator,
-    vm::{DEFAULT_CPUS, Drive, DEFAULT_MEMORY, Nic, Vm},
+    vm::{DEFAULT_CPUS, DEFAULT_MEMORY, Drive, Nic, Vm},
 };
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use std::{io, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
-use stead_model::Bytes;
-use stead_model::format::{Format, Stored};
+use stead_model::{
+    Bytes,
+    format::{Format, Stored},
+};
 
 /// A backend's defaults for settings that the cluster file omits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,11 +111,19 @@ pub(crate) trait LiveControl: Sync {
     /// Returns the machine's I/O counters, or `None` if the VMM does not respond.
     fn traffic<'a>(&self, vm: &'a Vm) -> LocalBoxFuture<'a, Option<Traffic>>;
     /// Applies the limits in `vm` to the changed devices.
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn adjust<'a>(
+        &self,
+        vm: &'a Vm,
+        changed: &'a ChangedDevices,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Pauses the machine and writes a snapshot, from which the next boot resumes. The caller must then stop the VMM.
     ///
     /// `on_paused` runs after the machine has paused and before the snapshot becomes visible to a later boot.
-    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>>;
+    fn suspend<'a>(
+        &self,
+        vm: &'a Vm,
+        on_paused: OnPaused<'a>,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>>;
     /// Returns whether the next boot will resume from a snapshot.
     fn is_suspended(&self, dir: &Path) -> bool;
     /// Returns the names of the snapshot files, relative to the machine's directory.
@@ -181,7 +191,11 @@ pub(crate) trait Driver: Sync {
     ///
     /// `console` is a socket to attach to the serial console. Without it, console output goes to a log, as it does for
     /// cluster nodes.
-    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError>;
+    fn prepare_standalone(
+        &self,
+        vm: &Vm,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError>;
     /// Returns the commands and requests that would launch the machine, without running them.
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError>;
     /// Returns the operations available on a running machine, or `None` if the backend can only stop it.

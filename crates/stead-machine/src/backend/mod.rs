@@ -8,21 +8,25 @@ mod incus;
 mod namespace;
 mod qemu;
 
-pub use driver::{ChangedDevices, Device, DiscardScope, OnPaused, StartupTimeouts, Profile, LaunchPlan, Traffic};
+pub use driver::{
+    ChangedDevices, Device, DiscardScope, LaunchPlan, OnPaused, Profile, StartupTimeouts, Traffic,
+};
 pub use incus::RemoteMachineError;
 
 use crate::{
     MachineError, MachineSpec,
     files::Lock,
-    host::{self, HostFacts, Probed, Tool},
+    host,
+    host::{HostFacts, Probed, Tool},
     links::link_name,
-    netlink::{self, Links},
+    netlink,
+    netlink::Links,
     netns,
     spec::Accelerator,
     vm::{Vm, VmSpec},
 };
 pub(crate) use driver::Prepared;
-use driver::{Driver, LiveControl, Hotplug};
+use driver::{Driver, Hotplug, LiveControl};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -56,7 +60,8 @@ table! {
 
 /// Startup timeouts for emulated nodes on any backend. On two cores, the agent took 18 s to respond and the engine 40
 /// s.
-const EMULATED: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
+const EMULATED: StartupTimeouts =
+    StartupTimeouts { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
 
 /// Collects the host facts that determine which backends work. `state_dir` is the directory that holds machine state.
 pub fn observe(state_dir: &Path) -> HostFacts {
@@ -124,8 +129,10 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
         let in_progress = lock.is_none() && path.extension().is_some_and(|extension| extension == "new");
         if path.is_dir() && !in_progress {
             let files = fs::read_dir(&path).at("read", &path)?.flatten();
-            freed +=
-                files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.blocks() * 512).sum::<u64>();
+            freed += files
+                .filter_map(|file| file.metadata().ok())
+                .map(|metadata| metadata.blocks() * 512)
+                .sum::<u64>();
             fs::remove_dir_all(&path).at("remove", &path)?;
         }
     }
@@ -280,7 +287,10 @@ pub fn choose(host: &HostFacts) -> Choice {
         (false, None) => "KVM is unavailable (the CPU supports neither vmx nor svm)".to_owned(),
     };
     for skipped in &backends[..at] {
-        why.push_str(&format!("; {skipped} does not work: {}", unmet_requirements(*skipped, host).join(", ")));
+        why.push_str(&format!(
+            "; {skipped} does not work: {}",
+            unmet_requirements(*skipped, host).join(", ")
+        ));
     }
     match accelerator(backend, host) {
         Some(Accelerator::Kvm) => {}
@@ -351,7 +361,11 @@ pub(crate) mod tests {
         let user = HostFacts { root: false, ..no_flags };
         let choice = choose(&user);
         assert_eq!(choice.backend, Backend::Qemu);
-        assert!(choice.reason.contains("not running as root") && choice.reason.contains("slow"), "{}", choice.reason);
+        assert!(
+            choice.reason.contains("not running as root") && choice.reason.contains("slow"),
+            "{}",
+            choice.reason
+        );
     }
 
     #[test]
@@ -368,7 +382,10 @@ pub(crate) mod tests {
             assert!(ours.agent < ours.running && ours.running < EMULATED.running);
             assert_eq!(startup_timeouts(*backend, Some(Accelerator::Kvm)), ours);
             // QEMU without a recorded accelerator may be emulating.
-            assert_eq!(startup_timeouts(*backend, None), if *backend == Backend::Qemu { EMULATED } else { ours });
+            assert_eq!(
+                startup_timeouts(*backend, None),
+                if *backend == Backend::Qemu { EMULATED } else { ours }
+            );
             assert_eq!(startup_timeouts(*backend, Some(Accelerator::Tcg)), EMULATED);
         }
     }
@@ -378,7 +395,11 @@ pub(crate) mod tests {
         for host in [healthy_host(), HostFacts::default()] {
             for backend in ALL {
                 assert_eq!(backend.has_kernel(), accelerator(*backend, &host).is_some());
-                assert_eq!(unmet_requirements(*backend, &host).is_empty(), host == healthy_host(), "{backend}");
+                assert_eq!(
+                    unmet_requirements(*backend, &host).is_empty(),
+                    host == healthy_host(),
+                    "{backend}"
+                );
             }
         }
     }

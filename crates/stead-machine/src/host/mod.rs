@@ -2,12 +2,12 @@
 //!
 //! [`observe`] collects them without changing anything. [`crate::backend`] and [`crate::doctor`] draw the conclusions.
 
+mod container_limits;
 mod observe;
-mod room;
 
+pub use container_limits::containers;
 pub(crate) use observe::go_version;
 pub use observe::observe;
-pub use room::containers;
 
 use serde::Serialize;
 use std::{
@@ -33,7 +33,8 @@ pub struct HostFacts {
     /// The state of `/dev/kvm`.
     pub kvm: Device,
     /// The KVM capabilities that Firecracker requires but this host lacks.
-    #[serde(rename = "kvm_lacks")] pub missing_kvm_capabilities: Vec<&'static str>,
+    #[serde(rename = "kvm_lacks")]
+    pub missing_kvm_capabilities: Vec<&'static str>,
     /// The state of `/dev/net/tun`.
     pub tun: Device,
     /// The state of `/dev/loop-control`.
@@ -66,7 +67,8 @@ pub struct Probed {
     /// The program's version, such as `7.2.19`.
     pub version: String,
     /// A message for each feature that machines need but the program lacks.
-    #[serde(rename = "lacks")] pub problems: Vec<String>,
+    #[serde(rename = "lacks")]
+    pub problems: Vec<String>,
 }
 
 /// Whether a device node can be used.
@@ -77,8 +79,10 @@ pub enum Device {
     #[default]
     Missing,
     /// The node exists but cannot be opened.
-    #[serde(rename = "refused")] Inaccessible,
-    #[serde(rename = "opens")] Accessible,
+    #[serde(rename = "refused")]
+    Inaccessible,
+    #[serde(rename = "opens")]
+    Accessible,
 }
 
 /// The cgroup versions and controllers available on a host.

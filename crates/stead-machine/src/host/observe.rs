@@ -5,7 +5,8 @@ use crate::sys;
 use rustix::io::Errno;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs,
+    fs::File,
     net::{Ipv6Addr, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
@@ -14,8 +15,8 @@ use stead_model::Bytes;
 use stead_os::{
     Program,
     cgroup::{Version, hierarchies, memory_limit_files},
-    command,
-    mountinfo::{self, Mount},
+    command, mountinfo,
+    mountinfo::Mount,
 };
 
 /// Go normally responds in milliseconds. If it hangs, it is treated as not installed.

@@ -244,7 +244,8 @@ mod tests {
                     interface.poll(Instant::now(), &mut device, &mut sockets);
                     break;
                 }
-                let pause = interface.poll_delay(Instant::now(), &sockets).map_or(MAX_POLL_INTERVAL, Into::into);
+                let pause =
+                    interface.poll_delay(Instant::now(), &sockets).map_or(MAX_POLL_INTERVAL, Into::into);
                 if let Ok(frame) = timeout(pause.min(Duration::from_millis(50)), answered.recv()).await {
                     device.arrived.push_back(frame.unwrap());
                 }

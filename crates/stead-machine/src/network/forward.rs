@@ -73,7 +73,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
 impl Targets {
     fn new(published: &PublishTarget) -> Arc<Self> {
         let targets = [published.target].into_iter().chain(published.others.iter().copied()).collect();
-        Arc::new(Self { addresses: targets, preferred: AtomicUsize::new(0), identity: published.identity.clone() })
+        Arc::new(Self {
+            addresses: targets,
+            preferred: AtomicUsize::new(0),
+            identity: published.identity.clone(),
+        })
     }
 
     /// Connects to a target, with mutual TLS if an identity is configured.
@@ -98,7 +102,8 @@ impl Targets {
         let first = self.preferred.load(Ordering::Relaxed);
         let mut failure = io::ErrorKind::NotFound.into();
         for at in (first..first + count).map(|at| at % count) {
-            let connecting = tokio::time::timeout(FAILOVER_TIMEOUT, connect_to_node(self.addresses[at])).await;
+            let connecting =
+                tokio::time::timeout(FAILOVER_TIMEOUT, connect_to_node(self.addresses[at])).await;
             match connecting.map_err(|_| io::ErrorKind::TimedOut.into()).flatten() {
                 Ok(node) => {
                     self.preferred.store(at, Ordering::Relaxed);

@@ -3,27 +3,29 @@
 //! This module manages the namespace `stead-<cluster>`, its contents, and the veth and nftables table on the host that
 //! provide egress. Each machine's supervisor attaches that machine's interfaces.
 
+pub mod capture;
+mod dns_forwarder;
+mod dns_probe;
 mod dnsmasq;
 pub mod faults;
 pub(crate) mod forward;
 mod nat;
 mod pasta;
 pub mod pcapng;
-mod probe;
-mod relay;
 pub mod spec;
 mod supervisor;
-pub mod watch;
 
 pub use nat::NatError;
 pub use spec::*;
 pub use supervisor::run;
 
 use crate::{
-    DaemonError, LinkError, TeardownError,
-    daemon::{self, StopMode},
-    files::{self, Durability, Lock},
-    netlink::{self, Links},
+    DaemonError, LinkError, TeardownError, daemon,
+    daemon::StopMode,
+    files,
+    files::{Durability, Lock},
+    netlink,
+    netlink::Links,
     netns, sys,
     teardown::Failures,
 };
@@ -197,7 +199,8 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
             Some(NetworkState { error: Some(error), .. }) => return Err(NetworkError::Reported(error)),
             _ if !files::is_supervised(&spec.dir) => {
                 let last: Option<NetworkState> = files::read_json(&spec.dir.join("state.json"));
-                let why = last.and_then(|s| s.error).unwrap_or_else(|| "the network supervisor exited".to_owned());
+                let why =
+                    last.and_then(|s| s.error).unwrap_or_else(|| "the network supervisor exited".to_owned());
                 return Err(NetworkError::Reported(why));
             }
             _ if Instant::now() > deadline => {

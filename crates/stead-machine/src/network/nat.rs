@@ -10,9 +10,10 @@
 
 use super::HostNetworkSpec;
 use crate::{
-    LinkError, TeardownError,
-    files::{self, Durability, Lock},
-    netlink::{self, Links, VethPeer},
+    LinkError, TeardownError, files,
+    files::{Durability, Lock},
+    netlink,
+    netlink::{Links, VethPeer},
     netns, session,
     teardown::Failures,
 };
@@ -25,8 +26,10 @@ use std::{
     os::fd::{AsFd, BorrowedFd},
     path::{Path, PathBuf},
 };
-use stead_model::ClusterName;
-use stead_model::format::{Format, Stored};
+use stead_model::{
+    ClusterName,
+    format::{Format, Stored},
+};
 use stead_os::{CommandError, PathContext, PathError, Program};
 
 /// The name of the uplink inside the namespace.

@@ -1,12 +1,7 @@
 //! Provides egress for a rootless cluster with pasta, which makes the cluster's connections as the current user.
 
 use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
-use crate::{
-    files,
-    netlink::{self, Links},
-    netns,
-    tether::SupervisedChild,
-};
+use crate::{child::SupervisedChild, files, netlink, netlink::Links, netns};
 use ipnet::Ipv4Net;
 use std::{
     fs::File,

@@ -4,18 +4,14 @@
 //! These run only while the supervisor holds the network's lock. The namespace outlives the supervisor.
 
 use super::{
-    HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dnsmasq,
+    HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dns_forwarder,
+    dns_forwarder::DnsForwarder,
+    dns_probe, dnsmasq,
     faults::FaultController,
-    forward::{Forwarder, Connector},
-    nat, pasta, probe,
-    relay::{self, DnsForwarder},
+    forward::{Connector, Forwarder},
+    nat, pasta,
 };
-use crate::{
-    daemon,
-    files::{self, Durability},
-    netns, session,
-    tether::SupervisedChild,
-};
+use crate::{child::SupervisedChild, daemon, files, files::Durability, netns, session};
 use rustix::process::Signal;
 use std::{
     collections::BTreeMap,
@@ -147,7 +143,9 @@ async fn supervise(spec: HostNetworkSpec) -> Result<(), NetworkError> {
 }
 
 /// Applies the faults that are due and returns the time of the next check.
-async fn apply_faults(mut wires: FaultController) -> Result<(FaultController, Option<Instant>), NetworkError> {
+async fn apply_faults(
+    mut wires: FaultController,
+) -> Result<(FaultController, Option<Instant>), NetworkError> {
     let task = tokio::task::spawn_blocking(move || {
         let next = wires.converge();
         (wires, next.map(|next| Instant::now() + next))
@@ -286,7 +284,7 @@ impl Supervisor {
                 source,
             })?);
         }
-        let config = dnsmasq::config(&self.spec, self.relay.as_ref().map(|_| relay::ADDRESS));
+        let config = dnsmasq::config(&self.spec, self.relay.as_ref().map(|_| dns_forwarder::ADDRESS));
         if config == self.config && self.dnsmasq.is_some() == config.is_some() {
             return Ok(());
         }
@@ -346,14 +344,17 @@ async fn wait_for_dns(spec: &HostNetworkSpec, child: &mut SupervisedChild) -> Re
         loop {
             let name = spec.netns();
             let query = tokio::task::spawn_blocking(move || {
-                netns::inside(netns::open(&name)?.as_fd(), || probe::responds(address))
+                netns::inside(netns::open(&name)?.as_fd(), || dns_probe::responds(address))
             });
             if query.await.is_ok_and(|answer| answer.is_ok()) {
                 break;
             }
             if let Some(ended) = child.try_wait() {
                 let why = ended.map_or_else(|e| e.to_string(), |status| status.to_string());
-                return Err(NetworkError::Dnsmasq { reason: format!("the process exited: {why}"), log: log() });
+                return Err(NetworkError::Dnsmasq {
+                    reason: format!("the process exited: {why}"),
+                    log: log(),
+                });
             }
             if Instant::now() > deadline {
                 let why = format!("no response on {address} within {} s", DNS_TIMEOUT.as_secs());

@@ -2,11 +2,8 @@
 //! one.
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend,
-    daemon::{self, StopMode},
-    files::{self, Durability},
-    teardown::Failures,
-    vm::VmSpec,
+    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend, daemon, daemon::StopMode,
+    files, files::Durability, teardown::Failures, vm::VmSpec,
 };
 use rustix::process::Signal;
 use std::{
@@ -16,8 +13,7 @@ use std::{
     thread,
     time::Duration,
 };
-use stead_model::cluster::Backend;
-use stead_model::format::Stored;
+use stead_model::{cluster::Backend, format::Stored};
 use stead_os::PathContext;
 
 /// A supervisor normally writes its state immediately. The margin is for overloaded hosts.
@@ -132,8 +128,9 @@ pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
     let specs: Vec<Option<MachineSpec>> =
         dirs.iter().map(|d| files::read_json(&d.join("machine.json"))).collect();
     // These supervisors can be killed outright, because `cleanup_all` does their cleanup in one batch.
-    let swept =
-        |spec: &Option<MachineSpec>| spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_stops_guest());
+    let swept = |spec: &Option<MachineSpec>| {
+        spec.as_ref().is_some_and(|s| backend::driver(s.backend).cleanup_stops_guest())
+    };
     let (batched, individually): (Vec<usize>, Vec<usize>) = (0..dirs.len()).partition(|i| swept(&specs[*i]));
     let mut results: Vec<Result<(), MachineError>> = dirs.iter().map(|_| Ok(())).collect();
     let paths: Vec<&Path> = batched.iter().map(|i| dirs[*i].as_path()).collect();

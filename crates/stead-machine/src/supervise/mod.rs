@@ -16,17 +16,18 @@
 mod control;
 
 pub use control::{
-    mark_stopping, cleanup, cleanup_all, cleanup_standalone, directories_of, discard_all, stop_orphans, finish_stop,
-    discard_suspended_state, is_stopping, kill, kill_all, last_state, disk_full_marker, observe, orphans, spawn, spawn_standalone, stop,
-    suspend_lock,
+    cleanup, cleanup_all, cleanup_standalone, directories_of, discard_all, discard_suspended_state,
+    disk_full_marker, finish_stop, is_stopping, kill, kill_all, last_state, mark_stopping, observe, orphans,
+    spawn, spawn_standalone, stop, stop_orphans, suspend_lock,
 };
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError,
-    backend::{self, Prepared},
-    console::{self, Terminal},
-    daemon,
-    files::{self, Durability},
+    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend,
+    backend::Prepared,
+    console,
+    console::Terminal,
+    daemon, files,
+    files::Durability,
     guest::{Exit, Guest},
     vm::VmSpec,
 };
@@ -133,8 +134,9 @@ async fn supervise(
 ) -> Result<(), MachineError> {
     let dir = context.dir;
     let mut signals = StopSignals::listen().at("install signal handlers for", dir)?;
-    let _lock =
-        daemon::hold(dir, tied).at("lock", dir)?.ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
+    let _lock = daemon::hold(dir, tied)
+        .at("lock", dir)?
+        .ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
     let mut state_file = StateFile::open(dir)?;
     let ran = match prepare() {
         Ok(mut machine) => boot_loop(context, &mut *machine, &mut state_file, &mut signals).await,
@@ -165,7 +167,8 @@ pub fn run_foreground(spec: &VmSpec, console: &Terminal) -> Result<(), MachineEr
         let mut state_file = StateFile::open(&vm.dir)?;
         let console_end = console.machine_end().map_err(MachineError::start(&vm.name))?;
         let mut machine = backend::driver(spec.backend).prepare_standalone(vm, Some(console_end))?;
-        boot_loop(&Context::standalone(spec, Some(console)), &mut *machine, &mut state_file, &mut signals).await
+        boot_loop(&Context::standalone(spec, Some(console)), &mut *machine, &mut state_file, &mut signals)
+            .await
     })
 }
 
@@ -288,7 +291,12 @@ async fn boot_loop(
 
 /// Stops a running guest: gracefully within `grace`, or immediately if a signal requests that before or during the
 /// shutdown. Returns a message if the graceful shutdown timed out.
-async fn stop_guest(grace: Duration, guest: &mut dyn Guest, request: StopRequest, signals: &mut StopSignals) -> Option<String> {
+async fn stop_guest(
+    grace: Duration,
+    guest: &mut dyn Guest,
+    request: StopRequest,
+    signals: &mut StopSignals,
+) -> Option<String> {
     let mut late = None;
     if request != StopRequest::Kill {
         guest.request_shutdown();

@@ -8,14 +8,15 @@ use crate::{
     world::{alive, eventually, exe, in_netns, ip, traces, unique, within},
 };
 use std::{
-    fs::{self, Permissions},
+    fs,
+    fs::Permissions,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 use stead_machine::{
-    Accelerator, MachineError, MachinePhase, MachineSpec,
-    backend::{self, ChangedDevices},
+    Accelerator, MachineError, MachinePhase, MachineSpec, backend,
+    backend::ChangedDevices,
     supervise,
     vm::{Drive, Extras, Link, Nic, Owner, Vm, VmSpec},
 };
@@ -23,7 +24,7 @@ use stead_model::{
     Bytes,
     cluster::Backend,
     machine::{ConsoleRate, RngWord},
-    rates::{Limits, Rate},
+    rate_limit::{Limits, Rate},
 };
 use stead_testkit::{
     needs::Needs,
@@ -72,7 +73,11 @@ fn node_boots_stops_and_powers_off() {
     let (s, supervisor) = machine(&up, &image, &exe());
     supervise::spawn(&supervisor, &s).expect("spawn");
     let answers = || {
-        assert!(supervise::observe(&s.dir).is_some(), "the machine exited: {:?}", supervise::last_state(&s.dir));
+        assert!(
+            supervise::observe(&s.dir).is_some(),
+            "the machine exited: {:?}",
+            supervise::last_state(&s.dir)
+        );
         in_netns(&up.netns(), &["ping", "-c1", "-W1", "10.88.0.2"]).status.success()
     };
     within(BOOT, "the node to respond", answers);
@@ -95,7 +100,9 @@ fn node_boots_stops_and_powers_off() {
 
 /// Runs a real Firecracker from PATH up to the start of the guest, which needs KVM.
 fn real_firecracker_accepts_a_node() {
-    let Some(real) = stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe()) else {
+    let Some(real) =
+        stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())
+    else {
         skip(Skip::MissingProgram("firecracker".into()));
     };
     let image = Image::base();
@@ -162,7 +169,12 @@ fn suspended_machine_resumes() {
     let before = console_text().matches("count ").count();
     supervise::spawn_standalone(&supervisor, &s, false).expect("spawn again");
     within(BOOT, "the guest to resume", || console_text().contains(&format!("count {}.", before + 3)));
-    assert_eq!(console_text().matches("count 1.").count(), 1, "the guest rebooted instead of resuming: {}", console_text());
+    assert_eq!(
+        console_text().matches("count 1.").count(),
+        1,
+        "the guest rebooted instead of resuming: {}",
+        console_text()
+    );
     // The snapshot is used only once.
     assert!(!backend::is_suspended(&s));
     supervise::kill(&s.vm.dir).expect("kill");
@@ -200,12 +212,16 @@ fn jail_confines_the_vmm() {
             .expect("read the process's root")
             .map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned())
             .collect();
-        assert!(!entries.contains(&"usr".to_owned()) && entries.contains(&"drive0".to_owned()), "{entries:?}");
+        assert!(
+            !entries.contains(&"usr".to_owned()) && entries.contains(&"drive0".to_owned()),
+            "{entries:?}"
+        );
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("read the process's cgroups");
         assert!(groups.contains("/stead/-alone/alone-"), "{groups}");
         let traffic = wait(backend::traffic(&s)).expect("traffic counters");
         assert_eq!((traffic.read, traffic.sent), (Bytes(4096), Some(Bytes(60))));
-        wait(backend::adjust(&s, &ChangedDevices { drives: vec![0], ..ChangedDevices::default() })).expect("adjust");
+        wait(backend::adjust(&s, &ChangedDevices { drives: vec![0], ..ChangedDevices::default() }))
+            .expect("adjust");
         // The jailed process must die with its supervisor.
         stead_testkit::host::run("kill", &["-KILL", &supervisor_pid.to_string()]);
         eventually("the VMM to exit with its supervisor", || !alive(pid));
@@ -220,7 +236,9 @@ fn jail_confines_the_vmm() {
 
 /// A real Firecracker accepts every machine feature, with and without a jail, up to the start of the guest.
 fn real_firecracker_accepts_every_feature() {
-    let Some(real) = stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe()) else {
+    let Some(real) =
+        stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())
+    else {
         skip(Skip::MissingProgram("firecracker".into()));
     };
     let image = Image::base();

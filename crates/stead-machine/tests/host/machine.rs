@@ -3,7 +3,7 @@
 use crate::{
     Test,
     network::Up,
-    world::{SOON, alive, wait_for_value, assert_no_traces, eventually, exe, sh, traces},
+    world::{SOON, alive, assert_no_traces, eventually, exe, sh, traces, wait_for_value},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::{

@@ -2,15 +2,15 @@
 //! includes the path of the offending key.
 
 use super::{
-    BackendChoice, GENERATED_MAC_PREFIX, ClusterSpec, Engine, EngineKind, MachineDefaults, Network, Nodes, Publish,
-    ResolvedNode,
+    BackendChoice, ClusterSpec, Engine, EngineKind, GENERATED_MAC_PREFIX, MachineDefaults, Network, Nodes,
+    Publish, ResolvedNode,
     lab::{NODE, ROUTER, TESTER},
 };
 use crate::{
+    cluster::topology::Topology,
     preseed,
     recipe::SystemSpec,
     sizes::{Bytes, Memory},
-    topology::Topology,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::BTreeMap, net::IpAddr};
@@ -67,7 +67,9 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     }
     match (&spec.kubernetes, spec.engine_kind()) {
         (Some(_), Some(kind)) if !kind.has_control_planes() => {
-            let reason = format!("kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}");
+            let reason = format!(
+                "kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}"
+            );
             return Err(("kubernetes".to_owned(), reason));
         }
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
@@ -92,7 +94,10 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
         if let Some(bad) = arguments
             .find(|word| word.is_empty() || word.contains(|c: char| c.is_whitespace() || c.is_control()))
         {
-            return fail("kernel_arguments", format!("{bad:?} is not a single argument; put each argument in its own list entry"));
+            return fail(
+                "kernel_arguments",
+                format!("{bad:?} is not a single argument; put each argument in its own list entry"),
+            );
         }
         if let Some(Memory::Amount(amount)) = machine.memory {
             let (minimum, node_kind) = if has_engine && is_member {
@@ -105,7 +110,10 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
                 (MIN_MEMORY, "a node")
             };
             if amount < minimum {
-                return fail("memory", format!("{amount} is too small: {node_kind} needs at least {minimum}"));
+                return fail(
+                    "memory",
+                    format!("{amount} is too small: {node_kind} needs at least {minimum}"),
+                );
             }
         }
         Ok(())
@@ -125,13 +133,18 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
         return Ok(());
     }
     if !spec.faults.is_empty() {
-        return Err(("faults".into(), "faults cannot be injected into a cluster that runs on a remote".into()));
+        return Err((
+            "faults".into(),
+            "faults cannot be injected into a cluster that runs on a remote".into(),
+        ));
     }
     let instance = |node: &crate::NodeName| format!("{}-{node}", spec.name);
     match spec.node_names().iter().map(instance).find(|name| name.len() > MAX_INSTANCE_NAME) {
         Some(name) => Err((
             "name".into(),
-            format!("the instance name {name} would exceed {MAX_INSTANCE_NAME} characters; shorten the cluster or node name"),
+            format!(
+                "the instance name {name} would exceed {MAX_INSTANCE_NAME} characters; shorten the cluster or node name"
+            ),
         )),
         None => Ok(()),
     }
@@ -149,18 +162,22 @@ fn check_remote(
     let is_remote = matches!(backend, Some(BackendChoice::Fixed(backend)) if backend.is_remote());
     let has_pool = machine.disks.iter().flatten().any(|disk| disk.role == super::DiskRole::Storage);
     match (is_remote, &spec.machine.remote) {
-        _ if machine.remote.is_some() && machine.remote != spec.machine.remote => {
-            Err(("remote", "all nodes must run on the same remote; set `remote` in the top-level `machine` section"))
-        }
+        _ if machine.remote.is_some() && machine.remote != spec.machine.remote => Err((
+            "remote",
+            "all nodes must run on the same remote; set `remote` in the top-level `machine` section",
+        )),
         (true, None) => Err((
             "backend",
             "this backend requires `remote` in the top-level `machine` section; use a name from `stead fleet trust`",
         )),
         (false, Some(_)) => Err(("backend", "every node must use `backend: incus` when `remote` is set")),
-        (false, None) if machine.privileged.is_some() => Err(("privileged", "this key requires `backend: incus`")),
-        (true, _) if machine.persistent_root == Some(true) => {
-            Err(("persistent_root", "disks on a remote are directories, which cannot store a persistent root"))
+        (false, None) if machine.privileged.is_some() => {
+            Err(("privileged", "this key requires `backend: incus`"))
         }
+        (true, _) if machine.persistent_root == Some(true) => Err((
+            "persistent_root",
+            "disks on a remote are directories, which cannot store a persistent root",
+        )),
         (true, _) if has_pool => {
             Err(("disks", "disks on a remote are directories, which cannot be used as a storage pool"))
         }
@@ -176,7 +193,10 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
             if ![NODE, ROUTER, TESTER].contains(&role.as_str()) && !spec.roles.contains_key(role) {
                 let known: Vec<&str> = spec.roles.keys().map(|role| role.as_str()).collect();
                 let known = [&[NODE, ROUTER, TESTER][..], &known[..]].concat().join(", ");
-                return Err((format!("nodes[{i}].role"), format!("unknown role {role}, expected one of {known}")));
+                return Err((
+                    format!("nodes[{i}].role"),
+                    format!("unknown role {role}, expected one of {known}"),
+                ));
             }
         }
     }
@@ -188,7 +208,12 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
             }
             // Node names have at most 48 characters, including a number of up to four digits.
             if *count > 0 && role.as_str().len() > 44 {
-                return Err((key, format!("role name {role} is too long: at most 44 characters leave space for the node number")));
+                return Err((
+                    key,
+                    format!(
+                        "role name {role} is too long: at most 44 characters leave space for the node number"
+                    ),
+                ));
             }
         }
     }
@@ -211,15 +236,20 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
         let fail = |key: &str, reason: String| Err((format!("networks[{i}].{key}"), reason));
         if network.over.is_empty() {
             return match (network.vlan, network.bond) {
-                (Some(_), _) => fail("vlan", "a VLAN requires `over`, which names its parent network".to_owned()),
-                (_, Some(_)) => fail("bond", "a bond requires `over`, which lists the networks to aggregate".to_owned()),
+                (Some(_), _) => {
+                    fail("vlan", "a VLAN requires `over`, which names its parent network".to_owned())
+                }
+                (_, Some(_)) => {
+                    fail("bond", "a bond requires `over`, which lists the networks to aggregate".to_owned())
+                }
                 (None, None) => continue,
             };
         }
         if i == 0 {
             return fail(
                 "over",
-                "the first network cannot be a VLAN or bond, because Stead connects to the nodes over it".to_owned(),
+                "the first network cannot be a VLAN or bond, because Stead connects to the nodes over it"
+                    .to_owned(),
             );
         }
         let is_before = |over: &&String| spec.networks[..i].iter().any(|other| other.name == **over);
@@ -231,7 +261,10 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
                 return fail("vlan", format!("{id} is not between 1 and 4094"));
             }
             Some(_) if network.over.len() > 1 => {
-                return fail("over", "a VLAN has exactly one parent network; to use several, bond them first".to_owned());
+                return fail(
+                    "over",
+                    "a VLAN has exactly one parent network; to use several, bond them first".to_owned(),
+                );
             }
             Some(_) if network.bond.is_some() => {
                 return fail("bond", "a network cannot have both `vlan` and `bond`".to_owned());
@@ -246,15 +279,15 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
                 network.over.contains(&other.name) && (other.vlan.is_some() || !other.over.is_empty())
             }) =>
             {
-                return fail(
-                    "over",
-                    "a bond cannot contain VLANs or other bonds".to_owned(),
-                );
+                return fail("over", "a bond cannot contain VLANs or other bonds".to_owned());
             }
             None => {}
         }
         if network.nat {
-            return fail("nat", "NAT is not available on a VLAN or bond, because the host is not attached to it".to_owned());
+            return fail(
+                "nat",
+                "NAT is not available on a VLAN or bond, because the host is not attached to it".to_owned(),
+            );
         }
     }
     Ok(())
@@ -278,9 +311,14 @@ fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError>
             return fail("", e.to_string());
         }
         match (rule.every, rule.lasts) {
-            (Some(_), None) => return fail(".every", "`every` requires `for`, the duration of each occurrence".to_owned()),
+            (Some(_), None) => {
+                return fail(".every", "`every` requires `for`, the duration of each occurrence".to_owned());
+            }
             (Some(every), Some(lasts)) if every.0 <= lasts.0 => {
-                return fail(".every", format!("the period {every} must be longer than the duration {lasts}"));
+                return fail(
+                    ".every",
+                    format!("the period {every} must be longer than the duration {lasts}"),
+                );
             }
             _ => {}
         }
@@ -361,8 +399,10 @@ pub(super) fn overlap(a: &IpNet, b: &IpNet) -> bool {
 }
 
 pub(super) fn unusable(prefix: IpNet) -> Option<&'static str> {
-    let v4 = UNUSABLE_V4.iter().filter_map(|(p, reason)| Some((IpNet::V4(p.parse::<Ipv4Net>().ok()?), *reason)));
-    let v6 = UNUSABLE_V6.iter().filter_map(|(p, reason)| Some((IpNet::V6(p.parse::<Ipv6Net>().ok()?), *reason)));
+    let v4 =
+        UNUSABLE_V4.iter().filter_map(|(p, reason)| Some((IpNet::V4(p.parse::<Ipv4Net>().ok()?), *reason)));
+    let v6 =
+        UNUSABLE_V6.iter().filter_map(|(p, reason)| Some((IpNet::V6(p.parse::<Ipv6Net>().ok()?), *reason)));
     v4.chain(v6).find(|(p, _)| overlap(p, &prefix)).map(|(_, reason)| reason)
 }
 
@@ -392,7 +432,9 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
             if let [one, other, ..] = of_family.as_slice() {
                 return Err((
                     format!("nodes[{i}].addresses"),
-                    format!("{one} and {other} are in the same address family, but a node can have only one address per family"),
+                    format!(
+                        "{one} and {other} are in the same address family, but a node can have only one address per family"
+                    ),
                 ));
             }
         }
@@ -403,7 +445,9 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
     for node in spec.resolve() {
         for nic in &node.nics {
             let network = spec.networks.iter().find(|network| network.name == nic.network);
-            if let Some(reason) = network.and_then(|network| invalid_node_address(&node, network, &nic.addresses)) {
+            if let Some(reason) =
+                network.and_then(|network| invalid_node_address(&node, network, &nic.addresses))
+            {
                 return Err((number_key(spec, &node), format!("{reason} on network {}", nic.network)));
             }
             for address in nic.addresses.iter().map(IpNet::addr) {
@@ -424,7 +468,12 @@ fn invalid_node_address(node: &ResolvedNode, network: &Network, addresses: &[IpN
     };
     let has_place = |address: &IpNet| prefixes_of(network).any(|(_, prefix)| is_of(prefix, address.addr()));
     let lost = addresses.iter().find(|address| !has_place(address))?;
-    Some(format!("{} has number {}, which gives the unusable address {}", node.name, node.number, lost.addr()))
+    Some(format!(
+        "{} has number {}, which gives the unusable address {}",
+        node.name,
+        node.number,
+        lost.addr()
+    ))
 }
 
 /// Returns the path of the key that determines a node's number.

@@ -5,15 +5,16 @@
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
-    check::{KeyError, overlap, prefixes_of, conflicting_publish, unusable},
+    check::{KeyError, conflicting_publish, overlap, prefixes_of, unusable},
 };
 use crate::{
-    images::{self, ImageSource},
     kubernetes::{
         API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, PodNetwork, ProxyMode,
         REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
     },
     names::NodeName,
+    oci,
+    oci::ImageSource,
     recipe::Scalar,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -241,7 +242,7 @@ impl ClusterSpec {
         check_components(options)?;
         check_labels(self, options)?;
         let api_names = self.api_names(options)?;
-        images::check_all(&options.images).or_else(|(key, reason)| fail(&key, reason))?;
+        oci::check_all(&options.images).or_else(|(key, reason)| fail(&key, reason))?;
         if let Some(at) = options.manifests.iter().position(String::is_empty) {
             return fail(&format!("manifests[{at}]"), "the path is empty".to_owned());
         }
@@ -253,8 +254,8 @@ impl ClusterSpec {
             return fail("registry", "0 is not a valid port".to_owned());
         }
         let first = nodes.first().and_then(|node| node.nics.first()).zip(families.first());
-        let serves =
-            first.and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
+        let serves = first
+            .and_then(|(nic, family)| nic.addresses.iter().map(IpNet::addr).find(|a| family.contains(a)));
         let registry = options.registry.zip(serves);
         let registry = registry.map(|(port, ip)| Registry { port, address: (ip, REGISTRY_PORT).into() });
         let workers = nodes.len() > options.control_planes() as usize;
@@ -351,7 +352,8 @@ fn fail<T>(key: &str, reason: String) -> Result<T, KeyError> {
 fn check_control_planes(options: &Kubernetes, nodes: usize) -> Result<(), KeyError> {
     let count = options.control_planes();
     if ![1, 3, 5].contains(&count) {
-        let reason = format!("{count} is not 1, 3 or 5; an even number of control planes adds no fault tolerance");
+        let reason =
+            format!("{count} is not 1, 3 or 5; an even number of control planes adds no fault tolerance");
         return fail("control_planes", reason);
     }
     if count as usize > nodes {
@@ -436,7 +438,9 @@ fn explicit_ranges(
             return reject(format!("{range} is {family}, which is not one of the cluster's IP families"));
         }
         if let Some(other) = ranges[..at].iter().find(|r| IpFamily::of_range(r) == family) {
-            return reject(format!("{other} and {range} are in the same IP family, but only one range per family is allowed"));
+            return reject(format!(
+                "{other} and {range} are in the same IP family, but only one range per family is allowed"
+            ));
         }
         if let Some(reason) = unusable(range) {
             return reject(format!("{range} {reason}"));
@@ -448,9 +452,10 @@ fn explicit_ranges(
     }
     let of = |family: &IpFamily| ranges.iter().find(|r| IpFamily::of_range(r) == *family).map(IpNet::trunc);
     match families.iter().find(|f| of(f).is_none()) {
-        Some(missing) if !ranges.is_empty() => {
-            fail(key, format!("the {missing} range is missing; list one range per IP family, or omit the key"))
-        }
+        Some(missing) if !ranges.is_empty() => fail(
+            key,
+            format!("the {missing} range is missing; list one range per IP family, or omit the key"),
+        ),
         _ => Ok(families.iter().filter_map(of).collect()),
     }
 }
@@ -464,11 +469,16 @@ fn default_ranges(
 ) -> Result<Vec<IpNet>, KeyError> {
     let mut ranges = Vec::new();
     for family in families {
-        let all =
-            candidates.iter().filter_map(|c| c.parse::<IpNet>().ok()).filter(|c| IpFamily::of_range(c) == *family);
+        let all = candidates
+            .iter()
+            .filter_map(|c| c.parse::<IpNet>().ok())
+            .filter(|c| IpFamily::of_range(c) == *family);
         let free = all.into_iter().find(|c| !taken.iter().any(|(r, _)| overlap(r, c)));
         let Some(free) = free else {
-            return fail(key, format!("every default {family} range overlaps with a network; set this key explicitly"));
+            return fail(
+                key,
+                format!("every default {family} range overlaps with a network; set this key explicitly"),
+            );
         };
         taken.push((free, key.to_owned()));
         ranges.push(free);
@@ -487,13 +497,15 @@ fn check_pod_capacity(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Res
         };
         let manager = options.components.get(&Component::ControllerManager);
         let part = match manager.and_then(|m| m.arguments.get(argument)) {
-            Some(value) => match value.0.parse().ok().filter(|part| *part <= IpFamily::of_range(range).bits()) {
-                Some(part) => part,
-                None => {
-                    let key = format!("components.controller_manager.arguments.{argument}");
-                    return fail(&key, format!("{:?} is not a valid prefix length", value.0));
+            Some(value) => {
+                match value.0.parse().ok().filter(|part| *part <= IpFamily::of_range(range).bits()) {
+                    Some(part) => part,
+                    None => {
+                        let key = format!("components.controller_manager.arguments.{argument}");
+                        return fail(&key, format!("{:?} is not a valid prefix length", value.0));
+                    }
                 }
-            },
+            }
             None => default_length,
         };
         let bits = part.checked_sub(range.prefix_len());
@@ -501,14 +513,17 @@ fn check_pod_capacity(options: &Kubernetes, pods: &[IpNet], nodes: usize) -> Res
         if capacity < nodes {
             let reason = match capacity {
                 0 => format!("{range} is too small: each node needs a /{part}"),
-                _ => format!("{range} fits only {capacity} nodes at a /{part} each, but the cluster has {nodes}"),
+                _ => format!(
+                    "{range} fits only {capacity} nodes at a /{part} each, but the cluster has {nodes}"
+                ),
             };
             return fail("pod_cidrs", reason);
         }
         if let (IpNet::V6(_), Some(bits)) = (range, bits.filter(|bits| *bits > MAX_NODE_BITS)) {
             let longest = range.prefix_len() + bits - MAX_NODE_BITS;
-            let reason =
-                format!("{range} is too large: with a /{part} per node, the largest allowed range is a /{longest}");
+            let reason = format!(
+                "{range} is too large: with a /{part} per node, the largest allowed range is a /{longest}"
+            );
             return fail("pod_cidrs", reason);
         }
     }
@@ -520,7 +535,8 @@ fn check_service_capacity(options: &Kubernetes, services: &[IpNet]) -> Result<()
         let all = IpFamily::of_range(range).bits();
         let bits = all - range.prefix_len();
         if bits < MIN_SERVICE_BITS {
-            let reason = format!("{range} is too small: the smallest allowed range is a /{}", all - MIN_SERVICE_BITS);
+            let reason =
+                format!("{range} is too small: the smallest allowed range is a /{}", all - MIN_SERVICE_BITS);
             return fail("service_cidrs", reason);
         }
         if options.bootstrap == Bootstrap::Kubeadm && bits > MAX_KUBEADM_SERVICE_BITS {
@@ -565,9 +581,13 @@ fn load_balancers(
     };
     let mut ranges: Vec<IpNet> = Vec::new();
     for (at, range) in given.iter().map(IpNet::trunc).enumerate() {
-        let reject = |reason: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {reason}"));
+        let reject =
+            |reason: String| fail(&format!("load_balancer_cidrs[{at}]"), format!("{range} {reason}"));
         if !families.contains(&IpFamily::of_range(&range)) {
-            return reject(format!("is {}, which is not one of the cluster's IP families", IpFamily::of_range(&range)));
+            return reject(format!(
+                "is {}, which is not one of the cluster's IP families",
+                IpFamily::of_range(&range)
+            ));
         }
         if !prefixes.iter().any(|p| p.contains(&range)) {
             let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
@@ -726,7 +746,12 @@ fn check_components(options: &Kubernetes) -> Result<(), KeyError> {
         let key = format!("components.{component}.configuration");
         match (&extra.configuration, managed_configuration(*component)) {
             (serde_json::Value::Null, _) => {}
-            (_, None) => return fail(&key, "only kubelet and proxy have a configuration file; use `arguments` instead".to_owned()),
+            (_, None) => {
+                return fail(
+                    &key,
+                    "only kubelet and proxy have a configuration file; use `arguments` instead".to_owned(),
+                );
+            }
             (serde_json::Value::Object(keys), Some(list)) => {
                 if let Some((name, reason)) = keys.keys().find_map(|name| Some((name, own(list, name)?))) {
                     return fail(&format!("{key}.{name}"), reason);
@@ -897,14 +922,26 @@ mod tests {
                 "is too small: each node needs a /24",
             ),
             (section("ip_families: [ipv4]\npod_cidrs: [127.0.0.0/16]"), 7, "is loopback"),
-            (section("ip_families: [ipv6]\npod_cidrs: ['fd01::/40']"), 7, "the largest allowed range is a /48"),
-            (section("ip_families: [ipv4]\nservice_cidrs: [10.1.0.0/29]"), 7, "the smallest allowed range is a /28"),
+            (
+                section("ip_families: [ipv6]\npod_cidrs: ['fd01::/40']"),
+                7,
+                "the largest allowed range is a /48",
+            ),
+            (
+                section("ip_families: [ipv4]\nservice_cidrs: [10.1.0.0/29]"),
+                7,
+                "the smallest allowed range is a /28",
+            ),
             (
                 section("ip_families: [ipv4]\nservice_cidrs: [11.0.0.0/8]\nbootstrap: kubeadm"),
                 7,
                 "the largest range that kubeadm allows is a /12",
             ),
-            (section("load_balancer_cidrs: [10.89.0.0/24]"), 6, "is outside the first network (10.88.0.0/24 or fd88::/64)"),
+            (
+                section("load_balancer_cidrs: [10.89.0.0/24]"),
+                6,
+                "is outside the first network (10.88.0.0/24 or fd88::/64)",
+            ),
             (section("load_balancer_cidrs: [10.88.0.0/28]"), 6, "contains 10.88.0.1, the host's address"),
             (section("load_balancer_cidrs: [10.88.0.4/30]"), 6, "contains 10.88.0.4, the address of node3"),
             (
@@ -933,7 +970,11 @@ mod tests {
                 10,
                 "\"node-ip\" is managed by Stead",
             ),
-            (section("components:\n  kubelet:\n    arguments:\n      --v: 2"), 9, "write it without the leading \"--\""),
+            (
+                section("components:\n  kubelet:\n    arguments:\n      --v: 2"),
+                9,
+                "write it without the leading \"--\"",
+            ),
             (
                 section("components:\n  etcd:\n    arguments:\n      initial-cluster: x"),
                 9,
@@ -967,11 +1008,17 @@ mod tests {
             ),
         ] {
             let message = read(&yaml).expect_err(&yaml);
-            assert!(message.starts_with(&format!("c.yaml:{line}")) && message.contains(expected), "{yaml}\n{message}");
+            assert!(
+                message.starts_with(&format!("c.yaml:{line}")) && message.contains(expected),
+                "{yaml}\n{message}"
+            );
         }
         let other = "name: demo\nimage: x\nnodes: 1\nengine: incus\nkubernetes: {}\n";
         let message = ClusterSpec::from_yaml("c.yaml", other).unwrap_err().to_string();
-        assert_eq!(message, "c.yaml:5: kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is incus");
+        assert_eq!(
+            message,
+            "c.yaml:5: kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is incus"
+        );
     }
 
     proptest! {

@@ -355,7 +355,9 @@ fn prefixes(rules: &[String], net: usize) -> Result<(Option<Ipv4Net>, Option<Ipv
             return fail("has no prefix length; expected a template such as 192.168.{net}.{index}/24");
         };
         let Some(network) = pattern.strip_suffix("{index}").filter(|rest| rest.contains("{net}")) else {
-            return fail("must contain {net} and end in {index} before the prefix length, as in 192.168.{net}.{index}/24");
+            return fail(
+                "must contain {net} and end in {index} before the prefix length, as in 192.168.{net}.{index}/24",
+            );
         };
         let prefix = format!("{}0/{length}", network.replace("{net}", &net.to_string()));
         let is_twice = match prefix.parse() {

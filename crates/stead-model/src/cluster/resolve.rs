@@ -1,8 +1,8 @@
 //! Expands a cluster file into individual nodes, applying defaults and assigning numbers and addresses.
 
 use super::{
-    Backend, BackendChoice, BondMode, GENERATED_MAC_PREFIX, ClusterSpec, Disk, MAX_NODES, MachineDefaults, Naming,
-    Network, NodeEntry, Nodes, Role, RoleCounts, RouteRule,
+    Backend, BackendChoice, BondMode, ClusterSpec, Disk, GENERATED_MAC_PREFIX, MAX_NODES, MachineDefaults,
+    Naming, Network, NodeEntry, Nodes, Role, RoleCounts, RouteRule,
     lab::{NODE, ROUTER, TESTER},
 };
 use crate::{

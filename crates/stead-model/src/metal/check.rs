@@ -4,7 +4,8 @@ use super::cmdline;
 use crate::{
     ClusterSpec, NodeSpec,
     cluster::{BackendChoice, MachineDefaults, Nodes},
-    text::{self, SpecError},
+    text,
+    text::SpecError,
 };
 use serde::{Deserialize, de::IgnoredAny};
 
@@ -79,10 +80,13 @@ fn unsupported(
     when(!spec.faults.is_empty(), "faults", "Stead does not control the links");
     when(!raw.links.is_empty(), "links", "Stead does not control the links");
     for (i, (network, as_written)) in spec.networks.iter().zip(&raw.networks).enumerate() {
-        let reason =
-            "only the first network has a MAC address; other networks must use `over` and `vlan`";
+        let reason = "only the first network has a MAC address; other networks must use `over` and `vlan`";
         when(i > 0 && network.over.is_empty(), &format!("networks[{i}]"), reason);
-        when(as_written.dhcp == Some(true), &format!("networks[{i}].dhcp"), "Stead does not assign addresses by DHCP");
+        when(
+            as_written.dhcp == Some(true),
+            &format!("networks[{i}].dhcp"),
+            "Stead does not assign addresses by DHCP",
+        );
     }
     found
 }
@@ -102,7 +106,8 @@ pub fn spec_from_json(file: &str, json: &str) -> Result<NodeSpec, SpecError> {
         None => Ok(spec.clone()),
         Some((key, name)) => {
             let truncated: String = name.chars().take(60).collect();
-            let reason = format!("{truncated:?} is not a host name; use only letters, digits, '-', '_' and '.'");
+            let reason =
+                format!("{truncated:?} is not a host name; use only letters, digits, '-', '_' and '.'");
             Err(SpecError::for_json_key(file, json, key, reason))
         }
     }

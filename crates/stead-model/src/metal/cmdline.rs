@@ -64,7 +64,8 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
             return Err(CmdlineError::IpxeSyntax(argument.to_owned()));
         }
         // Stead sets all other `stead.` arguments itself, and a second value would be ignored.
-        if argument.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key)) {
+        if argument.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key))
+        {
             return Err(CmdlineError::Invalid(argument.to_owned()));
         }
     }
@@ -166,7 +167,9 @@ impl DiskArguments {
                 let seconds = value.parse().ok().filter(|seconds| *seconds <= MAX_WAIT_S);
                 parsed.wait = Duration::from_secs(seconds.ok_or_else(invalid)?);
             } else if argument.starts_with(STATE) {
-                let history = [InstallState::New, InstallState::Existing].into_iter().find(|h| h.argument() == argument);
+                let history = [InstallState::New, InstallState::Existing]
+                    .into_iter()
+                    .find(|h| h.argument() == argument);
                 parsed.history = history.ok_or_else(invalid)?;
             }
         }
@@ -186,7 +189,8 @@ mod tests {
         let arguments = for_node(&ClusterSpec::from_yaml("c.yaml", yaml).unwrap().resolve()[0]);
         check(&arguments).unwrap();
         let parsed =
-            DiskArguments::parse(&format!("quiet {} {arguments}", InstallState::Existing.argument())).unwrap();
+            DiskArguments::parse(&format!("quiet {} {arguments}", InstallState::Existing.argument()))
+                .unwrap();
         let disks: Vec<_> = parsed.disks.iter().map(|d| (d.role, d.serial.as_str(), d.size >> 30)).collect();
         assert_eq!(
             disks,

@@ -5,8 +5,8 @@
 use crate::{
     ClusterSpec, MachineFile, PodFile, Recipe,
     cluster::{Cni, Nodes},
-    images::ImageSource,
     machine::NicKind,
+    oci::ImageSource,
     programs::Programs,
     recipe::{Base, OverlaySource},
 };

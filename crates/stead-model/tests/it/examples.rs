@@ -27,11 +27,7 @@ fn examples_are_cluster_files() {
     for (file, text) in &files {
         let cluster = ClusterSpec::from_yaml(file, text).unwrap_or_else(|e| panic!("{e}"));
         assert!(!cluster.resolve().is_empty(), "{file} has no nodes");
-        assert!(
-            names.insert(cluster.name.clone()),
-            "{file}: another example is also named {}",
-            cluster.name
-        );
+        assert!(names.insert(cluster.name.clone()), "{file}: another example is also named {}", cluster.name);
         if file == "demo.yaml" {
             assert_eq!((cluster.name.as_str(), cluster.resolve().len()), ("demo", 3));
         }

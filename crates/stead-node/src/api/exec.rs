@@ -7,10 +7,14 @@
 //! Each command is a session leader. Output is forwarded until the leader has exited and the pipes are drained, so
 //! background processes do not keep the client waiting. Waiting for child processes is left to the reaper.
 
-use super::process::{self, Channel, Started};
-use crate::readiness;
-use crate::reaper::Exit;
-use crate::reaper::Reaper;
+use super::{
+    process,
+    process::{Channel, Started},
+};
+use crate::sys::{
+    async_fd,
+    reaper::{Exit, Reaper},
+};
 use bytes::{Bytes, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
@@ -48,7 +52,7 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let disconnected = async {
         match watched {
-            Ok(fd) => closed_by_peer(readiness::register(fd, Interest::READABLE)).await,
+            Ok(fd) => closed_by_peer(async_fd::register(fd, Interest::READABLE)).await,
             Err(_) => pending().await,
         }
     };

@@ -3,13 +3,17 @@
 //! Packing and unpacking block on disk I/O, so each transfer runs on its own thread and exchanges chunks over a
 //! channel. A transfer is aborted if the client stalls.
 
-use super::answer::{self, ApiResult, ApiError};
+use super::{
+    response,
+    response::{ApiError, ApiResult},
+};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::stream;
 use http_body_util::BodyExt;
 use hyper::{StatusCode, body::Incoming};
 use std::{
-    io::{self, Read, Write},
+    io,
+    io::{Read, Write},
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -61,7 +65,7 @@ pub async fn get(path: String, transfers: &Arc<Semaphore>) -> ApiResult {
             ));
         }
     }
-    Ok(answer::stream(
+    Ok(response::stream(
         "application/x-tar",
         stream::unfold(receiver, |mut r| async move { r.recv().await.map(|chunk| (chunk, r)) }),
     ))
@@ -86,10 +90,9 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
                 Err(_) => continue,
             },
             Ok(Some(Err(e))) => Err(io::Error::other(e)),
-            Err(_) => Err(io::Error::new(
-                io::ErrorKind::TimedOut,
-                "timed out waiting for more of the tar archive",
-            )),
+            Err(_) => {
+                Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for more of the tar archive"))
+            }
         };
         let last = chunk.is_err();
         if chunks.send(chunk).await.is_err() {
@@ -114,7 +117,7 @@ pub async fn put(path: String, mut body: Incoming, transfers: &Arc<Semaphore>) -
         };
         return Err(ApiError::new(status, crate::chain(&error)));
     }
-    Ok(answer::empty(StatusCode::NO_CONTENT))
+    Ok(response::empty(StatusCode::NO_CONTENT))
 }
 
 async fn discard(body: &mut Incoming) {

@@ -2,8 +2,8 @@
 
 use super::{
     addresses::Addresses,
-    answer::{self, ApiResult, Body, ApiError},
-    exec, files, logs,
+    exec, files, logs, response,
+    response::{ApiError, ApiResult, Body},
     route::{Route, RouteError, route},
 };
 use crate::{
@@ -11,7 +11,11 @@ use crate::{
     handle::{Handle, Stop},
 };
 use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::{Request, Response, StatusCode, body::Body as _, body::Incoming, header};
+use hyper::{
+    Request, Response, StatusCode,
+    body::{Body as _, Incoming},
+    header,
+};
 use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use stead_model::agent::{
@@ -83,63 +87,65 @@ impl Api {
 
     async fn dispatch(&self, route: Route, request: Request<Incoming>) -> ApiResult {
         match route {
-            Route::Status => answer::json(&self.status().await),
+            Route::Status => response::json(&self.status().await),
             Route::Logs { service, tail, follow } => self.logs(&service, tail, follow).await,
             Route::Exec => self.exec(request),
             Route::GetFiles { path } => files::get(path, &self.transfers).await,
             Route::PutFiles { path } => files::put(path, request.into_body(), &self.transfers).await,
-            Route::Engine => answer::json(&self.engine()?.status_now().await),
+            Route::Engine => response::json(&self.engine()?.status_now().await),
             Route::JoinToken => {
                 let message: JoinTokenRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&run_to_completion(async move { engine.join_token(&message).await }).await?)
+                response::json(&run_to_completion(async move { engine.join_token(&message).await }).await?)
             }
             Route::Join => {
                 let message: JoinRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&run_to_completion(async move { engine.join(&message).await }).await?)
+                response::json(&run_to_completion(async move { engine.join(&message).await }).await?)
             }
             Route::Access => {
                 let message: AccessRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&run_to_completion(async move { engine.access(&message).await }).await?)
+                response::json(&run_to_completion(async move { engine.access(&message).await }).await?)
             }
             Route::TrustToken => {
                 let message: TrustTokenRequest = json(request).await?;
                 let engine = self.engine()?;
-                answer::json(&run_to_completion(async move { engine.trust_token(&message.client).await }).await?)
+                response::json(
+                    &run_to_completion(async move { engine.trust_token(&message.client).await }).await?,
+                )
             }
             Route::RemoveMember => {
                 let message: RemoveMemberRequest = json(request).await?;
                 let engine = self.engine()?;
                 run_to_completion(async move { engine.remove(&message).await }).await?;
-                Ok(answer::empty(StatusCode::NO_CONTENT))
+                Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::RestoreMember => {
                 let message: RestoreMemberRequest = json(request).await?;
                 let engine = self.engine()?;
                 run_to_completion(async move { engine.restore(&message).await }).await?;
-                Ok(answer::empty(StatusCode::NO_CONTENT))
+                Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Backup => {
                 let engine = self.engine()?;
                 run_to_completion(async move { engine.back_up().await }).await?;
-                Ok(answer::empty(StatusCode::NO_CONTENT))
+                Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Rest => {
                 let engine = self.engine()?;
                 run_to_completion(async move { engine.stop_workloads().await }).await?;
-                Ok(answer::empty(StatusCode::NO_CONTENT))
+                Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Reset => {
                 let message: ResetRequest = json(request).await?;
                 let engine = self.engine()?;
                 run_to_completion(async move { engine.reset(&message).await }).await?;
-                Ok(answer::empty(StatusCode::NO_CONTENT))
+                Ok(response::empty(StatusCode::NO_CONTENT))
             }
             Route::Instances => {
                 let engine = self.engine()?;
-                answer::json(&engine.workloads().await.map_err(engine_error)?)
+                response::json(&engine.workloads().await.map_err(engine_error)?)
             }
             Route::Reboot => self.stop(json(request).await?, Stop::Reboot),
             Route::Shutdown => self.stop(json(request).await?, Stop::Shutdown),
@@ -166,7 +172,7 @@ impl Api {
             return Err(ApiError::new(StatusCode::BAD_REQUEST, reason));
         }
         self.handle.request_stop(how(Duration::from_secs(request.deadline_s.into())));
-        Ok(answer::empty(StatusCode::ACCEPTED))
+        Ok(response::empty(StatusCode::ACCEPTED))
     }
 
     async fn logs(&self, service: &str, tail: Option<u64>, follow: bool) -> ApiResult {
@@ -181,7 +187,7 @@ impl Api {
         let reader = blocking(move || logs::Reader::open(&dir, &service, tail)).await.map_err(|e| {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot read the log: {e}"))
         })?;
-        Ok(answer::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
+        Ok(response::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
     }
 
     /// Returns the names of all services, plus those of logs left by an earlier boot.
@@ -218,7 +224,7 @@ impl Api {
                 exec::serve(upgraded, reaper).await;
             }
         });
-        let mut response = answer::empty(StatusCode::SWITCHING_PROTOCOLS);
+        let mut response = response::empty(StatusCode::SWITCHING_PROTOCOLS);
         let headers = response.headers_mut();
         headers.insert(header::CONNECTION, header::HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, header::HeaderValue::from_static("stead-exec"));
@@ -243,7 +249,10 @@ fn negotiate(request: &Request<Incoming>) -> Result<u32, ApiError> {
 /// Reads a JSON request body, with limits on size and time.
 async fn json<T: DeserializeOwned>(request: Request<Incoming>) -> Result<T, ApiError> {
     let too_long = || {
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {MAX_JSON} bytes"))
+        ApiError::new(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            format!("the request body is larger than {MAX_JSON} bytes"),
+        )
     };
     let body = request.into_body();
     if body.size_hint().lower() > MAX_JSON as u64 {

@@ -5,8 +5,10 @@
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use std::{
-    fs::{self, File},
-    io::{self, Read, Seek, SeekFrom},
+    fs,
+    fs::File,
+    io,
+    io::{Read, Seek, SeekFrom},
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     time::Duration,

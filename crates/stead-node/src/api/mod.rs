@@ -5,19 +5,19 @@
 //! runs elsewhere: log reads on the runtime's blocking pool, file transfers on dedicated threads.
 
 mod addresses;
-mod answer;
 mod exec;
 mod files;
 mod handlers;
 mod logs;
 mod process;
+mod response;
 pub mod route;
 #[cfg(test)]
 mod tests;
 
 pub use route::{Route, RouteError, route};
 
-use crate::{clock, engine::Engine, handle::Handle};
+use crate::{engine::Engine, handle::Handle, init::clock};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::{

@@ -1,7 +1,7 @@
 //! Starts a command in a new session, attached to pipes or a pseudo-terminal, and performs its I/O.
 
-use crate::{
-    readiness::register,
+use crate::sys::{
+    async_fd::register,
     reaper::{Exit, Reaper},
 };
 use bytes::Bytes;

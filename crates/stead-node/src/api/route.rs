@@ -73,10 +73,7 @@ pub enum RouteError {
     },
     /// Status 400: the query string is invalid.
     #[error("query parameter {key:?} {reason}")]
-    Query {
-        key: String,
-        reason: &'static str,
-    },
+    Query { key: String, reason: &'static str },
 }
 
 /// Parses a request's method and target.
@@ -109,7 +106,9 @@ pub fn route(method: &str, path_and_query: &str) -> Result<Route, RouteError> {
             let (service, tail, follow) = (next(), next(), next());
             Route::Logs {
                 service: service.unwrap_or_else(|| "node".to_owned()),
-                tail: tail.map(|v| v.parse().map_err(|_| invalid_parameter("tail", "is not a number"))).transpose()?,
+                tail: tail
+                    .map(|v| v.parse().map_err(|_| invalid_parameter("tail", "is not a number")))
+                    .transpose()?,
                 follow: match follow.as_deref() {
                     None | Some("false") => false,
                     Some("true") => true,
@@ -164,7 +163,8 @@ fn parameters(query: &str, known: &[&str]) -> Result<Vec<Option<String>>, RouteE
         if value.len() > MAX_VALUE {
             return Err(invalid_parameter(key, "is too long"));
         }
-        let value = query::decode(value).ok_or_else(|| invalid_parameter(key, "is not percent-encoded UTF-8"))?;
+        let value =
+            query::decode(value).ok_or_else(|| invalid_parameter(key, "is not percent-encoded UTF-8"))?;
         if slot.replace(value).is_some() {
             return Err(invalid_parameter(key, "is repeated"));
         }

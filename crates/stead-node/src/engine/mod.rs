@@ -15,7 +15,7 @@
 pub mod incus;
 pub mod kubernetes;
 
-use crate::{handle::Handle, services::Supervisor};
+use crate::{handle::Handle, init::services::Supervisor};
 use incus::Incus;
 use kubernetes::Kubernetes;
 use std::{error::Error, pin::Pin, sync::Arc};
@@ -71,7 +71,10 @@ pub trait Engine: Send + Sync {
 
     /// Creates a one-time token for another node to join with, after removing any leftovers of that node's interrupted
     /// join.
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>>;
+    fn join_token<'a>(
+        &'a self,
+        request: &'a JoinTokenRequest,
+    ) -> EngineFuture<'a, Result<Token, EngineError>>;
 
     /// Joins the cluster and returns once the node is an online member. Succeeds if it already is one. After a failure
     /// the node can accept another token.

@@ -21,8 +21,10 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File},
-    io::{self, Read, Write},
+    fs,
+    fs::File,
+    io,
+    io::{Read, Write},
     net::{IpAddr, Ipv4Addr},
     os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::{Path, PathBuf},
@@ -31,8 +33,10 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_incus::Endpoint;
-use stead_model::Failure;
-use stead_model::format::{self, Format, Stored};
+use stead_model::{
+    Failure, format,
+    format::{Format, Stored},
+};
 
 /// How long to wait for a new console to start listening or report an error.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -178,7 +182,10 @@ pub fn start(
         let _ = child.kill();
         let _ = child.wait();
         let output = fs::read_to_string(directory.join("log")).unwrap_or_default();
-        return Err(ConsoleError::NotReady { instance: name.clone(), output: output.trim().replace('\n', " ") });
+        return Err(ConsoleError::NotReady {
+            instance: name.clone(),
+            output: output.trim().replace('\n', " "),
+        });
     }
     Ok(Vec::new())
 }

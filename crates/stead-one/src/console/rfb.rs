@@ -178,7 +178,10 @@ pub fn parse_message(bytes: &mut Vec<u8>) -> Result<Option<ClientMessage>, Proto
             let list = list.chunks_exact(4).map(|c| i32::from_be_bytes([c[0], c[1], c[2], c[3]])).collect();
             (4 + 4 * count, ClientMessage::SetEncodings(list))
         }
-        3 => (10, ClientMessage::FramebufferUpdateRequest { incremental: bytes.get(1).is_some_and(|b| *b != 0) }),
+        3 => (
+            10,
+            ClientMessage::FramebufferUpdateRequest { incremental: bytes.get(1).is_some_and(|b| *b != 0) },
+        ),
         4 => {
             let Some(key) = u32_at(4) else { return Ok(None) };
             (8, ClientMessage::KeyEvent { key, down: bytes[1] != 0 })
@@ -290,7 +293,12 @@ impl UpdateEncoder {
                 None => REASON_SERVER,
             };
             let status = answer.map_or(0, |a| a as u16);
-            write_rectangle_header(&mut rectangles, (reason, status), (width, height), ENCODING_EXTENDED_DESKTOP_SIZE);
+            write_rectangle_header(
+                &mut rectangles,
+                (reason, status),
+                (width, height),
+                ENCODING_EXTENDED_DESKTOP_SIZE,
+            );
             // Report a single screen that covers the framebuffer.
             rectangles.extend([1, 0, 0, 0]);
             rectangles.extend([0, 0, 0, 0, 0, 0, 0, 0]);
@@ -395,7 +403,10 @@ mod tests {
         assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::KeyEvent { key: 0xff0d, down: true })));
         assert_eq!(parse_message(&mut bytes), Ok(None));
         bytes.push(9);
-        assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::FramebufferUpdateRequest { incremental: true })));
+        assert_eq!(
+            parse_message(&mut bytes),
+            Ok(Some(ClientMessage::FramebufferUpdateRequest { incremental: true }))
+        );
         assert!(bytes.is_empty());
         let mut bytes = vec![2, 0, 0, 2, 0, 0, 0, 6, 0xff, 0xff, 0xff, 0x21];
         assert_eq!(parse_message(&mut bytes), Ok(Some(ClientMessage::SetEncodings(vec![6, -223]))));

@@ -4,15 +4,18 @@
 use super::{
     Spec,
     keys::Modifiers,
-    rfb::{self, ResizeStatus, ClientMessage, UpdateEncoder},
+    rfb,
+    rfb::{ClientMessage, ResizeStatus, UpdateEncoder},
     screen::{Font, Frame, Screen},
 };
 use crate::engine::PROJECT;
 use rustix::fs::{FlockOperation, flock};
 use std::{
     cell::Cell,
-    fs::{self, File},
-    io::{self, Write},
+    fs,
+    fs::File,
+    io,
+    io::Write,
     path::Path,
     rc::Rc,
     time::{Duration, Instant},
@@ -95,7 +98,13 @@ async fn console(spec: Spec) -> io::Result<()> {
         SharedState { frame: Rc::new(screen.frame()), application_keys: false, disconnects: 0, resizes: 0 };
     let (state_sender, state) = watch::channel(first);
     let (input, inputs) = mpsc::channel(256);
-    let run = tokio::task::spawn_local(run_terminal(Rc::clone(&spec), client.clone(), screen, inputs, state_sender));
+    let run = tokio::task::spawn_local(run_terminal(
+        Rc::clone(&spec),
+        client.clone(),
+        screen,
+        inputs,
+        state_sender,
+    ));
     let accept = accept(listener, Rc::clone(&spec), input, state);
     tokio::select! {
         _ = terminate.recv() => Ok(()),
@@ -168,7 +177,8 @@ async fn serve_client(
     let init = rfb::server_init(state.borrow().frame.size(), &spec.instance);
     send(&mut socket, &init).await?;
 
-    let (mut encoder, font, mut modifiers) = (UpdateEncoder::default(), Font::default(), Modifiers::default());
+    let (mut encoder, font, mut modifiers) =
+        (UpdateEncoder::default(), Font::default(), Modifiers::default());
     let mut bytes = Vec::new();
     let mut update_requested = false;
     let mut last = Instant::now() - FRAME_INTERVAL;
@@ -239,7 +249,8 @@ async fn handshake(socket: &mut TcpStream, spec: &Spec, penalty: &Cell<Duration>
     socket.write_all(rfb::VERSION).await?;
     let mut greeting = [0; 12];
     socket.read_exact(&mut greeting).await?;
-    let minor = rfb::minor_version(&greeting).ok_or_else(|| refuse("the greeting is not an RFB version string"))?;
+    let minor =
+        rfb::minor_version(&greeting).ok_or_else(|| refuse("the greeting is not an RFB version string"))?;
     let kind = if spec.password.is_some() { rfb::SECURITY_VNC } else { rfb::SECURITY_NONE };
     if minor == 3 {
         socket.write_all(&u32::from(kind).to_be_bytes()).await?;
@@ -324,16 +335,18 @@ async fn run_terminal(
         };
         let size = (&mut width, &mut height);
         let reason = match client.exec(PROJECT, &spec.instance, &command).await {
-            Ok(exec) => match run_session(exec, &mut screen, &mut inputs, size, idle, (&publish, &resized)).await {
-                SessionEnd::Exited => "the command exited".to_owned(),
-                SessionEnd::Idle => {
-                    // Disconnect all clients. The next client starts a new session.
-                    state_sender.send_modify(|state| state.disconnects += 1);
-                    ended = false;
-                    continue;
+            Ok(exec) => {
+                match run_session(exec, &mut screen, &mut inputs, size, idle, (&publish, &resized)).await {
+                    SessionEnd::Exited => "the command exited".to_owned(),
+                    SessionEnd::Idle => {
+                        // Disconnect all clients. The next client starts a new session.
+                        state_sender.send_modify(|state| state.disconnects += 1);
+                        ended = false;
+                        continue;
+                    }
+                    SessionEnd::Closed => return,
                 }
-                SessionEnd::Closed => return,
-            },
+            }
             Err(error) => format!("cannot run the command: {error}"),
         };
         // Require a key press, or a client that reconnects automatically would restart the command in a loop.

@@ -73,7 +73,9 @@ pub(super) fn start(
     });
     let control = control.display().to_string();
     if control.contains(',') {
-        return Err(DiskError::Unexpected(format!("invalid control socket path {control}: QEMU does not accept a comma in it")));
+        return Err(DiskError::Unexpected(format!(
+            "invalid control socket path {control}: QEMU does not accept a comma in it"
+        )));
     }
     let pidfile = pidfile.display().to_string();
     let arguments = [

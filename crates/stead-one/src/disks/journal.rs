@@ -7,12 +7,16 @@ use super::{DiskError, step::Undo};
 use crate::ids::DiskId;
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File, OpenOptions},
+    fs,
+    fs::{File, OpenOptions},
     io::Write,
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
-use stead_model::format::{self, Format, FormatError, Stored};
+use stead_model::{
+    format,
+    format::{Format, FormatError, Stored},
+};
 use stead_os::{PathContext, PathError};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +46,8 @@ impl Journal {
         fs::create_dir_all(directory).at("create", directory)?;
         // The VM's disks are mounted under this directory. Keep other host users away from their files and setuid
         // binaries.
-        fs::set_permissions(directory, fs::Permissions::from_mode(0o700)).at("set permissions on", directory)?;
+        fs::set_permissions(directory, fs::Permissions::from_mode(0o700))
+            .at("set permissions on", directory)?;
         let path = directory.join("journal");
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,

@@ -6,9 +6,11 @@ use super::{
     DiskError, export, filesystem, fstab,
     journal::Journal,
     mounts, nbd,
-    place::HostPaths,
-    plan::{self, HostSupport, PlanError, MountPlan},
-    probe::{self, Partition, Extent},
+    paths::HostPaths,
+    plan,
+    plan::{HostSupport, MountPlan, PlanError},
+    probe,
+    probe::{Extent, Partition},
     qcow2,
     step::{Step, Undo},
 };
@@ -24,10 +26,7 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_os::{
-    LoopDevice, PathContext, PathError, command,
-    loops::{self, Options},
-};
+use stead_os::{LoopDevice, PathContext, PathError, command, loop_device, loop_device::Options};
 
 /// How long to wait for the kernel to release a loop device after an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -176,7 +175,8 @@ impl<'a> Mapper<'a> {
             let mut mounted = vec![(root, at.to_owned())];
             for entry in fstab::parse(&text) {
                 let inside = mounts::resolve_dir_in_root(at, &entry.at);
-                let (Some(partition), Some(inside)) = (plan::find_partition(partitions, &entry), inside) else {
+                let (Some(partition), Some(inside)) = (plan::find_partition(partitions, &entry), inside)
+                else {
                     self.warnings.push(format!(
                         "disk {}: skipping fstab entry {}: its partition or mount point was not found",
                         disk.id,
@@ -374,7 +374,7 @@ fn attach(window: &Extent, read_only: bool) -> Result<LoopDevice, DiskError> {
 fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     let deadline = Instant::now() + RELEASE_TIMEOUT;
     loop {
-        let attached = loops::find(bytes)?;
+        let attached = loop_device::find(bytes)?;
         let Some(other) = attached.into_iter().find(|a| !a.read_only && a.offset_bytes == offset_bytes)
         else {
             return Ok(());
@@ -392,7 +392,7 @@ fn detach(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
     if !bytes.exists() {
         return Ok(());
     }
-    for attached in loops::find(bytes)?.iter().filter(|a| a.offset_bytes == offset_bytes) {
+    for attached in loop_device::find(bytes)?.iter().filter(|a| a.offset_bytes == offset_bytes) {
         // Ignore errors: the device may already be detached.
         let _ = attached.release();
     }

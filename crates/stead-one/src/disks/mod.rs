@@ -16,7 +16,7 @@ pub mod journal;
 mod map;
 mod mounts;
 pub mod nbd;
-pub mod place;
+pub mod paths;
 pub mod plan;
 pub mod probe;
 pub mod qcow2;
@@ -24,7 +24,7 @@ mod resize;
 pub mod step;
 
 pub use map::{Mapped, Mapper};
-pub use place::HostPaths;
+pub use paths::HostPaths;
 use std::{
     io,
     path::PathBuf,
@@ -86,7 +86,7 @@ pub enum DiskError {
     Tool(#[from] CommandError),
     /// The disk's file is missing or outside the allowed directories.
     #[error(transparent)]
-    Location(#[from] place::LocationError),
+    Location(#[from] paths::LocationError),
     #[error(transparent)]
     Plan(#[from] plan::PlanError),
     #[error(transparent)]

@@ -7,17 +7,16 @@ use rustix::{
 };
 use std::{
     collections::BTreeSet,
-    fs::{self, File},
-    io::{self, Read},
+    fs,
+    fs::File,
+    io,
+    io::Read,
     os::fd::{AsRawFd, OwnedFd},
     path::{Path, PathBuf},
     thread,
     time::{Duration, Instant},
 };
-use stead_os::{
-    PathContext,
-    mountinfo::{self, Mount},
-};
+use stead_os::{PathContext, mountinfo, mountinfo::Mount};
 
 /// How long to retry a busy unmount. A stopped instance can take a moment to release its mounts.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);

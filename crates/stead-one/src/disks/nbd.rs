@@ -44,7 +44,8 @@ pub struct FreeDevice {
 /// then hang until the host is reset. rbd-nbd therefore gets only devices that qemu-nbd has never used, lowest first,
 /// matching its own choice. qemu-nbd prefers devices that it has used before, then the highest numbers.
 pub fn candidates(program: Server, free: &[FreeDevice]) -> Vec<PathBuf> {
-    let devices = |zeroes: bool| free.iter().filter(move |f| f.write_zeroes == zeroes).map(|f| f.device.clone());
+    let devices =
+        |zeroes: bool| free.iter().filter(move |f| f.write_zeroes == zeroes).map(|f| f.device.clone());
     match program {
         Server::Qemu => devices(true).chain(devices(false).rev()).collect(),
         Server::Rbd => devices(false).collect(),
@@ -87,7 +88,10 @@ fn free_devices() -> Vec<FreeDevice> {
     let free = names.filter(|name| Path::new("/dev").join(name).exists() && is_free(name));
     free.map(|name| {
         let max_bytes = fs::read_to_string(sysfs_dir(&name).join("queue/write_zeroes_max_bytes"));
-        FreeDevice { device: Path::new("/dev").join(&name), write_zeroes: max_bytes.is_ok_and(|bytes| bytes.trim() != "0") }
+        FreeDevice {
+            device: Path::new("/dev").join(&name),
+            write_zeroes: max_bytes.is_ok_and(|bytes| bytes.trim() != "0"),
+        }
     })
     .collect()
 }
@@ -134,7 +138,10 @@ fn wait_for_size(device: &Path, size_bytes: u64) -> Result<(), DiskError> {
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     while device_size(device) < size_bytes {
         if Instant::now() > deadline {
-            return Err(DiskError::Unexpected(format!("timed out waiting for {} to report the size of its image", device.display())));
+            return Err(DiskError::Unexpected(format!(
+                "timed out waiting for {} to report the size of its image",
+                device.display()
+            )));
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -3,8 +3,8 @@
 use super::{
     fstab::{Entry, Tag},
     nbd,
-    place::HostPaths,
-    probe::{Filesystem, Layout, Partition, Extent},
+    paths::HostPaths,
+    probe::{Extent, Filesystem, Layout, Partition},
     step::{Cache, Step},
 };
 use crate::{
@@ -30,10 +30,7 @@ pub enum PlanError {
     },
     /// A volatile disk requests an unsupported filesystem type.
     #[error("cannot format disk {disk} with FS={requested}: the supported filesystems are {}", FORMATTABLE.join(", "))]
-    UnsupportedFilesystem {
-        disk: DiskId,
-        requested: String,
-    },
+    UnsupportedFilesystem { disk: DiskId, requested: String },
     #[error("disk {0} has no filesystem, and only volatile disks are formatted automatically")]
     Blank(DiskId),
     #[error("cannot find the root filesystem of disk {0}: no partition contains /etc/fstab")]

@@ -4,7 +4,8 @@
 
 use std::{
     fs::File,
-    io::{self, Read, Seek, SeekFrom},
+    io,
+    io::{Read, Seek, SeekFrom},
     path::{Path, PathBuf},
 };
 

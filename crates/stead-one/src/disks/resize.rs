@@ -3,7 +3,7 @@
 use super::{DiskError, Mapper, export, filesystem, mounts, nbd, plan::PlanError, step::Undo};
 use crate::document::{Disk, DiskKind};
 use std::{fs, path::Path};
-use stead_os::{PathContext, loops};
+use stead_os::{PathContext, loop_device};
 
 impl Mapper<'_> {
     /// Grows the disk mounted at `at`, and its filesystem, to `size_mib`.
@@ -49,7 +49,7 @@ impl Mapper<'_> {
             nbd::grow_rbd(image, &mount.source, user.as_deref(), conf.as_deref(), size_mib)?;
         }
         if mount.source.to_string_lossy().starts_with("/dev/loop") {
-            loops::refresh_size(&mount.source)?;
+            loop_device::refresh_size(&mount.source)?;
         }
         filesystem::grow(&mount.filesystem, at)
     }

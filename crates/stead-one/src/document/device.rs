@@ -1,7 +1,10 @@
 //! Parses the disks, NICs, PCI devices, context disk and console from a VM document.
 
 use super::{DocumentError, xml::Element};
-use crate::ids::{self, DatastoreId, DiskId, IdError, NicId, VmId};
+use crate::{
+    ids,
+    ids::{DatastoreId, DiskId, IdError, NicId, VmId},
+};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 

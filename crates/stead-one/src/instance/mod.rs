@@ -7,6 +7,7 @@
 //! settings, which override the profile's, and RAW then overwrites them.
 
 mod pci;
+pub mod raw;
 
 pub use pci::{HostPci, PciError};
 
@@ -14,7 +15,7 @@ use crate::{
     disks::{Mapped, plan},
     document::{Disk, DiskLimits, Nic, Vm},
     ids::DiskId,
-    raw::{self, RawError},
+    instance::raw::RawError,
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -136,7 +137,11 @@ pub enum InstanceError {
 }
 
 /// Builds the instance specification for a VM. Also returns warnings for the VM's log.
-pub fn build_spec(vm: &Vm, document: &str, facts: &Facts) -> Result<(InstanceSpec, Vec<String>), InstanceError> {
+pub fn build_spec(
+    vm: &Vm,
+    document: &str,
+    facts: &Facts,
+) -> Result<(InstanceSpec, Vec<String>), InstanceError> {
     let mut warnings = Vec::new();
     let mut config = Config::new();
     apply_limits(vm, &mut config);
@@ -436,7 +441,11 @@ mod tests {
             let mut facts = Facts::default();
             facts.mountpoints.insert(disk.id, at.clone());
             let inside = inside.iter().map(|f| (*f).to_owned()).collect();
-            facts.record_mapped(disk.id, &Mapped { at, filesystem: filesystem.into(), submounts: inside }, true);
+            facts.record_mapped(
+                disk.id,
+                &Mapped { at, filesystem: filesystem.into(), submounts: inside },
+                true,
+            );
             let device = disk_device(disk, &facts, false).unwrap();
             ["recursive", "readonly", "shift"].map(|key| device.contains_key(key))
         };

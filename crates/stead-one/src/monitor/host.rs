@@ -1,6 +1,6 @@
 //! Reads the host's properties and resource usage from /proc and /sys.
 
-use super::text::{quoted, value};
+use super::report::{quoted, value};
 use crate::engine::Driver;
 use std::{fmt::Write as _, fs, thread, time::Duration};
 

@@ -4,21 +4,21 @@
 //! request to the engine as the fallback. CPU usage is a rate, so the previous reading is saved in a file. Two readings
 //! are taken only if there is no usable saved one.
 
+mod counters;
 mod host;
-mod local;
 mod rate;
-mod text;
+mod report;
 
 pub use host::{host_system, host_usage};
-pub use text::{InstanceReport, State, import_template, poll_line, status};
+pub use report::{InstanceReport, State, import_template, poll_line, status};
 
 use crate::{
     context::Context,
     engine::{Engine, EngineError, PROJECT},
     ids::InstanceName,
     instance::Visibility,
+    log::Log,
     lxdrc::Lxdrc,
-    say::Log,
     scripts::{Locks, clear_remains},
 };
 use rate::Readings;
@@ -89,9 +89,9 @@ pub async fn probe(
             let profiles = engine.client.profiles(PROJECT).await?;
             let names: Vec<&str> =
                 profiles.iter().map(|p| p.name.as_str()).filter(|n| *n != "default").collect();
-            out.push_str(&format!("LXD_PROFILES=\"{}\"\n", text::quoted(&names.join(" "))));
+            out.push_str(&format!("LXD_PROFILES=\"{}\"\n", report::quoted(&names.join(" "))));
             let reports = list_local(&engine, context, Detail::Settings).await?.reports(None);
-            out.push_str(&text::wild_lines(&reports, context.driver()));
+            out.push_str(&report::wild_lines(&reports, context.driver()));
             Ok(out)
         }
         Probe::Status => {
@@ -103,7 +103,7 @@ pub async fn probe(
             clear_remains(context, rc, &engine, &listing.instances, log).await;
             Ok(String::new())
         }
-        Probe::Monitor => Ok(text::monitor_lines(&usage(&engine, context).await?)),
+        Probe::Monitor => Ok(report::monitor_lines(&usage(&engine, context).await?)),
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) async fn poll_one(
 pub(crate) async fn poll_all(context: &Context, rc: &Lxdrc, templates: bool) -> Result<String, EngineError> {
     let engine = Engine::connect(context, rc).await?;
     let reports = usage(&engine, context).await?;
-    Ok(text::poll_all(&reports, context.driver(), templates))
+    Ok(report::poll_all(&reports, context.driver(), templates))
 }
 
 /// Returns a report, including CPU usage, for each local instance.
@@ -152,7 +152,7 @@ async fn usage(engine: &Engine, context: &Context) -> Result<Vec<InstanceReport>
 /// Lists the local instances, with usage counters for the running ones.
 async fn measure(engine: &Engine, context: &Context) -> Result<Listing, EngineError> {
     let mut listing = list_local(engine, context, Detail::Settings).await?;
-    if !local::fill(&context.sys, &mut listing.instances) {
+    if !counters::fill(&context.sys, &mut listing.instances) {
         listing = list_local(engine, context, Detail::State).await?;
     }
     Ok(listing)
@@ -181,10 +181,14 @@ impl Listing {
         let reports = self.instances.iter().map(|instance| {
             let mut reports = InstanceReport::from_instance(instance);
             // Hide a stopped instance while a script is changing it, because the state is probably transient.
-            if reports.visibility == Visibility::Visible && !reports.is_active() && self.busy.contains(&reports.name) {
+            if reports.visibility == Visibility::Visible
+                && !reports.is_active()
+                && self.busy.contains(&reports.name)
+            {
                 reports.visibility = Visibility::Busy;
             }
-            reports.cpu_percent = readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));
+            reports.cpu_percent =
+                readings.and_then(|(before, now)| rate::percent(before, now, &instance.name));
             reports
         });
         reports.collect()

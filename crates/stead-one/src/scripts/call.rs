@@ -6,12 +6,13 @@
 use super::{ScriptError, lock::lock};
 use crate::{
     context::Context,
-    disks::{Mapper, HostPaths},
+    disks::{HostPaths, Mapper},
     document::{DocumentError, Vm},
     engine::Engine,
     ids::{DiskId, InstanceName, VmId},
-    lxdrc::{self, Lxdrc},
-    say::Log,
+    log::Log,
+    lxdrc,
+    lxdrc::Lxdrc,
 };
 use std::{
     fs,

@@ -1,13 +1,14 @@
 //! Implements `prereconfigure` and `reconfigure`, which detach the context disk before OpenNebula regenerates it and
 //! attach it again afterwards.
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
     disks::Mapper,
     document::{Disk, DiskKind, DiskLimits, Role, Vm},
     engine::{PROJECT, stored_document},
     ids::DiskId,
-    instance::{self, DOCUMENT_KEY},
+    instance,
+    instance::DOCUMENT_KEY,
 };
 use serde_json::json;
 use stead_incus::Request;
@@ -71,7 +72,8 @@ impl Job<'_, '_> {
             .await?;
         // Use the stored document to find the mounted disk. The document passed to this call may already describe a new
         // context.
-        if let Some(id) = stored_document(&instance, &self.name)?.and_then(|(vm, _)| vm.context).map(|c| c.disk)
+        if let Some(id) =
+            stored_document(&instance, &self.name)?.and_then(|(vm, _)| vm.context).map(|c| c.disk)
         {
             self.mapper()?.unmap(id)?;
         }

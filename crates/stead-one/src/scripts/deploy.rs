@@ -1,13 +1,15 @@
 //! Implements `deploy`, and the steps that other scripts share for starting an instance.
 
-use super::{Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, save};
+use super::{Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, save};
 use crate::{
     console,
     disks::{Mapper, idmap, program},
     document::{DocumentError, Nic, Vm},
-    engine::{self, EngineError, PROJECT, root_pool},
+    engine,
+    engine::{EngineError, PROJECT, root_pool},
     ids::{DiskId, VmId},
-    instance::{self, HostPci, IDMAP_KEY, Visibility},
+    instance,
+    instance::{HostPci, IDMAP_KEY, Visibility},
 };
 use std::{
     os::unix::fs::MetadataExt,
@@ -383,7 +385,8 @@ impl Job<'_, '_> {
     /// Starts the console of a running instance, if the document configures one.
     pub(super) fn start_console(&mut self, vm: &Vm) -> Result<(), ScriptError> {
         if let Some(graphics) = &vm.graphics {
-            let warnings = console::start(self.context, self.paths, self.rc, self.engine, &self.name, graphics)?;
+            let warnings =
+                console::start(self.context, self.paths, self.rc, self.engine, &self.name, graphics)?;
             for warning in warnings {
                 self.log.info(warning);
             }

@@ -1,6 +1,6 @@
 //! The error type shared by all driver scripts.
 
-use super::words::CallError;
+use super::args::CallError;
 use crate::{
     disks::DiskError,
     document::DocumentError,
@@ -60,17 +60,11 @@ pub enum ScriptError {
     #[error(
         "{action} is not supported for imported instance {name}, because OpenNebula does not manage its disks"
     )]
-    Imported {
-        action: &'static str,
-        name: InstanceName,
-    },
+    Imported { action: &'static str, name: InstanceName },
     #[error(
         "{action} is not supported for ephemeral instance {name}, because the engine deletes it when it stops"
     )]
-    Ephemeral {
-        action: &'static str,
-        name: InstanceName,
-    },
+    Ephemeral { action: &'static str, name: InstanceName },
     /// The document does not contain the device that the script operates on.
     #[error("the VM document has no {0}")]
     NoDevice(String),
@@ -80,10 +74,7 @@ pub enum ScriptError {
     #[error("cannot start the async runtime")]
     Runtime(#[source] io::Error),
     #[error("{} is outside the datastore directory {}", .path.display(), .datastores.display())]
-    OutsideDatastores {
-        path: PathBuf,
-        datastores: PathBuf,
-    },
+    OutsideDatastores { path: PathBuf, datastores: PathBuf },
     #[error("{} is not a checkpoint written by this driver", .0.display())]
     Checkpoint(PathBuf),
     /// The checkpoint was written by a newer release.
@@ -93,16 +84,10 @@ pub enum ScriptError {
     Snapshots(InstanceName),
     /// A script on the other host failed, or the host could not be reached.
     #[error("migration failed on host {host}: {reason}")]
-    PeerFailed {
-        host: String,
-        reason: String,
-    },
+    PeerFailed { host: String, reason: String },
     /// The destination failed its pre-migration check.
     #[error("host {host} is not ready for the migration, so the VM is still running on this host: {reason}")]
-    NotReady {
-        host: String,
-        reason: String,
-    },
+    NotReady { host: String, reason: String },
     #[error(
         "instance {name} is {status} on cluster member {member}: stop it on that member before deploying \
          or terminating it on this host"
@@ -145,8 +130,8 @@ pub enum ScriptError {
     Console(#[from] crate::console::ConsoleError),
 }
 
-impl From<crate::disks::place::LocationError> for ScriptError {
-    fn from(error: crate::disks::place::LocationError) -> Self {
+impl From<crate::disks::paths::LocationError> for ScriptError {
+    fn from(error: crate::disks::paths::LocationError) -> Self {
         Self::Disk(error.into())
     }
 }

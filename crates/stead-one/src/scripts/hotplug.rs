@@ -1,12 +1,13 @@
 //! Implements hotplug of disks and NICs.
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
     disks::{is_mounted, program, require_idle},
     document::{Disk, Nic, Vm},
     engine::{EngineError, stored_document},
     ids::DiskId,
-    instance::{self, DOCUMENT_KEY, Facts},
+    instance,
+    instance::{DOCUMENT_KEY, Facts},
 };
 use stead_incus::{Dialect, types::Config};
 

@@ -10,7 +10,8 @@ use rustix::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs,
+    fs::File,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     thread,

@@ -4,7 +4,9 @@
 //! submodule defines the order of its script's steps and how a failure is rolled back. The steps themselves are
 //! implemented in [`crate::instance`], [`crate::disks`] and [`crate::engine`].
 
+mod args;
 mod call;
+mod cleanup;
 mod context_disk;
 mod deploy;
 mod error;
@@ -13,31 +15,30 @@ mod lock;
 mod migrate;
 mod peer;
 mod poll;
-mod remains;
 mod resize;
 mod restart;
 mod save;
 mod snapshot;
 mod stop;
-mod words;
 
+pub use args::{CallError, ScriptArgs};
 pub use error::ScriptError;
-pub use words::{CallError, ScriptArgs};
 
 use crate::{
     context::Context,
     document,
     ids::InstanceName,
-    lxdrc,
-    monitor::{self, Probe},
+    log::{Log, ScriptStatus},
+    lxdrc, monitor,
+    monitor::Probe,
     payload,
-    say::{ScriptStatus, Log},
 };
 use call::{Call, Job};
+pub(crate) use cleanup::remove_terminated as clear_remains;
 pub(crate) use lock::Locks;
-pub(crate) use remains::remove_terminated as clear_remains;
 use std::{
-    fmt::{self, Write as _},
+    fmt,
+    fmt::Write as _,
     io::{Read, Write},
     pin::Pin,
     time::Duration,
@@ -107,7 +108,10 @@ impl Script {
     }
 
     /// Parses the script's arguments, which exclude its own name.
-    fn parse_arguments(&self, arguments: &[&str]) -> Result<(Option<crate::ids::VmId>, Box<dyn Action>), CallError> {
+    fn parse_arguments(
+        &self,
+        arguments: &[&str],
+    ) -> Result<(Option<crate::ids::VmId>, Box<dyn Action>), CallError> {
         if let Some(all) = self.all
             && matches!(arguments, [] | ["-t"])
         {
@@ -142,9 +146,13 @@ pub const SCRIPTS: &[Script] = &[
         Stdin::Ignored,
         |w| stop::parse(w, false),
     ),
-    Script::new("cancel", "Force-stop an instance and free its host resources", &["deploy id", "host"], Stdin::Ignored, |w| {
-        stop::parse(w, true)
-    }),
+    Script::new(
+        "cancel",
+        "Force-stop an instance and free its host resources",
+        &["deploy id", "host"],
+        Stdin::Ignored,
+        |w| stop::parse(w, true),
+    ),
     Script::new("reboot", "Restart an instance cleanly", &["deploy id", "host"], Stdin::Ignored, |w| {
         restart::parse(w, false)
     }),
@@ -266,7 +274,13 @@ pub const SCRIPTS: &[Script] = &[
         Stdin::Document,
         resize::resize_disk,
     ),
-    Script::new("resize", "Change the CPU and memory limits", &["deploy id"], Stdin::Document, resize::resize),
+    Script::new(
+        "resize",
+        "Change the CPU and memory limits",
+        &["deploy id"],
+        Stdin::Document,
+        resize::resize,
+    ),
     Script::new(
         "poll",
         "Report instance states and usage (OpenNebula 5.8 and 5.10)",
@@ -313,7 +327,11 @@ where
         Box::pin(async move {
             let Self { name, args, work, any_member } = *self;
             let work = async |job: &mut Job<'_, '_>| work(job, args).await;
-            if any_member { call.with_instance(name, work).await } else { call.with_local_instance(name, work).await }
+            if any_member {
+                call.with_instance(name, work).await
+            } else {
+                call.with_local_instance(name, work).await
+            }
         })
     }
 }
@@ -563,7 +581,8 @@ mod tests {
     #[test]
     fn docs_explain_how_to_add_a_script() {
         let page = include_str!("../../../../docs/extending.md");
-        let (_, part) = page.split_once("\n## A script\n").expect("docs/extending.md must have a section on scripts");
+        let (_, part) =
+            page.split_once("\n## A script\n").expect("docs/extending.md must have a section on scripts");
         let part = part.split("\n## ").next().unwrap_or_default();
         for place in ["crates/stead-one/src/scripts/", "SCRIPTS", "CALLS", "Work"] {
             assert!(part.contains(place), "docs/extending.md does not mention {place}");

@@ -3,15 +3,15 @@
 //! Also implements `ready` and `release`, the two scripts that only other hosts call. The migration sequence is in
 //! [`super::migrate`].
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action, cluster_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, cluster_action, local_action, no_output};
 use crate::{
     context::Context,
     disks::DiskError,
     document::{DiskKind, Vm},
     ids::{HostName, VmId},
     instance,
+    log::{ERROR_BEGIN_MARKER, ERROR_END_MARKER},
     quoting::shell_word,
-    say::{ERROR_BEGIN_MARKER, ERROR_END_MARKER},
 };
 use std::{
     io::Write,
@@ -118,7 +118,8 @@ pub(super) fn run_on_peer(
 
 /// Extracts the failure message from a remote script's stderr, falling back to the end of the output.
 fn failure_message(stderr: &str) -> String {
-    let message = stderr.split_once(ERROR_BEGIN_MARKER).and_then(|(_, rest)| rest.split_once(ERROR_END_MARKER));
+    let message =
+        stderr.split_once(ERROR_BEGIN_MARKER).and_then(|(_, rest)| rest.split_once(ERROR_END_MARKER));
     let text = message.map_or(stderr, |(message, _)| message).trim();
     let skip = text.chars().count().saturating_sub(TAIL_CHARS);
     text.chars().skip(skip).collect::<String>().replace('\n', " | ")
@@ -188,7 +189,8 @@ impl Job<'_, '_> {
 
     fn request_release(&self, host: &HostName, member: &str, vm: VmId) -> Result<PeerOutcome, ScriptError> {
         let host_word = host.to_string();
-        let arguments = [self.name.to_string(), member.to_owned(), host_word.clone(), vm.to_string(), host_word];
+        let arguments =
+            [self.name.to_string(), member.to_owned(), host_word.clone(), vm.to_string(), host_word];
         run_on_peer(self.context, host, "release", &arguments, "")
     }
 
@@ -213,14 +215,17 @@ impl Job<'_, '_> {
     /// Removes a stopped instance by running `release` on its member's host. The VM's disks are mounted there, so
     /// deleting the instance through the engine would also delete the files on them.
     pub(super) async fn release_on_member(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
-        self.log.info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
+        self.log
+            .info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
         let mut said = String::new();
         for host in self.engine.member_hosts(member).await? {
             // A member name need not be a valid host name. If it is not, try the member's address next.
             let Ok(host) = host.parse::<HostName>() else { continue };
             match self.request_release(&host, member, vm)? {
                 PeerOutcome::Succeeded if self.find().await?.is_none() => return Ok(()),
-                PeerOutcome::Succeeded => said = format!("release succeeded on {host}, but the instance still exists in the engine"),
+                PeerOutcome::Succeeded => {
+                    said = format!("release succeeded on {host}, but the instance still exists in the engine")
+                }
                 PeerOutcome::Failed(why) => {
                     said = why;
                     break;
@@ -231,7 +236,12 @@ impl Job<'_, '_> {
         let script = self.context.remotes().join("vmm").join(self.context.driver().name()).join("release");
         let (script, word) = (shell_word(&script.to_string_lossy()), shell_word(member));
         let command = format!("{script} {} {word} {word} {vm} {word}", self.name);
-        Err(ScriptError::NotReleased { name: self.name.clone(), member: member.to_owned(), reason: said, command })
+        Err(ScriptError::NotReleased {
+            name: self.name.clone(),
+            member: member.to_owned(),
+            reason: said,
+            command,
+        })
     }
 }
 
@@ -251,7 +261,10 @@ mod tests {
         };
         let line = command_line(&context, &"host2".parse().unwrap(), "restore", &["a".into()]).unwrap();
         insta::assert_snapshot!(line.join(" "), @"runuser -u oneadmin -- ssh -o BatchMode=yes -o ConnectTimeout=15 -o ServerAliveInterval=15 -o ServerAliveCountMax=4 -- host2 /var/tmp/one/vmm/incus/restore a");
-        assert_eq!(failure_message("INFO: restore: x\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"), "no");
+        assert_eq!(
+            failure_message("INFO: restore: x\nERROR MESSAGE --8<------\nno\nERROR MESSAGE ------>8--\n"),
+            "no"
+        );
         assert_eq!(failure_message("ssh: connect to host x: refused\n"), "ssh: connect to host x: refused");
         for bad in ["/a b", "/a;b", "/$(x)", "/a'b"] {
             assert!(shell_safe_path(Path::new(bad)).is_err(), "{bad}");

@@ -1,11 +1,12 @@
 //! Implements `resize` (CPU and memory) and `resize_disk` for a running instance.
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
     document::Vm,
-    engine::{stored_document, root_pool},
+    engine::{root_pool, stored_document},
     ids::{DiskId, IdError},
-    instance, raw,
+    instance,
+    instance::raw,
 };
 use stead_incus::types::Config;
 
@@ -48,7 +49,8 @@ impl Job<'_, '_> {
 
     pub(super) async fn resize_disk(&mut self, disk: DiskId, size_mib: u64) -> Result<(), ScriptError> {
         let instance = self.instance().await?;
-        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
+        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported())
+        else {
             return Err(ScriptError::Imported { action: "growing a disk", name: self.name.clone() });
         };
         let pool = root_pool(&instance).unwrap_or("default");

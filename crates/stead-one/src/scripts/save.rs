@@ -3,18 +3,21 @@
 //! If the host has CRIU, the engine stores the process state in the instance, and the instance is kept. Otherwise the
 //! instance is shut down and its settings are written to the checkpoint file, from which any host can recreate it.
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action, cluster_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, cluster_action, local_action, no_output};
 use crate::{
     console,
     document::Vm,
     engine::{EngineError, PROJECT, stored_document},
     ids::HostName,
-    instance::{self, DATASTORE_KEY, DOCUMENT_KEY, IDMAP_KEY, Visibility},
+    instance,
+    instance::{DATASTORE_KEY, DOCUMENT_KEY, IDMAP_KEY, Visibility},
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    fs::{self, File},
-    io::{self, Read, Write},
+    fs,
+    fs::File,
+    io,
+    io::{Read, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
@@ -74,7 +77,8 @@ impl Job<'_, '_> {
     pub(super) async fn save(&mut self, path: &Path, purpose: Purpose<'_>) -> Result<(), ScriptError> {
         let path = self.resolve_in_datastores(path)?;
         let instance = self.instance().await?;
-        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported()) else {
+        let Some((vm, _)) = stored_document(&instance, &self.name)?.filter(|(vm, _)| !vm.is_imported())
+        else {
             return Err(ScriptError::Imported { action: "saving", name: self.name.clone() });
         };
         let stateful = self.suspend(&instance.status, purpose).await?;

@@ -8,8 +8,9 @@ use std::{
     process::Command,
 };
 use stead_one::{
-    disks::{Mapper, HostPaths, is_mounted, journal::Journal},
-    document::{self, Vm},
+    disks::{HostPaths, Mapper, is_mounted, journal::Journal},
+    document,
+    document::Vm,
 };
 use stead_testkit::{
     host::{LoopDisk, Scratch, assert_no_traces, command, run},
@@ -308,11 +309,17 @@ fn partitions_are_mounted_according_to_fstab() {
         let mut mapper = w.mapper(&vm);
         mapper.map(&vm, &vm.disks[0], &w.at(0)).unwrap();
         assert!(w.at(0).join("srv/data/of-data").exists(), "{table}: the LABEL entry is not mounted");
-        assert!(w.at(0).join("real/of-fourth").exists(), "{table}: the UUID entry is not mounted through the symlink");
+        assert!(
+            w.at(0).join("real/of-fourth").exists(),
+            "{table}: the UUID entry is not mounted through the symlink"
+        );
         assert!(w.at(0).join("var/log/of-data").exists(), "{table}: the PARTUUID entry is not mounted");
         fs::write(w.at(0).join("written"), "").unwrap();
         fs::write(w.at(0).join("var/log/written"), "").unwrap();
-        assert!(w.at(0).join("srv/data/written").exists(), "{table}: a partition that is listed twice must be one filesystem");
+        assert!(
+            w.at(0).join("srv/data/written").exists(),
+            "{table}: a partition that is listed twice must be one filesystem"
+        );
         assert_eq!(mapper.warnings.len(), 1, "{:?}", mapper.warnings);
         let refused = block_on(mapper.grow(&vm.disks[0], &w.at(0), 500)).unwrap_err();
         assert!(refused.to_string().contains("partitioned"), "{refused}");

@@ -3,8 +3,8 @@
 use serde_json::json;
 use std::{collections::BTreeMap, fs, path::Path};
 use stead_one::{
-    document,
-    instance::{self, DOCUMENT_KEY, Facts, HostPci},
+    document, instance,
+    instance::{DOCUMENT_KEY, Facts, HostPci},
 };
 
 /// Describes a host with a profile named `big`, a GPU, an accelerator and a network card.

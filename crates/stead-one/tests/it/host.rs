@@ -1,12 +1,12 @@
 //! An OpenNebula test host with a fake engine and real disks, loop devices and mounts.
 
 use std::{
-    fs,
-    io::{self, Read},
+    fs, io,
+    io::Read,
     path::{Path, PathBuf},
 };
 use stead_incus::{Dialect, Endpoint};
-use stead_one::{Context, say::ScriptStatus, scripts};
+use stead_one::{Context, log::ScriptStatus, scripts};
 use stead_testkit::{
     fake::{Fake, FakeBuilder},
     host::{Scratch, run},
@@ -119,13 +119,19 @@ impl Host {
             let is_log_line =
                 ["INFO", "ERROR", "DEBUG"].iter().any(|l| line.starts_with(&format!("{l}: {script}: ")));
             failed |= line.starts_with(&format!("ERROR: {script}: "));
-            assert!(is_log_line || (line.is_empty() && lines.peek().is_none()), "forged log line {line:?} in {case}");
+            assert!(
+                is_log_line || (line.is_empty() && lines.peek().is_none()),
+                "forged log line {line:?} in {case}"
+            );
             assert!(!line.chars().any(char::is_control), "{case}");
             assert!(line.len() < 20_000, "{case}");
         }
         match status {
             ScriptStatus::Failure => {
-                assert!(failed && stderr.contains("ERROR MESSAGE --8<------\n"), "the script failed without an error message: {case}");
+                assert!(
+                    failed && stderr.contains("ERROR MESSAGE --8<------\n"),
+                    "the script failed without an error message: {case}"
+                );
                 assert_eq!(stdout, "", "{case}");
             }
             ScriptStatus::Success => {}
@@ -146,7 +152,10 @@ impl Host {
                 );
             }
         }
-        assert!(fs::read(self.dir.join("ds/0/8/disk.0")).unwrap() == self.neighbour, "another VM's disk was modified: {case}");
+        assert!(
+            fs::read(self.dir.join("ds/0/8/disk.0")).unwrap() == self.neighbour,
+            "another VM's disk was modified: {case}"
+        );
     }
     pub fn cancel_vm(&self) {
         let cancelled = self.run("cancel", &["one-7", "host", "7", "host"], io::empty());

@@ -2,12 +2,9 @@
 //! traversal or log forgery attempt.
 
 use super::host::{Host, VM};
-use std::{
-    io::{self, Read},
-    time::Instant,
-};
+use std::{io, io::Read, time::Instant};
 use stead_one::{
-    say::ScriptStatus,
+    log::ScriptStatus,
     scripts::{SCRIPTS, Stdin},
 };
 use stead_testkit::{skip::require_device, stead_test};

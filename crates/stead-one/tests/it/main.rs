@@ -7,4 +7,4 @@ mod golden;
 mod host;
 mod hostile;
 mod monitor;
-mod unharmed;
+mod safety;

@@ -5,9 +5,9 @@ use std::path::Path;
 use stead_incus::{Dialect, Endpoint, requests::instances::NewInstance};
 use stead_one::{
     Context,
+    log::Log,
     lxdrc::Lxdrc,
     monitor::{Probe, probe},
-    say::Log,
 };
 use stead_testkit::{
     counters,
@@ -68,7 +68,10 @@ async fn five_hundred_instances_need_one_request() {
         let began = std::time::Instant::now();
         let lines = run_probe(Probe::Monitor, &context, &rc).await;
         let took = began.elapsed();
-        println!("{dialect}: reported 500 instances ({counted} with kernel counters) in {} ms", took.as_millis());
+        println!(
+            "{dialect}: reported 500 instances ({counted} with kernel counters) in {} ms",
+            took.as_millis()
+        );
         let requests = fake.requests()[before..].to_vec();
         let lists: Vec<&String> = requests.iter().filter(|r| r.contains("/instances")).collect();
         assert_eq!(lists.len(), if counted == 500 { 1 } else { 2 }, "{requests:?}");

@@ -3,18 +3,14 @@
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
     ffi::OsStr,
-    fs,
-    io::{self, Write},
+    fs, io,
+    io::Write,
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     process::Command,
     time::{Duration, Instant},
 };
-use stead_os::{
-    LoopDevice, Program, cgroup,
-    loops::{self, Options},
-    mountinfo,
-};
+use stead_os::{LoopDevice, Program, cgroup, loop_device, loop_device::Options, mountinfo};
 use stead_testkit::{
     skip::{Skip, require_device, skip},
     stead_test,
@@ -57,7 +53,7 @@ fn mounts_of_any_name_are_found() {
 
 #[stead_test(host)]
 fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
-    require_device(loops::CONTROL);
+    require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let (file, link, other) = (dir.path().join("a b"), dir.path().join("link"), dir.path().join("other"));
     fs::write(&file, [vec![1; 4096], vec![2; 4096], vec![3; 4096]].concat()).unwrap();
@@ -72,8 +68,8 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
     let denied = fs::OpenOptions::new().write(true).open(second.path()).and_then(|mut f| f.write_all(b"x"));
     assert!(denied.is_err(), "a read-only device was written to");
 
-    let mut found = loops::find(&link).unwrap();
-    assert_eq!(loops::find(&other).unwrap(), []);
+    let mut found = loop_device::find(&link).unwrap();
+    assert_eq!(loop_device::find(&other).unwrap(), []);
     found.sort_by_key(|a| a.offset_bytes);
     assert_eq!(found, [second.attached().unwrap(), device.attached().unwrap()]);
     assert_eq!((found[1].offset_bytes, found[1].limit_bytes), (4096, 4096));
@@ -83,7 +79,7 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
     // The autoclear device detaches on drop. The other one stays until it is released.
     drop(second);
     drop(device);
-    let left = loops::find(&file).unwrap();
+    let left = loop_device::find(&file).unwrap();
     assert_eq!(left.len(), 1);
     left[0].release().unwrap();
     until_detached(&file);
@@ -94,7 +90,7 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
 #[track_caller]
 fn until_detached(file: &Path) {
     let deadline = Instant::now() + PATIENCE;
-    while !loops::find(file).unwrap().is_empty() {
+    while !loop_device::find(file).unwrap().is_empty() {
         assert!(Instant::now() < deadline, "{} is still attached", file.display());
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -102,7 +98,7 @@ fn until_detached(file: &Path) {
 
 #[stead_test(host)]
 fn a_device_in_use_detaches_after_its_last_use() {
-    require_device(loops::CONTROL);
+    require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::write(&file, vec![7; 4096]).unwrap();
@@ -115,20 +111,20 @@ fn a_device_in_use_detaches_after_its_last_use() {
 
 #[stead_test(host)]
 fn a_device_takes_over_the_size_of_its_file() {
-    require_device(loops::CONTROL);
+    require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::write(&file, vec![0; 4096]).unwrap();
     let device = LoopDevice::attach(&file, &Options { autoclear: true, ..Default::default() }).unwrap();
     fs::File::options().write(true).open(&file).unwrap().set_len(1 << 20).unwrap();
-    loops::refresh_size(device.path()).unwrap();
+    loop_device::refresh_size(device.path()).unwrap();
     assert_eq!(fs::read(device.path()).unwrap().len(), 1 << 20);
     drop(device);
 }
 
 #[stead_test(host, programs("sfdisk", "partx"))]
 fn partitions_are_found_when_asked_for() {
-    require_device(loops::CONTROL);
+    require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
     fs::File::create(&file).unwrap().set_len(8 << 20).unwrap();
@@ -138,7 +134,7 @@ fn partitions_are_found_when_asked_for() {
     let done = sfdisk.arg("-q").arg(&file).stdin(fs::File::open(&table).unwrap()).status().unwrap();
     assert!(done.success());
     let plain = LoopDevice::attach(&file, &Options { autoclear: true, ..Default::default() }).unwrap();
-    assert_eq!(loops::partitions(plain.path()).unwrap(), []);
+    assert_eq!(loop_device::partitions(plain.path()).unwrap(), []);
     let options = Options { autoclear: true, partition_scan: true, ..Default::default() };
     let scanned = LoopDevice::attach(&file, &options).unwrap();
     let asked = |device: &LoopDevice| {
@@ -146,11 +142,11 @@ fn partitions_are_found_when_asked_for() {
         fs::read_to_string(sys.join("loop/partscan")).unwrap().trim().to_owned()
     };
     assert_eq!((&*asked(&plain), &*asked(&scanned)), ("0", "1"));
-    if loops::partitions(scanned.path()).unwrap().is_empty() {
+    if loop_device::partitions(scanned.path()).unwrap().is_empty() {
         // If the kernel cannot parse partition tables, add the partitions by ioctl.
         Program::new("partx").arg("--add").arg(scanned.path()).run().unwrap();
     }
-    let found = loops::partitions(scanned.path()).unwrap();
+    let found = loop_device::partitions(scanned.path()).unwrap();
     let numbers: Vec<_> = found.iter().map(|p| (p.number, p.offset_bytes, p.size_bytes)).collect();
     assert_eq!(numbers, [(1, 1 << 20, 1 << 20), (2, 2 << 20, 2 << 20)]);
     assert_eq!(found[1].device.to_str(), Some(&*format!("{}p2", scanned.path().display())));
@@ -230,7 +226,10 @@ async fn a_real_daemon_grows_an_image() {
     let grow = |node: &str| BlockResize { node_name: node.into(), size: 2 << 20 };
     qmp.execute(&grow("disk"), PATIENCE).await.unwrap();
     let refused = qmp.execute(&grow("none"), PATIENCE).await.unwrap_err();
-    assert!(matches!(&refused, QmpError::Rejected { refusal, .. } if !refusal.desc.is_empty()), "{refused:?}");
+    assert!(
+        matches!(&refused, QmpError::Rejected { refusal, .. } if !refusal.desc.is_empty()),
+        "{refused:?}"
+    );
     // A storage daemon has no power button.
     let unknown = qmp.execute(&SystemPowerdown {}, PATIENCE).await.unwrap_err();
     assert!(

@@ -3,19 +3,19 @@
 //! This is an independent implementation of the rules in docs/placement.md. It shares types with the planner, but no
 //! code. It does not check whether a better plan exists.
 
-mod even;
-mod world;
+mod cluster;
+mod fair_share;
 
 use crate::{
     plan::{GroupReport, Move, Plan, Reason, Violation},
     policy::{GroupMode, GroupStrength, Policy},
     snapshot::Snapshot,
 };
+use cluster::{Pairs, World};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fmt,
 };
-use world::{Pairs, World};
 
 /// An error that the checker found in a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
         return Err(vec![Fault { at: None, what: error.to_string() }]);
     }
     let mut world = World::new(snapshot, policy);
-    let shares = even::Even::new(&world);
+    let shares = fair_share::Even::new(&world);
     let begin = Initial { violations: world.violations(), pairs: pairs(&world) };
     let mut peak = Peak::new(&world, &shares);
     let begin_ppm = peak.ppm();
@@ -90,7 +90,7 @@ struct Peak {
 }
 
 impl Peak {
-    fn new(world: &World<'_>, shares: &even::Even) -> Self {
+    fn new(world: &World<'_>, shares: &fair_share::Even) -> Self {
         let of: Vec<u64> = (0..world.members.len()).map(|m| shares.member_ppm(world, m)).collect();
         let mut count = BTreeMap::new();
         of.iter().for_each(|ppm| *count.entry(*ppm).or_default() += 1);
@@ -98,10 +98,10 @@ impl Peak {
     }
 
     fn ppm(&self) -> u64 {
-        self.count.last_key_value().map_or(even::MILLION as u64, |(ppm, _)| *ppm)
+        self.count.last_key_value().map_or(fair_share::MILLION as u64, |(ppm, _)| *ppm)
     }
 
-    fn update(&mut self, world: &World<'_>, shares: &even::Even, members: [usize; 2]) {
+    fn update(&mut self, world: &World<'_>, shares: &fair_share::Even, members: [usize; 2]) {
         for m in members {
             let now = shares.member_ppm(world, m);
             let before = std::mem::replace(&mut self.of[m], now);
@@ -118,7 +118,11 @@ impl Peak {
 
 /// Checks that a move is valid in the current placement. Returns its instance and target, or `None` if the replay
 /// cannot continue.
-fn check_move(world: &World<'_>, step: &Move, report_fault: &mut impl FnMut(String)) -> Option<(usize, usize)> {
+fn check_move(
+    world: &World<'_>,
+    step: &Move,
+    report_fault: &mut impl FnMut(String),
+) -> Option<(usize, usize)> {
     let (Some(i), Some(to)) = (world.instance(&step.instance), world.member(&step.to.0)) else {
         report_fault(format!("instance {} or member {} does not exist", step.instance, step.to));
         return None;
@@ -155,10 +159,16 @@ fn check_move(world: &World<'_>, step: &Move, report_fault: &mut impl FnMut(Stri
     if let Some(rule) = world.rule(i).filter(|rule| rule.mode == GroupMode::Spread) {
         let (on, near) = world.mates(i, to);
         if rule.strength == GroupStrength::Strict && on > 0 {
-            report_fault(format!("{} already has an instance of the strictly spread group {}", step.to, rule.id));
+            report_fault(format!(
+                "{} already has an instance of the strictly spread group {}",
+                step.to, rule.id
+            ));
         }
         if rule.domains == GroupStrength::Strict && near > 0 {
-            report_fault(format!("the failure domain of {} already has an instance of group {}", step.to, rule.id));
+            report_fault(format!(
+                "the failure domain of {} already has an instance of group {}",
+                step.to, rule.id
+            ));
         }
     }
     Some((i, to))
@@ -179,10 +189,19 @@ impl MoveHistory {
     }
 
     /// Checks that a move's `after` list contains all of its dependencies.
-    fn check(&mut self, step: &Move, (i, from, to): (usize, usize, usize), report_fault: &mut impl FnMut(String)) {
+    fn check(
+        &mut self,
+        step: &Move,
+        (i, from, to): (usize, usize, usize),
+        report_fault: &mut impl FnMut(String),
+    ) {
         let after: HashSet<usize> = step.after.iter().copied().collect();
         for n in self.left[to].iter().filter(|n| !after.contains(n)) {
-            report_fault(format!("missing dependency on move {}, which frees capacity on {}", n + 1, step.to));
+            report_fault(format!(
+                "missing dependency on move {}, which frees capacity on {}",
+                n + 1,
+                step.to
+            ));
         }
         if self.last.get(&i).is_some_and(|n| !after.contains(n)) {
             report_fault(format!("missing dependency on an earlier move of {}", step.instance));
@@ -197,7 +216,11 @@ impl MoveHistory {
 }
 
 /// Computes the reasons that the plan should give for a move.
-fn reasons(world: &mut World<'_>, (i, from, to): (usize, usize, usize), shares: &even::Even) -> Vec<Reason> {
+fn reasons(
+    world: &mut World<'_>,
+    (i, from, to): (usize, usize, usize),
+    shares: &fair_share::Even,
+) -> Vec<Reason> {
     let mut reasons = Vec::new();
     if world.must_leave(i) && world.start[i] == from {
         reasons.push(Reason::Misplaced);
@@ -238,7 +261,7 @@ struct Initial {
 }
 
 fn pairs(world: &World<'_>) -> Vec<Pairs> {
-    world.rules.iter().map(world::Rule::pairs).collect()
+    world.rules.iter().map(cluster::Rule::pairs).collect()
 }
 
 /// Checks the report, and checks that the plan made nothing worse.
@@ -287,7 +310,9 @@ fn report(
         report_fault(format!("expected the group reports {groups:?}, found {:?}", report.groups));
     }
     if (report.imbalance.before_ppm, report.imbalance.after_ppm) != (begin_ppm, end_ppm) {
-        report_fault(format!("the imbalance changes from {begin_ppm} to {end_ppm}, which does not match the report"));
+        report_fault(format!(
+            "the imbalance changes from {begin_ppm} to {end_ppm}, which does not match the report"
+        ));
     }
     if report.imbalance.bound_ppm > begin_ppm.min(end_ppm) {
         report_fault(format!(

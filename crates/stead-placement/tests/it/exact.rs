@@ -168,13 +168,19 @@ fn plans_are_close_to_optimal() {
         let peak = result.report.imbalance.after_ppm as f64 / 1e6;
         peaks.push(peak / exact.peak());
         let fewest = exact.fewest(peak);
-        assert!(result.moves.len() >= fewest, "seed {seed}: the plan uses fewer moves than the solver's minimum");
+        assert!(
+            result.moves.len() >= fewest,
+            "seed {seed}: the plan uses fewer moves than the solver's minimum"
+        );
         moves.push(result.moves.len() as f64 / fewest.max(1) as f64);
         sums = (sums.0 + result.moves.len(), sums.1 + fewest);
     }
     let of = |all: &mut [f64]| [50, 90, 95, 99, 100].map(|percent| percentile(percent, all));
     let (peaks, moves) = (of(&mut peaks), of(&mut moves));
-    println!("percentiles 50, 90, 95, 99, 100: peak ratio {peaks:.3?}, move ratio {moves:.2?}; {} moves in total, optimum {}", sums.0, sums.1);
+    println!(
+        "percentiles 50, 90, 95, 99, 100: peak ratio {peaks:.3?}, move ratio {moves:.2?}; {} moves in total, optimum {}",
+        sums.0, sums.1
+    );
     assert!(peaks[4] <= 1.02, "the worst peak is {} times the optimum", peaks[4]);
     assert!(sums.0 * 100 <= sums.1 * 115, "the plans use {} moves, but {} would be enough", sums.0, sums.1);
     assert!(moves[1] <= 1.15, "the 90th percentile plan uses {} times the minimum number of moves", moves[1]);

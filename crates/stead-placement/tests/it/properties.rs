@@ -158,7 +158,8 @@ fn large_clusters_report_impossible_repairs() {
     n0 has promised 17 MiB of memory but has only 16 MiB: impossible: i0 cannot be moved away: no member has 17 MiB of memory free: the most is 16 MiB, on n10, even if everything movable were moved away; n1: is being drained
     ");
     assert!(
-        result.report
+        result
+            .report
             .refusals
             .iter()
             .all(|r| matches!(r.violation, Violation::Misplaced { .. } | Violation::Overload { .. }))

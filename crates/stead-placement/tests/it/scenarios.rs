@@ -324,7 +324,10 @@ fn no_pair_is_left_in_one_rack() {
     }
     let result = planned(&s, &Policy::default());
     assert_eq!(result.report.refusals, []);
-    assert!(result.report.groups.iter().all(|g| (g.pairs_after, g.domain_pairs_after) == (0, 0)), "{result:#?}");
+    assert!(
+        result.report.groups.iter().all(|g| (g.pairs_after, g.domain_pairs_after) == (0, 0)),
+        "{result:#?}"
+    );
 }
 
 /// If the other rack is full, the planner swaps instances.

@@ -10,15 +10,9 @@ use stead_switch::frame::TooLong;
 #[derive(Debug)]
 pub enum Event {
     /// A tunnel was established.
-    Connected {
-        peer: NodeName,
-        address: SocketAddr,
-    },
+    Connected { peer: NodeName, address: SocketAddr },
     /// A tunnel was closed.
-    Disconnected {
-        peer: NodeName,
-        reason: DisconnectReason,
-    },
+    Disconnected { peer: NodeName, reason: DisconnectReason },
     /// A connection attempt failed. It is retried, and reported again only if the reason changes.
     Refused {
         /// The address that was dialled, or the source of an incoming connection.
@@ -34,7 +28,9 @@ impl fmt::Display for Event {
         match self {
             Self::Connected { peer, address } => write!(f, "{peer} is connected ({address})"),
             Self::Disconnected { peer, reason } => write!(f, "{peer} is disconnected: {}", chain(reason)),
-            Self::Refused { address, reason } => write!(f, "cannot establish a tunnel with {address}: {}", chain(reason)),
+            Self::Refused { address, reason } => {
+                write!(f, "cannot establish a tunnel with {address}: {}", chain(reason))
+            }
             Self::AcceptFailed(e) => write!(f, "cannot accept connections from other pods: {e}"),
         }
     }
@@ -70,9 +66,7 @@ pub enum ConnectError {
     MissingName,
     #[error("the peer has the same name as this pod ({0}); pod names must be unique")]
     DuplicateName(NodeName),
-    #[error(
-        "another pod named {name} is already connected from {other}; pod names must be unique"
-    )]
+    #[error("another pod named {name} is already connected from {other}; pod names must be unique")]
     NameInUse {
         name: NodeName,
         /// The address of the pod that is already connected.

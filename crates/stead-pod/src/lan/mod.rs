@@ -11,19 +11,19 @@
 //!
 //! Frame forwarding is left to the switch, and peer discovery to the caller.
 
-mod book;
 mod certificates;
 mod event;
-mod greeting;
+mod handshake;
+mod peer_table;
 #[cfg(test)]
 mod tests;
 mod tunnel;
 
-pub use event::{DisconnectReason, Event, LanError, ConnectError};
+pub use event::{ConnectError, DisconnectReason, Event, LanError};
 
-use book::{Verdict, PeerTable, Peer};
 use certificates::{Certificates, Stream};
-use greeting::{Hello, SessionId};
+use handshake::{Hello, SessionId};
+use peer_table::{Peer, PeerTable, Verdict};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -129,7 +129,7 @@ impl Lan {
         on_event: impl Fn(Event) + Send + Sync + 'static,
     ) -> Result<Self, LanError> {
         let certificates = Certificates::new(&options.name, &options.server, &options.client)?;
-        let session = greeting::random_session_id()?;
+        let session = handshake::random_session_id()?;
         let table = Mutex::new(PeerTable::new(options.name, session));
         let (switch, keepalive) = (options.switch, tunnel::KEEPALIVE);
         Ok(Self { session, switch, certificates, keepalive, peers, table, on_event: Box::new(on_event) })
@@ -199,17 +199,20 @@ impl Lan {
             return match verdict {
                 Verdict::SelfConnection => Ok(DialOutcome::Itself),
                 Verdict::DuplicateName | Verdict::NameInUse => Err(self.conflict(name)),
-                Verdict::Accepted | Verdict::AlreadyConnected | Verdict::WrongDirection | Verdict::Unlisted => {
-                    Ok(DialOutcome::Busy(name))
-                }
+                Verdict::Accepted
+                | Verdict::AlreadyConnected
+                | Verdict::WrongDirection
+                | Verdict::Unlisted => Ok(DialOutcome::Busy(name)),
             };
         };
-        match with_timeout(greeting::read_verdict(&mut stream)).await.map_err(ConnectError::Handshake)? {
+        match with_timeout(handshake::read_verdict(&mut stream)).await.map_err(ConnectError::Handshake)? {
             Verdict::Accepted => self.forward(claim, stream).await.map(|()| DialOutcome::Tunnel),
             Verdict::Unlisted => Err(ConnectError::Unlisted(name)),
             Verdict::DuplicateName | Verdict::NameInUse => Err(ConnectError::Denied(name)),
             // The peer has not noticed yet that the previous tunnel closed.
-            Verdict::SelfConnection | Verdict::AlreadyConnected | Verdict::WrongDirection => Ok(DialOutcome::Busy(name)),
+            Verdict::SelfConnection | Verdict::AlreadyConnected | Verdict::WrongDirection => {
+                Ok(DialOutcome::Busy(name))
+            }
         }
     }
 
@@ -218,7 +221,7 @@ impl Lan {
         let tcp = with_timeout(TcpStream::connect(address)).await.map_err(ConnectError::Unreachable)?;
         let handshake = async {
             let mut stream = self.certificates.dial(configure_socket(tcp)?).await?;
-            Ok((greeting::read_session_id(&mut stream).await?, stream))
+            Ok((handshake::read_session_id(&mut stream).await?, stream))
         };
         let (run, stream) = with_timeout(handshake).await.map_err(ConnectError::Handshake)?;
         let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
@@ -243,27 +246,38 @@ impl Lan {
 
     /// Performs the listener's side of the handshake. Returns `None` if the connection should be closed without an
     /// error.
-    async fn handshake(&self, tcp: TcpStream, from: SocketAddr) -> Result<Option<(Claim<'_>, Stream)>, ConnectError> {
-        let mut stream = match self.certificates.accept(configure_socket(tcp).map_err(ConnectError::Handshake)?).await {
-            Ok(stream) => stream,
-            // A port check, such as a Kubernetes TCP probe.
-            Err(e) if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
-                return Ok(None);
-            }
-            Err(e) => return Err(ConnectError::Handshake(e)),
-        };
+    async fn handshake(
+        &self,
+        tcp: TcpStream,
+        from: SocketAddr,
+    ) -> Result<Option<(Claim<'_>, Stream)>, ConnectError> {
+        let mut stream =
+            match self.certificates.accept(configure_socket(tcp).map_err(ConnectError::Handshake)?).await {
+                Ok(stream) => stream,
+                // A port check, such as a Kubernetes TCP probe.
+                Err(e)
+                    if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) =>
+                {
+                    return Ok(None);
+                }
+                Err(e) => return Err(ConnectError::Handshake(e)),
+            };
         let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
-        greeting::write_session_id(&mut stream, self.session).await.map_err(ConnectError::Handshake)?;
-        let Hello { session: run, verdict } = Hello::read(&mut stream).await.map_err(ConnectError::Handshake)?;
+        handshake::write_session_id(&mut stream, self.session).await.map_err(ConnectError::Handshake)?;
+        let Hello { session: run, verdict } =
+            Hello::read(&mut stream).await.map_err(ConnectError::Handshake)?;
         match verdict {
             Verdict::Accepted => {}
             Verdict::DuplicateName => return Err(ConnectError::DuplicateName(name)),
             Verdict::NameInUse => return Err(ConnectError::Denied(name)),
-            Verdict::SelfConnection | Verdict::AlreadyConnected | Verdict::WrongDirection | Verdict::Unlisted => return Ok(None),
+            Verdict::SelfConnection
+            | Verdict::AlreadyConnected
+            | Verdict::WrongDirection
+            | Verdict::Unlisted => return Ok(None),
         }
         let peer = Peer { name, run, address: from };
         let (verdict, claim) = self.claim(&peer, false);
-        greeting::write_verdict(&mut stream, verdict).await.map_err(ConnectError::Handshake)?;
+        handshake::write_verdict(&mut stream, verdict).await.map_err(ConnectError::Handshake)?;
         match verdict {
             Verdict::DuplicateName | Verdict::NameInUse => Err(self.conflict(peer.name)),
             _ => Ok(claim.map(|claim| (claim, stream))),

@@ -168,7 +168,7 @@ async fn pods_form_one_lan() {
 #[stead_test(files, long)]
 async fn a_pod_has_more_than_255_peers() {
     // Opens thousands of file descriptors.
-    stead_os::origin::raise_open_file_limit();
+    stead_os::process_state::raise_open_file_limit();
     let cluster = Cluster::new();
     let mut first = cluster.pod("a", None).await;
     let (_set, only_first) = watch::channel(BTreeSet::from([first.address]));
@@ -198,7 +198,10 @@ async fn pods_with_another_ca_are_rejected() {
     // Cover both the dialling and the listening side.
     let mut stranger = other.pod("n2", None).await;
     cluster.peers.send_modify(|peers| peers.extend([stranger.address]));
-    for text in [pod.expect_event("cannot establish a tunnel").await, stranger.expect_event("cannot establish a tunnel").await] {
+    for text in [
+        pod.expect_event("cannot establish a tunnel").await,
+        stranger.expect_event("cannot establish a tunnel").await,
+    ] {
         assert!(text.contains("TLS handshake failed"), "{text}");
     }
     // A pod does not start with a certificate issued to another name.

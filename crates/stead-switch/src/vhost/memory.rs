@@ -68,8 +68,11 @@ impl GuestMemory {
 
     /// Translates a range in QEMU's address space to a guest physical address.
     pub fn guest_address(&self, user: u64, bytes: usize) -> Result<u64, VhostError> {
-        let has = |region: &&Region| user.checked_sub(region.user_address).is_some_and(|offset| offset < region.size);
-        let region = self.regions.iter().find(has).ok_or(VhostError::Virtqueue("ring is outside guest memory"))?;
+        let has = |region: &&Region| {
+            user.checked_sub(region.user_address).is_some_and(|offset| offset < region.size)
+        };
+        let region =
+            self.regions.iter().find(has).ok_or(VhostError::Virtqueue("ring is outside guest memory"))?;
         let address = region.guest_address + (user - region.user_address);
         match self.map.check_range(GuestAddress(address), bytes) {
             true => Ok(address),

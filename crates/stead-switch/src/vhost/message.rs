@@ -90,12 +90,17 @@ impl Header {
         let (code, flags, body_bytes) = (fields.u32()?, fields.u32()?, fields.u32()? as usize);
         let is_request = flags & 3 == VHOST_USER_VERSION && flags & VHOST_USER_REPLY_MASK == 0;
         let need_reply = flags & VHOST_USER_NEED_REPLY_MASK != 0;
-        (is_request && body_bytes <= MAX_PAYLOAD_BYTES).then_some(Self { request: code, need_reply, size: body_bytes })
+        (is_request && body_bytes <= MAX_PAYLOAD_BYTES).then_some(Self {
+            request: code,
+            need_reply,
+            size: body_bytes,
+        })
     }
 
     /// Encodes a reply to this request.
     pub fn reply(&self, payload: &[u8]) -> Vec<u8> {
-        let words = [self.request, VHOST_USER_VERSION | VHOST_USER_REPLY_MASK, payload.len() as u32].map(u32::to_le_bytes);
+        let words = [self.request, VHOST_USER_VERSION | VHOST_USER_REPLY_MASK, payload.len() as u32]
+            .map(u32::to_le_bytes);
         [words.as_flattened(), payload].concat()
     }
 }
@@ -127,7 +132,10 @@ impl Request {
                 let (ring, flags) = (payload.vring_index()?, payload.u32()?);
                 let (descriptors, used, available) = (payload.u64()?, payload.u64()?, payload.u64()?);
                 let log = Some(payload.u64()?).filter(|_| flags & VHOST_VRING_F_LOG != 0);
-                Self::SetVringAddr(ring, VringAddr { desc_table: descriptors, avail_ring: available, used_ring: used, log })
+                Self::SetVringAddr(
+                    ring,
+                    VringAddr { desc_table: descriptors, avail_ring: available, used_ring: used, log },
+                )
             }
             10 => Self::SetVringBase(payload.vring_index()?, payload.u32()?),
             11 => {

@@ -9,12 +9,12 @@
 //! module blocks.
 
 mod channel;
-mod event;
+mod eventfd;
+pub mod harness;
 mod memory;
 pub mod message;
-pub mod rehearsal;
-mod ring;
-mod stand_in;
+mod null_backend;
+mod virtqueue;
 
 use crate::{
     frame::MAX_FRAME_BYTES,
@@ -23,16 +23,16 @@ use crate::{
     switch::FrameFormat,
 };
 use channel::{Channel, Message};
-use event::{EventFd, WatchedEventFd};
+use eventfd::{EventFd, WatchedEventFd};
 use memory::GuestMemory;
-use message::{VringAddr, Request};
-use ring::{Buffer, Virtqueue};
-pub use stand_in::NullBackend;
+use message::{Request, VringAddr};
+pub use null_backend::NullBackend;
 use std::{
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
     sync::Arc,
 };
+use virtqueue::{Buffer, Virtqueue};
 
 /// The reason that a vhost-user connection was closed.
 #[derive(Debug, thiserror::Error)]
@@ -196,7 +196,11 @@ impl Vring {
 /// Returns the size of the virtio-net header. Legacy drivers omit `num_buffers` unless VIRTIO_NET_F_MRG_RXBUF is
 /// negotiated.
 fn header_bytes(features: u64) -> usize {
-    if features & (VIRTIO_F_VERSION_1 | VIRTIO_NET_F_MRG_RXBUF) != 0 { VIRTIO_NET_HDR_SIZE } else { VIRTIO_NET_HDR_SIZE - 2 }
+    if features & (VIRTIO_F_VERSION_1 | VIRTIO_NET_F_MRG_RXBUF) != 0 {
+        VIRTIO_NET_HDR_SIZE
+    } else {
+        VIRTIO_NET_HDR_SIZE - 2
+    }
 }
 
 /// Sends a used buffer notification if the driver needs one.
@@ -235,8 +239,12 @@ impl Guest {
         }
         let has = |feature: u64| self.features & feature != 0;
         let header_bytes = header_bytes(self.features);
-        let (tcp4, tcp6, ecn) = (has(VIRTIO_NET_F_GUEST_TSO4), has(VIRTIO_NET_F_GUEST_TSO6), has(VIRTIO_NET_F_GUEST_ECN));
-        FrameFormat::VirtioNet { header_bytes, accepted: GuestOffloads { checksum: has(VIRTIO_NET_F_GUEST_CSUM), tso4: tcp4, tso6: tcp6, ecn } }
+        let (tcp4, tcp6, ecn) =
+            (has(VIRTIO_NET_F_GUEST_TSO4), has(VIRTIO_NET_F_GUEST_TSO6), has(VIRTIO_NET_F_GUEST_ECN));
+        FrameFormat::VirtioNet {
+            header_bytes,
+            accepted: GuestOffloads { checksum: has(VIRTIO_NET_F_GUEST_CSUM), tso4: tcp4, tso6: tcp6, ecn },
+        }
     }
 
     /// Handles the pending vhost-user messages.
@@ -253,7 +261,11 @@ impl Guest {
     }
 
     /// Applies a request, and returns its reply payload if it defines one.
-    fn handle_request(&mut self, request: Request, mut files: Vec<OwnedFd>) -> Result<Option<Vec<u8>>, VhostError> {
+    fn handle_request(
+        &mut self,
+        request: Request,
+        mut files: Vec<OwnedFd>,
+    ) -> Result<Option<Vec<u8>>, VhostError> {
         let mut file = || files.pop().ok_or(VhostError::FileDescriptors);
         match request {
             Request::GetFeatures => return Ok(Some(FEATURES.to_le_bytes().into())),
@@ -283,7 +295,7 @@ impl Guest {
                 return Ok(Some(0u64.to_le_bytes().into()));
             }
             Request::SetVringNum(ring, size) => {
-                if !size.is_power_of_two() || size > ring::MAX_SIZE || self.queues[ring].ring.is_some() {
+                if !size.is_power_of_two() || size > virtqueue::MAX_SIZE || self.queues[ring].ring.is_some() {
                     return Err(VhostError::Virtqueue("invalid queue size"));
                 }
                 self.queues[ring].size = size as u16;
@@ -310,7 +322,8 @@ impl Guest {
                 // Deregister the old eventfd first, because the new one may reuse its descriptor number.
                 queue.kick = None;
                 let event = EventFd::new(file()?)?;
-                queue.kick = Some(WatchedEventFd::new(event, &self.kick_tokens.epoll, self.kick_tokens.data[ring])?);
+                queue.kick =
+                    Some(WatchedEventFd::new(event, &self.kick_tokens.epoll, self.kick_tokens.data[ring])?);
                 queue.start(&self.memory, self.features)?;
                 queue.force_notify();
             }
@@ -419,7 +432,8 @@ impl Guest {
                 continue;
             }
             if has_count {
-                frame[VIRTIO_NET_HDR_SIZE - 2..VIRTIO_NET_HDR_SIZE].copy_from_slice(&(chains.len() as u16).to_le_bytes());
+                frame[VIRTIO_NET_HDR_SIZE - 2..VIRTIO_NET_HDR_SIZE]
+                    .copy_from_slice(&(chains.len() as u16).to_le_bytes());
             }
             let (mut rest, mut begin) = (&*frame, 0);
             for (head, end) in chains.drain(..) {

@@ -3,7 +3,8 @@
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use std::{
-    io::{self, IoSlice, Read},
+    io,
+    io::{IoSlice, Read},
     os::{
         fd::{AsFd, BorrowedFd},
         unix::net::UnixStream,

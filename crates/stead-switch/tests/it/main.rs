@@ -1,7 +1,7 @@
 //! Tests a switch on real sockets, with plain sockets in place of machines. Does not need root.
 
 mod frontend;
-mod memory;
+mod vhost_user;
 
 use std::{
     fs,
@@ -12,14 +12,15 @@ use std::{
         net::{UnixListener, UnixStream},
     },
     path::{Path, PathBuf},
-    sync::mpsc::{self, Receiver},
-    thread::{self, JoinHandle},
+    sync::{mpsc, mpsc::Receiver},
+    thread,
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 use stead_model::Failure;
 use stead_switch::{
-    Options, Server, Stopper, SwitchError,
-    control::{self, Status, control_path},
+    Options, Server, Stopper, SwitchError, control,
+    control::{Status, control_path},
     fault::Change,
     frame::{MAX_FRAME_BYTES, length_prefix},
     server::Event,
@@ -136,10 +137,7 @@ fn malformed_stream_disconnects_only_its_sender() {
     assert_eq!(a.receive(), frame(3, 0, b"last words"));
     assert_eq!(bad.0.read(&mut [0]).unwrap_or(0), 0);
     let event = switch.events.recv_timeout(SOON).unwrap();
-    assert!(
-        event.to_string().starts_with("port 3: disconnected: frame length 4294967295"),
-        "{event}"
-    );
+    assert!(event.to_string().starts_with("port 3: disconnected: frame length 4294967295"), "{event}");
     a.send(&frame(1, 0, b"still here"));
     assert_eq!([b.receive(), b.receive()], [frame(3, 0, b"last words"), frame(1, 0, b"still here")]);
     // The port is free again. After that the switch is full.

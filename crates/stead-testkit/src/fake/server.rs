@@ -3,7 +3,8 @@
 use super::{
     Fault, Shared,
     operations::ended,
-    routes::{self, ParsedRequest, Reply},
+    routes,
+    routes::{ParsedRequest, Reply},
 };
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};

@@ -6,11 +6,13 @@ use stead_incus::{
     client::Moved,
     requests::{
         cluster::{EvacuationMode, MemberAction},
-        instances::{self, Move, NewInstance, StateAction},
+        instances,
+        instances::{Move, NewInstance, StateAction},
     },
 };
 use stead_testkit::{
-    body::{self, Env},
+    conformance,
+    conformance::Env,
     fake::{Fake, Fault, MemberSize, Usage},
     image,
     wait::eventually_async,
@@ -30,20 +32,20 @@ fn env(fake: &Fake, directory: &tempfile::TempDir) -> Env {
 #[tokio::test]
 async fn fake_incus_passes_conformance() {
     let (fake, directory) = (Fake::cluster(Dialect::Incus, 3).start(), tempfile::tempdir().unwrap());
-    body::all(&env(&fake, &directory)).await;
+    conformance::all(&env(&fake, &directory)).await;
 }
 
 #[tokio::test]
 async fn fake_lxd_passes_conformance() {
     let (fake, directory) = (Fake::cluster(Dialect::Lxd, 2).start(), tempfile::tempdir().unwrap());
-    body::all(&env(&fake, &directory)).await;
+    conformance::all(&env(&fake, &directory)).await;
 }
 
 #[tokio::test]
 async fn fake_incus_with_refresh_migration_passes_conformance() {
     let fake = Fake::cluster(Dialect::Incus, 2).with(Feature::RefreshMigration).start();
     let directory = tempfile::tempdir().unwrap();
-    body::all(&env(&fake, &directory)).await;
+    conformance::all(&env(&fake, &directory)).await;
 }
 
 fn running(fake: &Fake, name: &str) {
@@ -124,7 +126,10 @@ async fn progress_is_reported_while_an_operation_runs() {
     c.watch(&operation, SOON, Duration::from_secs(1), |o| reports.push(o.progress().unwrap().percent))
         .await
         .unwrap();
-    assert!((2..=7).contains(&reports.len()) && reports.iter().all(|percent| *percent == Some(50)), "{reports:?}");
+    assert!(
+        (2..=7).contains(&reports.len()) && reports.iter().all(|percent| *percent == Some(50)),
+        "{reports:?}"
+    );
 }
 
 #[tokio::test]

@@ -3,9 +3,9 @@
 pub mod page;
 pub mod screen;
 
-use crate::{output, verbs::fleet::ratio};
-use stead_fleet::{
-    health::Quorum,
+use crate::{commands::fleet::ratio, output};
+use stead_fleet::health::{
+    Quorum,
     overview::{MemberView, Overview, PlanView},
 };
 use stead_placement::{Resource, load::Load};
@@ -50,7 +50,9 @@ fn remarks(overview: &Overview) -> Vec<String> {
 fn quorum(q: Quorum) -> Option<String> {
     q.holds.map(|holds| match holds {
         true => format!("{} of {} voters available, failure tolerance {}", q.answering, q.voters, q.may_lose),
-        false => format!("{} of {} voters available, {} required for a quorum", q.answering, q.voters, q.needed),
+        false => {
+            format!("{} of {} voters available, {} required for a quorum", q.answering, q.voters, q.needed)
+        }
     })
 }
 

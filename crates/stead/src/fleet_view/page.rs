@@ -1,11 +1,11 @@
 //! Renders a cluster overview as a self-contained HTML page, without scripts or external resources.
 
 use super::{balance, quorum, share_text, shares};
-use crate::verbs::fleet::{copies, ratio};
+use crate::commands::fleet::{copies, ratio};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::collections::BTreeMap;
-use stead_fleet::{
-    health::Level,
+use stead_fleet::health::{
+    Level,
     overview::{InstanceView, MemberView, Overview, PlanView},
 };
 use stead_placement::load::Load;
@@ -140,7 +140,10 @@ mod tests {
     #[stead_test(files)]
     fn a_browser_shows_all_of_it() {
         let text = text(&example());
-        assert!(!text.contains("<b>") && !text.contains("http"), "names must be escaped and no external resource may be loaded");
+        assert!(
+            !text.contains("<b>") && !text.contains("http"),
+            "names must be escaped and no external resource may be loaded"
+        );
         let browser = "chromium-headless-shell";
         require_programs(&[browser]);
         let dir = tempfile::tempdir().unwrap();

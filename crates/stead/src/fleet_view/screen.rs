@@ -3,20 +3,23 @@
 use super::{balance, bar, load, quorum, share_text, shares};
 use crate::{
     cli::Exit,
-    error::{ResultExt, Result},
+    error::{Result, ResultExt},
     progress::interrupted,
 };
 use ratatui::{
     Frame,
-    crossterm::event::{self, Event, KeyCode, KeyEventKind, KeyModifiers},
+    crossterm::{
+        event,
+        event::{Event, KeyCode, KeyEventKind, KeyModifiers},
+    },
     layout::{Constraint, Layout},
     style::{Color, Modifier, Style, Stylize},
     text::{Line, Span},
     widgets::{Block, Cell, Paragraph, Row, Table, TableState, Wrap},
 };
 use std::{thread, time::Duration};
-use stead_fleet::{
-    health::Level,
+use stead_fleet::health::{
+    Level,
     overview::{MemberView, Overview},
 };
 use stead_placement::Resource;
@@ -202,8 +205,7 @@ fn row<'a>(overview: &'a Overview, member: &'a MemberView) -> Row<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::example;
-    use super::*;
+    use super::{super::example, *};
     use ratatui::{Terminal, backend::TestBackend, crossterm::event::KeyEvent};
 
     #[test]

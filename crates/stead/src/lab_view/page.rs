@@ -88,7 +88,10 @@ pub fn elements(picture: &Picture<'_>, seen: &LabState) -> BTreeMap<String, Elem
         };
         shown.insert(format!("g{at}"), Element(text, format!("{kind}{state}")));
     }
-    shown.insert("state".to_owned(), Element(format!("{total_running} of {all} nodes running"), String::new()));
+    shown.insert(
+        "state".to_owned(),
+        Element(format!("{total_running} of {all} nodes running"), String::new()),
+    );
     shown
 }
 

@@ -6,7 +6,7 @@ use maud::{Markup, PreEscaped, html};
 use std::collections::{BTreeMap, VecDeque};
 use stead_model::{
     Topology,
-    topology::{Segment, text::Group},
+    cluster::topology::{Segment, display::Group},
 };
 
 const STYLE: &str = include_str!("picture.css");

@@ -1,6 +1,6 @@
 //! Renders the Helm chart with helm, and checks its output and its validation of values.
 
-use crate::common::{CommandOutput, helm, decode_output};
+use crate::common::{CommandOutput, decode_output, helm};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,7 +86,8 @@ fn values_become_objects() {
     insta::assert_yaml_snapshot!("chart", defaults);
     for (name, file) in examples() {
         let rendered = objects(&helm, &["--values", &file]);
-        let pod_file = rendered[&format!("ConfigMap {RELEASE}-pod-file")]["data"]["pod.yaml"].as_str().unwrap();
+        let pod_file =
+            rendered[&format!("ConfigMap {RELEASE}-pod-file")]["data"]["pod.yaml"].as_str().unwrap();
         PodFile::from_yaml(&name, pod_file).unwrap_or_else(|e| panic!("{e}"));
         insta::assert_snapshot!(format!("chart-{name}"), differences(&defaults, &rendered));
     }

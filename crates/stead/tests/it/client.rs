@@ -1,6 +1,6 @@
 //! Tests the Incus and LXD client against real engines.
 //!
-//! This runs the checks that are shared with the fake engine (`stead_testkit::body`), and those that need a real
+//! This runs the checks that are shared with the fake engine (`stead_testkit::conformance`), and those that need a real
 //! engine: commands, files, metrics, copies between servers and restarts.
 
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
 use std::time::Duration;
 use stead_incus::{Client, Delivery, Dialect, Error, EventFilter, requests::instances};
 use stead_testkit::{
-    body::{self, Env, Group},
+    conformance,
+    conformance::{Env, Group},
     image,
     parts::Parts,
     skip::Skip,
@@ -53,10 +54,10 @@ fn check_engine(image: &str, dialect: Dialect, network: u8, no_instances: Option
             }
         }
     };
-    run("https", &https, &body::GROUPS);
+    run("https", &https, &conformance::GROUPS);
     run("https", &https, &real::GROUPS);
     run("https", &https, &[copies::COPIES]);
-    run("unix", &unix, &body::GROUPS);
+    run("unix", &unix, &conformance::GROUPS);
     if let Some(reason) = no_instances {
         parts.skip("running instances", reason);
     } else {

@@ -137,7 +137,8 @@ fn links_are_bad_as_long_as_they_shall_be() {
     w.ok(&["up", &w.file("t-faults", text)]);
     let trace = || {
         let result = w.stead(&["net", "trace", "t-faults", "node1", "node2", "--json"]);
-        let ways: Value = serde_json::from_str(&result.stdout).unwrap_or_else(|_| panic!("{}", result.stderr));
+        let ways: Value =
+            serde_json::from_str(&result.stdout).unwrap_or_else(|_| panic!("{}", result.stderr));
         (result.code, ways[0].clone())
     };
     // The cluster file's fault timeline is active.
@@ -253,7 +254,10 @@ fn routers_with_frr_find_another_way() {
     w.ok(&["stop", lab, "router3", "--kill"]);
     let arrive = ["net", "trace", lab, "node1", "tester1", "--connections", CONNECTIONS];
     within(EMULATED, "all packets take the remaining path", || w.stead(&arrive).code == 0);
-    assert_eq!(traced_paths(&w, lab, "node1", "tester1"), BTreeSet::from(["router1 router4 router2".to_owned()]));
+    assert_eq!(
+        traced_paths(&w, lab, "node1", "tester1"),
+        BTreeSet::from(["router1 router4 router2".to_owned()])
+    );
     w.down(lab);
     w.ok(&["image", "rm", "test-frr"]);
 }
@@ -328,12 +332,15 @@ fn clusters_are_kept_and_reached_as_a_whole() {
     assert!(words().contains("node2  kept"));
     w.ok(&["down", "t-held", "--keep-disks"]);
     w.ok(&["up", "--all"]);
-    assert_eq!(w.status("t-held")["nodes"][0]["phase"], "a deliberately stopped cluster must stay stopped", "it was stopped on purpose");
+    assert_eq!(
+        w.status("t-held")["nodes"][0]["phase"],
+        "a deliberately stopped cluster must stay stopped",
+        "it was stopped on purpose"
+    );
     // Save the cluster and load it elsewhere.
     let archive = w.state.join("keep.stead");
     let archive = archive.to_str().unwrap();
-    let dir =
-        || fs::read_dir(&w.state).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
+    let dir = || fs::read_dir(&w.state).unwrap().map(|entry| entry.unwrap().path()).collect::<BTreeSet<_>>();
     let before = dir();
     for after_ms in [10, 40, 160] {
         kill_after(&w, &["save", "t-held", archive], Duration::from_millis(after_ms));
@@ -342,7 +349,11 @@ fn clusters_are_kept_and_reached_as_a_whole() {
         assert_eq!(dir(), before);
     }
     w.ok(&["save", "t-held", archive]);
-    assert_eq!(fs::metadata(archive).unwrap().permissions().mode() & 0o777, 0o600, "the archive contains keys and must be private");
+    assert_eq!(
+        fs::metadata(archive).unwrap().permissions().mode() & 0o777,
+        0o600,
+        "the archive contains keys and must be private"
+    );
     let again = w.stead(&["up", "--from", archive]);
     assert!(again.code == 2 && again.stderr.contains("t-held"), "{}", again.stderr);
     w.down("t-held");

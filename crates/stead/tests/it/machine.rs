@@ -59,7 +59,8 @@ fn run_script(w: &World, kernel: &str, script: &str, more: &[&str]) -> CommandOu
 #[track_caller]
 pub fn assert_no_leftovers(w: &World) {
     let state = w.state.to_str().unwrap().to_owned();
-    let left = traces_matching(|kind, text| kind == "process" && text.contains(&state) && !text.contains("cargo"));
+    let left =
+        traces_matching(|kind, text| kind == "process" && text.contains(&state) && !text.contains("cargo"));
     assert!(left.is_empty(), "{left:?}");
     let places = fs::read_dir(w.state.join("tmp")).into_iter().flatten().count();
     assert_eq!(places, 0, "a temporary machine directory was left behind");
@@ -85,7 +86,8 @@ fn exit_code_reflects_how_the_kernel_stopped() {
     let panicked = run_script(&w, &kernel, "exit 1", &["--nic", "none"]);
     assert_eq!(panicked.code, 3, "{panicked:?}");
     assert!(panicked.stderr.contains("panicked") && panicked.stdout.contains("Kernel panic"), "{panicked:?}");
-    let logged = run_script(&w, &kernel, "poweroff -f", &["--nic", "none", "--console", &format!("{disk}.log")]);
+    let logged =
+        run_script(&w, &kernel, "poweroff -f", &["--nic", "none", "--console", &format!("{disk}.log")]);
     assert_eq!(logged.stdout, "");
     assert!(fs::metadata(format!("{disk}.log")).unwrap().len() > 0);
 }
@@ -136,7 +138,8 @@ fn foreground_image_has_a_shell_network_and_published_port() {
     let (w, _) = prepared();
     let free = || TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
     let port = free();
-    let mut machine = ConsoleSession::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
+    let mut machine =
+        ConsoleSession::start(&w, &["base", "--name", "alone", "--publish", &format!("{port}:7")]);
     // Input before the prompt is lost.
     machine.read_until(":~# ");
     // Use arithmetic, so that the echo of the command does not match.
@@ -320,7 +323,9 @@ fn a_machine_in_the_background_keeps_its_changes() {
     let pid = |key: &str| Pid::from_raw(state[key].as_i64().unwrap() as i32).unwrap();
     kill_process(pid("supervisor_pid"), Signal::KILL).unwrap();
     within(EMULATED, "the machine is reported as lost", || phase(&w, "kept") == "lost");
-    within(EMULATED, "the machine's process has exited", || rustix::process::test_kill_process(pid("machine_pid")).is_err());
+    within(EMULATED, "the machine's process has exited", || {
+        rustix::process::test_kill_process(pid("machine_pid")).is_err()
+    });
     w.ok(&["machine", "start", "kept"]);
     let file = w.file("brought", "three\n");
     w.ok(&["machine", "cp", &file, "kept:/root/file2"]);
@@ -395,8 +400,9 @@ fn ssh_reaches_a_machine_without_a_server() {
     w.ok(&["image", "build", &recipe]);
     w.ok(&["machine", "run", "-d", "test-ssh", "--name", "far"]);
     let config = w.file("ssh", &w.ok(&["machine", "ssh-config", "far"]));
-    let ssh =
-        |command: &str| decode_output(Command::new("ssh").args(["-F", &config, "far", command]).output().unwrap());
+    let ssh = |command: &str| {
+        decode_output(Command::new("ssh").args(["-F", &config, "far", command]).output().unwrap())
+    };
     let there = ssh("hostname; exit 5");
     assert_eq!((there.code, there.stdout.as_str()), (5, "far\n"), "{there:?}");
     // The server's keys are lost on reboot and regenerated.

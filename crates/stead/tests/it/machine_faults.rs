@@ -2,8 +2,8 @@
 
 use crate::{
     common::{World, decode_output},
-    machine::{command, assert_no_leftovers, use_private_store, phase, prepared},
-    machine_here::{check_restarts, state},
+    machine::{assert_no_leftovers, command, phase, prepared, use_private_store},
+    machine_namespace::{check_restarts, state},
 };
 use rustix::{
     fs::{Mode, OFlags, open},
@@ -13,7 +13,8 @@ use rustix::{
 };
 use serde_json::Value;
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     io::{Read, Write},
     path::PathBuf,
     process::{Child, Command},
@@ -43,7 +44,9 @@ pub fn child_of(parent: i64, name: &str) -> Pid {
 pub fn kill_passt(w: &World, name: &str) {
     kill_process(child_of(state(w, name, "supervisor_pid"), "passt"), Signal::KILL).unwrap();
     let log = w.state.join("machines").join(name).join("supervisor.log");
-    within(EMULATED, "passt is restarted", || fs::read_to_string(&log).unwrap().contains("was started again"));
+    within(EMULATED, "passt is restarted", || {
+        fs::read_to_string(&log).unwrap().contains("was started again")
+    });
 }
 
 /// Succeeds if passt answers a fresh ARP request for the gateway.
@@ -102,7 +105,9 @@ fn machine_survives_host_faults() {
             ])
             .spawn()
             .unwrap();
-        within(EMULATED, "the machine is paused on the full disk", || reason().contains("paused until disk space is freed"));
+        within(EMULATED, "the machine is paused on the full disk", || {
+            reason().contains("paused until disk space is freed")
+        });
         run("mount", &["-o", "remount,size=32M", small.0.to_str().unwrap()]);
         within(EMULATED, "the write completes", || exec("test -e /run/written").code == 0);
         writer.wait().unwrap();
@@ -117,7 +122,10 @@ fn machine_survives_host_faults() {
         assert!(refused.code == 1 && refused.stderr.contains("control.sock is gone"), "{refused:?}");
         assert!(w.ok(&["machine", "logs", "hurt"]).contains("agent listening"));
         w.ok(&["machine", "stop", "hurt"]);
-        assert!(w.ok(&["machine", "console", "hurt"]).contains("the machine did not shut down cleanly"), "it was killed");
+        assert!(
+            w.ok(&["machine", "console", "hurt"]).contains("the machine did not shut down cleanly"),
+            "it was killed"
+        );
     });
     parts.run("qemu killed", || {
         w.ok(&["machine", "start", "hurt"]);
@@ -135,7 +143,10 @@ fn machine_survives_host_faults() {
         assert_eq!(read.stdout, "42", "{read:?}");
         w.ok(&["machine", "stop", "hurt"]);
         let refused = w.stead(&["machine", "start", "hurt"]);
-        assert!(refused.code == 2 && refused.stderr.contains("image of machine hurt is no longer in the store"), "{refused:?}");
+        assert!(
+            refused.code == 2 && refused.stderr.contains("image of machine hurt is no longer in the store"),
+            "{refused:?}"
+        );
         assert!(dir.join("root.raw").exists());
     });
     parts.end();

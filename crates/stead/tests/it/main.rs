@@ -1,28 +1,21 @@
 //! Integration tests of the command line and of the real clusters that it creates.
 
-mod base_cluster;
 mod chart;
 mod cli;
 mod client;
+mod cluster;
 mod common;
 mod devices;
 mod engine;
-mod engines;
+mod environment;
 mod fleet;
-mod fleet_channel;
-mod fleet_faults;
-mod fleet_sysctl;
-mod fleet_unharmed;
-mod fleet_upgrade;
-mod fleet_versions;
 mod interface;
 mod kernel;
-mod kill;
 mod kubernetes;
 mod labs;
 mod machine;
 mod machine_faults;
-mod machine_here;
+mod machine_namespace;
 mod metal;
 mod one;
 mod pod;
@@ -31,5 +24,4 @@ mod qemu;
 mod registry;
 mod releases;
 mod remote;
-mod surroundings;
 mod switch;

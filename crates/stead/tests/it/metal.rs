@@ -4,7 +4,8 @@
 use crate::common::{World, decode_output};
 use serde_json::Value;
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     io::{BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, TcpStream},
     os::unix::{
@@ -142,8 +143,14 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
     let by_bios = Machine::boot(&w, "bios", command(QEMU, &[]), &["-drive", &drive(&path)]);
     by_bios.expect_output("] running");
     let console = by_bios.text();
-    assert!(console.contains("was blank and has been formatted") && !console.contains("is tried"), "{console}");
-    assert!(start(&disk, Partition::Data) > start(&disk, Partition::B), "the node did not create its data partition");
+    assert!(
+        console.contains("was blank and has been formatted") && !console.contains("is tried"),
+        "{console}"
+    );
+    assert!(
+        start(&disk, Partition::Data) > start(&disk, Partition::B),
+        "the node did not create its data partition"
+    );
 }
 
 /// A running `stead serve`, killed on drop.
@@ -158,7 +165,8 @@ struct Server {
 impl Server {
     fn start(w: &World, mut serve: Command) -> Self {
         let events_file = w.state.join("told");
-        let mut child = serve.stdout(File::create(&events_file).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child =
+            serve.stdout(File::create(&events_file).unwrap()).stderr(Stdio::piped()).spawn().unwrap();
         let mut notes = BufReader::new(child.stderr.take().unwrap());
         let mut stderr = String::new();
         let port = loop {
@@ -272,17 +280,8 @@ fn state_avoids_reserved_disks_and_a_late_data_disk_is_awaited() {
     let serve = |wait_s: u32| {
         let words = format!("{KERNEL_ARGUMENTS} stead.disk_wait={wait_s}");
         let dir = specs.to_str().unwrap();
-        let serve = [
-            "serve",
-            dir,
-            "--image",
-            "base",
-            "--listen",
-            "127.0.0.1:0",
-            "--every-time",
-            "--cmdline",
-            &words,
-        ];
+        let serve =
+            ["serve", dir, "--image", "base", "--listen", "127.0.0.1:0", "--every-time", "--cmdline", &words];
         Server::start(&w, w.command(&serve))
     };
     let path = |serial: &str| w.state.join(format!("{serial}.raw"));
@@ -503,7 +502,8 @@ fn machines_of_a_rack_become_a_cluster() {
          - {name: one, mac: '52:54:00:00:00:01'}\n- {name: two, mac: '52:54:00:00:00:02'}\n",
     );
     let lan = Lan::new("t-rack");
-    let serve = ["serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--strict", "--json"];
+    let serve =
+        ["serve", &file, "--listen", Lan::SERVER, "--cmdline", KERNEL_ARGUMENTS, "--strict", "--json"];
     let _server = Server::start(&w, stead_in_netns(&w, lan.name, &serve));
     let _machines = [1, 2].map(|n| {
         let disk = w.state.join(format!("disk{n}.raw"));

@@ -101,7 +101,12 @@ fn form(mode: &str) {
     let online = members.as_array().unwrap().iter().filter(|member| member["status"] == "Online");
     assert_eq!(online.count(), 2, "{members}");
     assert!(output.stderr.contains("\"status_code\":200"), "{output:?}");
-    assert_eq!(logs.iter().all(|log| log.contains("kernel VXLAN")), mode == "emulate-tap", "{}", logs.join("\n"));
+    assert_eq!(
+        logs.iter().all(|log| log.contains("kernel VXLAN")),
+        mode == "emulate-tap",
+        "{}",
+        logs.join("\n")
+    );
 }
 
 /// Upgrades the engine of two pods as a StatefulSet would: highest ordinal first, and the next one when it is ready.
@@ -152,12 +157,16 @@ fn dry_run_prints_the_plan_and_creates_nothing() {
         );
         let mut pod = Command::new("unshare");
         pod.args(["--uts", "sh", "-c", "hostname lab-300; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_stead")]);
-        decode_output(pod.arg("--state-dir").arg(&w.state).args(["pod", "run", "--dry-run", &file]).output().unwrap())
+        decode_output(
+            pod.arg("--state-dir").arg(&w.state).args(["pod", "run", "--dry-run", &file]).output().unwrap(),
+        )
     };
     let plan: Value = serde_json::from_str(&dry("").stdout).unwrap();
     assert_eq!((&plan["replica"], &plan["address"]), (&300.into(), &"10.212.1.45/16".into()), "{plan}");
     assert!(!data.exists());
-    for (more, expected) in [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")] {
+    for (more, expected) in
+        [("lan: 10.1.0.0/19", "fits only 255 pods"), ("engine: lxd", "images/pod-lxd.yaml")]
+    {
         let output = dry(more);
         assert!(output.code == 2 && output.stderr.contains(expected), "{output:?}");
     }
@@ -235,7 +244,8 @@ fn a_pod_killed_at_any_moment_comes_back_with_its_instance() {
     image::networked(&w.state, "tiny").unwrap();
     // The delays cover the kernel boot, disk setup, the engine's first start and the bootstrap.
     let kills = "1 2 3 4 5 6 7 8 9 10 12 14 16; 3 5 7 9 11 13";
-    let output = decode_output(script(&w, &[SINGLE_POD, KILLED].concat()).env("KILLS", kills).output().unwrap());
+    let output =
+        decode_output(script(&w, &[SINGLE_POD, KILLED].concat()).env("KILLS", kills).output().unwrap());
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
     assert!(output.code == 0 && output.stdout.ends_with("kept\n"), "{output:?}\n{log}");
 }
@@ -320,7 +330,9 @@ fn pod_reports_and_survives_a_full_volume_and_memory_pressure() {
     image::networked(&w.state, "tiny").unwrap();
     // The limit is below what the guest and QEMU need together.
     let cgroup = MemoryCgroup::new(&format!("t-pod-{}", std::process::id()), "1100M");
-    let output = decode_output(script(&w, &[SINGLE_POD, OUT_OF_RESOURCES].concat()).env("CGROUP", &cgroup.0).output().unwrap());
+    let output = decode_output(
+        script(&w, &[SINGLE_POD, OUT_OF_RESOURCES].concat()).env("CGROUP", &cgroup.0).output().unwrap(),
+    );
     let log = fs::read_to_string(w.state.join("pod.log")).unwrap_or_default();
     assert!(output.code == 0, "{output:?}\n{log}");
     println!("{log}");

@@ -4,22 +4,23 @@
 //! rebooted, and one member loses power.
 
 use crate::{
-    common::{CommandOutput, World, eventually, decode_output},
+    common::{CommandOutput, World, decode_output, eventually},
     engine,
     fleet::{Fleet, PROJECT},
 };
 use rustix::net::sockopt;
 use serde_json::Value;
 use std::{
-    fs,
-    io::{self, Read, Write},
+    fs, io,
+    io::{Read, Write},
     net::{Ipv4Addr, TcpStream},
     process::Command,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    thread::{self, JoinHandle},
+    thread,
+    thread::JoinHandle,
     time::{Duration, Instant, SystemTime},
 };
 use stead_incus::{

@@ -4,8 +4,8 @@
 use crate::common::{CommandOutput, decode_output};
 use serde_json::Value;
 use std::{
-    fs,
-    io::{self, BufRead, BufReader, Read},
+    fs, io,
+    io::{BufRead, BufReader, Read},
     net::{Shutdown, TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -192,7 +192,12 @@ fn a_registry_is_trusted_and_knows_who_sends() {
         fs::write(fixture.path("auth.json"), text).unwrap();
     };
     fixture.fails(&push[..4], &format!("TLS handshake with {host} failed"));
-    fixture.fails(&push, &format!("{host} requires authentication, but no credentials were found\nhint: log in with `skopeo login"));
+    fixture.fails(
+        &push,
+        &format!(
+            "{host} requires authentication, but no credentials were found\nhint: log in with `skopeo login"
+        ),
+    );
     log_in("cm9ib3Q6d3Jvbmc=");
     fixture.fails(&push, "authentication required (UNAUTHORIZED)");
     log_in(ROBOT);
@@ -228,6 +233,11 @@ fn a_push_survives_a_cut_connection() {
     let registry = Registry::start(fixture.0.path(), "", "");
     let to = format!("localhost:{}/box", cut_once(registry.port));
     let output = fixture.stead(&["image", "push", "box", &format!("{to}:1")]);
-    assert_eq!((output.code, output.stdout), (0, format!("{to}@{}\n", fixture.digest())), "{}", output.stderr);
+    assert_eq!(
+        (output.code, output.stdout),
+        (0, format!("{to}@{}\n", fixture.digest())),
+        "{}",
+        output.stderr
+    );
     assert!(output.stderr.contains("retrying"), "{}", output.stderr);
 }

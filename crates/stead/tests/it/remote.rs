@@ -1,7 +1,7 @@
 //! Tests `backend: incus`, where a cluster's machines are instances on another real cluster, which Stead also runs.
 
 use crate::{
-    common::{World, eventually, faults::kill_after, decode_output},
+    common::{World, decode_output, eventually, faults::kill_after},
     fleet::{Fleet, PROJECT},
     kubernetes::client::Kube,
 };
@@ -173,7 +173,11 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             w.ok(&["up", &file]);
             w.exec(away, "node2", &["test", "-s", kept]);
             for (command, after_ms) in [("down", 400), ("up", 1500), ("down", 100), ("up", 6000)] {
-                kill_after(w, &[command, if command == "up" { &file } else { away }], Duration::from_millis(after_ms));
+                kill_after(
+                    w,
+                    &[command, if command == "up" { &file } else { away }],
+                    Duration::from_millis(after_ms),
+                );
             }
         });
     }
@@ -203,7 +207,9 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             assert!(said.code == 1 && said.stderr.contains(&offline), "{said:?}");
             w.ok(&["start", f.name, &member]);
             f.await_members();
-            within(EMULATED, "the node to come back", || w.stead(&["exec", away, "--all", "--", "true"]).code == 0);
+            within(EMULATED, "the node to come back", || {
+                w.stead(&["exec", away, "--all", "--", "true"]).code == 0
+            });
         });
     }
     parts.run("a user's copy of a volume is left alone", || {

@@ -72,7 +72,11 @@ fn switch_cleans_up_and_replaces_stale_sockets() {
     let _machine = UnixStream::connect(&path).unwrap();
     eventually("the machine is connected", || status(socket)["ports"][0]["connected"] == true);
     let done = stead(&["switch", "fault", socket, "1", "--to", "--delay", "20ms", "--loss", "1%"]);
-    assert_eq!((done.code, done.stdout.as_str()), (0, "port 1: to machine: delay 20ms, loss 1%\n"), "{done:?}");
+    assert_eq!(
+        (done.code, done.stdout.as_str()),
+        (0, "port 1: to machine: delay 20ms, loss 1%\n"),
+        "{done:?}"
+    );
     let shown = stead(&["switch", "status", socket]).stdout;
     assert!(shown.contains("to machine: delay 20ms, loss 1%") && shown.contains("seed 7"), "{shown}");
     let done = stead(&["switch", "fault", socket, "1", "--clear", "--rate", "10mbit"]);

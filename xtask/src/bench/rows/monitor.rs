@@ -9,9 +9,9 @@ use anyhow::{Context, Result, ensure};
 use stead_incus::{Dialect, Endpoint, requests::instances::NewInstance};
 use stead_one::{
     Context as Caller,
+    log::Log,
     lxdrc::Lxdrc,
     monitor::{Probe, probe},
-    say::Log,
 };
 use stead_testkit::{
     counters,

@@ -4,10 +4,12 @@
 //! unpacking fails, the instance can only be deleted. It is then recreated from its copy, using settings that were
 //! saved on the copy beforehand. Nothing else on the copy changes, so an interrupted restore can always be repeated.
 
-use super::{COPY_OF, RECORD_KEY, RebuildRecord, InstanceRebuild, helper_name, lost_by_deletion, name_of_copy};
+use super::{
+    COPY_OF, InstanceRebuild, RECORD_KEY, RebuildRecord, helper_name, lost_by_deletion, name_of_copy,
+};
 use crate::{
-    channel::{ChannelError, request_failed, encode, read_setting, short},
-    power,
+    channel::{ChannelError, encode, read_setting, request_failed, short},
+    instance::power,
 };
 use serde::{Deserialize, Serialize};
 use stead_incus::{
@@ -35,7 +37,8 @@ pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, Re
 /// The settings of an instance that is about to be deleted.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
-    #[serde(rename = "note")] record: RebuildRecord,
+    #[serde(rename = "note")]
+    record: RebuildRecord,
     config: Config,
     devices: Devices,
     expanded_devices: Devices,

@@ -25,7 +25,7 @@ use stead_model::{
     cluster::Backend,
     machine::RngWord,
     node::VmBoot,
-    rates::{Limits, Rate},
+    rate_limit::{Limits, Rate},
 };
 
 /// Firecracker's limit on vCPUs per machine.
@@ -191,7 +191,10 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
     }
     for (at, drive) in vm.drives.iter().enumerate() {
         if drive.format != DriveFormat::Raw {
-            return Err(refuse(format!("Firecracker does not support qcow2 disks: {}", drive.path.display())));
+            return Err(refuse(format!(
+                "Firecracker does not support qcow2 disks: {}",
+                drive.path.display()
+            )));
         }
         requests.push(new_drive(vm, at, drive));
     }
@@ -232,8 +235,8 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
 }
 
 fn new_interface(at: usize, nic: &Nic, version: Version) -> Result<Request, String> {
-    let host_dev_name = tap(nic)
-        .ok_or("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")?;
+    let host_dev_name =
+        tap(nic).ok_or("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")?;
     let mtu = match &nic.link {
         // The bridge's MTU is only a hint, so skip it on versions that cannot pass it to the guest.
         Link::Bridge { mtu, .. } => Some(*mtu).filter(|_| version >= Version::MTU),
@@ -268,7 +271,9 @@ fn tap(nic: &Nic) -> Option<&str> {
 fn metadata(vm: &Vm) -> Result<Vec<Request>, String> {
     let Some(path) = &vm.extras.metadata else { return Ok(Vec::new()) };
     if vm.nics.is_empty() {
-        return Err("`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)".to_owned());
+        return Err(
+            "`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)".to_owned()
+        );
     }
     let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
     let enabled = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);

@@ -5,7 +5,7 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 use stead_model::{
     MacAddress,
-    rates::{Limits, Rate},
+    rate_limit::{Limits, Rate},
 };
 
 /// `InstanceActionInfo` in the specification.

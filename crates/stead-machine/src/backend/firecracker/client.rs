@@ -10,7 +10,7 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
 use std::{fs, io, path::Path, time::Duration};
-use stead_os::socket;
+use stead_os::unix_stream;
 use tokio::time::{Instant, timeout};
 
 /// Firecracker normally responds within milliseconds. The margin covers starting the vCPUs on an overloaded host.
@@ -55,7 +55,7 @@ struct Fault {
 
 /// Sends requests in order and stops at the first failure. Waits until `until` for Firecracker to open its socket.
 pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) -> Result<(), ApiError> {
-    let stream = socket::connect(socket, until).await.map_err(ApiError::Connection)?;
+    let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
     let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(ApiError::other)?;
     let connection = tokio::spawn(connection);
     let mut outcome = Ok(());

@@ -3,15 +3,13 @@
 //! Uses Firecracker's `jailer` if it is installed, and otherwise performs the same steps directly. [`Jail::plan`] has
 //! no side effects. All mounts are private to the jailed process and disappear when it exits.
 
-use super::{
-    PROGRAM,
-    api::{self, RUN},
-};
+use super::{PROGRAM, api, api::RUN};
 use crate::{
     MachineError,
     cgroup::Cgroups,
-    sys::{self, ChildSetup},
-    tether::SupervisedChild,
+    child::SupervisedChild,
+    sys,
+    sys::ChildSetup,
     vm::{Owner, Vm},
 };
 use rustix::{
@@ -25,8 +23,10 @@ use rustix::{
 };
 use serde::Serialize;
 use std::{
-    fs::{self, File, Permissions},
-    io::{self, PipeReader, PipeWriter},
+    fs,
+    fs::{File, Permissions},
+    io,
+    io::{PipeReader, PipeWriter},
     os::{
         fd::AsFd,
         unix::{
@@ -92,8 +92,11 @@ impl Jail {
     /// resolved.
     pub(super) fn plan(vm: &Vm, program: &Path, jailer: Option<PathBuf>) -> Option<Self> {
         let owner = vm.extras.jail?;
-        let bind =
-            |from: &Path, to: &str, read_only| BindMount { from: from.to_owned(), to: to.to_owned(), read_only };
+        let bind = |from: &Path, to: &str, read_only| BindMount {
+            from: from.to_owned(),
+            to: to.to_owned(),
+            read_only,
+        };
         let mut files = Vec::from_iter(vm.kernel.as_ref().map(|kernel| bind(kernel, KERNEL, true)));
         files.extend(vm.initrd.as_ref().map(|initrd| bind(initrd, INITRD, true)));
         let drives = vm.drives.iter().enumerate();
@@ -113,12 +116,12 @@ impl Jail {
     /// the problem.
     pub(super) fn check(&self) -> Result<(), String> {
         if !rustix::process::geteuid().is_root() {
-            return Err(
-                "`jail` requires root: run the command as root, or without `jail`".into()
-            );
+            return Err("`jail` requires root: run the command as root, or without `jail`".into());
         }
         let Owner { uid, gid } = self.owner;
-        for BindMount { from, read_only, .. } in self.files.iter().filter(|file| !self.is_machine_file(&file.from)) {
+        for BindMount { from, read_only, .. } in
+            self.files.iter().filter(|file| !self.is_machine_file(&file.from))
+        {
             // A missing file is either created or reported later.
             let Ok(metadata) = from.metadata() else { continue };
             let shift = match (metadata.uid() == uid, metadata.gid() == gid) {
@@ -177,7 +180,8 @@ impl Jail {
     /// Creates empty cgroups for the jailed process.
     pub(super) fn cgroups(&self, vm: &Vm) -> Result<Cgroups, MachineError> {
         let memory = Bytes(vm.memory.0 + MEMORY_OVERHEAD.0);
-        let mut cgroups = Cgroups::create_standalone(&self.id, &self.machine, vm.cpus + CPU_OVERHEAD, memory)?;
+        let mut cgroups =
+            Cgroups::create_standalone(&self.id, &self.machine, vm.cpus + CPU_OVERHEAD, memory)?;
         cgroups.empty().map_err(MachineError::Teardown)?;
         Ok(cgroups)
     }
@@ -338,11 +342,22 @@ async fn guard() -> Result<Guard, MachineError> {
     // `cat` blocks forever because nothing is written to this pipe.
     let (reader, writer) = io::pipe()?;
     let mut command = Command::new("cat");
-    command.env_clear().env("PATH", "/usr/bin:/bin").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .stdin(reader)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let keep = vec![writer.into()];
     sys::prepare(
         &mut command,
-        ChildSetup { die_with_parent: true, new_session: true, block_termination: true, keep, ..ChildSetup::default() },
+        ChildSetup {
+            die_with_parent: true,
+            new_session: true,
+            block_termination: true,
+            keep,
+            ..ChildSetup::default()
+        },
     )?;
     let started = SupervisedChild::spawn_on_thread(move || -> Result<Child, MachineError> {
         sys::unshare_thread(UnshareFlags::NEWPID)?;

@@ -10,29 +10,32 @@ mod jail;
 mod serial;
 mod version;
 
-use super::driver::{ChangedDevices, Driver, LiveControl, OnPaused, Prepared, Profile, LaunchPlan, Traffic};
+use super::driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic};
 use crate::{
     MachineError, MachineSpec, TeardownError,
     cgroup::Cgroups,
+    child::SupervisedChild,
     console, disks, files,
     guest::{Exit, Guest},
     host::{Device, HostFacts, Tool},
-    links::{self, LinkKind},
+    links,
+    links::LinkKind,
     spec::Accelerator,
     teardown::Failures,
-    tether::SupervisedChild,
     vm::{NodeFiles, Vm},
 };
 use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, RUN, Request, SNAPSHOT};
 use client::ApiError;
 use counters::Counters;
 use futures_util::future::LocalBoxFuture;
-use jail::{VmmProcess, Jail, Streams};
+use jail::{Jail, Streams, VmmProcess};
 use rustix::process::Signal;
 use serial::ConsoleSocket;
 use std::{
-    fs::{self, File},
-    io::{self, Read, Write},
+    fs,
+    fs::File,
+    io,
+    io::{Read, Write},
     os::{fd::OwnedFd, unix::fs::FileTypeExt},
     path::{Path, PathBuf},
     process::Command,
@@ -109,7 +112,11 @@ impl Driver for Firecracker {
         Ok(Box::new(Machine::new(Vm::of_node(spec)?, Some(spec.netns.clone()), None)?))
     }
 
-    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare_standalone(
+        &self,
+        vm: &Vm,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
         let keyboard = console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
         Ok(Box::new(Machine::new(vm.clone(), None, keyboard)?))
     }
@@ -167,11 +174,19 @@ impl LiveControl for Firecracker {
         })
     }
 
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn adjust<'a>(
+        &self,
+        vm: &'a Vm,
+        changed: &'a ChangedDevices,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async { send_requests(vm, &api::adjust(vm, changed)).await })
     }
 
-    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn suspend<'a>(
+        &self,
+        vm: &'a Vm,
+        on_paused: OnPaused<'a>,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let written = send_requests(vm, &api::suspend()).await;
             if let Err(e) = written.and_then(|()| Ok(on_paused().at("inspect the disks of", &vm.dir)?)) {
@@ -209,7 +224,10 @@ fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
         true => Err(MachineError::Spec {
             name: vm.name.clone(),
             backend: Backend::Firecracker,
-            reason: format!("Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file", kernel.display()),
+            reason: format!(
+                "Firecracker requires an uncompressed kernel (vmlinux), but {} is not an ELF file",
+                kernel.display()
+            ),
         }),
         false => Ok(()),
     }
@@ -217,7 +235,8 @@ fn check_kernel(vm: &Vm) -> Result<(), MachineError> {
 
 /// Plans and validates the machine's jail. Returns `None` if the machine is not jailed.
 fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
-    let program = stead_os::command::find_preferring_user_path(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
+    let program =
+        stead_os::command::find_preferring_user_path(PROGRAM.name).unwrap_or_else(|| PROGRAM.name.into());
     let program = program.canonicalize().unwrap_or(program);
     let jail = Jail::plan(vm, &program, stead_os::command::find_preferring_user_path(JAILER));
     if let Some(jail) = &jail {
@@ -346,7 +365,8 @@ impl Machine {
     /// Starts Firecracker without a jail, as the current user.
     async fn start_unjailed(&self, streams: Streams) -> Result<VmmProcess, MachineError> {
         // Resolve the binary with this process's PATH, because Firecracker is rarely installed in a system directory.
-        let program = stead_os::command::find_preferring_user_path(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
+        let program = stead_os::command::find_preferring_user_path(PROGRAM.name)
+            .ok_or(MachineError::Missing(PROGRAM))?;
         let mut command = Command::new(&program);
         command
             .args(["--id", &api::id(&self.vm)])
@@ -359,7 +379,9 @@ impl Machine {
             .stderr(streams.messages);
         let netns = self.netns.as_deref().map(links::open_netns).transpose()?;
         let failed = |source| MachineError::Exec { exe: program, source };
-        Ok(VmmProcess::unjailed(SupervisedChild::start_shielded(command, netns, Vec::new()).await.map_err(failed)?))
+        Ok(VmmProcess::unjailed(
+            SupervisedChild::start_shielded(command, netns, Vec::new()).await.map_err(failed)?,
+        ))
     }
 }
 

@@ -4,7 +4,8 @@
 //! keep running after the guest shuts down.
 
 use std::{
-    io::{self, PipeReader, PipeWriter, Read, Write},
+    io,
+    io::{PipeReader, PipeWriter, Read, Write},
     os::{fd::OwnedFd, unix::net::UnixStream},
     sync::{Arc, Mutex, PoisonError},
     thread,
@@ -48,7 +49,9 @@ fn ends_with_halt_message(end: &[u8]) -> bool {
     let Some(line) = text.strip_suffix('\n').and_then(|text| text.lines().last()) else { return false };
     let Some((_, message)) = line.split_once("reboot: ") else { return false };
     let message = message.trim_end();
-    message == "Power down" || message.ends_with("System halted") || message.ends_with("System halted instead")
+    message == "Power down"
+        || message.ends_with("System halted")
+        || message.ends_with("System halted instead")
 }
 
 /// Forwards console input to the current Firecracker process, across reboots.

@@ -31,15 +31,20 @@ impl Version {
     /// Returns the version of the `firecracker` binary on `PATH`.
     pub(super) fn installed() -> Result<Self, MachineError> {
         let failed = |why: String| MachineError::Firecracker(why);
-        let program = stead_os::command::find_preferring_user_path(PROGRAM.name).ok_or(MachineError::Missing(PROGRAM))?;
+        let program = stead_os::command::find_preferring_user_path(PROGRAM.name)
+            .ok_or(MachineError::Missing(PROGRAM))?;
         let answer = Program::new(program).arg("--version").timeout(TIMEOUT).run();
         let text = answer.map_err(|e| failed(chain(&e)))?.text();
         let version: Self = text
             .split_whitespace()
             .find_map(|word| word.strip_prefix('v')?.parse().ok())
-            .ok_or_else(|| failed(format!("cannot find a version in the output of `firecracker --version`: {text:?}")))?;
+            .ok_or_else(|| {
+                failed(format!("cannot find a version in the output of `firecracker --version`: {text:?}"))
+            })?;
         match version < Self::OLDEST {
-            true => Err(failed(format!("version {version} is too old; {} or newer is required", Self::OLDEST))),
+            true => {
+                Err(failed(format!("version {version} is too old; {} or newer is required", Self::OLDEST)))
+            }
             false => Ok(version),
         }
     }

@@ -5,14 +5,11 @@
 //! never changes.
 
 use super::objects::{LAYERS_DIR, SPEC_DIR};
-use crate::{
-    MachineSpec,
-    spec::Hosting,
-    sys::{self, ChildSetup},
-};
+use crate::{MachineSpec, spec::Hosting, sys, sys::ChildSetup};
 use sha2::{Digest, Sha256};
 use std::{
-    fs::{self, Permissions},
+    fs,
+    fs::Permissions,
     io,
     os::unix::{ffi::OsStrExt, fs::PermissionsExt},
     path::{Path, PathBuf},
@@ -73,9 +70,11 @@ async fn run(program: &Program) -> io::Result<()> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     match output.status.success() {
         true => Ok(()),
-        false => {
-            Err(io::Error::other(format!("{}: {}", program.name(), output_tail(&output.stderr, &output.stdout))))
-        }
+        false => Err(io::Error::other(format!(
+            "{}: {}",
+            program.name(),
+            output_tail(&output.stderr, &output.stdout)
+        ))),
     }
 }
 

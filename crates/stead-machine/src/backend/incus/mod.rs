@@ -12,16 +12,17 @@
 
 mod image;
 mod objects;
-mod site;
-mod stand_in;
+mod proxy;
+mod remote;
 mod watch;
 
-use super::driver::{Driver, DiscardScope, StartupTimeouts, Prepared, Profile, LaunchPlan};
+use super::driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
     MachineError, MachineSpec, TeardownError, console,
     guest::Guest,
     host::{HostFacts, Tool},
-    links::{self, LinkKind},
+    links,
+    links::LinkKind,
     netns,
     network::HostNetworkSpec,
     spec::{Accelerator, Hosting},
@@ -29,16 +30,17 @@ use crate::{
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
-pub use site::RemoteMachineError;
-use site::RemoteClient;
-use stand_in::Proxy;
+use proxy::Proxy;
+use remote::RemoteClient;
+pub use remote::RemoteMachineError;
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 use stead_fleet::remote::RemoteError;
 use stead_model::cluster::Backend;
 use stead_os::PathContext;
 
 /// The first start includes packing the image, uploading it and copying it to the target member.
-const TIMEOUTS: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
+const TIMEOUTS: StartupTimeouts =
+    StartupTimeouts { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
 
 pub(super) struct Incus;
 
@@ -70,7 +72,8 @@ impl Driver for Incus {
     }
 
     fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        let hosting = spec.hosting.clone().ok_or_else(|| unsupported(spec.name.as_str(), "no remote is configured"))?;
+        let hosting =
+            spec.hosting.clone().ok_or_else(|| unsupported(spec.name.as_str(), "no remote is configured"))?;
         let file = hosting.network.join("network.json");
         let network = stead_files::read_json(&file)
             .and_then(|read| read.ok_or_else(|| io::ErrorKind::NotFound.into()))
@@ -153,7 +156,8 @@ struct Machine {
 impl Prepared for Machine {
     fn get_ready(&mut self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {
-            let launch = async { RemoteClient::connect(&self.hosting).await?.launch(&self.spec, &self.network).await };
+            let launch =
+                async { RemoteClient::connect(&self.hosting).await?.launch(&self.spec, &self.network).await };
             self.launched = Some(launch.await);
         })
     }

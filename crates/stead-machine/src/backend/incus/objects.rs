@@ -228,9 +228,13 @@ mod tests {
 
     #[test]
     fn overlapping_subnets_are_detected() {
-        let overlap = |prefix: &str| find_overlap(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())]);
+        let overlap = |prefix: &str| {
+            find_overlap(&lan(), &[(prefix.parse().unwrap(), "the remote's network br".to_owned())])
+        };
         assert_eq!(overlap("10.89.0.1/24"), None);
-        assert!(overlap("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br"));
+        assert!(
+            overlap("10.88.1.5/16").unwrap().contains("10.88.0.0/24, which overlaps the remote's network br")
+        );
         assert!(overlap("10.88.0.7/32").is_some());
     }
 

@@ -5,8 +5,8 @@
 
 use super::{
     objects::PROJECT,
-    site::RemoteClient,
-    stand_in::{Proxy, tunnel, destination},
+    proxy::{Proxy, destination, tunnel},
+    remote::RemoteClient,
 };
 use crate::{
     Absence,
@@ -191,7 +191,9 @@ impl Watcher<'_> {
             let stopping = *self.desired.borrow_and_update() == DesiredState::Stop;
             match (seen, running_client) {
                 (InstanceState::Deleted, _) => return Exit::Crashed("the instance was deleted".to_owned()),
-                (InstanceState::Stopped, _) if stopping || since.elapsed() > STOPPED_TIMEOUT => return Exit::PowerOff,
+                (InstanceState::Stopped, _) if stopping || since.elapsed() > STOPPED_TIMEOUT => {
+                    return Exit::PowerOff;
+                }
                 (_, Some(client)) if stopping && !stop_requested => {
                     stop_requested = true;
                     let name = self.name.to_owned();
@@ -219,7 +221,11 @@ impl Watcher<'_> {
             Err(e) if e.is_not_found() => return Ok(InstanceState::Deleted),
             // The engine's error does not name an offline member, so check the member directly.
             Err(e) => {
-                return check_member(client, self.member.as_deref()).await.ok().flatten().ok_or_else(|| failed(e));
+                return check_member(client, self.member.as_deref())
+                    .await
+                    .ok()
+                    .flatten()
+                    .ok_or_else(|| failed(e));
             }
         };
         self.member = Some(instance.location.clone()).filter(|member| member != "none");

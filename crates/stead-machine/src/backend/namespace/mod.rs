@@ -8,24 +8,26 @@
 //! parent-death signal to the thread that forked it. A thread can also enter the new network and PID namespaces before
 //! forking, so the interfaces exist before PID 1 starts.
 
-mod alone;
+mod standalone;
 
-use super::driver::{Driver, StartupTimeouts, Prepared, Profile, LaunchPlan};
+use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
 use crate::{
-    MachineError, MachineSpec, TeardownError,
-    cgroup::{self, Cgroups},
-    console, disks,
-    files::{self, Durability},
+    MachineError, MachineSpec, TeardownError, cgroup,
+    cgroup::Cgroups,
+    child::SupervisedChild,
+    console, disks, files,
+    files::Durability,
     guest::{Exit, Guest},
     host::{Device, HostFacts, NAMESPACES, Tool},
-    layers,
-    links::{self, LinkKind, link_name, open_netns},
-    netlink::{self, Links, VethPeer},
+    layers, links,
+    links::{LinkKind, link_name, open_netns},
+    netlink,
+    netlink::{Links, VethPeer},
     network::faults,
     spec::Accelerator,
-    sys::{self, ChildSetup},
+    sys,
+    sys::ChildSetup,
     teardown::Failures,
-    tether::SupervisedChild,
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
@@ -51,7 +53,8 @@ use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
 
 /// A node normally starts in half a second and a Kubernetes control plane in ten seconds, but a heavily overloaded host
 /// has needed two minutes. The node itself gives up after five minutes and reports the cause, so wait longer than that.
-const TIMEOUTS: StartupTimeouts = StartupTimeouts { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
+const TIMEOUTS: StartupTimeouts =
+    StartupTimeouts { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
 
 /// The signal that terminates a PID namespace's init when it calls `reboot(2)` to restart (see pid_namespaces(7)).
 const REBOOTED: i32 = 1;
@@ -114,19 +117,23 @@ impl Driver for Namespace {
         Ok(Box::new(Machine { spec: Arc::clone(spec), cgroups, boot_file, _disks: attached }))
     }
 
-    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare_standalone(
+        &self,
+        vm: &Vm,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
         match console {
-            Some(_) => Err(alone::unsupported(vm, "this backend has no serial console")),
-            None => Ok(Box::new(alone::Machine::prepare(vm)?)),
+            Some(_) => Err(standalone::unsupported(vm, "this backend has no serial console")),
+            None => Ok(Box::new(standalone::Machine::prepare(vm)?)),
         }
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
-        alone::launch_plan(vm)
+        standalone::launch_plan(vm)
     }
 
     fn cleanup_standalone(&self, vm: &Vm) -> Result<(), TeardownError> {
-        alone::cleanup(vm)
+        standalone::cleanup(vm)
     }
 
     fn has_management_nic(&self) -> bool {
@@ -166,7 +173,8 @@ impl Prepared for Machine {
             let cgroups = self.cgroups.entrance()?;
             let console = console::writer(self.spec.name.as_str(), &self.spec.dir)?;
             let (spec, boot_file) = (Arc::clone(&self.spec), self.boot_file.clone());
-            let process = SupervisedChild::spawn_on_thread(move || start(&spec, boot_file, cgroups, console)).await?;
+            let process =
+                SupervisedChild::spawn_on_thread(move || start(&spec, boot_file, cgroups, console)).await?;
             Ok(Box::new(Init { process, cgroups: self.cgroups.clone() }) as Box<dyn Guest>)
         })
     }

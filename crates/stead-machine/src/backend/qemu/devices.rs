@@ -1,10 +1,10 @@
 //! Describes drives and NICs in the JSON form that QEMU accepts both on its command line and over QMP.
 
-use super::places::set_address;
+use super::slots::set_address;
 use crate::vm::{Drive, Nic};
 use serde_json::{Map, Value, json};
 use std::ffi::OsString;
-use stead_model::{MacAddress, machine::MachineType, rates::Limits};
+use stead_model::{MacAddress, machine::MachineType, rate_limit::Limits};
 
 /// A drive's device and the QEMU objects that must be created before it.
 #[derive(Debug, PartialEq)]
@@ -123,7 +123,7 @@ pub(super) fn nic(nic: &Nic, machine: MachineType) -> Value {
 mod tests {
     use super::*;
     use crate::vm::Link;
-    use stead_model::rates::Rate;
+    use stead_model::rate_limit::Rate;
 
     #[test]
     fn limits_add_a_throttle_node() {

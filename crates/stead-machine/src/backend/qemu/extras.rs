@@ -2,7 +2,7 @@
 
 use crate::{MachineError, vm::Vm};
 use std::ffi::OsString;
-use stead_model::{cluster::Backend, machine::RngWord, rates::Rate};
+use stead_model::{cluster::Backend, machine::RngWord, rate_limit::Rate};
 use stead_os::qmp::Balloon;
 
 /// The fw_cfg name of the metadata. The guest reads it from `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
@@ -22,7 +22,9 @@ pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
         return refuse("`console_rate` requires Firecracker (`--backend firecracker`)");
     }
     if extras.jail.is_some() {
-        return refuse("`jail` requires Firecracker (`--backend firecracker`); QEMU always runs in its own sandbox");
+        return refuse(
+            "`jail` requires Firecracker (`--backend firecracker`); QEMU always runs in its own sandbox",
+        );
     }
     if vm.nics.iter().any(|nic| !nic.rx.is_none() || !nic.tx.is_none()) {
         return refuse("interface rate limits (`rx`, `tx`) require Firecracker (`--backend firecracker`)");

@@ -48,10 +48,9 @@ pub(super) fn required_features(invocation: &Invocation) -> BTreeSet<Feature> {
 pub(super) fn common_features() -> BTreeSet<Feature> {
     let names: [&[&str]; 3] =
         [&["pc", "q35"], &["virtio-blk-pci", "virtio-net-pci", "virtio-rng-pci"], &["tap", "stream", "user"]];
-    let parts = KINDS
-        .into_iter()
-        .zip(names)
-        .flat_map(|((_, kind), names)| names.iter().map(move |name| Feature { kind, name: (*name).to_owned() }));
+    let parts = KINDS.into_iter().zip(names).flat_map(|((_, kind), names)| {
+        names.iter().map(move |name| Feature { kind, name: (*name).to_owned() })
+    });
     parts.collect()
 }
 

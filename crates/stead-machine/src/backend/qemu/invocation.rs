@@ -1,10 +1,10 @@
 //! Builds QEMU's command line from a machine's spec and the host's capabilities. Opens no files or descriptors.
 
-use super::{devices, extras, places};
+use super::{devices, extras, slots};
 use crate::{
     Accelerator, MachineError,
     host::Tool,
-    uplink::{ADDRESS, GATEWAY, RESOLVER},
+    passt::{ADDRESS, GATEWAY, RESOLVER},
     vm::{MANAGEMENT_ADDRESS, Nic, Vm},
 };
 use std::{
@@ -116,7 +116,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
             argv.push_all(&["-cpu", "max"]);
         }
     }
-    let machine = places::machine_type(vm);
+    let machine = slots::machine_type(vm);
     let name = match &facts.start {
         StartMode::Resume(Some(version)) => escaped(version),
         _ => machine.to_string(),
@@ -169,7 +169,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
         },
     );
     argv.push_all(&["-serial", "chardev:console"]);
-    places::root_ports(vm).for_each(|port| argv.pair("-device", port));
+    slots::root_ports(vm).for_each(|port| argv.pair("-device", port));
     argv.0.extend(extras::args(vm));
     vm.drives.iter().for_each(|drive| argv.0.extend(devices::drive(drive, machine).into_args()));
     let has_vhost = facts.vhost && accelerator == Accelerator::Kvm;
@@ -236,7 +236,12 @@ fn kernel_command_line(vm: &Vm) -> String {
 }
 
 /// Returns the `-netdev` value for QEMU's user-mode network with the given port forwards, with or without egress.
-fn user_netdev(id: &str, has_egress: bool, (address, prefix): (Ipv4Addr, u8), ports: &[PublishWord]) -> String {
+fn user_netdev(
+    id: &str,
+    has_egress: bool,
+    (address, prefix): (Ipv4Addr, u8),
+    ports: &[PublishWord],
+) -> String {
     let restrict = if has_egress { "off" } else { "on" };
     let mut netdev = format!("user,id={id},ipv6=off,restrict={restrict},net={address}/{prefix}");
     if has_egress {
@@ -276,7 +281,12 @@ mod tests {
     }
 
     fn facts() -> LaunchContext {
-        LaunchContext { vhost: true, netdevs: vec![Netdev::Tap(7)], console: Console::Listen(9), start: StartMode::Kernel }
+        LaunchContext {
+            vhost: true,
+            netdevs: vec![Netdev::Tap(7)],
+            console: Console::Listen(9),
+            start: StartMode::Kernel,
+        }
     }
 
     fn lines(i: &Invocation) -> String {
@@ -379,7 +389,8 @@ mod tests {
         let ports = Netdev::Ports(vec!["8022:22".parse().unwrap()]);
         let own = Netdev::User(vec!["0.0.0.0:8443:8443".parse().unwrap()]);
         let netdevs = vec![Netdev::Connected(6), Netdev::Tap(5), ports, own];
-        let facts = LaunchContext { vhost: false, netdevs, console: Console::Connected(4), start: StartMode::Kernel };
+        let facts =
+            LaunchContext { vhost: false, netdevs, console: Console::Connected(4), start: StartMode::Kernel };
         let made = invocation(&vm, &facts).unwrap();
         let line = lines(&made);
         for expected in [

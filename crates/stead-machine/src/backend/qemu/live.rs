@@ -7,25 +7,26 @@ use super::{
     devices::{drive, drive_id, group_id, limits, nic, nic_ids, node_ids},
     extras,
     invocation::CONTROL_SOCKET,
-    places,
-    template::{self, TIMEOUT},
+    slots, template,
+    template::TIMEOUT,
 };
 use crate::{
     MachineError,
-    backend::driver::{ChangedDevices, Device, LiveControl, OnPaused, Hotplug, Traffic},
-    files::{self, Durability},
+    backend::driver::{ChangedDevices, Device, Hotplug, LiveControl, OnPaused, Traffic},
+    files,
+    files::Durability,
     vm::{Drive, DriveFormat, Link, Nic, Vm},
 };
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     io::{Seek, SeekFrom},
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_model::format::Plain;
-use stead_model::{Bytes, MacAddress, machine::MachineType};
+use stead_model::{Bytes, MacAddress, format::Plain, machine::MachineType};
 use stead_os::{
     PathContext, chain,
     qmp::{
@@ -110,7 +111,11 @@ impl LiveControl for Qemu {
         })
     }
 
-    fn adjust<'a>(&self, vm: &'a Vm, changed: &'a ChangedDevices) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn adjust<'a>(
+        &self,
+        vm: &'a Vm,
+        changed: &'a ChangedDevices,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async {
             let qmp = connect(vm, TIMEOUT).await?;
             for drive in changed.drives.iter().map(|at| &vm.drives[*at]) {
@@ -123,7 +128,11 @@ impl LiveControl for Qemu {
         })
     }
 
-    fn suspend<'a>(&self, vm: &'a Vm, on_paused: OnPaused<'a>) -> LocalBoxFuture<'a, Result<(), MachineError>> {
+    fn suspend<'a>(
+        &self,
+        vm: &'a Vm,
+        on_paused: OnPaused<'a>,
+    ) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, TIMEOUT).await?;
             // The guest keeps running until nearly all of its memory has been written.
@@ -190,7 +199,7 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
         Ok(_) => limited,
         // The drive was started without limits, so it has no throttle group.
         Err(QmpError::Rejected { .. }) => {
-            let rate = |rate: Option<stead_model::rates::Rate>| rate.map_or(0, |rate| rate.per_second());
+            let rate = |rate: Option<stead_model::rate_limit::Rate>| rate.map_or(0, |rate| rate.per_second());
             let id = format!("/machine/peripheral/{}/virtio-backend", drive_id(drive));
             let (bps, iops) = (rate(drive.limits.bytes), rate(drive.limits.ops));
             execute(qmp, &BlockSetIoThrottle { id, bps, iops, ..BlockSetIoThrottle::default() }).await?;
@@ -211,14 +220,14 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
 
 impl Hotplug for Qemu {
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError> {
-        places::free(vm)
+        slots::free(vm)
             .ok_or_else(|| MachineError::Qemu("the machine has no free slot for another device".to_owned()))
     }
 
     fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
         Box::pin(async move {
             let qmp = connect(vm, TIMEOUT).await?;
-            let machine = places::machine_type(vm);
+            let machine = slots::machine_type(vm);
             let attached = match device {
                 Device::Drive(new) => plug_drive(&qmp, new, machine).await,
                 Device::Nic(new) => plug_nic(&qmp, new, machine).await,
@@ -291,9 +300,8 @@ async fn plug_drive(qmp: &Qmp, new: &Drive, machine: MachineType) -> Result<(), 
 }
 
 async fn plug_nic(qmp: &Qmp, new: &Nic, machine: MachineType) -> Result<(), MachineError> {
-    let netdev = netdev(new).ok_or_else(|| {
-        MachineError::Qemu("only tap and switch interfaces can be hotplugged".to_owned())
-    })?;
+    let netdev = netdev(new)
+        .ok_or_else(|| MachineError::Qemu("only tap and switch interfaces can be hotplugged".to_owned()))?;
     execute(qmp, &NetdevAdd(netdev)).await?;
     execute(qmp, &DeviceAdd(nic(new, machine))).await
 }

@@ -9,26 +9,30 @@ mod installed;
 mod invocation;
 mod live;
 mod monitor;
-mod places;
 mod ports;
+mod slots;
 mod template;
 
-use super::driver::{Driver, LiveControl, Prepared, Profile, LaunchPlan};
+use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
 use crate::{
-    MachineError, MachineSpec, TeardownError, console, disks, files,
+    MachineError, MachineSpec, TeardownError,
+    child::SupervisedChild,
+    console, disks, files, frame_relay,
+    frame_relay::{Endpoint, FrameRelay},
     guest::{Exit, Guest},
     host::{Device, HostFacts, Probed, Tool},
-    links::{self, LinkKind},
+    links,
+    links::LinkKind,
     metadata::Metadata,
+    passt,
+    passt::Uplink,
     spec::Accelerator,
-    tether::SupervisedChild,
-    uplink::{self, Uplink},
     vm::{Link, Nic, NodeFiles, Vm},
-    wire::{self, Endpoint, FrameRelay},
 };
 use futures_util::future::LocalBoxFuture;
 use invocation::{
-    CONSOLE_SOCKET, CONTROL_SOCKET, Console, LaunchContext, Invocation, PROGRAM, Netdev, QMP_SOCKET, StartMode, invocation,
+    CONSOLE_SOCKET, CONTROL_SOCKET, Console, Invocation, LaunchContext, Netdev, PROGRAM, QMP_SOCKET,
+    StartMode, invocation,
 };
 use live::{NEW_SUSPENDED, shared, suspended, suspended_type};
 use monitor::{Monitor, Reason};
@@ -49,7 +53,7 @@ use stead_os::{
     PathContext, PathError, chain, command, note,
     qmp::{Cont, Qmp, QmpError},
 };
-use stead_switch::control::{self, Transport};
+use stead_switch::{control, control::Transport};
 use template::{TIMEOUT, Template, TemplateError};
 use tokio::task::spawn_blocking;
 
@@ -105,22 +109,27 @@ impl Driver for Qemu {
         let netns = Some(spec.netns.clone());
         let mut vm = Vm::of_node(spec)?;
         // A cluster node's devices never change, so they need no fixed slots.
-        places::choose_type(&mut vm);
+        slots::choose_type(&mut vm);
         Ok(Box::new(Machine { vm, netns, console: None, template: None }))
     }
 
     fn pin_defaults(&self, vm: &mut Vm) {
-        places::choose_type(vm);
-        places::assign(vm);
+        slots::choose_type(vm);
+        slots::assign(vm);
     }
 
-    fn prepare_standalone(&self, vm: &Vm, console: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare_standalone(
+        &self,
+        vm: &Vm,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
         Ok(Box::new(Machine { vm: vm.clone(), netns: None, console, template: None }))
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
         let template = vm.templates.as_ref().and_then(|at| Template::for_vm(vm, at).ok());
-        let start = template.as_ref().map_or(StartMode::Kernel, |template| StartMode::Fork(template.memory()));
+        let start =
+            template.as_ref().map_or(StartMode::Kernel, |template| StartMode::Fork(template.memory()));
         // Descriptors 0 to 2 are the standard streams.
         let mut descriptors = 3..;
         let mut commands = Vec::new();
@@ -130,7 +139,7 @@ impl Driver for Qemu {
                 Link::Bridge { .. } | Link::Tap(_) => Netdev::Tap(descriptors.next().unwrap_or_default()),
                 Link::User { publish } => {
                     let socket = descriptors.next().unwrap_or_default();
-                    commands.push(uplink::argv(publish, socket));
+                    commands.push(passt::argv(publish, socket));
                     Netdev::Connected(socket)
                 }
                 Link::Socket(_) if vm.extras.metadata.is_some() => {
@@ -157,7 +166,7 @@ impl Driver for Qemu {
             CONTROL_SOCKET,
             CONSOLE_SOCKET,
             template::SOCKET,
-            uplink::SOCKET,
+            passt::SOCKET,
             NEW_SUSPENDED,
         ]
     }
@@ -297,7 +306,11 @@ impl Machine {
     }
 
     /// Sets up the host side of the NICs, then starts QEMU.
-    async fn start(&self, start: StartMode, mut keep: Vec<OwnedFd>) -> Result<(Process, Network), MachineError> {
+    async fn start(
+        &self,
+        start: StartMode,
+        mut keep: Vec<OwnedFd>,
+    ) -> Result<(Process, Network), MachineError> {
         let vm = &self.vm;
         let failed = MachineError::start(&vm.name);
         let mut netdevs = Vec::new();
@@ -327,7 +340,7 @@ impl Machine {
                 }
                 Link::User { publish } => match Uplink::start(&vm.dir, publish).await {
                     Err(MachineError::Uplink(why))
-                        if (uplink::is_confined(&why) || uplink::is_offline(&why)) && metadata.is_none() =>
+                        if (passt::is_confined(&why) || passt::is_offline(&why)) && metadata.is_none() =>
                     {
                         note(format_args!("falling back to QEMU's slower user-mode network: {why}"));
                         Netdev::User(publish.clone())
@@ -337,7 +350,7 @@ impl Machine {
                         network.uplink = Some(uplink);
                         // Relay the frames instead of letting QEMU accept passt's connection. Both block on their
                         // sockets, so with traffic in both directions they could deadlock.
-                        let passt = wire::Network::accepted(listener).map_err(failed)?;
+                        let passt = frame_relay::Network::accepted(listener).map_err(failed)?;
                         keep.push(network.wire(passt, metadata.take()).map_err(failed)?);
                         Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                     }
@@ -363,12 +376,13 @@ impl Machine {
                 }
                 Link::Socket(path) => {
                     // Use a relay, because QEMU would not reconnect after the switch restarts.
-                    let switch = wire::Network::switch(path, &vm.name).at("connect to switch", path)?;
+                    let switch =
+                        frame_relay::Network::switch(path, &vm.name).at("connect to switch", path)?;
                     keep.push(network.wire(switch, metadata.take()).map_err(failed)?);
                     Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::Management(ports) => {
-                    uplink::check_ports_free(ports).await?;
+                    passt::check_ports_free(ports).await?;
                     Netdev::Ports(ports.clone())
                 }
             });
@@ -423,7 +437,7 @@ impl Network {
     }
 
     /// Starts a relay between the machine and `network`, and returns the machine's end of it.
-    fn wire(&mut self, network: wire::Network, metadata: Option<Metadata>) -> io::Result<OwnedFd> {
+    fn wire(&mut self, network: frame_relay::Network, metadata: Option<Metadata>) -> io::Result<OwnedFd> {
         let (ours, theirs) = UnixStream::pair()?;
         self.wires.push(FrameRelay::start(Endpoint::Stream(ours.into()), network, metadata)?);
         Ok(theirs.into())

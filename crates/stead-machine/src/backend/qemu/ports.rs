@@ -5,11 +5,7 @@
 
 use std::{mem, path::PathBuf, time::Duration};
 use stead_os::{chain, note};
-use stead_switch::{
-    SwitchError,
-    control::{self, Transport},
-    vhost::NullBackend,
-};
+use stead_switch::{SwitchError, control, control::Transport, vhost::NullBackend};
 use tokio::{
     io::AsyncReadExt,
     net::UnixStream,

@@ -6,22 +6,28 @@
 
 use super::{
     has_vhost,
-    invocation::{CONTROL_SOCKET, Console, LaunchContext, Invocation, PROGRAM, Netdev, QMP_SOCKET, StartMode, invocation},
-    log_tail, launch,
+    invocation::{
+        CONTROL_SOCKET, Console, Invocation, LaunchContext, Netdev, PROGRAM, QMP_SOCKET, StartMode,
+        invocation,
+    },
+    launch, log_tail,
 };
 use crate::{
     MachineError, backend,
-    files::{self, Lock},
+    child::SupervisedChild,
+    files,
+    files::Lock,
     links,
     supervise::host_boot,
-    tether::SupervisedChild,
     vm::{Drive, DriveFormat, NodeFiles, Vm},
 };
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 use std::{
-    fs::{self, File},
-    io::{self, Seek, SeekFrom},
+    fs,
+    fs::File,
+    io,
+    io::{Seek, SeekFrom},
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::fs::{FileExt, MetadataExt, OpenOptionsExt},
@@ -272,7 +278,12 @@ fn sweep(templates: &Path) {
 }
 
 /// Returns the QEMU invocation that boots a template in `dir`. `console` is a connected socket.
-fn template_invocation(template: &Vm, dir: &Path, netdevs: Vec<Netdev>, console: i32) -> Result<Invocation, TemplateError> {
+fn template_invocation(
+    template: &Vm,
+    dir: &Path,
+    netdevs: Vec<Netdev>,
+    console: i32,
+) -> Result<Invocation, TemplateError> {
     let (console, start) = (Console::Connected(console), StartMode::Template(dir.join("memory")));
     let facts = LaunchContext { vhost: has_vhost(), netdevs, console, start };
     Ok(invocation(template, &facts).map_err(Box::new)?)
@@ -292,9 +303,11 @@ async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     let dir = template.dir.as_path();
     let (mut console, theirs) = UnixStream::pair().at("create a template in", dir)?;
     let theirs = theirs.into_std().at("create a template in", dir)?;
-    for (own, placeholder) in vm.drives.iter().zip(&template.drives).filter(|(own, placeholder)| own != placeholder) {
-        let blank =
-            File::create(&placeholder.path).and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
+    for (own, placeholder) in
+        vm.drives.iter().zip(&template.drives).filter(|(own, placeholder)| own != placeholder)
+    {
+        let blank = File::create(&placeholder.path)
+            .and_then(|file| file.set_len(size(own).map_err(io::Error::other)?));
         blank.at("create", &placeholder.path)?;
     }
     // Use the same kind of netdev as the forks, because it determines which offloads the guest negotiates.

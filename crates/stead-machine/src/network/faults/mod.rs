@@ -4,17 +4,20 @@
 //! [`change`] writes the first file, sends SIGUSR1 to the network's supervisor, and waits for it to update the second.
 //! [`FaultController`] is the supervisor's side. Callers decide which links exist.
 
-mod carrier;
-mod ferry;
+mod impairment;
 mod schedule;
+mod userspace;
 
-pub use carrier::{ImpairmentBackend, HELPER};
+pub use impairment::{HELPER, ImpairmentBackend};
 pub use schedule::{Schedule, TimedFault, Wire, WireFaults};
 
 use super::NetworkError;
-use crate::files::{self, Durability, Lock};
-use crate::{LinkError, netlink::Links};
-use carrier::Impairment;
+use crate::{
+    LinkError, files,
+    files::{Durability, Lock},
+    netlink::Links,
+};
+use impairment::Impairment;
 use rustix::{
     process::{Pid, Signal, kill_process},
     time::{ClockId, clock_gettime},
@@ -57,7 +60,8 @@ pub struct WireState {
     pub wire: Wire,
     pub faults: WireFaults,
     /// The backend that applies the faults.
-    #[serde(rename = "by")] pub backend: ImpairmentBackend,
+    #[serde(rename = "by")]
+    pub backend: ImpairmentBackend,
     /// The error, if the faults could not be applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -75,7 +79,7 @@ pub(crate) async fn plug(
     network: &str,
     attach: impl AsyncFn(&str) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
-    let [carrier, ..] = carrier::helpers(device);
+    let [carrier, ..] = impairment::helpers(device);
     // The faults may be cleared concurrently, so fall back to the network.
     if links.find(&carrier).await?.is_some() && attach(&carrier).await.is_ok() {
         return Ok(());
@@ -151,7 +155,7 @@ impl FaultController {
         let left = state(&dir);
         for left in left.wires {
             // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
-            let _ = carrier::restore(netns.as_fd(), &left.wire);
+            let _ = impairment::restore(netns.as_fd(), &left.wire);
         }
         Self { dir, netns, impairments: BTreeMap::new(), has_netem: true, has_tbf: true, reported: None }
     }
@@ -161,7 +165,8 @@ impl FaultController {
         let schedule = schedule(&self.dir);
         let now = since_boot();
         let (active, next) = schedule.at(now);
-        let expired: Vec<Wire> = self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
+        let expired: Vec<Wire> =
+            self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
         // Record the links before changing them, so that the next supervisor can restore them.
         let intended = active.iter().map(|(wire, faults)| self.state_of(wire, *faults, None));
         let leaving = expired.iter().map(|wire| self.state_of(wire, WireFaults::default(), None));
@@ -174,7 +179,7 @@ impl FaultController {
         let mut wires = Vec::new();
         for wire in expired {
             self.impairments.remove(&wire);
-            if let Err(e) = carrier::restore(self.netns.as_fd(), &wire) {
+            if let Err(e) = impairment::restore(self.netns.as_fd(), &wire) {
                 wires.push(self.state_of(&wire, WireFaults::default(), Some(chain(&e))));
             }
         }
@@ -190,24 +195,26 @@ impl FaultController {
         }
     }
 
-    fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), carrier::ImpairmentError> {
+    fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), impairment::ImpairmentError> {
         let ns = self.netns.as_fd();
         let by = self.backend_for(&faults);
         if let Some(impairment) = self.impairments.get_mut(wire).filter(|impairment| impairment.by == by)
-            && carrier::is_in_effect(ns, wire, by)?
+            && impairment::is_in_effect(ns, wire, by)?
         {
             return if impairment.faults == faults { Ok(()) } else { impairment.change(ns, wire, faults) };
         }
         self.impairments.remove(wire);
-        let impairment = match carrier::impair(ns, wire, faults, by) {
+        let impairment = match impairment::impair(ns, wire, faults, by) {
             // The kernel lacks the qdisc, or tc is not installed.
-            Err(carrier::ImpairmentError::Command(_)) if matches!(by, ImpairmentBackend::Netem | ImpairmentBackend::Tbf) => {
+            Err(impairment::ImpairmentError::Command(_))
+                if matches!(by, ImpairmentBackend::Netem | ImpairmentBackend::Tbf) =>
+            {
                 if by == ImpairmentBackend::Netem {
                     self.has_netem = false
                 } else {
                     self.has_tbf = false
                 }
-                carrier::impair(ns, wire, faults, self.backend_for(&faults))?
+                impairment::impair(ns, wire, faults, self.backend_for(&faults))?
             }
             impairment => impairment?,
         };
@@ -216,7 +223,7 @@ impl FaultController {
     }
 
     fn backend_for(&self, faults: &WireFaults) -> ImpairmentBackend {
-        match carrier::choose(faults, self.has_netem) {
+        match impairment::choose(faults, self.has_netem) {
             ImpairmentBackend::Tbf if !self.has_tbf => ImpairmentBackend::Userspace,
             by => by,
         }

@@ -2,8 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
-use stead_model::faults::Faults;
-use stead_model::format::{Format, Stored};
+use stead_model::{
+    faults::Faults,
+    format::{Format, Stored},
+};
 
 /// The host side of a link between a machine and a network.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -82,7 +84,8 @@ pub struct Schedule {
     pub revision: u64,
     /// Faults that stay in effect until they are cleared.
     #[serde(default)]
-    #[serde(rename = "standing")] pub persistent: Vec<(Wire, WireFaults)>,
+    #[serde(rename = "standing")]
+    pub persistent: Vec<(Wire, WireFaults)>,
     /// Faults that start and end at scheduled times.
     #[serde(default)]
     pub timeline: Vec<TimedFault>,

@@ -1,7 +1,7 @@
 use super::{Node, code, node};
 use std::{
-    fs,
-    io::{self, Read},
+    fs, io,
+    io::Read,
     os::unix::fs::{MetadataExt, PermissionsExt, symlink},
     path::Path,
 };

@@ -30,7 +30,9 @@ pub async fn raw_response(node: &Node, request: &[u8]) -> String {
     let mut stream = connect(node).await;
     let _ = stream.write_all(request).await;
     let mut response = Vec::new();
-    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response)).await.expect("a response arrives in time");
+    let _ = timeout(Duration::from_secs(60), stream.read_to_end(&mut response))
+        .await
+        .expect("a response arrives in time");
     String::from_utf8(response).unwrap()
 }
 

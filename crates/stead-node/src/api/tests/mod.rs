@@ -10,7 +10,7 @@ mod trust;
 use super::serve_on;
 use crate::{
     handle::{Handle, Stop},
-    reaper::Reaper,
+    sys::reaper::Reaper,
 };
 use std::{
     net::SocketAddr,

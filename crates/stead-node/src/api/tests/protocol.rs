@@ -3,12 +3,7 @@
 use super::{ca, client, name, node};
 use bytes::BytesMut;
 use std::sync::{Arc, Mutex};
-use stead_agent::{
-    ClientError,
-    frame::{self, Frame},
-    pki::OffsetDateTime,
-    tls,
-};
+use stead_agent::{ClientError, frame, frame::Frame, pki::OffsetDateTime, tls};
 use stead_model::{
     Failure,
     agent::{EventKind, ExecExit, JoinTokenRequest, PROTOCOL, PROTOCOL_HEADER, RemoveMemberRequest},
@@ -94,7 +89,8 @@ async fn remove(rows: &str, force: bool, stays: bool) -> (Result<(), ClientError
     }
     let engine = ok(r#"{"kind":"incus","state":"online"}"#);
     let (agent, received) = scripted_agent(vec![ok(FIRST_STATUS), engine, exec.to_vec(), ok("")]).await;
-    let request = RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, drain_only: stays };
+    let request =
+        RemoveMemberRequest { member: name("n2"), address: None, force, if_unused: true, drain_only: stays };
     let result = agent.remove_member(&request).await;
     let received = received.lock().unwrap();
     (result, received.iter().filter_map(|r| r.strip_prefix("/v1/engine/remove")).map(str::to_owned).collect())
@@ -117,7 +113,8 @@ async fn options_that_a_protocol_1_agent_ignores_still_protect_instances() {
 
 #[tokio::test]
 async fn a_protocol_1_agent_replaces_a_lost_member_but_not_a_running_one() {
-    let refusal = |reason: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {reason}"}}"#));
+    let refusal =
+        |reason: &str| http("502 Bad Gateway", "", &format!(r#"{{"error":"n2 is a member {reason}"}}"#));
     let request =
         JoinTokenRequest { member: name("n2"), address: None, control_plane: false, replaces: true };
     let lost = refusal("that does not answer and still holds instance web: remove it first");

@@ -37,8 +37,12 @@ async fn untrusted_clients_are_rejected() {
     assert_rejected(&node, node.ca.issue_client("old", past).unwrap(), "an expired certificate").await;
     let future = now() + Duration::from_secs(30 * 3600);
     assert_rejected(&node, node.ca.issue_client("new", future).unwrap(), "a certificate not yet valid").await;
-    assert_rejected(&node, node.ca.issue_node(&name("n2"), &[], now()).unwrap(), "a node's certificate as a client")
-        .await;
+    assert_rejected(
+        &node,
+        node.ca.issue_node(&name("n2"), &[], now()).unwrap(),
+        "a node's certificate as a client",
+    )
+    .await;
     let authority = Identity {
         ca_pem: good.ca_pem.clone(),
         certificate_pem: node.ca.certificate_pem().to_owned(),
@@ -104,8 +108,9 @@ async fn idle_handshakes_time_out_and_do_not_lock_out_clients() {
     }
     node.client.status().await.unwrap();
     for peer in &mut silent {
-        let end =
-            timeout(Duration::from_secs(60), peer.read(&mut [0; 1])).await.expect("the connection is closed in time");
+        let end = timeout(Duration::from_secs(60), peer.read(&mut [0; 1]))
+            .await
+            .expect("the connection is closed in time");
         assert_eq!(end.unwrap_or(0), 0);
     }
 }

@@ -2,15 +2,9 @@
 //! point.
 
 use super::{
-    FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, act,
-    certificate::Certificate,
-    chain, daemon, disk, engine, is_online,
-    journal::Phase,
-    plan,
-    preseed::{self, Preseed},
-    reset,
-    scalars::ScalarRules,
-    step,
+    FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, certificate::Certificate,
+    chain, daemon, disk, engine, is_online, journal::Phase, plan, preseed, preseed::Preseed, reset,
+    scalars::ScalarRules, step,
 };
 use std::{
     path::{Path, PathBuf},
@@ -116,8 +110,10 @@ impl Incus {
                 what = watch => what,
             };
             *limit *= 2;
-            self.handle
-                .event(EventKind::Engine, format!("engine: bootstrap was interrupted and the daemon {what}: starting over"));
+            self.handle.event(
+                EventKind::Engine,
+                format!("engine: bootstrap was interrupted and the daemon {what}: starting over"),
+            );
             self.reset_engine().await?;
         }
         let server = self.await_api(Duration::MAX).await?;
@@ -183,7 +179,8 @@ impl Incus {
                 }
             }
             // A daemon that is still not ready is on a slow machine, where polling would slow it down further.
-            let pause = if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
+            let pause =
+                if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
             sleep(pause).await;
         }
     }
@@ -203,7 +200,7 @@ impl Incus {
     async fn apply_init_plan(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
         let wanted = self.desired_preseed(server, device.as_deref())?;
-        let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
+        let observed = apply::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("read the engine's state"))?;
         let steps = plan::init(&wanted, self.node.as_str(), &observed)?;
@@ -212,7 +209,7 @@ impl Incus {
             self.handle.event(EventKind::Engine, "engine: initialising");
         }
         for s in &steps {
-            let done = self.with_disk_link(device.as_deref(), act::apply(&self.client, s)).await;
+            let done = self.with_disk_link(device.as_deref(), apply::apply(&self.client, s)).await;
             if let Err(e) = done {
                 let broken = matches!(s, plan::Step::Bootstrap { .. });
                 if broken {
@@ -240,7 +237,7 @@ impl Incus {
         let device = self.attached_device()?;
         let wanted = self.desired_preseed(server, device.as_deref())?;
         let (_, certificate) = tokio::try_join!(self.clean_up_before_join(server), async {
-            act::cluster_certificate(&token).await.map_err(step("find the cluster to join"))
+            apply::cluster_certificate(&token).await.map_err(step("find the cluster to join"))
         })?;
         let (cluster_address, cluster_certificate) = certificate;
         let address = self.spec.address.to_string();
@@ -301,11 +298,11 @@ impl Incus {
     /// Removes leftovers of an earlier attempt that would prevent a join.
     async fn clean_up_before_join(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
-        let observed = act::observe(&self.client, server, device.as_deref(), &self.directory)
+        let observed = apply::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("read the engine's state"))?;
         for s in plan::before_join(&observed)? {
-            act::apply(&self.client, &s).await.map_err(step(action_of(&s)))?;
+            apply::apply(&self.client, &s).await.map_err(step(action_of(&s)))?;
         }
         Ok(())
     }
@@ -316,7 +313,7 @@ impl Incus {
             None => work.await,
             Some(device) => tokio::select! {
                 done = work => done,
-                never = act::link_when_formatted(device, &self.dev) => match never {},
+                never = apply::link_when_formatted(device, &self.dev) => match never {},
             },
         }
     }
@@ -334,7 +331,10 @@ impl Incus {
                     return Err(IncusError::Engine { action: "wait for the engine's API", source: e });
                 }
                 Err(Error::Timeout { .. }) if self.journal.read() == Phase::Member => {
-                    self.set(EngineState::Offline, Some("the engine is not responding; the cluster may have lost quorum".into()));
+                    self.set(
+                        EngineState::Offline,
+                        Some("the engine is not responding; the cluster may have lost quorum".into()),
+                    );
                 }
                 Err(_) => {}
             }

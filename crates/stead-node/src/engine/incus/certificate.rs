@@ -3,7 +3,7 @@
 //! By default the engines generate P-384 keys, which they handle slowly: in a cluster, where every member connects to
 //! every other, that took a seventh of all CPU time. An engine uses an existing certificate if it finds one.
 
-use crate::files;
+use crate::sys::files;
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256,

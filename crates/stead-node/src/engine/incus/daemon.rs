@@ -1,7 +1,7 @@
 //! Finds the engine's daemon process and detects crash loops. A starting daemon does not listen yet, so it is
 //! identified by its executable and state directory.
 
-use crate::blocking::blocking;
+use crate::sys::blocking::blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
     collections::BTreeSet,

@@ -5,8 +5,10 @@
 
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
+    fs,
+    fs::{File, OpenOptions},
+    io,
+    io::{Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     thread,
@@ -83,11 +85,11 @@ pub fn probe(device: &Path) -> io::Result<Content> {
 
 /// Returns whether the node itself uses the device. Linux rejects an exclusive open of a block device that is in use.
 fn is_system_disk(device: &Path) -> bool {
-    use crate::disks::probe::Content::Filesystem;
+    use crate::init::disks::probe::Content::Filesystem;
     let exclusive =
         OpenOptions::new().read(true).custom_flags(rustix::fs::OFlags::EXCL.bits() as i32).open(device);
     exclusive.is_err_and(|e| e.kind() == io::ErrorKind::ResourceBusy)
-        || matches!(crate::disks::probe_device(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
+        || matches!(crate::init::disks::probe_device(device), Ok(Filesystem { label, .. }) if label == stead_model::node::DATA_LABEL)
 }
 
 /// Returns the UUID of the btrfs filesystem on the device, if any. Reads only 4 KiB.

@@ -1,6 +1,6 @@
 //! Errors of the Incus and LXD engines.
 
-use super::{act, plan, preseed, reset};
+use super::{apply, plan, preseed, reset};
 use std::{path::PathBuf, time::Duration};
 use stead_incus::Error;
 
@@ -19,7 +19,7 @@ pub enum IncusError {
     Step {
         action: &'static str,
         #[source]
-        source: act::ApplyError,
+        source: apply::ApplyError,
     },
     #[error("invalid preseed")]
     Preseed(#[from] preseed::PreseedError),
@@ -92,19 +92,13 @@ pub enum IncusError {
         "{member} runs ephemeral instances, which a move would delete ({instances}): stop them, or make \
          them persistent (`ephemeral: false` in `config edit`)"
     )]
-    Ephemeral {
-        member: String,
-        instances: String,
-    },
+    Ephemeral { member: String, instances: String },
     /// The member is down, so its instances cannot be moved.
     #[error(
         "{member} is not running, and removing it would lose its instances ({instances}): scale back to \
          the previous number of nodes so that they can be moved, or delete them or the member in the engine"
     )]
-    Down {
-        member: String,
-        instances: String,
-    },
+    Down { member: String, instances: String },
     /// Instances failed to start on their new member and were moved back.
     #[error(
         "{instances} failed to start on another member and was moved back to {member}{}: configure it with \
@@ -124,16 +118,9 @@ pub enum IncusError {
         "instance {instance} cannot be moved off {member}: project {project} is restricted to cluster \
          groups with no other online member"
     )]
-    NoEligibleMember {
-        instance: String,
-        project: String,
-        member: String,
-    },
+    NoEligibleMember { instance: String, project: String, member: String },
     #[error("timed out waiting for {what} after {} s", after.as_secs())]
-    Timeout {
-        what: &'static str,
-        after: Duration,
-    },
+    Timeout { what: &'static str, after: Duration },
     /// The daemon was killed during the operation and has not recovered.
     #[error("cannot {action}: the daemon was killed and now {what}")]
     Interrupted {
@@ -148,7 +135,7 @@ impl IncusError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Preseed(_) | Self::NoDisk(_) | Self::Plan(_) => true,
-            Self::Step { source: act::ApplyError::Engine(e), .. } => e.is_refusal(),
+            Self::Step { source: apply::ApplyError::Engine(e), .. } => e.is_refusal(),
             _ => false,
         }
     }

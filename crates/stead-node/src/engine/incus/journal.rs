@@ -1,13 +1,16 @@
 //! Records bootstrap progress in a file in the engine's state directory, so that it persists exactly as long as that
 //! state.
 
-use crate::files;
+use crate::sys::files;
 use serde::{Deserialize, Serialize};
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_model::format::{self, Format, FormatError, Stored};
+use stead_model::{
+    format,
+    format::{Format, FormatError, Stored},
+};
 
 const FILE: &str = "stead-bootstrap.json";
 

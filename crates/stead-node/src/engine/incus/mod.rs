@@ -5,30 +5,35 @@
 //! a clean server. [`pressure`] reacts to low memory. The daemon process itself is run by the service supervisor.
 
 mod access;
-mod act;
-mod again;
+mod apply;
+mod autostart;
 mod bootstrap;
 mod certificate;
-mod cluster;
 mod daemon;
 mod disk;
 mod error;
-mod hubs;
+mod evacuation;
+mod event_hubs;
 mod journal;
-mod leave;
+mod members;
 mod plan;
 mod preseed;
 mod pressure;
 mod recovery;
 mod reset;
-mod rest;
 mod scalars;
+mod shutdown;
 
 use super::{Engine, EngineError, EngineFuture};
-use crate::{blocking::blocking, chain, command, handle::Handle, services::Supervisor};
-use cluster::{Removal, MemberRef};
+use crate::{
+    chain,
+    handle::Handle,
+    init::services::Supervisor,
+    sys::{blocking::blocking, command},
+};
 pub use error::IncusError;
 use journal::{Journal, Phase};
+use members::{MemberRef, Removal};
 use std::{
     path::PathBuf,
     sync::{
@@ -37,7 +42,10 @@ use std::{
     },
     time::Duration,
 };
-use stead_incus::{Client, Dialect, Endpoint, Error, requests, types::Member, types::Server};
+use stead_incus::{
+    Client, Dialect, Endpoint, Error, requests,
+    types::{Member, Server},
+};
 use stead_model::{
     NodeName,
     agent::{
@@ -84,7 +92,7 @@ const LEADER: &str = "database-leader";
 fn engine(action: &'static str) -> impl FnOnce(Error) -> IncusError {
     move |source| IncusError::Engine { action, source }
 }
-fn step(action: &'static str) -> impl FnOnce(act::ApplyError) -> IncusError {
+fn step(action: &'static str) -> impl FnOnce(apply::ApplyError) -> IncusError {
     move |source| IncusError::Step { action, source }
 }
 
@@ -178,7 +186,12 @@ impl Incus {
     async fn manage(&self) {
         let work = async {
             self.bootstrap().await;
-            tokio::join!(self.poll_status(), self.relieve_memory_pressure(), self.restart_missed(), self.start_recovered());
+            tokio::join!(
+                self.poll_status(),
+                self.relieve_memory_pressure(),
+                self.restart_missed(),
+                self.start_recovered()
+            );
         };
         tokio::select! {
             () = work => {}
@@ -220,7 +233,7 @@ impl Incus {
     async fn create_join_token(&self, request: &JoinTokenRequest) -> Result<Token, IncusError> {
         let JoinTokenRequest { member, address, control_plane: _, replaces } = request;
         let target = MemberRef { name: member.as_str(), address: *address };
-        cluster::remove_stale(&self.client, target, *replaces).await?;
+        members::remove_stale(&self.client, target, *replaces).await?;
         let token = self.client.join_token(member.as_str()).await.map_err(engine("request a join token"))?;
         Ok(Token { token: token.encode() })
     }
@@ -238,7 +251,7 @@ impl Incus {
         }
         self.await_online(ONLINE_TIMEOUT).await?;
         self.record_joined().await?;
-        if let Err(e) = hubs::assign(&self.client).await {
+        if let Err(e) = event_hubs::assign(&self.client).await {
             // Not fatal: joins are merely slower without hubs, and the next join retries.
             self.handle.warn(format!("engine: cannot assign event hubs: {}", chain(&e)));
         }
@@ -265,15 +278,17 @@ impl Incus {
     /// Deletes the leftovers of failed copies from this member's pools. The member must be empty.
     async fn sweep_pools(&self) {
         let directory = self.directory.clone();
-        let found = blocking(move || leave::copy_leftovers(&directory)).await;
+        let found = blocking(move || evacuation::copy_leftovers(&directory)).await;
         let leftovers = found.unwrap_or_else(|e| {
-            self.handle.warn(format!("engine: cannot scan the storage pools for leftovers of failed copies: {e}"));
+            self.handle
+                .warn(format!("engine: cannot scan the storage pools for leftovers of failed copies: {e}"));
             Vec::new()
         });
         for leftover in leftovers {
-            for program in leave::removal_commands(&leftover) {
+            for program in evacuation::removal_commands(&leftover) {
                 if let Err(e) = command::run(&program, CLEANUP_TIMEOUT, self.handle.reaper()).await {
-                    self.handle.warn(format!("engine: cannot delete the leftovers of a failed copy: {}", chain(&e)));
+                    self.handle
+                        .warn(format!("engine: cannot delete the leftovers of a failed copy: {}", chain(&e)));
                 }
             }
         }
@@ -330,7 +345,7 @@ impl Incus {
             self.client.fetch::<Member>(&requests::cluster::member(name).within(STATUS_TIMEOUT)).await
         };
         let found = match get_member(self.node.as_str()).await {
-            Ok(member) if cluster::is_at(&member, self.spec.address) => return Ok(member),
+            Ok(member) if members::is_at(&member, self.spec.address) => return Ok(member),
             Err(e) if !e.is_not_found() => return Err(e),
             found => found,
         };
@@ -423,7 +438,10 @@ impl Engine for Incus {
     fn status_now(&self) -> EngineFuture<'_, EngineStatus> {
         Box::pin(self.fresh_status())
     }
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>> {
+    fn join_token<'a>(
+        &'a self,
+        request: &'a JoinTokenRequest,
+    ) -> EngineFuture<'a, Result<Token, EngineError>> {
         Box::pin(async { self.create_join_token(request).await.map_err(EngineError::new) })
     }
     fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>> {
@@ -434,7 +452,7 @@ impl Engine for Incus {
             let _one_at_a_time = self.removing.lock().await;
             let target = MemberRef { name: request.member.as_str(), address: request.address };
             if request.drain_only {
-                cluster::drain(&self.client, target).await.map_err(EngineError::new)?;
+                members::drain(&self.client, target).await.map_err(EngineError::new)?;
                 if request.member == self.node {
                     self.sweep_pools().await;
                 }
@@ -445,14 +463,14 @@ impl Engine for Incus {
                 (true, true) => Removal::IfUnused,
                 (true, false) => Removal::Force,
             };
-            cluster::remove(&self.client, target, removal).await.map_err(EngineError::new)
+            members::remove(&self.client, target, removal).await.map_err(EngineError::new)
         })
     }
     fn restore<'a>(&'a self, request: &'a RestoreMemberRequest) -> EngineFuture<'a, Result<(), EngineError>> {
         Box::pin(async {
             let _one_at_a_time = self.removing.lock().await;
             let target = MemberRef { name: request.member.as_str(), address: request.address };
-            cluster::restore(&self.client, target).await.map_err(EngineError::new)
+            members::restore(&self.client, target).await.map_err(EngineError::new)
         })
     }
     fn stop_workloads(&self) -> EngineFuture<'_, Result<(), EngineError>> {
@@ -462,12 +480,14 @@ impl Engine for Incus {
             let member = server.map_err(EngineError::new)?.environment.server_name;
             self.record_running(&member).await.map_err(EngineError::new)?;
             self.instances_stopped.store(true, Ordering::Relaxed);
-            rest::stop_instances(&self.client, &member).await.map_err(EngineError::new)
+            shutdown::stop_instances(&self.client, &member).await.map_err(EngineError::new)
         })
     }
     fn before_shutdown(&self) -> EngineFuture<'_, Result<(), EngineError>> {
         Box::pin(async {
-            if self.instances_stopped.load(Ordering::Relaxed) || self.cached_status().state != EngineState::Online {
+            if self.instances_stopped.load(Ordering::Relaxed)
+                || self.cached_status().state != EngineState::Online
+            {
                 return Ok(());
             }
             let server = self.get_server().await.map_err(engine("read this member's server info"));

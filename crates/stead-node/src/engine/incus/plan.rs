@@ -2,7 +2,8 @@
 
 use super::{
     disk::{Content, Disk},
-    preseed::{self, Preseed},
+    preseed,
+    preseed::Preseed,
 };
 use serde::Serialize;
 use std::path::PathBuf;
@@ -14,25 +15,74 @@ use stead_incus::types::{Config, Devices, Network, Profile, Project, StoragePool
 #[allow(missing_docs)] // The fields mirror the API's.
 pub enum Step {
     /// Changes server settings.
-    SetConfig { config: Config },
+    SetConfig {
+        config: Config,
+    },
     /// Wipes the filesystem of an unused pool.
-    WipeDisk { device: PathBuf },
+    WipeDisk {
+        device: PathBuf,
+    },
     /// Removes the directory of a pool that the engine has no record of.
-    RemoveLeftover { path: PathBuf },
-    CreatePool { name: String, driver: String, config: Config, description: String },
-    PatchPool { name: String, config: Config },
+    RemoveLeftover {
+        path: PathBuf,
+    },
+    CreatePool {
+        name: String,
+        driver: String,
+        config: Config,
+        description: String,
+    },
+    PatchPool {
+        name: String,
+        config: Config,
+    },
     /// Deletes a pool left by a failed join.
-    DeletePool { name: String },
-    CreateNetwork { project: String, name: String, kind: String, config: Config, description: String },
-    PatchNetwork { project: String, name: String, config: Config },
+    DeletePool {
+        name: String,
+    },
+    CreateNetwork {
+        project: String,
+        name: String,
+        kind: String,
+        config: Config,
+        description: String,
+    },
+    PatchNetwork {
+        project: String,
+        name: String,
+        config: Config,
+    },
     /// Deletes a network left by a failed join.
-    DeleteNetwork { project: String, name: String },
-    CreateProject { name: String, config: Config, description: String },
-    PatchProject { name: String, config: Config },
-    CreateProfile { project: String, name: String, config: Config, devices: Devices, description: String },
-    PatchProfile { project: String, name: String, config: Config, devices: Devices },
+    DeleteNetwork {
+        project: String,
+        name: String,
+    },
+    CreateProject {
+        name: String,
+        config: Config,
+        description: String,
+    },
+    PatchProject {
+        name: String,
+        config: Config,
+    },
+    CreateProfile {
+        project: String,
+        name: String,
+        config: Config,
+        devices: Devices,
+        description: String,
+    },
+    PatchProfile {
+        project: String,
+        name: String,
+        config: Config,
+        devices: Devices,
+    },
     /// Makes this server the first member of a cluster.
-    Bootstrap { member: String },
+    Bootstrap {
+        member: String,
+    },
 }
 
 /// The engine's observed state.
@@ -78,11 +128,7 @@ pub enum PlanError {
     #[error("{0} contains files from a storage pool that this engine has no record of: move them elsewhere")]
     LeftoverInUse(PathBuf),
     #[error("storage pool {name} uses driver {found}, but the preseed specifies {wanted}")]
-    PoolDriver {
-        name: String,
-        found: String,
-        wanted: String,
-    },
+    PoolDriver { name: String, found: String, wanted: String },
     #[error("storage pool {name} is used by {by}: a joining server must not have pools in use")]
     PoolInUse {
         name: String,

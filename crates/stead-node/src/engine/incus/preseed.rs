@@ -152,7 +152,11 @@ pub fn generated(spec: &EngineSpec, source: Option<&str>) -> Value {
 }
 
 /// Merges the user's preseed over the generated one and converts scalars as this engine's `admin init` would.
-pub fn desired(spec: &EngineSpec, source: Option<&str>, readings: ScalarRules) -> Result<Preseed, PreseedError> {
+pub fn desired(
+    spec: &EngineSpec,
+    source: Option<&str>,
+    readings: ScalarRules,
+) -> Result<Preseed, PreseedError> {
     let mut merged = readings.apply(merge(generated(spec, source), spec.preseed.clone()));
     if let Value::Object(map) = &mut merged {
         map.retain(|_, v| !v.is_null());

@@ -9,8 +9,11 @@
 //!
 //! [`RECOVERY_DIRECTORY`] exists until recovery is complete. Every step is idempotent, and none deletes data.
 
-use super::{Incus, IncusError, cluster::retry_transient, disk, engine, journal::Phase, preseed, reset};
-use crate::{blocking::blocking, chain, mounts};
+use super::{Incus, IncusError, disk, engine, journal::Phase, members::retry_transient, preseed, reset};
+use crate::{
+    chain,
+    sys::{blocking::blocking, mounts},
+};
 use rustix::mount::{UnmountFlags, unmount};
 use serde_json::{Value, json};
 use std::{
@@ -91,7 +94,12 @@ impl Incus {
         let Some(device) = self.recovery_source().and_then(|_| self.device()) else { return Ok(()) };
         let failed = |source| IncusError::Recovery { device: device.clone(), source };
         let uuid = disk::btrfs_uuid(&device).ok_or_else(|| failed(io::ErrorKind::InvalidData.into()))?;
-        let member = self.get_server().await.map_err(engine("read this member's server info"))?.environment.server_name;
+        let member = self
+            .get_server()
+            .await
+            .map_err(engine("read this member's server info"))?
+            .environment
+            .server_name;
         let own = format!("(SELECT id FROM nodes WHERE name='{}')", member.replace('\'', "''"));
         self.sql(&format!(
             "UPDATE storage_pools_config SET value='{uuid}' WHERE value='{PLACEHOLDER}' AND node_id={own}"
@@ -160,7 +168,9 @@ impl Incus {
 
     async fn sql(&self, query: &str) -> Result<Value, IncusError> {
         let request = requests::server::sql("global", query);
-        retry_transient(|| self.client.fetch(&request)).await.map_err(engine("recover the pool's database records"))
+        retry_transient(|| self.client.fetch(&request))
+            .await
+            .map_err(engine("recover the pool's database records"))
     }
 }
 

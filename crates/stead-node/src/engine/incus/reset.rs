@@ -5,7 +5,7 @@
 //! nothing is touched if any storage pool contains files.
 
 use super::{daemon, disk};
-use crate::blocking::blocking;
+use crate::sys::blocking::blocking;
 use rustix::{
     mount::{UnmountFlags, unmount},
     process::Signal,

@@ -9,24 +9,24 @@
 //! after a power loss. `replaced/` is kept until the next restore.
 
 use super::{
-    API_TIMEOUT, Member,
-    components::{self, ETCD_PORTS},
+    API_TIMEOUT, Member, components,
+    components::ETCD_PORTS,
+    credentials,
     error::KubernetesError,
-    install,
-    memory::{Membership, Phase},
+    membership::{Membership, Phase},
     now, paths, pki,
 };
-use crate::{blocking::blocking, command::run, files};
+use crate::sys::{blocking::blocking, command::run, files};
 use std::{
-    fs::{self, DirBuilder, File},
+    fs,
+    fs::{DirBuilder, File},
     io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
-use stead_model::agent::BACKUP;
-use stead_model::format;
+use stead_model::{agent::BACKUP, format};
 use stead_os::Program;
 use tokio::time::timeout;
 
@@ -46,7 +46,7 @@ impl Member {
     /// Writes a backup of the cluster, replacing the previous one.
     pub(super) async fn back_up(&self) -> Result<(), KubernetesError> {
         self.admin()?;
-        let keys = blocking(install::keys).await?;
+        let keys = blocking(credentials::keys).await?;
         let dir = self.directory.join(BACKUP);
         let snapshot = dir.join(SNAPSHOT);
         blocking(move || {
@@ -100,7 +100,7 @@ impl Member {
             remove(&dir)?;
             recreate_dir(&old)?;
             // A node that was never a member has no keys.
-            if let Ok(present) = install::keys() {
+            if let Ok(present) = credentials::keys() {
                 write_keys(&old, &present)?;
             }
             Ok::<_, (PathBuf, io::Error)>(keys)
@@ -126,7 +126,10 @@ impl Member {
     }
 
     /// Replaces the database and keys with the prepared ones, then starts the control plane.
-    pub(super) async fn finish_restore(self: &Arc<Self>, membership: Membership) -> Result<(), KubernetesError> {
+    pub(super) async fn finish_restore(
+        self: &Arc<Self>,
+        membership: Membership,
+    ) -> Result<(), KubernetesError> {
         let directory = self.directory.clone();
         blocking(move || install_prepared(&directory)).await?;
         self.flush_proxy_rules().await;
@@ -200,7 +203,7 @@ fn install_prepared(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let dir = directory.join(components::ETCD);
     move_in(&next.join(DATABASE), &dir.join(DATABASE), &directory.join(REPLACED).join(DATABASE))
         .map_err(|e| (dir, e))?;
-    install::write(&install::cluster_keys(&keys))
+    credentials::write(&credentials::cluster_keys(&keys))
 }
 
 /// Moves `place` to `old`, then `next` to `place`.

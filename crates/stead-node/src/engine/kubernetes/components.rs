@@ -3,7 +3,7 @@
 //! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
 //! modules write the files and start the services.
 
-use super::{install, paths};
+use super::{credentials, paths};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,8 @@ pub const BRIDGE: &str = "cni0";
 /// etcd's client and peer ports.
 pub const ETCD_PORTS: (u16, u16) = (2379, 2380);
 /// Service names, in shutdown order.
-pub const ALL: [&str; 8] = [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD, RUNTIME];
+pub const ALL: [&str; 8] =
+    [REGISTRY, PROXY, KUBELET, SCHEDULER, CONTROLLER_MANAGER, API_SERVER, ETCD, RUNTIME];
 pub const RUNTIME: &str = "containerd";
 pub const ETCD: &str = "etcd";
 pub const API_SERVER: &str = "kube-apiserver";
@@ -175,7 +176,7 @@ conf_dir = "/etc/cni/net.d"
         let text = format!(
             "server = \"https://{address}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{dir}/ca.crt\"\n\
              client = \"{}\"\n",
-            install::current("kubelet-client")
+            credentials::current("kubelet-client")
         );
         vec![(format!("{dir}/hosts.toml"), text), (format!("{dir}/ca.crt"), authority.to_owned())]
     }
@@ -564,8 +565,13 @@ mod tests {
 
     fn with<T>(more: Value, act: impl FnOnce(Context<'_>) -> T) -> T {
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
-        let context =
-            Context { node: &node, cluster: &cluster, spec: &spec(more), single_control_plane: true, can_adjust_oom: false };
+        let context = Context {
+            node: &node,
+            cluster: &cluster,
+            spec: &spec(more),
+            single_control_plane: true,
+            can_adjust_oom: false,
+        };
         act(context)
     }
 

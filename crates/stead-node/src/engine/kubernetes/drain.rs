@@ -1,6 +1,6 @@
 //! Drains a node like `kubectl drain`: cordons it, then evicts its pods while respecting PodDisruptionBudgets.
 
-use super::api::{ApiClient, ApiError, Patch};
+use super::client::{ApiClient, ApiError, Patch};
 use serde_json::{Value, json};
 use std::time::Duration;
 use stead_model::NodeName;

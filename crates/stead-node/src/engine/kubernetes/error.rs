@@ -1,6 +1,8 @@
 //! Errors of the Kubernetes engine.
 
-use super::{api::ApiError, drain::DrainError, manifests::ManifestError, pki::PkiError, ticket::JoinTokenError};
+use super::{
+    client::ApiError, drain::DrainError, join_token::JoinTokenError, manifests::ManifestError, pki::PkiError,
+};
 use std::{io, path::PathBuf, time::Duration};
 use stead_model::{ClusterName, NodeName};
 use stead_os::CommandError;
@@ -62,34 +64,24 @@ pub enum KubernetesError {
     },
     /// A component crashes repeatedly.
     #[error("{service} keeps crashing: see `stead logs {cluster} {node} {service}`")]
-    CrashLoop {
-        service: &'static str,
-        cluster: ClusterName,
-        node: NodeName,
-    },
+    CrashLoop { service: &'static str, cluster: ClusterName, node: NodeName },
     /// etcd crashes repeatedly, or its data is missing.
     #[error(
         "etcd does not start on this control plane ({reason}): check its log, and restore a backup if the \
          database is damaged"
     )]
-    EtcdFailed {
-        reason: String,
-    },
-    #[error("{path} has only {free_mib} MiB free, which is too little for etcd: delete files or enlarge the disk")]
-    DiskFull {
-        path: PathBuf,
-        free_mib: u64,
-    },
+    EtcdFailed { reason: String },
+    #[error(
+        "{path} has only {free_mib} MiB free, which is too little for etcd: delete files or enlarge the disk"
+    )]
+    DiskFull { path: PathBuf, free_mib: u64 },
     /// A new node found an etcd database that it did not create.
     #[error("{directory} contains the etcd database of another cluster: move it elsewhere")]
-    Occupied {
-        directory: PathBuf,
-    },
-    #[error("this node is a {current}, but its spec makes it a {requested}: remove it from the cluster before changing its role")]
-    RoleChanged {
-        current: &'static str,
-        requested: &'static str,
-    },
+    Occupied { directory: PathBuf },
+    #[error(
+        "this node is a {current}, but its spec makes it a {requested}: remove it from the cluster before changing its role"
+    )]
+    RoleChanged { current: &'static str, requested: &'static str },
 }
 
 fn reason_suffix(reason: &Option<String>) -> String {

@@ -1,6 +1,6 @@
 //! Manages etcd membership through its JSON gateway.
 
-use super::api::{ApiClient, ApiError};
+use super::client::{ApiClient, ApiError};
 use serde_json::{Value, json};
 
 /// An etcd member.

@@ -5,12 +5,12 @@
 //! expects. Nothing is downloaded, unpacked or held in memory twice.
 
 use super::{
-    FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member,
-    components::{self, ConfigFile, Context, ETCD_PORTS, LOCAL_API_PORT},
+    FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member, components,
+    components::{ConfigFile, Context, ETCD_PORTS, LOCAL_API_PORT},
     error::KubernetesError,
     paths,
 };
-use crate::{
+use crate::sys::{
     blocking::blocking,
     command::{output, run, wait_with_timeout},
 };
@@ -129,8 +129,9 @@ impl Context<'_> {
         let ranges = |all: &[ipnet::IpNet]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
         let part = |service: &Service, component: Component| {
             let users = spec.components.get(&component).map(|o| &o.arguments);
-            let include =
-                |name: &str| !KUBEADM_MANAGED_ARGS.contains(&name) || users.is_some_and(|u| u.contains_key(name));
+            let include = |name: &str| {
+                !KUBEADM_MANAGED_ARGS.contains(&name) || users.is_some_and(|u| u.contains_key(name))
+            };
             json!({ "extraArgs": arguments(service, include) })
         };
         let own = json!({
@@ -409,7 +410,13 @@ mod tests {
         }))
         .unwrap();
         let (node, cluster) = (NodeName::new("node1").unwrap(), ClusterName::new("demo").unwrap());
-        act(Context { node: &node, cluster: &cluster, spec: &spec, single_control_plane: true, can_adjust_oom: false })
+        act(Context {
+            node: &node,
+            cluster: &cluster,
+            spec: &spec,
+            single_control_plane: true,
+            can_adjust_oom: false,
+        })
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! image.
 
 use super::{
-    api::{ApiClient, ApiError, Patch},
+    client::{ApiClient, ApiError, Patch},
     components::Context,
     paths,
 };

@@ -11,41 +11,41 @@
 //! while forming or joining starts over; an established member resumes its role.
 
 mod access;
-mod api;
+mod api_balancer;
 mod backup;
-mod balancer;
-mod bare;
+mod bootstrap;
+mod client;
 mod components;
-mod containers;
+mod controllers;
+mod credentials;
+mod csr;
+mod dns_spread;
 mod drain;
 mod error;
 mod etcd;
-mod external;
-mod form;
-mod install;
-mod keep;
+mod etcd_repair;
+mod host_setup;
+mod image_import;
+mod join_token;
 mod kubeadm;
+mod launch;
+mod load_balancer;
 mod manifests;
-mod memory;
-mod network;
+mod membership;
 mod paths;
 mod pki;
-mod repair;
+mod pod_network;
 mod requests;
-mod signing;
-mod spread;
-mod start;
-mod surroundings;
-mod ticket;
+mod standalone;
 
 use super::{Engine, EngineError, EngineFuture};
-use crate::{blocking::blocking, handle::Handle, services::Supervisor};
-use api::ApiClient;
-pub use bare::serve as serve_bare;
+use crate::{handle::Handle, init::services::Supervisor, sys::blocking::blocking};
+use client::ApiClient;
 use components::Context;
 pub use error::KubernetesError;
 use error::api as failed;
-use memory::{Membership, MembershipFile};
+use membership::{Membership, MembershipFile};
+pub use standalone::serve as serve_bare;
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -146,9 +146,12 @@ impl Kubernetes {
             handle,
             membership: MembershipFile::new(&directory),
             directory,
-            can_adjust_oom: surroundings::can_adjust_oom(),
-            administrator: ApiClient::new(local_api_server(), install::admin),
-            viewer: ApiClient::new((Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(), install::viewer),
+            can_adjust_oom: host_setup::can_adjust_oom(),
+            administrator: ApiClient::new(local_api_server(), credentials::admin),
+            viewer: ApiClient::new(
+                (Ipv4Addr::LOCALHOST, components::LOCAL_API_PORT).into(),
+                credentials::viewer,
+            ),
             etcd: etcd_client(local_api_server()),
             state: Arc::new(Mutex::new(EngineStatus {
                 kind: facts.kind,
@@ -173,7 +176,13 @@ impl Kubernetes {
 impl Member {
     fn context(&self, single_control_plane: bool) -> Context<'_> {
         let cluster = &self.handle.spec().cluster;
-        Context { node: &self.node, cluster, spec: &self.spec, single_control_plane, can_adjust_oom: self.can_adjust_oom }
+        Context {
+            node: &self.node,
+            cluster,
+            spec: &self.spec,
+            single_control_plane,
+            can_adjust_oom: self.can_adjust_oom,
+        }
     }
 
     /// Returns the CA that signs the operators' certificates.
@@ -217,7 +226,7 @@ impl Member {
     }
 
     async fn write_files(&self, files: Vec<components::ConfigFile>) -> Result<(), KubernetesError> {
-        Ok(blocking(move || install::write(&files)).await?)
+        Ok(blocking(move || credentials::write(&files)).await?)
     }
 
     /// Returns an administrator client for the local API server. Fails on a worker.
@@ -231,7 +240,7 @@ impl Member {
 
 /// Returns a client for the etcd member on a control plane.
 fn etcd_client(control_plane: SocketAddr) -> ApiClient {
-    ApiClient::new(SocketAddr::new(control_plane.ip(), components::ETCD_PORTS.0), install::etcd_client)
+    ApiClient::new(SocketAddr::new(control_plane.ip(), components::ETCD_PORTS.0), credentials::etcd_client)
 }
 
 impl Engine for Kubernetes {
@@ -247,7 +256,10 @@ impl Engine for Kubernetes {
     fn status_now(&self) -> EngineFuture<'_, EngineStatus> {
         Box::pin(self.0.fresh_status())
     }
-    fn join_token<'a>(&'a self, request: &'a JoinTokenRequest) -> EngineFuture<'a, Result<Token, EngineError>> {
+    fn join_token<'a>(
+        &'a self,
+        request: &'a JoinTokenRequest,
+    ) -> EngineFuture<'a, Result<Token, EngineError>> {
         Box::pin(async { self.0.create_join_token(request).await.map_err(EngineError::new) })
     }
     fn join<'a>(&'a self, request: &'a JoinRequest) -> EngineFuture<'a, Result<EngineStatus, EngineError>> {

@@ -1,18 +1,19 @@
 //! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
-    DRAIN_TIMEOUT, STATUS_TIMEOUT, Member, STOP_TIMEOUT, access, components, drain,
+    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access,
+    bootstrap::api_targets,
+    components, credentials,
+    credentials::PROXY_USER,
+    drain,
     error::{KubernetesError, api as failed},
     etcd,
-    form::api_targets,
-    install,
-    install::PROXY_USER,
+    join_token::{ControlPlaneJoin, JoinToken},
     manifests,
-    memory::Membership,
+    membership::Membership,
     now, pki,
-    ticket::{ControlPlaneJoin, JoinToken},
 };
-use crate::{blocking::blocking, chain};
+use crate::{chain, sys::blocking::blocking};
 use serde_json::Value;
 use std::{net::SocketAddr, sync::PoisonError};
 use stead_model::{
@@ -67,10 +68,13 @@ impl Member {
         self.cached_status()
     }
 
-    pub(super) async fn create_join_token(&self, request: &JoinTokenRequest) -> Result<Token, KubernetesError> {
+    pub(super) async fn create_join_token(
+        &self,
+        request: &JoinTokenRequest,
+    ) -> Result<Token, KubernetesError> {
         let JoinTokenRequest { member, address, control_plane, replaces: _ } = request;
         self.admin()?;
-        let keys = blocking(install::keys).await?;
+        let keys = blocking(credentials::keys).await?;
         let addresses: Vec<_> = address.iter().map(SocketAddr::ip).collect();
         let own = SocketAddr::new(self.context(false).address(), API_PORT);
         let mut control_planes = api_targets(false, &self.control_planes.borrow());
@@ -79,7 +83,7 @@ impl Member {
         let mut join = JoinToken {
             node: member.clone(),
             control_planes,
-            identity: install::identity(&keys, member, &addresses, now())?,
+            identity: credentials::identity(&keys, member, &addresses, now())?,
             control_plane: None,
         };
         if *control_plane {
@@ -133,9 +137,14 @@ impl Member {
             }
         } else {
             if !request.drain_only {
-                let local = drain::node_local_data(&api, node).await.map_err(failed("list the node's local volumes and pods"))?;
+                let local = drain::node_local_data(&api, node)
+                    .await
+                    .map_err(failed("list the node's local volumes and pods"))?;
                 if !local.is_empty() {
-                    return Err(KubernetesError::NodeLocalData { node: node.clone(), what: local.join(", ") });
+                    return Err(KubernetesError::NodeLocalData {
+                        node: node.clone(),
+                        what: local.join(", "),
+                    });
                 }
             }
             if !self.load_membership().await?.single_control_plane {
@@ -171,7 +180,7 @@ impl Member {
             Err(e) if e.is_unreachable() => {}
             applied => applied?,
         }
-        let keys = blocking(install::keys).await?;
+        let keys = blocking(credentials::keys).await?;
         Ok(access::configuration(request, &keys.ca.certificate))
     }
 }
@@ -189,7 +198,9 @@ pub(super) fn engine_state(
         Err((true, _)) if formed => {
             return (EngineState::Offline, Some(NO_NODE.into()));
         }
-        Err((true, _)) if control_plane => return (EngineState::Serving, Some("registering the node".into())),
+        Err((true, _)) if control_plane => {
+            return (EngineState::Serving, Some("registering the node".into()));
+        }
         Err((_, reason)) => {
             return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(reason));
         }
@@ -202,7 +213,10 @@ pub(super) fn engine_state(
             _ => (EngineState::Online, None),
         };
     }
-    let reason = ready.and_then(|c| c["message"].as_str()).unwrap_or("the kubelet has not reported its status yet").to_owned();
+    let reason = ready
+        .and_then(|c| c["message"].as_str())
+        .unwrap_or("the kubelet has not reported its status yet")
+        .to_owned();
     let state = match (formed, control_plane) {
         (true, _) => EngineState::Offline,
         (false, true) => EngineState::Serving,

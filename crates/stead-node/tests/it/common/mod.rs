@@ -101,7 +101,7 @@ impl Cgroups {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let name = format!("stead-node-test-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let usable = |h: &Hierarchy| !h.has_v1("cpuset") && h.root.starts_with("/sys/fs/cgroup");
-        let roots = hierarchies(&stead_node::mounts::current()).into_iter().filter(usable);
+        let roots = hierarchies(&stead_node::sys::mounts::current()).into_iter().filter(usable);
         let dirs: Vec<PathBuf> =
             roots.map(|h| h.root.join(&name)).filter(|f| fs::create_dir(f).is_ok()).collect();
         Self(dirs)
@@ -276,7 +276,8 @@ impl Drop for Node {
         let _ = self.child.wait();
         if let Some(pid) = self.init {
             let deadline = Instant::now() + Duration::from_secs(5);
-            while Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists() && Instant::now() < deadline {
+            while Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists() && Instant::now() < deadline
+            {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }

@@ -71,10 +71,7 @@ pub fn instance(n: usize, on: usize, memory_mib: u64, cpu_milli: u64) -> Instanc
 }
 
 /// Generates `common` eight times out of nine, and `rare` otherwise.
-fn rarely<T: Clone + std::fmt::Debug + 'static>(
-    common: T,
-    rare: T,
-) -> impl Strategy<Value = T> + Clone {
+fn rarely<T: Clone + std::fmt::Debug + 'static>(common: T, rare: T) -> impl Strategy<Value = T> + Clone {
     prop_oneof![8 => Just(common), 1 => Just(rare)]
 }
 
@@ -481,7 +478,8 @@ impl<'a> Oracle<'a> {
                 all.insert(ViolationKey::Group(name.clone()), pairs);
             }
             let of = &self.groups[g].3;
-            let near = |a: &usize| of.iter().filter(|b| *b > a && self.same_domain(at[*a], at[**b])).count() as u64;
+            let near =
+                |a: &usize| of.iter().filter(|b| *b > a && self.same_domain(at[*a], at[**b])).count() as u64;
             let pairs = of.iter().map(near).sum();
             if self.across[g] && pairs > 0 {
                 all.insert(ViolationKey::Domains(name.clone()), pairs);
@@ -502,7 +500,9 @@ impl<'a> Oracle<'a> {
                     || of.iter().all(|mate| at[*mate] != to)
             })
             && self.groups.iter().zip(&self.across).all(|((.., of), across)| {
-                !across || !of.contains(&i) || of.iter().all(|mate| *mate == i || !self.same_domain(at[*mate], to))
+                !across
+                    || !of.contains(&i)
+                    || of.iter().all(|mate| *mate == i || !self.same_domain(at[*mate], to))
             })
     }
 

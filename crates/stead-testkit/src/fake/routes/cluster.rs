@@ -20,9 +20,7 @@ pub(super) fn handle(shared: &Arc<Shared>, request: &ParsedRequest, segments: &[
     let target = request.target().map_or(first.clone(), str::to_owned);
     let no_member = |name: &str| refuse(404, format!("Cluster member {name:?} not found"));
     match (request.method.as_str(), segments) {
-        ("GET", ["resources"]) => {
-            world.resources(&target).map_or_else(|| no_member(&target), Reply::Done)
-        }
+        ("GET", ["resources"]) => world.resources(&target).map_or_else(|| no_member(&target), Reply::Done),
         ("GET", ["storage-pools"]) => {
             let pool = world.pool();
             listed(request.recursion(), std::iter::once(("/1.0/storage-pools/default".into(), Some(pool))))

@@ -148,7 +148,8 @@ fn create(shared: &Arc<Shared>, request: &ParsedRequest, project: &str) -> Reply
         shared,
         on_instance("Creating instance", project, &name, events, move |world| {
             let created_at = world.now();
-            let has_snapshot = world.projects.get(&owner).is_some_and(|p| p.instances.contains_key(&new_name));
+            let has_snapshot =
+                world.projects.get(&owner).is_some_and(|p| p.instances.contains_key(&new_name));
             if has_snapshot && !refresh {
                 return Err(format!("Failed creating instance record: Instance {new_name:?} already exists"));
             }
@@ -390,7 +391,8 @@ fn state(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &st
         match action {
             "instance-started" | "instance-restarted" => world.started(&owner, &instance_name),
             "instance-shutdown" => {
-                let stopped = world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&instance_name));
+                let stopped =
+                    world.projects.get_mut(&owner).and_then(|p| p.instances.get_mut(&instance_name));
                 if let Some(i) = stopped {
                     i.config.insert("volatile.last_state.power".into(), "STOPPED".into());
                 }
@@ -406,7 +408,13 @@ fn state(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &st
     begin(shared, on_instance(description, project, name, vec![(action, path)], effect))
 }
 
-fn snapshots(shared: &Arc<Shared>, request: &ParsedRequest, project: &str, name: &str, rest: &[&str]) -> Reply {
+fn snapshots(
+    shared: &Arc<Shared>,
+    request: &ParsedRequest,
+    project: &str,
+    name: &str,
+    rest: &[&str],
+) -> Reply {
     let mut inner = shared.lock();
     let world = &mut inner.world;
     let path = |snapshot: &str| format!("{}/snapshots/{snapshot}", instance_path(project, name));

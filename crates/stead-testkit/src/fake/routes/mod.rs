@@ -10,7 +10,8 @@ mod projects;
 use super::{
     Shared, config_of,
     model::{World, etag},
-    operations::{self, Work},
+    operations,
+    operations::Work,
 };
 use bytes::Bytes;
 use serde_json::{Value, json};

@@ -178,7 +178,9 @@ fn network(request: &ParsedRequest, rest: &[&str]) -> Reply {
         "status": "", "locations": null,
     });
     match (request.method.as_str(), rest) {
-        ("GET", []) => listed(request.recursion(), std::iter::once(("/1.0/networks/br0".into(), Some(bridge)))),
+        ("GET", []) => {
+            listed(request.recursion(), std::iter::once(("/1.0/networks/br0".into(), Some(bridge))))
+        }
         ("GET", ["br0"]) => tagged(Some(bridge), writable::POOL, ""),
         ("GET", ["br0", "state"]) => Reply::Done(json!({
             "addresses": [], "counters": null, "hwaddr": "10:66:6a:00:00:01", "mtu": 1500, "state": "up",

@@ -1,6 +1,6 @@
 //! Tests of input handling: size limits, encodings, escaping of untrusted text, and options that have no effect.
 
-use super::{Sandbox, CommandOutput};
+use super::{CommandOutput, Sandbox};
 use serde_json::Value;
 use std::{
     fs,

@@ -231,7 +231,9 @@ pub fn helm() -> PathBuf {
     if let Some(helm) = find_preferring_user_path("helm") {
         return helm;
     }
-    let Some(go) = find_preferring_user_path("go").or_else(|| find_preferring_user_path("/usr/local/go/bin/go")) else {
+    let Some(go) =
+        find_preferring_user_path("go").or_else(|| find_preferring_user_path("/usr/local/go/bin/go"))
+    else {
         skip(Skip::MissingProgram("helm".into()));
     };
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -244,7 +246,9 @@ pub fn helm() -> PathBuf {
     build.args(["build", "-mod=readonly", "-trimpath", "-buildvcs=false", "-gcflags=all=-dwarf=false"]);
     build.args(["-tags=grpcnotrace", "-ldflags=-s -w", "-o"]).arg(&helm).arg("helm.sh/helm/v4/cmd/helm");
     build.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../charts/helm"));
-    let built = decode_output(build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap());
+    let built = decode_output(
+        build.env("CGO_ENABLED", "0").env("GOFLAGS", "").stdin(Stdio::null()).output().unwrap(),
+    );
     assert!(built.code == 0, "{}", built.stderr);
     helm
 }

@@ -14,7 +14,7 @@ use stead_incus::{
     types::Config,
 };
 use stead_testkit::{
-    body::{Env, Group},
+    conformance::{Env, Group},
     wait::SOON,
 };
 

@@ -7,7 +7,7 @@ mod schemas;
 mod stored;
 
 use std::{path::PathBuf, process::Command};
-use stead_testkit::released::{self, Recording};
+use stead_testkit::{released, released::Recording};
 
 /// Returns the `stead` under test: this checkout's, or that of the release being recorded.
 fn stead() -> Command {

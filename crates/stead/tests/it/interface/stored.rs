@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
 };
-use stead_fleet::journal::{Entry, Journal};
+use stead_fleet::rebalance::journal::{Entry, Journal};
 use stead_model::format;
 use stead_testkit::{
     released::{assert_opens, fixtures},
@@ -39,10 +39,10 @@ fn state_of_standalone_machines_opens() {
 #[test]
 fn state_of_fleets_opens() {
     assert_opens::<stead_fleet::remote::Remote>("remote.");
-    assert_opens::<stead_fleet::note::EvacuationRecord>("evacuation.");
+    assert_opens::<stead_fleet::maintenance::record::EvacuationRecord>("evacuation.");
     assert_opens::<stead_fleet::channel::record::Record>("channel.");
     assert_opens::<stead_incus::quorum::Known>("fleet-members.");
-    assert_opens::<stead_fleet::backup::Manifest>("backup-manifest.");
+    assert_opens::<stead_fleet::database::backup::Manifest>("backup-manifest.");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn an_interrupted_rebalance_is_resumed_from_its_journal() {
         let (_, past) = Journal::open(directory.path(), cluster).unwrap();
         assert_eq!(past.unfinished.len(), 1, "{}", path.display());
         assert_eq!(past.unfinished[0].planned, plan.moves[0]);
-        assert_eq!(past.unfinished[0].power, stead_fleet::power::Power::Stopped);
+        assert_eq!(past.unfinished[0].power, stead_fleet::instance::power::Power::Stopped);
     }
 }
 
@@ -71,7 +71,9 @@ fn snapshots_can_be_planned() {
 }
 
 fn run(state: &Path, arguments: &[&str]) -> CommandOutput {
-    decode_output(super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap())
+    decode_output(
+        super::stead().arg("--state-dir").arg(state).args(arguments).stdin(Stdio::null()).output().unwrap(),
+    )
 }
 
 /// Reads all files under a directory, except lock files.

@@ -2,7 +2,7 @@
 //! database, and a second cluster with the same addresses.
 
 use super::{IMAGE, Kube, example};
-use crate::common::{World, eventually, faults::Random, decode_output};
+use crate::common::{World, decode_output, eventually, faults::Random};
 use serde_json::Value;
 use std::{
     collections::{BTreeMap, BTreeSet},

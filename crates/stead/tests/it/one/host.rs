@@ -1,7 +1,7 @@
 //! Helpers that turn a node into an OpenNebula host, call the driver's scripts the way `one_vmm_exec` does, and check
 //! for leftovers.
 
-use crate::common::{World, eventually, decode_output};
+use crate::common::{World, decode_output, eventually};
 use std::{
     fs,
     io::Write as _,

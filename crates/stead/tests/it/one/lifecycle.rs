@@ -141,7 +141,11 @@ impl TestVm<'_> {
         host.call_ok("attach_disk", &attach_disk, Some(&with_disk));
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
         // The transfer drivers do not extend the disk file of a running VM, so the driver must.
-        host.call_ok("resize_disk", &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"], Some(&with_disk));
+        host.call_ok(
+            "resize_disk",
+            &["one-7", "4", "420", "PFZNLz4=", "host", "7", "host"],
+            Some(&with_disk),
+        );
         let size = host.inside("one-7", "df -k /media/4 | grep media");
         let size: u64 = size.split_whitespace().nth(1).unwrap().parse().unwrap();
         assert!(size > 330 << 10, "the disk did not grow: {size} KiB");
@@ -150,7 +154,11 @@ impl TestVm<'_> {
         let detach_disk = ["one-7", path, "vdd", "3", "7", "host"];
         let user = host.inside("one-7", "sleep 300 </media/4/file >/dev/null 2>&1 & echo $!");
         let refused = host.call("detach_disk", &detach_disk, Some(&with_disk));
-        assert!(refused.code == 1 && refused.stderr.contains("is busy: stop the processes"), "{}", refused.stderr);
+        assert!(
+            refused.code == 1 && refused.stderr.contains("is busy: stop the processes"),
+            "{}",
+            refused.stderr
+        );
         assert_eq!(host.inside("one-7", "cat /media/4/file"), "x\n");
         host.inside("one-7", &format!("kill {}", user.trim()));
         host.call_ok("detach_disk", &detach_disk, Some(&with_disk));
@@ -238,7 +246,11 @@ impl TestVm<'_> {
         assert_eq!(host.status("one-7"), "RUNNING");
         assert_eq!(host.setting("one-7", "user.one_status"), "1");
         let elsewhere = host.call("save", &["one-7", "/etc/checkpoint", "host", "7", "host"], None);
-        assert!(elsewhere.code == 1 && elsewhere.stderr.contains("is outside the datastore directory"), "{}", elsewhere.stderr);
+        assert!(
+            elsewhere.code == 1 && elsewhere.stderr.contains("is outside the datastore directory"),
+            "{}",
+            elsewhere.stderr
+        );
 
         // Without process state, the guest's files are still preserved on its disks.
         let saved = host.call("save", &["one-7", CHECKPOINT, "host", "7", "host"], None);
@@ -373,8 +385,10 @@ pub fn devices(host: &Host<'_>) {
 
     let present = host.ok(&["sh", "-c", "ls /sys/bus/pci/devices 2>/dev/null | head -1"]);
     let present = (!present.is_empty()).then(|| present.trim().to_owned());
-    let cases =
-        [(present, "its host driver provides no GPU or character device"), (Some("0000:ff:1f.7".to_owned()), "not found on this host")];
+    let cases = [
+        (present, "its host driver provides no GPU or character device"),
+        (Some("0000:ff:1f.7".to_owned()), "not found on this host"),
+    ];
     for (address, message) in cases {
         let Some(address) = address else { continue };
         let pci = format!("<PCI><ADDRESS>{address}</ADDRESS></PCI>");
@@ -421,9 +435,17 @@ pub fn monitoring(host: &Host<'_>) {
     let line = host.call_ok("poll", &["one-7", "host", "7", "host"], None);
     assert!(line.starts_with("STATE=a MEMORY="), "{line}");
     let memory: u64 = line.split("MEMORY=").nth(1).unwrap().split(' ').next().unwrap().parse().unwrap();
-    let (version, of_kernel, _) = read_cgroup_counter(host, "one-7", ["memory.usage_in_bytes", "memory.current"]);
-    println!("{}: reported memory is {memory} KiB, cgroup v{version} shows {} KiB", host.driver, of_kernel >> 10);
-    assert!((of_kernel >> 10).abs_diff(memory) < 2048, "reported {memory} KiB, but the kernel shows {of_kernel} bytes");
+    let (version, of_kernel, _) =
+        read_cgroup_counter(host, "one-7", ["memory.usage_in_bytes", "memory.current"]);
+    println!(
+        "{}: reported memory is {memory} KiB, cgroup v{version} shows {} KiB",
+        host.driver,
+        of_kernel >> 10
+    );
+    assert!(
+        (of_kernel >> 10).abs_diff(memory) < 2048,
+        "reported {memory} KiB, but the kernel shows {of_kernel} bytes"
+    );
     assert!((100..64 << 10).contains(&memory), "{memory} KiB");
     let probe = |path: &str| probe(host, path);
     let status = probe("vm/status/stead-vm-status.sh");

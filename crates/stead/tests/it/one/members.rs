@@ -1,7 +1,7 @@
 //! Tests two members of one engine cluster with shared datastores. Neither may damage or leak an instance on the other
 //! member.
 
-use super::{host::*, moves::NAMES};
+use super::{host::*, migration::NAMES};
 use crate::common::eventually;
 
 const ROOT: &str = "/var/lib/incus/storage-pools/default/containers/one-8/rootfs";
@@ -115,7 +115,10 @@ fn every_script_is_refused(one: &Host<'_>, two: &Host<'_>, document: &str, runni
     for (script, own, stdin) in calls {
         let arguments = [own, &["8", b][..]].concat();
         let refused = two.call(script, &arguments, *stdin);
-        let expected = ["instance one-8 is on cluster member node1", "instance one-8 is running on cluster member node1"];
+        let expected = [
+            "instance one-8 is on cluster member node1",
+            "instance one-8 is running on cluster member node1",
+        ];
         assert!(refused.code == 1, "{script}: {}{}", refused.stdout, refused.stderr);
         assert!(expected.iter().any(|s| refused.stderr.contains(s)), "{script}: {}", refused.stderr);
         assert_eq!(state(), before, "{script} modified the instance");

@@ -4,9 +4,9 @@ mod console;
 mod disks;
 mod host;
 mod lifecycle;
-mod majority;
 mod members;
-mod moves;
+pub mod migration;
+pub mod quorum;
 
 use crate::common::World;
 use host::*;
@@ -60,8 +60,11 @@ fn twenty_concurrent_deploys_with_some_failures() {
             }
             if let Some(together) = together {
                 let (together, sequential) = (together.as_secs_f64(), single * count as f64);
-                println!("{count} concurrent deploys took {together:.1} s and a single one takes {single:.2} s, a \
-                 speedup of {:.1} over sequential deploys", sequential / together);
+                println!(
+                    "{count} concurrent deploys took {together:.1} s and a single one takes {single:.2} s, a \
+                 speedup of {:.1} over sequential deploys",
+                    sequential / together
+                );
             }
         });
         parts.run("locks", || locks(host));

@@ -131,7 +131,8 @@ mod tests {
             instance("elsewhere", "b", &[]),
         ];
         let found = candidates("a", &all, &[], &[], &MoveRules::default());
-        let actual: Vec<_> = found.iter().map(|c| (c.id.name.as_str(), c.protected.is_some(), c.priority)).collect();
+        let actual: Vec<_> =
+            found.iter().map(|c| (c.id.name.as_str(), c.protected.is_some(), c.priority)).collect();
         let plain = (0, 0);
         let expected = [
             ("plain", false, plain),

@@ -3,7 +3,7 @@
 //! A VM or bare-metal node uses /proc/meminfo. A container is also limited by its cgroup, v2 or v1. cgroup v1 has no
 //! pressure notifications, so callers must also poll.
 
-use crate::readiness::register;
+use crate::sys::async_fd::register;
 use futures_util::future::{pending, select_all};
 use rustix::fs::{Mode, OFlags};
 use std::{
@@ -46,8 +46,7 @@ impl Gauge {
     pub fn at(proc: &Path, cgroups: &Path) -> Self {
         let dirs = [cgroups.to_owned(), cgroups.join("unified")];
         let cgroup = dirs.into_iter().find(|dir| dir.join("cgroup.controllers").exists());
-        let v1 =
-            Some(cgroups.join("memory")).filter(|dir| dir.join("memory.limit_in_bytes").exists());
+        let v1 = Some(cgroups.join("memory")).filter(|dir| dir.join("memory.limit_in_bytes").exists());
         Self { proc: proc.to_owned(), cgroup, cgroup_v1: v1 }
     }
 
@@ -83,8 +82,7 @@ impl Gauge {
             Some(file)
         });
         // `memory.events` changes when the node reaches its limit.
-        let events =
-            self.cgroup.as_ref().and_then(|dir| open(&dir.join("memory.events"), OFlags::RDONLY));
+        let events = self.cgroup.as_ref().and_then(|dir| open(&dir.join("memory.events"), OFlags::RDONLY));
         let files = stalls.into_iter().chain(events);
         let files: Vec<_> = files.filter_map(|file| register(file, Interest::PRIORITY).ok()).collect();
         (!files.is_empty()).then_some(PressureEvents(files))

@@ -7,20 +7,24 @@
 //! [`gauge`] and [`candidates`] observe, [`plan`] chooses the step, and [`apply`] carries it out. The kernel signals
 //! memory stalls, and polling catches memory that fills up without stalls.
 
-mod act;
+mod apply;
 mod candidates;
 mod gauge;
 mod plan;
 
 use super::{Incus, IncusError, engine};
-use crate::{blocking::blocking, cgroups, chain};
-use gauge::{PressureEvents, Gauge, Memory};
+use crate::{
+    chain,
+    sys::{blocking::blocking, cgroups},
+};
+use gauge::{Gauge, Memory, PressureEvents};
 use plan::{Candidate, Escalation, Facts, Id, Next, Step};
 use std::{collections::BTreeMap, future::pending, path::Path, time::Duration};
 use stead_incus::{
     Scope,
     mobility::MoveRules,
-    requests::{self, instances::Detail},
+    requests,
+    requests::instances::Detail,
     types::{Instance, Member, Resources, Server},
 };
 use stead_model::{Bytes, agent::EventKind, pressure::Pressure};
@@ -61,11 +65,20 @@ impl Incus {
         }
         let events = gauge.subscribe();
         if events.is_none() {
-            self.handle.warn("memory pressure: this kernel has no pressure notifications, so memory is polled every 2 s");
+            self.handle.warn(
+                "memory pressure: this kernel has no pressure notifications, so memory is polled every 2 s",
+            );
         }
-        Controller { incus: self, rules, gauge, events, escalation: Escalation::default(), last_reason: String::new() }
-            .watch()
-            .await;
+        Controller {
+            incus: self,
+            rules,
+            gauge,
+            events,
+            escalation: Escalation::default(),
+            last_reason: String::new(),
+        }
+        .watch()
+        .await;
     }
 
     /// Lists this member's instances and, if moves are enabled, their possible targets.
@@ -153,8 +166,13 @@ impl Controller<'_> {
         };
         // Check again, because querying the engine can be slow.
         let Some(memory) = self.low_memory() else { return Duration::ZERO };
-        let facts =
-            Facts { rules: self.rules, memory, escalation: &self.escalation, instances: &instances, capacity: &capacity };
+        let facts = Facts {
+            rules: self.rules,
+            memory,
+            escalation: &self.escalation,
+            instances: &instances,
+            capacity: &capacity,
+        };
         match plan::next(facts) {
             Next::Idle => Duration::ZERO,
             Next::Exhausted => {
@@ -180,30 +198,33 @@ impl Controller<'_> {
                 let Some(cgroups) = self.gauge.cgroup().map(Path::to_owned) else {
                     return "cannot reclaim memory without cgroup v2".to_owned();
                 };
-                match blocking(move || act::reclaim(&cgroups)).await {
+                match blocking(move || apply::reclaim(&cgroups)).await {
                     Ok(true) => "reclaimed the inactive page cache of instances".to_owned(),
                     Ok(false) => "this kernel cannot reclaim memory from instances".to_owned(),
                     Err(e) => format!("cannot reclaim memory from instances: {e}"),
                 }
             }
-            Step::Move { id, to, live: true } => match act::move_live(client, id, to).await {
+            Step::Move { id, to, live: true } => match apply::move_live(client, id, to).await {
                 Ok(()) => format!("moved {id} to {to}"),
                 Err(e) => format!("cannot move {id} to {to}: {}", chain(&e)),
             },
-            Step::Move { id, to, live: false } => match act::stop(client, id).await {
+            Step::Move { id, to, live: false } => match apply::stop(client, id).await {
                 Ok(_) => {
                     self.begin_move(id.clone(), to.clone());
                     format!("stopped {id} to move it to {to}")
                 }
                 Err(e) => format!("cannot stop {id}: {}", chain(&e)),
             },
-            Step::Stop { id } => match act::stop(client, id).await {
+            Step::Stop { id } => match apply::stop(client, id).await {
                 Ok(by_force) => {
-                    let marked = act::mark(client, id, OffsetDateTime::now_utc()).await;
+                    let marked = apply::mark(client, id, OffsetDateTime::now_utc()).await;
                     let how = if by_force { " by force" } else { "" };
                     match marked {
                         Ok(()) => format!("stopped {id}{how}"),
-                        Err(e) => format!("stopped {id}{how}, but cannot record the reason in its config: {}", chain(&e)),
+                        Err(e) => format!(
+                            "stopped {id}{how}, but cannot record the reason in its config: {}",
+                            chain(&e)
+                        ),
                     }
                 }
                 Err(e) => format!("cannot stop {id}: {}", chain(&e)),
@@ -216,10 +237,10 @@ impl Controller<'_> {
     fn begin_move(&self, id: Id, to: String) {
         let (client, handle) = (self.incus.client.clone(), self.incus.handle.clone());
         tokio::spawn(async move {
-            let outcome = match act::move_stopped(&client, &id, &to).await {
+            let outcome = match apply::move_stopped(&client, &id, &to).await {
                 Ok(()) => format!("{id} is now running on {to}"),
                 Err(e) => {
-                    let _ = act::mark(&client, &id, OffsetDateTime::now_utc()).await;
+                    let _ = apply::mark(&client, &id, OffsetDateTime::now_utc()).await;
                     format!("cannot start {id} on {to}, so it stays stopped: {}", chain(&e))
                 }
             };

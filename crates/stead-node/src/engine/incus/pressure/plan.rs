@@ -56,8 +56,14 @@ pub enum Step {
     /// Reclaim the inactive page cache of all instances.
     Reclaim,
     /// Move an instance to another member.
-    Move { id: Id, to: String, live: bool },
-    Stop { id: Id },
+    Move {
+        id: Id,
+        to: String,
+        live: bool,
+    },
+    Stop {
+        id: Id,
+    },
 }
 
 /// The steps taken since memory became low.
@@ -119,8 +125,10 @@ pub fn next(facts: Facts<'_>) -> Next {
     if !escalation.reclaimed {
         return Next::Take(Step::Reclaim);
     }
-    let mut left: Vec<&Candidate> =
-        instances.iter().filter(|i| i.protected.is_none() && !escalation.stopped.contains(&i.run())).collect();
+    let mut left: Vec<&Candidate> = instances
+        .iter()
+        .filter(|i| i.protected.is_none() && !escalation.stopped.contains(&i.run()))
+        .collect();
     left.sort_by_key(|i| (Reverse(i.priority), i.started_s, &i.id));
     if rules.moves {
         let available_on = |member: &String| {
@@ -169,7 +177,9 @@ mod tests {
         let capacity = capacity.iter().map(|(member, mib)| ((*member).to_owned(), mib * MIB)).collect();
         let memory = Memory { total: Bytes::gib(1), available: Bytes::mib(1) };
         let (mut climb, mut steps) = (Escalation::default(), Vec::new());
-        while let Next::Take(step) = next(Facts { rules, memory, escalation: &climb, instances, capacity: &capacity }) {
+        while let Next::Take(step) =
+            next(Facts { rules, memory, escalation: &climb, instances, capacity: &capacity })
+        {
             climb.record(&step, instances);
             steps.push(match step {
                 Step::Reclaim => "reclaim".to_owned(),
@@ -201,7 +211,8 @@ mod tests {
         let stop = Step::Stop { id: id("web") };
         let mut step = |started_s| {
             let instances = [candidate("web", started_s)];
-            let next = next(Facts { rules, memory, escalation: &climb, instances: &instances, capacity: &capacity });
+            let next =
+                next(Facts { rules, memory, escalation: &climb, instances: &instances, capacity: &capacity });
             climb.record(&stop, &instances);
             next
         };

@@ -1,6 +1,6 @@
 //! Fault injection tests for the chart's pods in `nested` mode.
 
-use super::{CHART, CLUSTER, IMAGE, KEPT, Pods, RELEASE, uninstall, form, kubernetes};
+use super::{CHART, CLUSTER, IMAGE, KEPT, Pods, RELEASE, form, kubernetes, uninstall};
 use crate::common::{World, decode_output};
 use serde_json::{Value, json};
 use std::{
@@ -8,12 +8,7 @@ use std::{
     io::{BufRead, BufReader},
     process::{Command, Stdio},
 };
-use stead_testkit::{
-    parts::Parts,
-    skip::require_programs,
-    stead_test,
-    wait::{self, EMULATED},
-};
+use stead_testkit::{parts::Parts, skip::require_programs, stead_test, wait, wait::EMULATED};
 
 /// These values give the node 1 GiB and one CPU.
 const VALUES: &str = "
@@ -86,7 +81,9 @@ impl Pods<'_> {
     #[track_caller]
     fn wait_until_moved(&self, pod: u32, instance: &str, old_member: &str) {
         wait::within(EMULATED, &format!("{instance} has moved away from {old_member}"), || {
-            self.instance_location(pod, instance).strip_prefix("RUNNING,").is_some_and(|member| member != old_member)
+            self.instance_location(pod, instance)
+                .strip_prefix("RUNNING,")
+                .is_some_and(|member| member != old_member)
         });
     }
 
@@ -124,29 +121,33 @@ fn pods_serve_and_outlast_faults() {
 
 /// Checks that need no running member.
 fn check_examples_and_preflight(pods: &Pods<'_>, parts: &mut Parts) {
-    parts.run("the API server accepts every example, and PodSecurity warns only about the documented ones", || {
-        pods.kube.ok(&["create", "namespace", "strict"]);
-        pods.kube.ok(&["label", "namespace", "strict", "pod-security.kubernetes.io/warn=restricted"]);
-        for file in fs::read_dir(format!("{CHART}/../../examples/pod/helm")).unwrap() {
-            let path = file.unwrap().path();
-            // The CRDs for routes are not installed.
-            let routes = ["--set-json", "ingressRoute.hosts=[]", "--set-json", "tlsRoute.hosts=[]"];
-            let template = ["template", "other", CHART, "-n", "strict", "--values", path.to_str().unwrap()];
-            let objects = pods.w.file("objects", &pods.helm(&[&template[..], &routes].concat()));
-            let output = pods.kube.run(&[
-                "apply",
-                "-n",
-                "strict",
-                "--dry-run=server",
-                "--validate=strict",
-                "-f",
-                &objects,
-            ]);
-            assert!(output.code == 0 && output.stdout.contains("statefulset"), "{path:?}: {output:?}");
-            let is_privileged = path.ends_with("nested.yaml") || path.ends_with("taps.yaml");
-            assert_eq!(output.stderr.contains("PodSecurity"), is_privileged, "{path:?}: {output:?}");
-        }
-    });
+    parts.run(
+        "the API server accepts every example, and PodSecurity warns only about the documented ones",
+        || {
+            pods.kube.ok(&["create", "namespace", "strict"]);
+            pods.kube.ok(&["label", "namespace", "strict", "pod-security.kubernetes.io/warn=restricted"]);
+            for file in fs::read_dir(format!("{CHART}/../../examples/pod/helm")).unwrap() {
+                let path = file.unwrap().path();
+                // The CRDs for routes are not installed.
+                let routes = ["--set-json", "ingressRoute.hosts=[]", "--set-json", "tlsRoute.hosts=[]"];
+                let template =
+                    ["template", "other", CHART, "-n", "strict", "--values", path.to_str().unwrap()];
+                let objects = pods.w.file("objects", &pods.helm(&[&template[..], &routes].concat()));
+                let output = pods.kube.run(&[
+                    "apply",
+                    "-n",
+                    "strict",
+                    "--dry-run=server",
+                    "--validate=strict",
+                    "-f",
+                    &objects,
+                ]);
+                assert!(output.code == 0 && output.stdout.contains("statefulset"), "{path:?}: {output:?}");
+                let is_privileged = path.ends_with("nested.yaml") || path.ends_with("taps.yaml");
+                assert_eq!(output.stderr.contains("PodSecurity"), is_privileged, "{path:?}: {output:?}");
+            }
+        },
+    );
     parts.run("the preflight check names the layer that blocks each mode", || {
         let tun = json!({ "name": "tun", "mountPath": "/dev/net/tun" });
         let confined = json!({ "seccompProfile": { "type": "RuntimeDefault" } });
@@ -221,8 +222,9 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
         let mut forward = KillOnDrop(forward.stdout(Stdio::piped()).spawn().unwrap());
         let mut lines = BufReader::new(forward.0.stdout.take().unwrap()).lines();
         let forwarded = lines.next().unwrap().unwrap().split(' ').nth(2).unwrap().to_owned();
-        let balanced =
-            wait::wait_for_value(EMULATED, "the Service has an address", || pods.kube.addresses(RELEASE).pop());
+        let balanced = wait::wait_for_value(EMULATED, "the Service has an address", || {
+            pods.kube.addresses(RELEASE).pop()
+        });
         let balanced = std::net::SocketAddr::new(balanced, 8443).to_string();
         for (in_cluster, name, address) in [(true, "balanced", balanced), (false, "forwarded", forwarded)] {
             let token = pods.exec_in_pod("lab-1", &["stead", "pod", "token", name]);
@@ -242,7 +244,11 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
                 assert_eq!(output.stdout.trim(), name, "{output:?}");
             }
             assert_eq!(incus(in_cluster, name, &["delete", "--force", &format!("lab:{name}")]).code, 0);
-            assert_ne!(incus(in_cluster, &format!("{name}-thief"), &add).code, 0, "a token was accepted twice");
+            assert_ne!(
+                incus(in_cluster, &format!("{name}-thief"), &add).code,
+                0,
+                "a token was accepted twice"
+            );
         }
     });
     parts.run("growing a disk grows the storage pool", || {
@@ -264,7 +270,10 @@ fn serve(pods: &Pods<'_>, parts: &mut Parts) {
         pods.wait_for_event("lab-2", "MemoryPressure", "stopped victim");
         pods.wait_for_log("lab-2", "stopped victim");
         assert_eq!(pods.node(2, &["umount", "/mnt"]).code, 0);
-        assert_eq!(["kept", "victim"].map(|name| pods.instance_location(2, name)), ["RUNNING,lab-2", "STOPPED,lab-2"]);
+        assert_eq!(
+            ["kept", "victim"].map(|name| pods.instance_location(2, name)),
+            ["RUNNING,lab-2", "STOPPED,lab-2"]
+        );
         pods.engine(2, &["delete", "--force", "kept", "victim"]);
     });
 }
@@ -283,7 +292,10 @@ fn replace(pods: &Pods<'_>, parts: &mut Parts) {
     let check_restored = || {
         pods.wait_until_healthy(3);
         pods.check_connectivity();
-        assert_eq!(["near", "far"].map(|name| pods.instance_location(2, name)), ["RUNNING,lab-0", "RUNNING,lab-1"]);
+        assert_eq!(
+            ["near", "far"].map(|name| pods.instance_location(2, name)),
+            ["RUNNING,lab-0", "RUNNING,lab-1"]
+        );
     };
     parts.run("instances run on other members while their pod is down", || {
         for (pod, instance) in [("lab-0", "near"), ("lab-1", "far")] {

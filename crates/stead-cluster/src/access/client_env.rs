@@ -1,0 +1,396 @@
+//! Configures the engine's standard client (`incus`, `lxc` or `kubectl`) for a cluster.
+//!
+//! The agent makes the engine trust the operator's certificate and returns the environment and files that the client
+//! needs. This module validates and writes them.
+
+use crate::{
+    ClusterError, Host, Record,
+    access::{kubeconfig, quorum::probe, remote},
+    state::{files, identities},
+};
+use serde::Serialize;
+use serde_json::Value;
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::fs::PermissionsExt,
+    path::{Component, Path, PathBuf},
+    time::Duration,
+};
+use stead_agent::ClientError;
+use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
+use stead_machine::network::HostNetworkSpec;
+use stead_model::{
+    ClusterName, EngineFacts, NodeName,
+    agent::{
+        Access, AccessFile, AccessRequest, CLIENT_CERTIFICATE, CLIENT_KEY, EngineState, TrustTokenRequest,
+    },
+    cluster::Kubernetes,
+    text,
+};
+
+/// How long to wait for one node's agent before trying the next.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Configuration for the engine's standard client.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ClientEnv {
+    /// Environment variables for the client. All paths are under [`Self::dir`].
+    pub environment: BTreeMap<String, String>,
+    /// Directory that contains the client's files.
+    pub dir: PathBuf,
+    /// URL of the engine on this host, as `https://127.0.0.1:PORT`.
+    pub url: String,
+}
+
+/// A connection to an engine that trusts the operator's certificate.
+struct EngineAccess {
+    access: Access,
+    operator: stead_agent::Identity,
+    /// Address on this host at which the engine's API is published.
+    address: SocketAddr,
+    /// The node that runs this engine.
+    node: NodeName,
+    agent: stead_agent::Client,
+}
+
+async fn engine_access(
+    host: &Host,
+    cluster: &ClusterName,
+    record: &Record,
+) -> Result<EngineAccess, ClusterError> {
+    let layout = host.layout(cluster);
+    if record.engine.is_none() {
+        return Err(ClusterError::Refused(format!(
+            "cluster {cluster} has no engine, so there is nothing for a client to connect to"
+        )));
+    }
+    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    // A control plane's certificate only covers addresses that are known in advance.
+    let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
+    let address = network
+        .as_ref()
+        .and_then(|network| address(network, &stead_machine::network::observe(network)?.listening, port))
+        .ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
+    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    let operator = identities::operator(&layout)?;
+    let (node, agent) = api_node(host, cluster, record).await?;
+    let request = AccessRequest {
+        cluster: cluster.clone(),
+        address,
+        directory: layout.client(),
+        client: format!("stead-operator-{cluster}"),
+        certificate_pem: operator.certificate_pem.clone(),
+    };
+    // This is the first request that needs the engine's database.
+    let access = request_access(&agent, &request, &operator);
+    let access = quorum::by_majority(async || probe(record, &netns, &agent).await, access)
+        .await
+        .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
+    Ok(EngineAccess { access, operator, address, node, agent })
+}
+
+/// Makes the engine trust the operator. Agents that speak protocol 1 have no route for this, so the operator falls back
+/// to adding its certificate with a trust token.
+async fn request_access(
+    agent: &stead_agent::Client,
+    request: &AccessRequest,
+    operator: &stead_agent::Identity,
+) -> Result<Access, ClusterError> {
+    match agent.access(request).await {
+        Err(ClientError::Unsupported { .. }) => {}
+        access => return Ok(access?),
+    }
+    let cluster = &request.cluster;
+    let (client, certificate) = connect(cluster, agent, request.address, operator).await?;
+    if client.server_info().await.map_err(engine_error(cluster, "reach the engine"))?.auth != "trusted" {
+        let token = agent.trust_token(&TrustTokenRequest { client: request.client.clone() }).await?;
+        let added = client.add_own_certificate(&request.client, &token.token).await;
+        added.map_err(engine_error(cluster, "add the client certificate"))?;
+    }
+    Ok(Access::with_remote(client.dialect().facts(), request, &certificate))
+}
+
+/// Returns a client for the Incus or LXD at `address`, and the server certificate that the agent reports.
+async fn connect(
+    cluster: &ClusterName,
+    agent: &stead_agent::Client,
+    address: SocketAddr,
+    operator: &stead_agent::Identity,
+) -> Result<(Client, String), ClusterError> {
+    let status = agent.engine().await?;
+    let dialect = Dialect::of(status.kind).ok_or_else(|| {
+        ClusterError::Refused(format!(
+            "cluster {cluster} runs {}, which is neither Incus nor LXD",
+            status.kind
+        ))
+    })?;
+    let certificate = status.certificate.ok_or_else(|| {
+        ClusterError::NotUp(
+            format!("the engine on {} is not ready yet ({:?})", agent.node(), status.state).to_lowercase(),
+        )
+    })?;
+    let der =
+        tls::certificate_from_pem(&certificate).map_err(engine_error(cluster, "read the certificate"))?;
+    let identity =
+        Identity { certificate_pem: operator.certificate_pem.clone(), key_pem: operator.key_pem.clone() };
+    let endpoint = Endpoint::Https {
+        address: address.to_string(),
+        fingerprint: tls::fingerprint(&der),
+        identity: Some(identity),
+    };
+    let client = Client::new(dialect, endpoint)
+        .map_err(engine_error(cluster, "prepare a connection to the engine"))?;
+    Ok((client, certificate))
+}
+
+fn engine_error(
+    cluster: &ClusterName,
+    action: &'static str,
+) -> impl FnOnce(stead_incus::Error) -> ClusterError {
+    move |e| ClusterError::Engine { action, cluster: cluster.clone(), source: Box::new(e) }
+}
+
+/// Returns the engine's address on this host. Prefers an `any` port mapping for `port` from the cluster file; otherwise
+/// uses the first published port, which is always the engine's.
+fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16>) -> Option<SocketAddr> {
+    let mut published = network.publish.iter().map(|one| &one.publish).zip(listening);
+    let chosen = published.find(|(publish, _)| publish.is_any() && Some(publish.port) == port);
+    let mut address = chosen.map_or(listening.first(), |(_, listens)| Some(listens)).copied()?;
+    match address.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
+        IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),
+        _ => {}
+    }
+    Some(address)
+}
+
+/// Awaits a request to the cluster's engine while watching for loss of quorum. Members are probed from inside the
+/// cluster's network namespace, because the host cannot reach them.
+///
+/// # Errors
+/// The outer error means that the cluster is not up or has no quorum. The inner result is the request's.
+pub async fn with_quorum<T, E>(
+    host: &Host,
+    cluster: &ClusterName,
+    request: impl Future<Output = Result<T, E>>,
+) -> Result<Result<T, E>, ClusterError> {
+    let layout = host.layout(cluster);
+    let record = Record::require(&layout)?;
+    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    let (_, agent) = api_node(host, cluster, &record).await?;
+    quorum::by_majority(async || probe(&record, &netns, &agent).await, request)
+        .await
+        .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })
+}
+
+/// Probes every member of the cluster's engine from inside the cluster's network namespace. Works without quorum, as
+/// long as one agent responds.
+///
+/// # Errors
+/// Fails if the cluster does not exist or no agent knows the engine's members.
+pub async fn probe_members(
+    host: &Host,
+    cluster: &ClusterName,
+) -> Result<Vec<(quorum::KnownMember, quorum::Contact)>, ClusterError> {
+    let layout = host.layout(cluster);
+    let record = Record::require(&layout)?;
+    let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    let netns = network.map(|n| n.netns()).unwrap_or_default();
+    for node in record.spec.node_names() {
+        let Ok(agent) = remote::connect(host, cluster, node.as_str()) else { continue };
+        let known =
+            tokio::time::timeout(AGENT_TIMEOUT, crate::access::quorum::known_members(&record, &agent)).await;
+        if let Ok(Some(known)) = known {
+            return Ok(crate::access::quorum::probe_members(known, &netns).await.unwrap_or_default());
+        }
+    }
+    Err(ClusterError::NotUp(format!("cluster {cluster} is not up")))
+}
+
+/// Picks a node whose engine API is published: the first with a running engine, or else the first whose agent responds.
+pub(crate) async fn api_node(
+    host: &Host,
+    cluster: &ClusterName,
+    record: &Record,
+) -> Result<(NodeName, stead_agent::Client), ClusterError> {
+    let mut nodes = record.spec.node_names();
+    if record.engine.has_control_planes() {
+        nodes.truncate(record.spec.kubernetes.as_ref().map_or(1, Kubernetes::control_planes) as usize);
+    }
+    let is_only = nodes.len() == 1;
+    let (mut answers, mut silent, mut stopped) = (None, None, None);
+    for node in nodes {
+        let agent = match remote::connect(host, cluster, node.as_str()) {
+            Ok(agent) if is_only => return Ok((node, agent)),
+            Ok(agent) => agent,
+            Err(e) => {
+                stopped = stopped.or(Some(e));
+                continue;
+            }
+        };
+        match tokio::time::timeout(AGENT_TIMEOUT, agent.status()).await {
+            Ok(Ok(status)) if status.engine.as_ref().is_some_and(|engine| is_serving(engine.state)) => {
+                return Ok((node, agent));
+            }
+            Ok(Ok(_)) => answers = answers.or(Some((node, agent))),
+            _ => silent = silent.or(Some((node, agent))),
+        }
+    }
+    answers.or(silent).ok_or_else(|| stopped.unwrap_or_else(|| ClusterError::NoCluster(cluster.clone())))
+}
+
+fn is_serving(engine: EngineState) -> bool {
+    matches!(engine, EngineState::Online | EngineState::Evacuated)
+}
+
+/// Returns a self-contained kubeconfig for a Kubernetes cluster, and makes the cluster trust the operator's
+/// certificate.
+///
+/// # Errors
+/// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
+pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
+    let engine = Record::require(&host.layout(cluster))?.engine;
+    let refused = |reason: String| ClusterError::Refused(format!("cluster {cluster}: {reason}"));
+    let facts = engine.facts().filter(|f| f.control_planes);
+    let facts = facts
+        .ok_or_else(|| refused(format!("its engine is {engine}, and only Kubernetes has a kubeconfig")))?;
+    let env = client_env(host, cluster).await?;
+    let path = env.environment.get(facts.client_variable).map(PathBuf::from);
+    let path = path.ok_or_else(|| refused("the node did not send a kubeconfig".to_owned()))?;
+    let text = std::fs::read_to_string(&path).map_err(ClusterError::file("read", &path))?;
+    let config = text::from_yaml(&path.display().to_string(), &text).map_err(|e| refused(e.to_string()))?;
+    let base_dir = path.parent().unwrap_or(&env.dir);
+    kubeconfig::embedded(cluster, &config, |file| std::fs::read(base_dir.join(file)))
+        .map_err(|reason| refused(format!("the engine's kubeconfig {reason}")))
+}
+
+/// Returns a client for the cluster's Incus or LXD, and makes the engine trust the operator's certificate.
+///
+/// # Errors
+/// Fails if the cluster runs neither engine, is not up, or does not respond.
+pub async fn engine_client(host: &Host, cluster: &ClusterName) -> Result<Client, ClusterError> {
+    let record = Record::require(&host.layout(cluster))?;
+    let EngineAccess { operator, address, agent, .. } = engine_access(host, cluster, &record).await?;
+    Ok(connect(cluster, &agent, address, &operator).await?.0)
+}
+
+/// Makes the engine trust the operator's certificate and writes the standard client's configuration files.
+///
+/// # Errors
+/// Fails if the cluster has no engine, is not up or does not respond, or if the node sends files or variables that are
+/// not allowed.
+pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv, ClusterError> {
+    let layout = host.layout(cluster);
+    let EngineAccess { access, operator, address, node, .. } =
+        engine_access(host, cluster, &Record::require(&layout)?).await?;
+    let dir = layout.client();
+    check(&access, &dir)
+        .map_err(|reason| ClusterError::Refused(format!("the client configuration from {node} {reason}")))?;
+    let own = |name: &str, text: &str| AccessFile { name: name.into(), mode: 0o600, bytes: text.into() };
+    let own = [own(CLIENT_CERTIFICATE, &operator.certificate_pem), own(CLIENT_KEY, &operator.key_pem)];
+    for file in own.iter().chain(&access.files) {
+        write(&dir, file)?;
+    }
+    Ok(ClientEnv { environment: access.environment, dir, url: format!("https://{address}") })
+}
+
+/// Validates the files and variables that a node sent. Files must stay inside the client directory, and only the
+/// clients' configuration variables may be set.
+fn check(access: &Access, dir: &Path) -> Result<(), String> {
+    for file in &access.files {
+        let plain = Path::new(&file.name).components().all(|c| matches!(c, Component::Normal(_)));
+        if file.name.is_empty() || !plain || [CLIENT_CERTIFICATE, CLIENT_KEY].contains(&file.name.as_str()) {
+            return Err(format!("has a file with the invalid name {:?}", file.name));
+        }
+    }
+    for (name, value) in &access.environment {
+        if !EngineFacts::all().any(|f| f.client_variable == name) {
+            return Err(format!("sets the variable {name:?}, which is not allowed"));
+        }
+        let inside = Path::new(value).strip_prefix(dir);
+        if !inside.is_ok_and(|i| i.components().all(|c| matches!(c, Component::Normal(_)))) {
+            return Err(format!("sets {name} to {value:?}, which is outside {}", dir.display()));
+        }
+    }
+    Ok(())
+}
+
+/// Writes a file without group or other permissions, regardless of the requested mode.
+fn write(dir: &Path, file: &AccessFile) -> Result<(), ClusterError> {
+    let path = dir.join(&file.name);
+    files::private_dir(path.parent().unwrap_or(dir))?;
+    files::write(&path, &file.bytes)?;
+    let mode = std::fs::Permissions::from_mode(file.mode & 0o700);
+    std::fs::set_permissions(&path, mode).map_err(ClusterError::file("change the mode of", &path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_machine::network::PublishTarget;
+
+    fn access(variable: &str, value: &str, file: &str) -> Access {
+        Access {
+            environment: BTreeMap::from([(variable.to_owned(), value.to_owned())]),
+            files: vec![AccessFile { name: file.into(), mode: 0o644, bytes: b"x".to_vec() }],
+        }
+    }
+
+    #[test]
+    fn node_may_only_set_client_files_and_variables() {
+        let dir = Path::new("/s/client");
+        for (variable, value) in [("INCUS_CONF", "/s/client"), ("LXD_CONF", "/s/client/a/b")] {
+            assert_eq!(check(&access(variable, value, "servercerts/demo.crt"), dir), Ok(()));
+        }
+        for (variable, value, file) in [
+            ("PATH", "/s/client", "a"),
+            ("INCUS_CONF", "/etc", "a"),
+            ("INCUS_CONF", "/s/client/../../etc", "a"),
+            ("INCUS_CONF", "/s/client", "../a"),
+            ("INCUS_CONF", "/s/client", "/etc/passwd"),
+            ("INCUS_CONF", "/s/client", ""),
+            ("INCUS_CONF", "/s/client", "client.key"),
+        ] {
+            assert!(check(&access(variable, value, file), dir).is_err(), "{variable} {value} {file}");
+        }
+    }
+
+    #[test]
+    fn an_address_for_any_member_is_preferred() {
+        let publish = |text: &str| PublishTarget {
+            publish: text.parse().unwrap(),
+            target: "10.88.0.2:8443".parse().unwrap(),
+            others: Vec::new(),
+            identity: None,
+        };
+        let network = |published: &[&str]| HostNetworkSpec {
+            cluster: "demo".parse().unwrap(),
+            dir: "/s".into(),
+            bridges: Vec::new(),
+            publish: published.iter().map(|text| publish(text)).collect(),
+        };
+        let listening: [SocketAddr; 3] =
+            ["127.0.0.1:40001", "0.0.0.0:80", "0.0.0.0:8443"].map(|a| a.parse().unwrap());
+        let own = "127.0.0.1:0:node1:8443";
+        for (published, want) in [
+            ([own, "0.0.0.0:80:any:80", "0.0.0.0:8443:any:8443"], "127.0.0.1:8443"),
+            ([own, "0.0.0.0:80:any:80", "0.0.0.0:8443:node1:8443"], "127.0.0.1:40001"),
+        ] {
+            assert_eq!(address(&network(&published), &listening, Some(8443)), Some(want.parse().unwrap()));
+        }
+        assert_eq!(address(&network(&[]), &[], Some(8443)), None);
+    }
+
+    #[test]
+    fn written_files_are_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let [file] = <[AccessFile; 1]>::try_from(access("INCUS_CONF", "", "a/b").files).unwrap();
+        write(dir.path(), &file).unwrap();
+        let path = dir.path().join("a/b");
+        assert_eq!(std::fs::read(&path).unwrap(), b"x");
+        let mode = |p: &Path| std::fs::metadata(p).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
+    }
+}

@@ -1,0 +1,295 @@
+//! Builds self-contained kubeconfigs and merges them into a user's kubeconfig file.
+//!
+//! The merge is the only operation here that writes a file. It takes the same lock as kubectl.
+
+use crate::ClusterError;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use serde_json::{Value, json};
+use std::{
+    fs,
+    fs::OpenOptions,
+    io,
+    io::Write as _,
+    os::{
+        fd::AsRawFd,
+        unix::fs::{MetadataExt, OpenOptionsExt, fchown, lchown},
+    },
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+use stead_model::{ClusterName, text};
+
+/// How long to wait while another process holds the kubeconfig lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the cluster's kubeconfig context name. It is prefixed to avoid clashing with the user's other clusters.
+pub fn context_name(cluster: &ClusterName) -> String {
+    format!("stead-{cluster}")
+}
+
+/// Returns a copy of the engine's kubeconfig with all referenced certificate files embedded.
+///
+/// # Errors
+/// Returns a phrase that names the missing field or unreadable file.
+pub(crate) fn embedded(
+    cluster: &ClusterName,
+    engine: &Value,
+    read: impl Fn(&str) -> io::Result<Vec<u8>>,
+) -> Result<Value, String> {
+    let data = |at: &str, key: &str| {
+        let within = engine.pointer(at).ok_or_else(|| format!("has no {at}"))?;
+        if let Some(data) = within.get(format!("{key}-data")).and_then(Value::as_str) {
+            return Ok(data.to_owned());
+        }
+        let file = within.get(key).and_then(Value::as_str).ok_or_else(|| format!("has no {key}"))?;
+        read(file)
+            .map(|bytes| STANDARD.encode(bytes))
+            .map_err(|e| format!("refers to unreadable file {file}: {e}"))
+    };
+    let server =
+        engine.pointer("/clusters/0/cluster/server").and_then(Value::as_str).ok_or("has no server")?;
+    let name = context_name(cluster);
+    Ok(json!({
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": name, "cluster": {
+            "server": server,
+            "certificate-authority-data": data("/clusters/0/cluster", "certificate-authority")?,
+        }}],
+        "users": [{"name": name, "user": {
+            "client-certificate-data": data("/users/0/user", "client-certificate")?,
+            "client-key-data": data("/users/0/user", "client-key")?,
+        }}],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
+        "current-context": name,
+    }))
+}
+
+/// Serialises a kubeconfig as YAML.
+pub fn to_yaml(config: &Value) -> Result<String, ClusterError> {
+    // Keep certificates on one line, because other tools expect that.
+    let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
+    serde_saphyr::to_string_with_options(config, options)
+        .map_err(|e| ClusterError::Refused(format!("cannot serialise the kubeconfig: {e}")))
+}
+
+/// Returns whether kubectl would accept the value as a kubeconfig. `kind` is optional.
+fn is_config(own: &Value) -> bool {
+    let Some(keys) = own.as_object() else { return false };
+    match keys.get("kind") {
+        Some(kind) => kind == "Config",
+        None => {
+            ["clusters", "contexts", "users"].iter().any(|key| keys.contains_key(*key)) || keys.is_empty()
+        }
+    }
+}
+
+/// Merges `new` into a user's kubeconfig. Entries with the same names are replaced; everything else is kept.
+fn merged(own: Option<Value>, new: &Value) -> Result<Value, String> {
+    let mut own = match own {
+        None | Some(Value::Null) => json!({"apiVersion": "v1", "kind": "Config"}),
+        Some(own) if is_config(&own) => own,
+        Some(_) => return Err("is not a kubeconfig".to_owned()),
+    };
+    for list in ["clusters", "users", "contexts"] {
+        let all = match own.get(list) {
+            None | Some(Value::Null) => Vec::new(),
+            Some(Value::Array(all)) => all.clone(),
+            Some(_) => return Err(format!("is not a kubeconfig: {list} is not a list")),
+        };
+        let added = new[list].as_array().cloned().unwrap_or_default();
+        let replaced = |entry: &Value| added.iter().any(|a| a["name"] == entry["name"]);
+        let kept = all.into_iter().filter(|entry| !replaced(entry));
+        own[list] = kept.chain(added.iter().cloned()).collect();
+    }
+    own["current-context"] = new["current-context"].clone();
+    Ok(own)
+}
+
+/// The lock file that kubectl and other tools take before changing a kubeconfig.
+struct KubectlLock(PathBuf);
+
+impl KubectlLock {
+    fn take(config: &Path) -> Result<Self, ClusterError> {
+        let mut name = config.file_name().unwrap_or_default().to_owned();
+        name.push(".lock");
+        let path = config.with_file_name(name);
+        let began = Instant::now();
+        loop {
+            match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
+                Ok(_) => return Ok(Self(path)),
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < LOCK_TIMEOUT => {
+                    thread::sleep(LOCK_POLL_INTERVAL);
+                }
+                Err(e) => return Err(ClusterError::file("create the kubeconfig lock", path)(e)),
+            }
+        }
+    }
+}
+
+impl Drop for KubectlLock {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Merges a kubeconfig into the user's file and makes its context current. The file is replaced atomically, keeps its
+/// owner, and gets mode 0600.
+///
+/// # Errors
+/// Fails if the file is not a kubeconfig, is locked by another process, or cannot be written.
+pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
+    let refused = |reason: &str| Err(ClusterError::Refused(format!("{} {reason}", file.display())));
+    // Write through a symlink instead of replacing it.
+    let real = match fs::canonicalize(file) {
+        Ok(real) => real,
+        Err(_) if fs::symlink_metadata(file).is_ok() => return refused("is a dangling symlink"),
+        Err(_) => file.to_owned(),
+    };
+    if fs::metadata(&real).is_ok_and(|found| !found.is_file()) {
+        return refused("is not a file");
+    }
+    let (Some(dir), Some(name)) = (real.parent(), real.file_name()) else { return refused("is not a file") };
+    let pinned = PinnedDir::create_all(dir).map_err(ClusterError::file("create", dir))?;
+    let _lock = KubectlLock::take(file)?;
+    let at = pinned.path.join(name);
+    let (own, owner) = match fs::symlink_metadata(&at) {
+        Ok(found) if !found.is_file() => return refused("is not a file"),
+        Ok(found) => {
+            let text = stead_files::input::read_text(&at, text::MAX_TEXT_BYTES as u64)
+                .map_err(|e| ClusterError::Refused(format!("cannot read {}: {e}", file.display())))?;
+            let shown = file.display().to_string();
+            let own = text::from_yaml(&shown, &text).map_err(|e| ClusterError::Refused(e.to_string()))?;
+            (Some(own), found)
+        }
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {
+            (None, pinned.file.metadata().map_err(ClusterError::file("read", dir))?)
+        }
+        Err(e) => return Err(ClusterError::file("read", file)(e)),
+    };
+    let all =
+        merged(own, new).map_err(|reason| ClusterError::Refused(format!("{} {reason}", file.display())))?;
+    let replace = || {
+        // Use an unpredictable temporary name.
+        let mut temp = tempfile::Builder::new().prefix(".stead-").tempfile_in(&pinned.path)?;
+        temp.write_all(to_yaml(&all).map_err(io::Error::other)?.as_bytes())?;
+        fchown(temp.as_file(), Some(owner.uid()), Some(owner.gid()))?;
+        temp.as_file().sync_all()?;
+        temp.persist(&at).map_err(|e| e.error)
+    };
+    replace().map(drop).map_err(ClusterError::file("write", file))
+}
+
+/// A directory held open by file descriptor. Root writes into directories owned by users, who could redirect the path
+/// at any time; the descriptor keeps referring to the same directory.
+struct PinnedDir {
+    file: fs::File,
+    /// The `/proc/self/fd` path, valid while `file` is open.
+    path: PathBuf,
+}
+
+impl PinnedDir {
+    /// Opens a directory. The path must not contain symlinks.
+    fn open(dir: &Path) -> io::Result<Self> {
+        let file = fs::File::open(dir)?;
+        let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+        match fs::read_link(&path)? == dir {
+            true => Ok(Self { file, path }),
+            false => Err(io::Error::other("the path changed while it was being opened")),
+        }
+    }
+
+    /// Opens a directory, creating missing components with the same owner as their parent.
+    fn create_all(dir: &Path) -> io::Result<Self> {
+        match fs::canonicalize(dir) {
+            Ok(real) => Self::open(&real),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            Err(e) => {
+                let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else { return Err(e) };
+                let parent = Self::create_all(parent)?;
+                let new = parent.path.join(name);
+                fs::create_dir(&new)?;
+                let owner = parent.file.metadata()?;
+                lchown(&new, Some(owner.uid()), Some(owner.gid()))?;
+                Self::open(&fs::read_link(&parent.path)?.join(name))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::{PermissionsExt, symlink};
+
+    #[test]
+    fn merge_keeps_symlinks_and_rejects_special_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let [link, nowhere, real] = ["link", "nowhere", "real"].map(|name| dir.path().join(name));
+        fs::write(&real, "").unwrap();
+        symlink(&real, &link).unwrap();
+        symlink("gone", &nowhere).unwrap();
+        merge(&demo(), &link).unwrap();
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        assert!(fs::read_to_string(&real).unwrap().contains("stead-demo"));
+        for other in [nowhere.as_path(), dir.path(), Path::new("/dev/null")] {
+            let error = merge(&demo(), other).unwrap_err().to_string();
+            assert!(error.contains("is not a file") || error.contains("dangling symlink"), "{error}");
+        }
+        assert!(!fs::metadata("/dev/null").unwrap().is_file());
+    }
+
+    fn demo() -> Value {
+        let engine = json!({
+            "clusters": [{"name": "x", "cluster": {"server": "https://127.0.0.1:1", "certificate-authority-data": "Q0E="}}],
+            "users": [{"name": "x", "user": {"client-certificate": "client.crt", "client-key": "client.key"}}],
+        });
+        embedded(&"demo".parse().unwrap(), &engine, |file| Ok(file.as_bytes().to_vec())).unwrap()
+    }
+
+    #[test]
+    fn certificates_are_embedded() {
+        let config = demo();
+        assert_eq!(config["current-context"], "stead-demo");
+        assert_eq!(config["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
+        assert_eq!(config["users"][0]["user"]["client-key-data"], STANDARD.encode("client.key"));
+        let reason =
+            embedded(&"demo".parse().unwrap(), &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
+        assert_eq!(reason, "has no server");
+    }
+
+    #[test]
+    fn merge_keeps_existing_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(".kube/config");
+        merge(&demo(), &file).unwrap();
+        merge(&demo(), &file).unwrap();
+        let read = || -> Value { text::from_yaml("config", &fs::read_to_string(&file).unwrap()).unwrap() };
+        assert_eq!(read(), demo());
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        // Other clusters and unknown keys are preserved.
+        let work = "apiVersion: v1\nkind: Config\nextensions: [{name: e, extension: {a: 1.50}}]\npreferences: {}\n\
+            clusters:\n- name: work\n  cluster: {server: 'https://work', insecure-skip-tls-verify: true}\n\
+            users:\n- name: stead-demo\n  user: {token: old}\n- name: work\n  user: {token: '0123'}\n\
+            contexts:\n- name: work\n  context: {cluster: work, user: work, namespace: 'on'}\ncurrent-context: work\n";
+        fs::write(&file, work).unwrap();
+        let before: Value = text::from_yaml("config", work).unwrap();
+        merge(&demo(), &file).unwrap();
+        let after = read();
+        for kept in ["/extensions", "/preferences", "/clusters/0", "/contexts/0"] {
+            assert_eq!(after.pointer(kept), before.pointer(kept), "{kept}");
+        }
+        assert_eq!((&after["users"][0], &after["users"][1]), (&before["users"][1], &demo()["users"][0]));
+        assert_eq!(after["current-context"], "stead-demo");
+        // A file that is not a kubeconfig is left unchanged.
+        for other in ["- a\n", "clusters: 5\n", "a: b: c\n", "name: demo\nnodes: 3\n", "kind: Pod\n"] {
+            fs::write(&file, other).unwrap();
+            assert!(merge(&demo(), &file).is_err());
+            assert_eq!(fs::read_to_string(&file).unwrap(), other);
+        }
+        let left: Vec<_> = fs::read_dir(file.parent().unwrap()).unwrap().collect();
+        assert_eq!(left.len(), 1, "{left:?}");
+    }
+}

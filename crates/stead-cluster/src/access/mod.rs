@@ -1,0 +1,9 @@
+//! Connections to a cluster's agents and engine, and client configuration for users.
+
+pub mod client_env;
+pub mod containers;
+pub mod dial;
+pub mod kubeconfig;
+pub(crate) mod quorum;
+pub mod remote;
+pub mod token;

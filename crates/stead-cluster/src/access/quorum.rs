@@ -1,0 +1,63 @@
+//! Probes whether a local cluster's engine has quorum, from inside the cluster's network namespace.
+
+use crate::Record;
+use stead_agent::Client;
+use stead_incus::{
+    Dialect,
+    quorum::{Contact, Known, KnownMember, Probed},
+    tls,
+};
+use tokio::sync::oneshot;
+
+/// The engines' default for `cluster.max_voters`. In larger clusters, only the engine knows which members vote.
+const VOTERS: usize = 3;
+
+/// Probes the engine on every node. `agent` supplies the cluster certificate; without it the result is empty.
+pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probed {
+    match known_members(record, agent).await {
+        Some(known) => {
+            in_netns(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default()
+        }
+        None => Probed::default(),
+    }
+}
+
+/// Contacts each member and returns how it responded, or `None` if the namespace no longer exists.
+pub(crate) async fn probe_members(known: Known, netns: &str) -> Option<Vec<(KnownMember, Contact)>> {
+    in_netns(netns.to_owned(), async move || known.greet().await).await
+}
+
+/// Returns the engine's members, or `None` if the agent is unreachable or does not know the cluster certificate yet.
+pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Known> {
+    Dialect::of(record.engine)?;
+    let port = record.engine.facts()?.port;
+    let certificate = agent.status().await.ok()?.engine?.certificate?;
+    let mut nodes = record.spec.resolve();
+    nodes.retain(|node| node.is_member);
+    let votes = nodes.len() <= VOTERS;
+    let members = nodes.iter().filter_map(|node| {
+        let address = node.nics.first()?.addresses.first()?.addr();
+        let address = std::net::SocketAddr::new(address, port).to_string();
+        Some(KnownMember { name: node.name.to_string(), address, votes })
+    });
+    Some(Known {
+        fingerprint: tls::fingerprint(&tls::certificate_from_pem(&certificate).ok()?),
+        members: members.collect(),
+    })
+}
+
+/// Runs a future on a dedicated thread inside a network namespace. Returns `None` if the namespace no longer exists.
+async fn in_netns<T: Send + 'static>(
+    netns: String,
+    probe: impl AsyncFnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = oneshot::channel();
+    let run = move || {
+        let runtime = stead_machine::netns::enter_thread(&netns)
+            .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+        // The receiver is gone if the engine responded in the meantime.
+        let _ = sender.send(runtime.ok().map(|runtime| runtime.block_on(probe())));
+    };
+    std::thread::Builder::new().spawn(run).ok()?;
+    receiver.await.ok()?
+}

@@ -1,0 +1,140 @@
+//! Connects to a cluster's nodes for `exec`, `logs`, `cp` and `reboot`, and to other addresses on its network.
+
+use crate::{
+    ClusterError, Host, Layout, Record,
+    access::{dial, dial::NetnsDialer},
+    apply::observe,
+    metal,
+    state::{files, identities},
+};
+use std::{net::SocketAddr, time::Duration};
+use stead_agent::{Dial, Event, Identity, client::Client};
+use stead_machine::{MachineSpec, backend, network::HostNetworkSpec, supervise};
+use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
+use tokio::net::TcpStream;
+
+/// Returns a client for the named node's agent.
+///
+/// # Errors
+/// Fails if the cluster or node does not exist, or the node is not running.
+pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client, ClusterError> {
+    let name = require_node(host, cluster, node)?;
+    if let Some(agent) = metal::agent(host, cluster, &name)? {
+        return Ok(agent);
+    }
+    let layout = host.layout(cluster);
+    let agent = agent(&layout, &identities::operator(&layout)?, &name)?;
+    match supervise::observe(&layout.node(&name)) {
+        Some(_) => Ok(agent),
+        None => Err(ClusterError::NotUp(format!("node {name} is stopped"))),
+    }
+}
+
+/// Returns a client for a node's agent, using the specs that its machine was last started with.
+pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
+    let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+    let address = spec.as_ref().and_then(observe::agent_address).ok_or_else(|| never_started(node))?;
+    Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
+}
+
+/// Opens a TCP connection to an address on the cluster's network, such as an instance's.
+pub async fn dial(
+    host: &Host,
+    cluster: &ClusterName,
+    address: SocketAddr,
+) -> Result<TcpStream, ClusterError> {
+    let network: Option<HostNetworkSpec> =
+        files::read_json(&host.layout(cluster).network().join("network.json"))?;
+    let network = network.ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
+    let dialled = NetnsDialer::new(network.netns()).dial(address).await;
+    dialled.map_err(|e| ClusterError::NotUp(format!("cannot connect to {address} in cluster {cluster}: {e}")))
+}
+
+/// Returns why the node's machine has exited, or `None` if it is running or rebooting.
+pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
+    let name = require_node(host, cluster, node)?;
+    if metal::is_bare_metal(host, cluster)? {
+        // A bare-metal machine that is powered off cannot be distinguished from an unreachable one.
+        return Ok(None);
+    }
+    let dir = machine(&host.layout(cluster), &name)?.dir;
+    if supervise::observe(&dir).is_some() {
+        return Ok(None);
+    }
+    let error = supervise::last_state(&dir).and_then(|state| state.error);
+    Ok(Some(error.unwrap_or_else(|| "its supervisor has exited".to_owned())))
+}
+
+/// Returns how long the named node may take to boot.
+pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
+    let name = require_node(host, cluster, node)?;
+    if metal::is_bare_metal(host, cluster)? {
+        return Ok(metal::BOOT_TIMEOUT);
+    }
+    let machine = machine(&host.layout(cluster), &name)?;
+    Ok(backend::startup_timeouts(machine.backend, machine.accelerator).running)
+}
+
+/// Returns the spec that a node's machine was last started with.
+pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<MachineSpec, ClusterError> {
+    files::read_json(&layout.node(node).join("machine.json"))?.ok_or_else(|| never_started(node))
+}
+
+pub(crate) fn never_started(node: &NodeName) -> ClusterError {
+    ClusterError::NotUp(format!("node {node} has never been started"))
+}
+
+/// Returns the node's name, or fails with [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
+pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<NodeName, ClusterError> {
+    let layout = if metal::is_bare_metal(host, cluster)? {
+        metal::layout(host, cluster)
+    } else {
+        host.layout(cluster)
+    };
+    let record = Record::require(&layout)?;
+    let mut names = record.spec.node_names();
+    names.extend(record.remaining(&layout));
+    names.iter().find(|n| n.as_str() == node).cloned().ok_or_else(|| ClusterError::NoNode {
+        cluster: cluster.clone(),
+        node: node.to_owned(),
+        have: names.iter().map(ToString::to_string).collect(),
+    })
+}
+
+/// Builds the error for a failed command on a node.
+pub(crate) fn command_error(agent: &Client, command: &[&str], reason: &str) -> ClusterError {
+    let reason = format!("`{}` failed: {reason}", command.join(" "));
+    ClusterError::Program { node: agent.node().clone(), reason }
+}
+
+/// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
+pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
+    let request = ExecRequest {
+        command: command.iter().map(ToString::to_string).collect(),
+        environment: Default::default(),
+        cwd: None,
+        tty: None,
+    };
+    let (mut to, mut from) = agent.exec(&request).await?.split();
+    // Ignore write errors: the command has exited, and its exit event explains why.
+    let _ = to.stdin(input.as_bytes().to_vec()).await;
+    let _ = to.close_stdin().await;
+    let (mut out, mut stderr) = (Vec::new(), Vec::new());
+    loop {
+        match from.next().await {
+            Ok(Some(Event::Stdout(bytes))) => out.extend_from_slice(&bytes),
+            Ok(Some(Event::Stderr(bytes))) => stderr.extend_from_slice(&bytes),
+            Ok(Some(Event::Exit(exit))) if exit.code == 0 => {
+                return Ok(String::from_utf8_lossy(&out).into_owned());
+            }
+            Ok(Some(Event::Exit(exit))) => {
+                let message = String::from_utf8_lossy(&stderr).trim().to_owned();
+                return Err(command_error(agent, command, exit.error.as_deref().unwrap_or(&message)));
+            }
+            Ok(None) => {
+                return Err(command_error(agent, command, "the connection closed without an exit status"));
+            }
+            Err(e) => return Err(command_error(agent, command, &e.to_string())),
+        }
+    }
+}

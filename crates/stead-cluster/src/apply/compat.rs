@@ -1,0 +1,213 @@
+//! Compatibility with clusters and images from other Stead releases: older ones keep working, and newer ones are
+//! rejected.
+//!
+//! `desired` describes nodes for the current release. This module adapts the result to each node's image and running
+//! machine, so that upgrading the `stead` binary restarts nothing. Protocol versions are handled in `stead-agent`, and
+//! file versions in `stead_model::format`.
+
+use crate::{
+    ClusterError, Events, Host, Layout,
+    apply::observe::Observed,
+    blocking::blocking,
+    plan::desired::{Desired, DesiredNode},
+    state::files,
+};
+use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use stead_image::Store;
+use stead_machine::{MachineSpec, network, supervise};
+use stead_model::{ClusterSpec, ImageName, Manifest, NodeSpec, cluster::Backend, node::NodeRevision};
+
+/// An image is too old for a feature, or too new for this release.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ImageMismatch {
+    #[error(
+        "image {image} was built by an older Stead and does not support {feature}: rebuild it with `stead image build RECIPE`"
+    )]
+    Older { image: ImageName, feature: &'static str },
+    #[error("image {image} was built by a newer Stead: upgrade Stead")]
+    Newer { image: ImageName },
+}
+
+impl From<ImageMismatch> for ClusterError {
+    fn from(mismatch: ImageMismatch) -> Self {
+        Self::Refused(mismatch.to_string())
+    }
+}
+
+/// The revision of the `stead-node` binary in an image.
+#[derive(Debug, Clone)]
+pub(crate) struct ImageNode {
+    image: ImageName,
+    revision: NodeRevision,
+}
+
+impl ImageNode {
+    /// Reads the revision of the image's `stead-node`. Fails if the image is from a newer release.
+    pub(crate) fn read(store: &Store, manifest: &Manifest) -> Result<Self, ClusterError> {
+        let path = manifest.boot.as_ref().map(|boot| store.blob(&boot.stead_node.digest));
+        let binary = match path.map(|path| (fs::read(&path), path)) {
+            Some((Ok(binary), _)) => binary,
+            Some((Err(e), path)) if e.kind() != io::ErrorKind::NotFound => {
+                return Err(ClusterError::file("read", path)(e));
+            }
+            // An incomplete image is reported later, when a machine starts.
+            _ => Vec::new(),
+        };
+        let revision = NodeRevision::of_binary(&binary);
+        let image = manifest.name.clone();
+        if revision > NodeRevision::CURRENT {
+            return Err(ImageMismatch::Newer { image }.into());
+        }
+        Ok(Self { image, revision })
+    }
+
+    /// Checks that the image supports `feature`, which was added in revision `since`.
+    pub(crate) fn require(&self, since: NodeRevision, feature: &'static str) -> Result<(), ImageMismatch> {
+        if self.revision < since {
+            return Err(ImageMismatch::Older { image: self.image.clone(), feature });
+        }
+        Ok(())
+    }
+
+    /// Checks that the image can boot with this spec on this backend, and from a boot snapshot if `forks` is set.
+    pub(crate) fn check(&self, spec: &NodeSpec, backend: Backend, forks: bool) -> Result<(), ImageMismatch> {
+        if let Some(feature) = self.revision.missing_feature(spec) {
+            return Err(ImageMismatch::Older { image: self.image.clone(), feature });
+        }
+        if forks {
+            self.require(NodeRevision::SECOND, "`fork`")?;
+        }
+        backend.later_feature().map_or(Ok(()), |feature| self.require(NodeRevision::SECOND, feature))
+    }
+}
+
+/// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
+/// images.
+///
+/// # Errors
+/// Fails if an image is from a newer release, or does not support a feature that a node uses.
+pub(crate) fn adapt<'a>(
+    desired: &mut Desired,
+    cluster: &ClusterSpec,
+    store: &Store,
+    manifests: impl IntoIterator<Item = &'a Manifest>,
+) -> Result<(), ClusterError> {
+    let mut images: BTreeMap<PathBuf, ImageNode> = BTreeMap::new();
+    for manifest in manifests {
+        if let Some(boot) = &manifest.boot {
+            images.insert(store.blob(&boot.stead_node.digest), ImageNode::read(store, manifest)?);
+        }
+    }
+    for node in &mut desired.nodes {
+        let Some(image) = images.get(&node.machine.stead_node) else { continue };
+        image.check(&node.spec, node.machine.backend, node.machine.templates.is_some())?;
+        if image.revision == NodeRevision::FIRST && supervise::observe(&node.machine.dir).is_some() {
+            let machine = files::read_json(&node.machine.dir.join("machine.json")).unwrap_or_default();
+            let spec = files::read_json(&node.machine.spec_dir.join("node.json")).unwrap_or_default();
+            if let Some((machine, spec)) = machine.zip(spec) {
+                keep_first_defaults(node, cluster, &machine, &spec);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Preserves a running node's settings where the first release derived different values from the same cluster file.
+fn keep_first_defaults(
+    node: &mut DesiredNode,
+    cluster: &ClusterSpec,
+    machine: &MachineSpec,
+    spec: &NodeSpec,
+) {
+    // In the first release, the supervisor chose the accelerator.
+    if machine.accelerator.is_none() && machine.backend == node.machine.backend {
+        node.machine.accelerator = None;
+    }
+    // In the first release, nodes had no DNS server on networks without DHCP.
+    let serving = cluster.networks.iter().filter(|network| network.dhcp);
+    let servers: Vec<_> =
+        serving.flat_map(|network| network.host_addresses()).map(|net| net.addr()).collect();
+    let mut nameservers = node.spec.network.nameservers.clone();
+    nameservers.retain(|address| servers.contains(address));
+    if nameservers == spec.network.nameservers {
+        node.spec.network.nameservers = nameservers;
+    }
+}
+
+/// Replaces a running network supervisor from an older release. Nodes stay connected.
+pub(crate) async fn replace_network_supervisor(
+    host: &Host,
+    layout: &Layout,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
+    let spec = files::read_json(&layout.network().join("network.json")).unwrap_or_default();
+    let Some(spec) = spec.filter(|spec| network::observe(spec).is_some_and(|state| state.is_outdated()))
+    else {
+        return Ok(());
+    };
+    events.step("network (replacing the supervisor from an older Stead release)");
+    let exe = host.exe.clone();
+    if let Err(e) = blocking("replace the network supervisor", move || network::up(&exe, &spec)).await? {
+        // Not fatal: the plan restarts the network, and the new cluster file may have removed the cause.
+        events.warning(format!("network: {}", crate::error::chain(&e)));
+    }
+    Ok(())
+}
+
+/// Fails if any node runs an agent from a newer release.
+pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterError> {
+    let newer = observed.nodes.values().find_map(|node| node.other_version.clone());
+    newer.map_or(Ok(()), |reason| Err(ClusterError::Refused(reason)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::desired_state;
+    use stead_model::EngineKind;
+
+    fn image(revision: NodeRevision) -> ImageNode {
+        ImageNode { image: "old".parse().unwrap(), revision }
+    }
+
+    #[test]
+    fn features_that_an_image_lacks_are_refused() {
+        let node = desired_state("nodes: 1", 1, EngineKind::Incus).nodes.remove(0);
+        for (backend, forks, feature) in [
+            (Backend::Namespace, false, None),
+            (Backend::Qemu, false, None),
+            (Backend::Qemu, true, Some("`fork`")),
+            (Backend::Firecracker, false, Some("the firecracker backend")),
+        ] {
+            let expected =
+                feature.map(|feature| ImageMismatch::Older { image: "old".parse().unwrap(), feature });
+            assert_eq!(image(NodeRevision::FIRST).check(&node.spec, backend, forks).err(), expected);
+            assert_eq!(image(NodeRevision::SECOND).check(&node.spec, backend, forks), Ok(()));
+        }
+    }
+
+    #[test]
+    fn a_node_of_the_first_release_is_unchanged_until_its_file_changes() {
+        let adapted = |dhcp: bool, machine: &MachineSpec, spec: &NodeSpec| {
+            let yaml = format!(
+                "nodes: 1\nmachine: {{backend: qemu}}\nnetworks: [{{name: lan, ipv4: 10.1.0.0/24, dhcp: {dhcp}}}]"
+            );
+            let cluster =
+                ClusterSpec::from_yaml("c", &format!("name: demo\nimage: incus-node\n{yaml}")).unwrap();
+            let mut node = desired_state(&yaml, 1, EngineKind::Incus).nodes.remove(0);
+            keep_first_defaults(&mut node, &cluster, machine, spec);
+            node
+        };
+        let yaml =
+            "nodes: 1\nmachine: {backend: qemu}\nnetworks: [{name: lan, ipv4: 10.1.0.0/24, dhcp: false}]";
+        let current = desired_state(yaml, 1, EngineKind::Incus).nodes.remove(0);
+        let mut first = current.clone();
+        first.machine.accelerator = None;
+        first.spec.network.nameservers.clear();
+        assert_ne!(first, current);
+        assert_eq!(adapted(false, &first.machine, &first.spec), first);
+        assert_eq!(adapted(false, &current.machine, &current.spec), current);
+        assert_eq!(adapted(true, &first.machine, &first.spec).spec, current.spec);
+    }
+}

@@ -1,0 +1,244 @@
+//! Executes plans without making any choices.
+//!
+//! A step starts once its dependencies have succeeded, and never if one of them failed. Steps that change the
+//! membership run one at a time. If the cluster no longer matches the plan, no further step starts, and [`converge`]
+//! observes and replans a bounded number of times.
+
+use crate::{
+    ClusterError, Events, Plan,
+    apply::observe::Observed,
+    plan,
+    plan::{Action, Deletion, Step, StepId, check, desired::Desired, supported_changes},
+};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use std::collections::BTreeSet;
+
+/// How often one command may replan. A chosen member rarely dies; four failures in a row point to another cause.
+const MAX_REPLANS: usize = 3;
+
+/// Why a step did not succeed.
+#[derive(Debug)]
+pub(crate) enum StepError {
+    /// The cluster no longer matches the plan. Contains a description of the difference.
+    Stale(String),
+    Failed(ClusterError),
+}
+
+impl From<ClusterError> for StepError {
+    fn from(error: ClusterError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// The cluster that plans are applied to: a real one on this host, or a simulated one in tests.
+pub(crate) trait Target {
+    /// Observes the current state of the cluster.
+    async fn observe(&mut self) -> Result<Observed, ClusterError>;
+    /// Records the plan's intent before anything is changed.
+    async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
+    /// Executes a step.
+    async fn perform(&self, action: &Action) -> Result<(), StepError>;
+}
+
+/// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
+///
+/// # Errors
+/// Returns every node's failure, [`ClusterError::InvalidPlan`] before anything is changed, or
+/// [`ClusterError::Unsettled`] if the cluster keeps changing.
+pub(crate) async fn converge(
+    target: &mut impl Target,
+    desired: &Desired,
+    events: &Events,
+) -> Result<(Plan, Vec<Plan>), ClusterError> {
+    let mut plan = verified_plan(desired, &target.observe().await?)?;
+    let mut later = Vec::new();
+    let first = plan.clone();
+    loop {
+        target.begin(&plan).await?;
+        Deletion::by_node(&plan.deletes).for_each(|line| events.warning(format!("this plan deletes {line}")));
+        for w in &plan.warnings {
+            events.warning(w);
+        }
+        let Outcome { failed, stale: moved } = execute(&plan, target).await;
+        ClusterError::all(failed)?;
+        if moved.is_empty() {
+            return Ok((first, later));
+        }
+        let reason = moved.join("; ");
+        if later.len() == MAX_REPLANS {
+            let cluster = desired.network.cluster.clone();
+            return Err(ClusterError::Unsettled { cluster, plans: later.len() + 1, reason });
+        }
+        plan = verified_plan(desired, &target.observe().await?)?;
+        if plan.initialises().is_some() && first.initialises().is_none() {
+            let cluster = desired.network.cluster.clone();
+            return Err(ClusterError::StateLost { cluster, reason });
+        }
+        events.warning(format!("replanning: {reason}"));
+        later.push(plan.clone());
+    }
+}
+
+/// Returns a verified plan for the observed state.
+///
+/// # Errors
+/// Fails if the running members cannot make the requested version or role change, or if the plan fails verification.
+pub(crate) fn verified_plan(desired: &Desired, observed: &Observed) -> Result<Plan, ClusterError> {
+    let plan = plan::plan(desired, observed);
+    if let Some(reason) =
+        supported_changes::unsupported_change(desired, observed).filter(|_| plan.initialises().is_none())
+    {
+        return Err(ClusterError::Refused(format!("cluster {}: {reason}", plan.cluster)));
+    }
+    check::check(&plan, desired, observed)
+        .map_err(|flaw| ClusterError::InvalidPlan { cluster: plan.cluster.clone(), flaw: Box::new(flaw) })?;
+    Ok(plan)
+}
+
+/// The result of executing a plan.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    pub(crate) failed: Vec<ClusterError>,
+    /// Differences found between the cluster and the plan.
+    pub(crate) stale: Vec<String>,
+}
+
+/// Executes as many steps of a plan as possible.
+pub(crate) async fn execute(plan: &Plan, target: &impl Target) -> Outcome {
+    let mut outcome = Outcome::default();
+    let mut done: BTreeSet<StepId> = BTreeSet::new();
+    let mut waiting: Vec<&Step> = plan.steps.iter().collect();
+    let mut exclusive: Option<StepId> = None;
+    let mut running = FuturesUnordered::new();
+    loop {
+        if outcome.stale.is_empty() {
+            waiting.retain(|step| {
+                let ready = step.after.iter().all(|s| done.contains(s));
+                let may_start = !step.action.is_exclusive() || exclusive.is_none();
+                if !(ready && may_start) {
+                    return true;
+                }
+                if step.action.is_exclusive() {
+                    exclusive = Some(step.id);
+                }
+                running.push(async { (step.id, target.perform(&step.action).await) });
+                false
+            });
+        }
+        let Some((id, result)) = running.next().await else { return outcome };
+        if exclusive == Some(id) {
+            exclusive = None;
+        }
+        match result {
+            Ok(()) => drop(done.insert(id)),
+            Err(StepError::Stale(reason)) => outcome.stale.push(reason),
+            Err(StepError::Failed(e)) => outcome.failed.push(e),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{desired_state, name};
+    use std::cell::RefCell;
+    use stead_model::EngineKind;
+
+    /// A target that logs when steps begin and end. Each step yields a few times so that others can interleave.
+    #[derive(Default)]
+    struct Recorder {
+        log: RefCell<Vec<String>>,
+        in_progress: RefCell<Vec<Action>>,
+        fails: Option<Action>,
+        goes_stale: Option<Action>,
+    }
+
+    impl Target for Recorder {
+        async fn observe(&mut self) -> Result<Observed, ClusterError> {
+            Ok(Observed::default())
+        }
+        async fn begin(&mut self, _: &Plan) -> Result<(), ClusterError> {
+            Ok(())
+        }
+        async fn perform(&self, action: &Action) -> Result<(), StepError> {
+            let text = plan::text(action, EngineKind::Incus);
+            self.log.borrow_mut().push(format!("begin {text}"));
+            self.in_progress.borrow_mut().push(action.clone());
+            let changing = self.in_progress.borrow().iter().filter(|a| a.is_exclusive()).count();
+            assert!(changing <= 1, "{:?}", self.in_progress.borrow());
+            for _ in 0..3 {
+                tokio::task::yield_now().await;
+            }
+            self.in_progress.borrow_mut().retain(|a| a != action);
+            self.log.borrow_mut().push(format!("end {text}"));
+            match action {
+                a if Some(a) == self.fails.as_ref() => {
+                    let (node, reason) = (name("node2"), "broken".to_owned());
+                    Err(StepError::Failed(ClusterError::Program { node, reason }))
+                }
+                a if Some(a) == self.goes_stale.as_ref() => Err(StepError::Stale("elsewhere".into())),
+                _ => Ok(()),
+            }
+        }
+    }
+
+    /// Executes the first `up` of four nodes.
+    fn run_first_up(target: &Recorder) -> (Plan, Outcome, Vec<String>) {
+        let plan =
+            verified_plan(&desired_state("nodes: 4", 1, EngineKind::Incus), &Observed::default()).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let outcome = runtime.block_on(execute(&plan, target));
+        (plan, outcome, target.log.take())
+    }
+
+    fn at(log: &[String], line: &str) -> usize {
+        log.iter().position(|l| l == line).unwrap_or_else(|| panic!("{line} is not in {log:#?}"))
+    }
+
+    #[test]
+    fn steps_wait_only_for_their_dependencies() {
+        let (plan, outcome, log) = run_first_up(&Recorder::default());
+        assert!(outcome.failed.is_empty() && outcome.stale.is_empty());
+        assert_eq!(log.len(), plan.steps.len() * 2);
+        let text = |id: &StepId| plan::text(&plan.steps[id.0 as usize - 1].action, plan.engine);
+        for step in &plan.steps {
+            for on in &step.after {
+                let (first, then) = (format!("end {}", text(on)), format!("begin {}", text(&step.id)));
+                assert!(at(&log, &first) < at(&log, &then), "{first}, {then}");
+            }
+        }
+        // All machines start before the first one has finished starting.
+        assert!(at(&log, "begin node4: start") < at(&log, "end node1: start as the first incus member"));
+    }
+
+    #[test]
+    fn independent_steps_continue_after_a_failure() {
+        let fails = Some(Action::AwaitAgent { node: name("node2") });
+        let (_, outcome, log) = run_first_up(&Recorder { fails, ..Recorder::default() });
+        assert_eq!(outcome.failed.len(), 1);
+        at(&log, "end node3: join incus through node1");
+        at(&log, "end node4: join incus through node1");
+        assert!(!log.iter().any(|l| l.contains("node2: join") || l.contains("all members")), "{log:#?}");
+    }
+
+    #[test]
+    fn no_step_starts_once_the_plan_is_stale() {
+        let moves = Some(Action::Start { node: name("node4"), initialises: false });
+        let (_, outcome, log) = run_first_up(&Recorder { goes_stale: moves, ..Recorder::default() });
+        assert_eq!(outcome.stale, ["elsewhere"]);
+        let moved = at(&log, "end node4: start");
+        assert!(!log[moved..].iter().any(|l| l.starts_with("begin")), "{log:#?}");
+        // Steps that are already running are awaited.
+        at(&log, "end node1: start as the first incus member");
+    }
+
+    #[test]
+    fn replanning_is_bounded() {
+        let moves = Some(Action::Network { change: plan::NetworkChange::Create });
+        let mut target = Recorder { goes_stale: moves, ..Recorder::default() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let desired = desired_state("nodes: 1", 1, EngineKind::Incus);
+        let error = runtime.block_on(converge(&mut target, &desired, &Events::none())).unwrap_err();
+        assert!(matches!(error, ClusterError::Unsettled { plans: 4, .. }), "{error}");
+    }
+}

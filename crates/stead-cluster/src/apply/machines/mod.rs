@@ -1,0 +1,161 @@
+//! Starts, stops, kills and deletes a cluster's machines on this host.
+//!
+//! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
+
+pub(crate) mod save_state;
+pub(crate) mod state_disk;
+
+use crate::{ClusterError, Layout, blocking::blocking, state::files};
+use futures_util::future::join_all;
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_agent::Client;
+use stead_files::Lock;
+use stead_machine::{MachineSpec, TeardownError, backend::DiscardScope, supervise};
+use stead_model::{NodeName, NodeSpec, agent::StopRequest};
+
+/// How long a node may take to stop its services.
+const STOP_SECONDS: u32 = stead_model::engine::LONGEST_STOP_SECONDS;
+/// How long a machine may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(STOP_SECONDS as u64 + 5);
+
+fn machine_error<E: std::error::Error + Send + Sync + 'static>(
+    action: &'static str,
+    node: &NodeName,
+) -> impl FnOnce(E) -> ClusterError + use<E> {
+    let node = node.clone();
+    move |e| ClusterError::Machine { action, node, source: Box::new(e) }
+}
+
+/// Starts a machine with this node spec. Returns once its supervisor is running.
+pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> Result<(), ClusterError> {
+    files::private_dir(&spec.spec_dir)?;
+    if !spec.disks.is_empty() {
+        files::private_dir(&spec.dir.join("disks"))?;
+    }
+    files::write_json(&spec.spec_dir.join("node.json"), node)?;
+    let name = spec.name.clone();
+    let renamed = state_disk::follow_rename(&spec)?;
+    blocking("start a machine", move || supervise::spawn(&exe, &spec))
+        .await?
+        .map_err(machine_error("start", &name))?;
+    renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
+}
+
+/// Stops a machine. The agent, if given, stops the services in order; anything still running after the deadline is
+/// killed. Does nothing if the machine is not running.
+pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) -> Result<(), ClusterError> {
+    if let Some(agent) = agent
+        && supervise::observe(dir).is_some()
+    {
+        // Record the intent before calling the agent, so that the exit is not reported as a crash.
+        supervise::mark_stopping(dir).map_err(machine_error("stop", node))?;
+        // If the agent does not respond, the supervisor stops the machine with a signal.
+        let _ = agent.shutdown(&StopRequest { deadline_s: STOP_SECONDS }).await;
+    }
+    let dir = dir.to_owned();
+    blocking("stop a machine", move || supervise::stop(&dir, STOP_TIMEOUT))
+        .await?
+        .map_err(machine_error("stop", node))
+}
+
+/// Kills a machine. Does nothing if the machine is not running.
+pub(crate) async fn kill(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
+    let dir = dir.to_owned();
+    blocking("kill a machine", move || supervise::kill(&dir)).await?.map_err(machine_error("kill", node))
+}
+
+/// Kills the machines of these nodes and returns one result per node, in order. The caller must call [`clean_up_all`]
+/// afterwards.
+pub(crate) async fn kill_all(
+    layout: &Layout,
+    nodes: &[NodeName],
+) -> Result<Vec<Result<(), ClusterError>>, ClusterError> {
+    let dirs: Vec<PathBuf> = nodes.iter().map(|node| layout.node(node)).collect();
+    let killed = blocking("kill machines", move || supervise::kill_all(&dirs)).await?;
+    Ok(killed
+        .into_iter()
+        .zip(nodes)
+        .map(|(result, node)| result.map_err(machine_error("kill", node)))
+        .collect())
+}
+
+/// Finishes stopping the machines that an interrupted command began to stop.
+pub(crate) async fn finish_stops(layout: &Layout) -> Result<(), ClusterError> {
+    let nodes = layout.existing_nodes()?;
+    let ends = nodes.iter().map(|node| async {
+        let dir = layout.node(node);
+        blocking("stop a machine", move || supervise::finish_stop(&dir))
+            .await?
+            .map_err(machine_error("stop", node))
+    });
+    ClusterError::all(join_all(ends).await.into_iter().filter_map(Result::err).collect())
+}
+
+/// Takes the lock of a stopped machine so that no process can start it. Returns `None` if the machine has no directory,
+/// and fails if it is running.
+pub(crate) fn lock_stopped(dir: &Path, node: &NodeName) -> Result<Option<Lock>, ClusterError> {
+    match files::try_lock(&dir.join("lock")) {
+        Ok(Some(lock)) => Ok(Some(lock)),
+        Ok(None) => Err(ClusterError::Machine {
+            action: "stop",
+            node: node.clone(),
+            source: Box::new(io::Error::other("the machine was restarted in the meantime")),
+        }),
+        Err(ClusterError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+/// Removes the host resources that a killed supervisor left behind. The machine must not be running.
+pub(crate) async fn clean_up(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
+    let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() else {
+        return Ok(());
+    };
+    blocking("clean up a machine", move || supervise::cleanup(&spec))
+        .await?
+        .map_err(machine_error("clean up", node))
+}
+
+/// Like [`clean_up`], for all machines of a cluster.
+pub(crate) async fn clean_up_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
+    for_all(layout, nodes, supervise::cleanup_all).await
+}
+
+/// Deletes everything that the cluster stores on remotes, including disks. Call [`clean_up_all`] first.
+pub(crate) async fn discard_all(layout: &Layout, nodes: &[NodeName]) -> Result<(), ClusterError> {
+    for_all(layout, nodes, |specs| supervise::discard_all(specs, DiscardScope::Cluster)).await
+}
+
+async fn for_all(
+    layout: &Layout,
+    nodes: &[NodeName],
+    remove: fn(&[MachineSpec]) -> Result<(), TeardownError>,
+) -> Result<(), ClusterError> {
+    let read = |node: &NodeName| {
+        files::read_json::<MachineSpec>(&layout.node(node).join("machine.json")).unwrap_or_default()
+    };
+    let specs: Vec<MachineSpec> = nodes.iter().filter_map(read).collect();
+    let cluster = layout.cluster().clone();
+    blocking("clean up machines", move || remove(&specs))
+        .await?
+        .map_err(|source| ClusterError::Cleanup { cluster, source })
+}
+
+/// Deletes the files of a stopped machine, including its disks. Fails if the machine is running.
+pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterError> {
+    let guard = lock_stopped(dir, node)?;
+    clean_up(dir, node).await?;
+    if let Some(spec) = files::read_json::<MachineSpec>(&dir.join("machine.json")).unwrap_or_default() {
+        let discarded = blocking("delete a machine's disks", move || {
+            supervise::discard_all(&[spec], DiscardScope::Machines)
+        });
+        discarded.await?.map_err(machine_error("delete the disks of", node))?;
+    }
+    fs::remove_dir_all(dir).map_err(ClusterError::file("remove", dir))?;
+    drop(guard);
+    Ok(())
+}

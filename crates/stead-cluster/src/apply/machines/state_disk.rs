@@ -1,0 +1,113 @@
+//! Adds a data disk for the engine's state to every Incus or LXD node that has any other disk.
+//!
+//! Instances in a pool are unusable without the engine's database, so both must survive a reboot. The automatic disk
+//! uses the serial that every node image mounts as its data disk, so it works with every pool driver and with older
+//! images.
+
+use crate::{ClusterError, plan::desired::Desired, state::files};
+use std::{fs, path::Path};
+use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
+
+/// File name in the node's `disks` directory. It cannot clash, because disk names in a cluster file cannot contain a
+/// dot.
+pub(crate) const FILE: &str = "state.auto.raw";
+/// Minimum disk size. The file is sparse, and the engine also stores images and backups on it.
+const MIN_SIZE: Bytes = Bytes::gib(8);
+
+/// Returns whether the engine stores instances in storage pools.
+pub(crate) fn has_pools(engine: EngineKind) -> bool {
+    !engine.is_none() && !engine.has_control_planes()
+}
+
+/// Returns the machine's data disk, whether automatic or from the cluster file.
+pub(crate) fn data_disk(machine: &MachineSpec) -> Option<&MachineDisk> {
+    machine.disks.iter().find(|disk| disk.serial == DATA_SERIAL)
+}
+
+/// Returns whether Stead added this disk automatically.
+pub(crate) fn is_automatic(disk: &MachineDisk) -> bool {
+    disk.path.ends_with(FILE)
+}
+
+/// Returns the automatic disk if the machine needs one and does not have it yet.
+pub(crate) fn missing(machine: &MachineSpec, spec: &NodeSpec) -> Option<MachineDisk> {
+    let runs_instances = spec.engine.as_ref().is_some_and(|engine| has_pools(engine.kind));
+    if !runs_instances || machine.hosting.is_some() || data_disk(machine).is_some() {
+        return None;
+    }
+    let largest = machine.disks.iter().map(|disk| disk.size.0).max()?;
+    Some(MachineDisk {
+        serial: DATA_SERIAL.to_owned(),
+        path: machine.dir.join("disks").join(FILE),
+        size: Bytes(largest.max(MIN_SIZE.0)),
+    })
+}
+
+/// Returns the warning for a running member that does not have its automatic disk yet.
+pub(crate) fn warning(cluster: &ClusterName, node: &NodeName, engine: EngineKind) -> String {
+    format!(
+        "{node} keeps its {engine} state in memory; run `stead reboot {cluster} {node}` to move it to a disk"
+    )
+}
+
+/// Adds the automatic disk to every node that needs it.
+pub(crate) fn add(desired: &mut Desired) {
+    for node in &mut desired.nodes {
+        if let Some(disk) = missing(&node.machine, &node.spec) {
+            node.data_disk = Some(disk.serial.clone());
+            node.machine.disks.push(disk);
+        }
+    }
+}
+
+/// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
+///
+/// Returns the old path, which the caller removes once `machine.json` has the new one.
+pub(super) fn follow_rename(new: &MachineSpec) -> Result<Option<std::path::PathBuf>, ClusterError> {
+    let Some(disk) = data_disk(new) else { return Ok(None) };
+    let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
+    // Use the current disk directory, because the state directory may have been moved.
+    let name = last.as_ref().and_then(data_disk).and_then(|disk| disk.path.file_name());
+    let old = new.dir.join("disks").join(name.map_or(Path::new(FILE), Path::new));
+    if new.disks.iter().any(|disk| disk.path == old) || !old.exists() || disk.path.exists() {
+        return Ok(None);
+    }
+    fs::hard_link(&old, &disk.path).map_err(ClusterError::file("rename", &old))?;
+    Ok(Some(old))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{DATA, POOL, desired_state};
+
+    #[test]
+    fn only_nodes_with_pools_and_disks_get_one() {
+        let automatic = |yaml: &str, engine| {
+            let node = desired_state(&format!("nodes: 1\n{yaml}"), 1, engine).nodes.remove(0);
+            assert_eq!(node.data_disk.is_some(), data_disk(&node.machine).is_some());
+            node.machine.disks.iter().any(is_automatic)
+        };
+        assert!(automatic(POOL, EngineKind::Incus) && automatic(POOL, EngineKind::Lxd));
+        assert!(automatic("machine: {disks: [{name: lvm, size: 1GiB}]}", EngineKind::Incus));
+        assert!(!automatic("", EngineKind::Incus) && !automatic(DATA, EngineKind::Incus));
+        assert!(!automatic(POOL, EngineKind::None) && !automatic(POOL, EngineKind::Kubernetes));
+    }
+
+    #[test]
+    fn a_data_disk_that_is_added_to_the_file_takes_over_the_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let disks = dir.path().join("disks");
+        fs::create_dir(&disks).unwrap();
+        fs::write(disks.join(FILE), "state").unwrap();
+        let mut new =
+            desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
+        new.dir = dir.path().to_owned();
+        new.disks[0].path = disks.join("data.raw");
+        assert_eq!(follow_rename(&new).unwrap(), Some(disks.join(FILE)));
+        assert_eq!(fs::read_to_string(&new.disks[0].path).unwrap(), "state");
+        // An existing disk is never replaced.
+        assert_eq!(follow_rename(&new).unwrap(), None);
+    }
+}

@@ -1,0 +1,139 @@
+//! Reads and validates the Kubernetes manifests that a cluster file refers to.
+
+use crate::ClusterError;
+use serde_json::Value;
+use std::{collections::BTreeMap, fs, path::Path};
+use stead_files::input;
+use stead_model::ClusterSpec;
+
+/// Extensions of the files that are read from a manifest directory.
+const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+/// Limit on the total size of all manifests. They are embedded as JSON in the node spec, which has its own size limit.
+const MAX_BYTES: usize = 2 << 20;
+/// Limit on nesting depth. Custom resource schemas reach about 40 levels.
+const MAX_DEPTH: usize = 128;
+
+/// Reads a cluster's manifests. The returned keys sort in cluster file order, and by file name within a directory.
+///
+/// # Errors
+/// Fails if a manifest is unreadable or invalid, or if a directory contains none.
+pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<String, String>, ClusterError> {
+    let mut found = BTreeMap::new();
+    let mut bytes = 0;
+    let paths = spec.kubernetes.iter().flat_map(|k| k.manifest_paths());
+    for (at, given) in paths.enumerate() {
+        let refused = |reason: String| ClusterError::Refused(format!("manifests {given}: {reason}"));
+        let path = base_dir.join(given);
+        let mut files = vec![path.clone()];
+        if path.is_dir() {
+            let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+            let entries = entries.map_err(|e| refused(e.to_string()))?;
+            let named = |p: &std::path::PathBuf| {
+                p.extension().is_some_and(|e| EXTENSIONS.iter().any(|end| e == *end))
+            };
+            files = entries.into_iter().map(|e| e.path()).filter(named).collect();
+            files.sort();
+            if files.is_empty() {
+                return Err(refused(format!(
+                    "the directory contains no *.{} files",
+                    EXTENSIONS.join(", *.")
+                )));
+            }
+        }
+        for file in files {
+            if !file.metadata().map_err(|e| refused(e.to_string()))?.is_file() {
+                return Err(refused("not a regular file".to_owned()));
+            }
+            let text = input::read_text(&file, MAX_BYTES as u64).map_err(|e| refused(e.to_string()))?;
+            bytes += text.len();
+            if bytes > MAX_BYTES {
+                return Err(refused(format!(
+                    "the total size of all manifests exceeds {} MiB",
+                    MAX_BYTES >> 20
+                )));
+            }
+            check(&text)
+                .map_err(|reason| ClusterError::Refused(format!("manifest {}: {reason}", file.display())))?;
+            let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            found.insert(format!("{at:02}-{name}"), text);
+        }
+    }
+    Ok(found)
+}
+
+/// Checks that every YAML document is a Kubernetes resource. Only rejects input that kubectl would certainly reject
+/// too.
+fn check(text: &str) -> Result<(), String> {
+    let options = serde_saphyr::options! {
+        duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
+        // The size limit already bounds these counts, but not the depth, which could overflow the stack.
+        budget: serde_saphyr::budget! {
+            max_depth: MAX_DEPTH,
+            max_documents: MAX_BYTES,
+            max_events: 2 * MAX_BYTES,
+            max_nodes: MAX_BYTES,
+        },
+    };
+    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
+        .map_err(|e| e.without_snippet().to_string())?;
+    let has = |d: &Value, key: &str| d[key].is_string();
+    match documents.iter().position(|d| !(d.is_null() || has(d, "apiVersion") && has(d, "kind"))) {
+        Some(at) => {
+            Err(format!("document {} is not a Kubernetes resource: apiVersion or kind is missing", at + 1))
+        }
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resource(name: &str) -> String {
+        format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n")
+    }
+
+    #[test]
+    fn invalid_manifest_is_rejected_with_its_line() {
+        let good = resource("a");
+        for text in [
+            &good,
+            "",
+            "---\n# nothing\n---\n",
+            &format!("---\n{good}---\n{good}...\n"),
+            "{\"apiVersion\": \"v1\", \"kind\": \"List\"}",
+        ] {
+            check(text).unwrap();
+        }
+        assert!(check(&format!("{good}---\na: [\n")).unwrap_err().contains("line "));
+        assert!(
+            check(&format!("{good}---\nname: a\n"))
+                .unwrap_err()
+                .starts_with("document 2 is not a Kubernetes resource")
+        );
+    }
+
+    #[test]
+    fn directories_and_files_keep_their_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
+        fs::create_dir(at("apps")).unwrap();
+        fs::create_dir(at("none")).unwrap();
+        for name in ["apps/b.yaml", "apps/a.json", "apps/notes.txt", "net.yaml"] {
+            fs::write(at(name), resource(name)).unwrap();
+        }
+        let of = |manifests: &str| {
+            let yaml = format!(
+                "name: a\nimage: x\nnodes: 1\nkubernetes: {{manifests: [{manifests}], cni: {{manifests: [net.yaml]}}}}"
+            );
+            read(&ClusterSpec::from_yaml("c", &yaml).unwrap(), dir.path())
+        };
+        let all = of("apps").unwrap();
+        assert_eq!(all.keys().collect::<Vec<_>>(), ["00-net.yaml", "01-a.json", "01-b.yaml"]);
+        assert_eq!(all["01-b.yaml"], resource("apps/b.yaml"));
+        for (path, reason) in [("missing.yaml", "No such file"), ("none", "contains no *.yaml")] {
+            let error = of(path).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("manifests {path}: ")) && error.contains(reason), "{error}");
+        }
+    }
+}

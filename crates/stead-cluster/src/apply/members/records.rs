@@ -1,0 +1,158 @@
+//! Reads which instances and custom volumes the Incus or LXD database assigns to each member.
+//!
+//! The database is queried directly, because the API would contact the member itself, which may be down. Queries run
+//! the engine's client through `exec`, which every agent version supports.
+
+use crate::{
+    ClusterError,
+    access::remote,
+    plan::{Deletion, DeletionKind},
+};
+use serde_json::{Value, json};
+use std::{net::SocketAddr, time::Duration};
+use stead_agent::Client;
+use stead_model::{
+    EngineFacts, NodeName,
+    engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
+};
+
+/// Without quorum, the database never responds.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of attempts and the delay between them, for when the database is locked or electing a leader.
+const RETRIES: (u32, Duration) = (10, Duration::from_millis(500));
+
+/// Type 2 is a custom volume in both engines. Volumes of shared pools have no member.
+const QUERY: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
+    JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id \
+    UNION ALL SELECT n.name, n.address, p.name, s.name, v.name FROM storage_volumes v \
+    JOIN nodes n ON n.id=v.node_id JOIN projects p ON p.id=v.project_id \
+    JOIN storage_pools s ON s.id=v.storage_pool_id WHERE v.type=2";
+
+/// Like [`QUERY`], but only for ephemeral instances, which the engine deletes when they stop.
+const EPHEMERAL: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
+    JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id WHERE i.ephemeral=1";
+
+/// The rows of [`QUERY`]: member, member address, project, pool (empty for an instance), and name.
+#[derive(Debug, Default)]
+pub(crate) struct Records(Vec<[String; 5]>);
+
+impl Records {
+    /// Reads all records through an online member.
+    pub(crate) async fn read(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
+        Self::query(member, engine, QUERY).await
+    }
+
+    /// Reads only the ephemeral instances.
+    pub(crate) async fn read_ephemeral(member: &Client, engine: &EngineFacts) -> Result<Self, ClusterError> {
+        Self::query(member, engine, EPHEMERAL).await
+    }
+
+    async fn query(member: &Client, engine: &EngineFacts, query: &str) -> Result<Self, ClusterError> {
+        let response = sql(member, engine, query).await?;
+        let rows = response.pointer("/Results/0/rows").cloned().unwrap_or(Value::Bool(false));
+        let rows: Option<_> = serde_json::from_value(rows).map_err(|_| {
+            remote::command_error(member, &["list the instances"], "the response contains no rows")
+        })?;
+        Ok(Self(rows.unwrap_or_default()))
+    }
+
+    /// Returns a node's records, including parked ones. Matches by address, because members can be renamed.
+    pub(crate) fn for_node(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
+        let is_node = |[name, at, ..]: &&[String; 5]| match (address, at.parse::<SocketAddr>()) {
+            (Some(address), Ok(at)) => address == at,
+            _ => name.strip_suffix(PARKED_SUFFIX).unwrap_or(name) == node.as_str(),
+        };
+        let item = |[_, _, project, pool, name]: &[String; 5]| {
+            let project = if project == "default" { String::new() } else { format!("{project}/") };
+            let (kind, name) = match pool.as_str() {
+                "" => (DeletionKind::Instance, format!("{project}{name}")),
+                pool => (DeletionKind::Volume, format!("{project}{pool}/{name}")),
+            };
+            Deletion { node: node.clone(), kind, name }
+        };
+        let mut found: Vec<Deletion> = self.0.iter().filter(is_node).map(item).collect();
+        found.sort();
+        found
+    }
+}
+
+/// Returns whether a node that is waiting to join has found a pool with data, which it will recover when it joins.
+pub(super) async fn will_recover(node: &Client, engine: &EngineFacts) -> Result<bool, ClusterError> {
+    let find = ["find", engine.directory, "-maxdepth", "1", "-name", RECOVERY_DIRECTORY];
+    Ok(!remote::run(node, &find, "").await?.trim().is_empty())
+}
+
+/// Moves a member's records to a hidden placeholder member, so that removing the member does not delete them. The node
+/// reclaims them after it rejoins. Idempotent.
+pub(super) async fn park(
+    member: &Client,
+    engine: &EngineFacts,
+    node: &NodeName,
+    address: Option<SocketAddr>,
+) -> Result<(), ClusterError> {
+    // Node names and socket addresses contain no quotes.
+    let old = address.map_or_else(|| format!("name='{node}'"), |address| format!("address='{address}'"));
+    let parked = format!("{node}{PARKED_SUFFIX}");
+    // State 1 is "pending": the engine neither lists such a member nor sends heartbeats to it.
+    let insert = format!(
+        "INSERT OR IGNORE INTO nodes (name, description, address, schema, api_extensions, arch, state, heartbeat) \
+         SELECT '{parked}', '', '{parked}.invalid:8443', schema, api_extensions, arch, 1, '2000-01-01 00:00:00' \
+         FROM nodes WHERE {old}"
+    );
+    sql(member, engine, &insert).await?;
+    let tables = sql(member, engine, "SELECT name FROM sqlite_master WHERE type='table'").await?;
+    let tables = tables.pointer("/Results/0/rows").and_then(Value::as_array).cloned().unwrap_or_default();
+    // LXD 5.0 has no buckets.
+    for table in
+        RECORD_TABLES.iter().filter(|table| **table != "storage_buckets" || tables.contains(&json!([table])))
+    {
+        let update = format!(
+            "UPDATE {table} SET node_id=(SELECT id FROM nodes WHERE name='{parked}') \
+             WHERE node_id IN (SELECT id FROM nodes WHERE {old})"
+        );
+        sql(member, engine, &update).await?;
+    }
+    Ok(())
+}
+
+async fn sql(member: &Client, engine: &EngineFacts, query: &str) -> Result<Value, ClusterError> {
+    let body = json!({ "database": "global", "query": query }).to_string();
+    let client = engine.client_token.first().copied().unwrap_or_default();
+    let command = [client, "query", "--request", "POST", "--data", &body, "/internal/sql"];
+    let failed = |reason: &str| remote::command_error(member, &[client, "query", "/internal/sql"], reason);
+    let attempts = async {
+        for _ in 1..RETRIES.0 {
+            match remote::run(member, &command, "").await {
+                Ok(response) => return Ok(response),
+                Err(_) => tokio::time::sleep(RETRIES.1).await,
+            }
+        }
+        remote::run(member, &command, "").await
+    };
+    let response = tokio::time::timeout(TIMEOUT, attempts).await.map_err(|_| failed("timed out"))??;
+    serde_json::from_str(&response).map_err(|e| failed(&e.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::name;
+
+    #[test]
+    fn records_of_a_renamed_member_are_found_by_its_address() {
+        let rows = [
+            ["renamed", "10.0.0.2:8443", "shop", "fast", "db"],
+            ["renamed", "10.0.0.2:8443", "default", "", "c1"],
+            ["node1", "10.0.0.3:8443", "default", "", "c2"],
+            ["node3.recovering", "node3.recovering.invalid:8443", "default", "", "c3"],
+        ];
+        let records = Records(rows.map(|row| row.map(str::to_owned)).into());
+        let found = records.for_node(&name("node1"), "10.0.0.2:8443".parse().ok());
+        assert_eq!(Deletion::list(&found), "instance c1, volume shop/fast/db");
+        assert_eq!(Deletion::list(&records.for_node(&name("node1"), None)), "instance c2");
+        assert_eq!(
+            Deletion::list(&records.for_node(&name("node3"), "10.0.0.4:8443".parse().ok())),
+            "instance c3"
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! Observes a cluster on this host and applies plans to it. The plan makes all choices.
+
+pub(crate) mod compat;
+pub(crate) mod execute;
+pub(crate) mod local;
+pub(crate) mod machines;
+pub(crate) mod manifests;
+pub(crate) mod members;
+pub mod observe;
+pub(crate) mod prepare;
+pub(crate) mod start_limiter;
+pub(crate) mod wait;

@@ -1,0 +1,340 @@
+//! Collects a cluster's current state from its state files, locks and agents. Changes nothing.
+
+use crate::{
+    ClusterError, Events, Layout, Record,
+    access::dial,
+    apply::{
+        machines::{save_state, state_disk},
+        members::records::Records,
+    },
+    blocking::blocking,
+    plan,
+    plan::{Deletion, DeletionKind, desired::Desired},
+    state::files,
+};
+use futures_util::{future::join_all, stream, stream::StreamExt as _};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+use stead_agent::{Client, Identity};
+use stead_machine::{MachinePhase, MachineSpec, MachineState, backend, network::HostNetworkSpec, supervise};
+use stead_model::{
+    Failure, NodeName, NodeSpec,
+    agent::{EngineState, NodePhase, NodeStatus},
+    node::AGENT_PORT,
+};
+
+/// How long an agent may take to respond.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// How many agents are queried concurrently. Querying a whole large cluster at once would exceed the timeout.
+const MAX_CONCURRENT_QUERIES: usize = 50;
+
+/// How long an engine may be without a leader before it counts as having lost quorum. An election takes one to a few
+/// seconds.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// A database leader that has lost quorum keeps responding for 3 s, the election timeout of dqlite and cowsql.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait before reporting that an engine has not settled.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// How long a rebooting machine needs to get its links back.
+const RELINK_PAUSE: Duration = Duration::from_millis(500);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The observed state of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Observed {
+    /// The most recently applied network spec, if any.
+    pub network: Option<HostNetworkSpec>,
+    /// Whether the network's supervisor is running.
+    pub network_runs: bool,
+    /// The members of the engine's cluster, according to the record.
+    pub members: BTreeSet<NodeName>,
+    /// Members whose removal was interrupted, each with the node that was removing it.
+    pub leaving: BTreeMap<NodeName, NodeName>,
+    /// Every node that has a directory.
+    pub nodes: BTreeMap<NodeName, ObservedNode>,
+    /// The instances and custom volumes of all members. Only read when a plan may delete some; `None` when unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<Vec<Deletion>>,
+}
+
+/// The observed state of one node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ObservedNode {
+    /// The supervisor's report, if the machine is running.
+    pub running: Option<MachineState>,
+    /// The spec that the machine was last started with.
+    pub machine: Option<MachineSpec>,
+    /// The node spec that the machine was last started with.
+    pub spec: Option<NodeSpec>,
+    /// The agent's status, if it responded.
+    pub status: Option<NodeStatus>,
+    /// Whether the machine is running but its links to the cluster's network were removed manually.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlinked: bool,
+    /// The error message if the agent speaks an incompatible protocol version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_version: Option<String>,
+    /// File names in the node's `disks` directory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_files: Vec<String>,
+    /// Whether the node's storage disk has been written to.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pool: bool,
+}
+
+/// Clients for the agents of running nodes. Each keeps its connection open.
+pub type Agents = BTreeMap<NodeName, Client>;
+
+/// Observes a cluster and returns its state along with the agent clients. Clients in `known` are reused.
+///
+/// Damaged node state files count as missing, so that the node is recreated. This function does not read the record.
+pub async fn observe(
+    layout: &Layout,
+    operator: Option<&Identity>,
+    mut known: Agents,
+) -> Result<(Observed, Agents), ClusterError> {
+    let network: Option<HostNetworkSpec> =
+        files::read_json(&layout.network().join("network.json")).unwrap_or_default();
+    let network_runs =
+        network.as_ref().is_some_and(|n| stead_machine::network::observe(n).is_some_and(|s| s.ready));
+    let mut nodes = BTreeMap::new();
+    for name in layout.existing_nodes()? {
+        let node = ObservedNode::from_files(layout, &name);
+        nodes.insert(name, node);
+    }
+    mark_unlinked(&mut nodes).await?;
+    let mut agents = Agents::new();
+    for (name, node) in nodes.iter().filter(|(_, node)| node.is_up()) {
+        let agent = known.remove(name).or_else(|| node.agent(operator?, name, agents.values().next()));
+        agents.extend(agent.map(|agent| (name.clone(), agent)));
+    }
+    // Each timeout starts when its query is sent.
+    let results = agents.values().map(|agent| tokio::time::timeout(STATUS_TIMEOUT, agent.status()));
+    let results: Vec<_> = stream::iter(results).buffered(MAX_CONCURRENT_QUERIES).collect().await;
+    for (name, result) in agents.keys().zip(results) {
+        let Some(node) = nodes.get_mut(name) else { continue };
+        match result {
+            Ok(Ok(status)) => node.status = Some(status),
+            Ok(Err(e)) if e.is_version_mismatch() => {
+                node.other_version = Some(format!("{e}: {}", e.hint().unwrap_or_default()));
+            }
+            _ => {}
+        }
+    }
+    let observed = Observed { network, network_runs, nodes, ..Observed::default() };
+    Ok((observed, agents))
+}
+
+/// Marks machines that are running without their links. A rebooting machine has none for a moment, so two consecutive
+/// checks must agree.
+async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
+    let runs = |node: &ObservedNode| node.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Running);
+    let mut suspects: Vec<(NodeName, MachineSpec)> = nodes
+        .iter()
+        .filter(|(_, node)| runs(node))
+        .filter_map(|(name, node)| Some((name.clone(), node.machine.clone()?)))
+        .collect();
+    for attempt in 0..2 {
+        if suspects.is_empty() {
+            return Ok(());
+        }
+        if attempt > 0 {
+            tokio::time::sleep(RELINK_PAUSE).await;
+        }
+        suspects = blocking("check the machines' links", move || {
+            let machines: Vec<&MachineSpec> = suspects.iter().map(|(_, machine)| machine).collect();
+            // If the links cannot be inspected, assume that they exist.
+            let linked = backend::linked(&machines).unwrap_or_else(|_| vec![true; machines.len()]);
+            suspects.into_iter().zip(linked).filter(|(_, linked)| !linked).map(|(one, _)| one).collect()
+        })
+        .await?;
+    }
+    for (name, _) in suspects {
+        if let Some(node) = nodes.get_mut(&name) {
+            node.unlinked = true;
+        }
+    }
+    Ok(())
+}
+
+/// Observes everything that planning needs, including the record. Waits for the engines to settle first.
+pub(crate) async fn settled(
+    layout: &Layout,
+    record: &Record,
+    desired: &Desired,
+    operator: &Identity,
+    events: &Events,
+) -> Result<Observed, ClusterError> {
+    crate::state::formats::check_cluster(layout)?;
+    let (mut observed, agents) = observe(layout, Some(operator), Agents::new()).await?;
+    crate::apply::compat::refuse_newer_agents(&observed)?;
+    if !record.engine.is_none() {
+        settle_engines(&mut observed, &record.members, &agents, events).await;
+    }
+    observed.members.clone_from(&record.members);
+    observed.leaving.clone_from(&record.leaving);
+    if state_disk::has_pools(record.engine)
+        && !observed.members.is_empty()
+        && plan::plan(desired, &observed).abandoned(&observed).next().is_some()
+    {
+        observed.records = records(&observed, record, &agents).await;
+    }
+    Ok(observed)
+}
+
+/// Reads the instances and custom volumes of all members through the first online member.
+async fn records(observed: &Observed, record: &Record, agents: &Agents) -> Option<Vec<Deletion>> {
+    let is_online = |node: &&NodeName| {
+        observed
+            .nodes
+            .get(*node)
+            .is_some_and(|seen| seen.is_up() && seen.engine().is_some_and(plan::health::is_online))
+    };
+    let agent = agents.get(observed.members.iter().find(is_online)?)?;
+    let records = Records::read(agent, record.engine.facts()?).await.ok()?;
+    let address = |node: &NodeName| Some(observed.nodes.get(node)?.spec.as_ref()?.engine.as_ref()?.address);
+    Some(observed.members.iter().flat_map(|node| records.for_node(node, address(node))).collect())
+}
+
+/// Returns the file names in a node's `disks` directory, sorted.
+pub(crate) fn disk_files(layout: &Layout, node: &NodeName) -> Vec<String> {
+    let entries = std::fs::read_dir(layout.node(node).join("disks")).into_iter().flatten().flatten();
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.sort();
+    names
+}
+
+/// Returns whether a sparse disk file exists and contains any data.
+fn has_data(file: &std::path::Path) -> bool {
+    match std::fs::File::open(file) {
+        Ok(file) => rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(0)) != Err(rustix::io::Errno::NXIO),
+        Err(e) => e.kind() != std::io::ErrorKind::NotFound,
+    }
+}
+
+impl ObservedNode {
+    /// Reads a node's state from its files and lock, without contacting its agent.
+    pub(crate) fn from_files(layout: &Layout, name: &NodeName) -> Self {
+        let dir = layout.node(name);
+        let mut node = Self {
+            running: supervise::observe(&dir),
+            machine: files::read_json(&dir.join("machine.json")).unwrap_or_default(),
+            spec: files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default(),
+            disk_files: disk_files(layout, name),
+            ..Self::default()
+        };
+        let engine = node.spec.as_ref().and_then(|spec| spec.engine.as_ref());
+        let storage =
+            engine.filter(|engine| state_disk::has_pools(engine.kind)).and_then(|e| e.storage_disk.as_ref());
+        node.has_pool = storage.is_some_and(|disk| has_data(&dir.join("disks").join(format!("{disk}.raw"))));
+        if let Some(disk) = save_state::pending(layout, name) {
+            // The next command that changes the cluster will finish saving the state and stop the node.
+            node.running.iter_mut().for_each(|state| state.phase = MachinePhase::Stopping);
+            node.machine.iter_mut().for_each(|machine| machine.disks.push(disk.clone()));
+        }
+        node
+    }
+    /// Returns whether the node was last started with a data disk. A saved cluster has no `machine.json`, so there a
+    /// node whose only disk is its pool is assumed to have none.
+    pub(crate) fn has_data_disk(&self) -> bool {
+        match &self.machine {
+            Some(machine) => state_disk::data_disk(machine).is_some(),
+            None => !self.has_pool || self.disk_files.len() > 1,
+        }
+    }
+    /// Returns the node's disks, including any that were removed from the cluster file.
+    pub(crate) fn disks(&self, node: &NodeName) -> Vec<Deletion> {
+        let attached =
+            self.machine.iter().flat_map(|m| &m.disks).filter_map(|d| d.path.file_name()?.to_str());
+        let files: BTreeSet<&str> = attached.chain(self.disk_files.iter().map(String::as_str)).collect();
+        let disk = |file: &str| {
+            let name = file.strip_suffix(".raw").unwrap_or(file).to_owned();
+            Deletion { node: node.clone(), kind: DeletionKind::Disk, name }
+        };
+        files.into_iter().map(disk).collect()
+    }
+    /// Returns whether the node is shutting down or rebooting, or has been asked to.
+    pub fn is_stopping(&self) -> bool {
+        self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping)
+            || self.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Stopping)
+    }
+    /// Returns whether the machine is running, has its links, and is not stopping.
+    pub fn is_up(&self) -> bool {
+        let stopping = self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping);
+        let runs = |s: &MachineState| matches!(s.phase, MachinePhase::Starting | MachinePhase::Running);
+        self.running.as_ref().is_some_and(runs) && !stopping && !self.unlinked
+    }
+    /// Returns the engine's state, if the agent responded.
+    pub fn engine(&self) -> Option<EngineState> {
+        Some(self.status.as_ref()?.engine.as_ref()?.state)
+    }
+    /// Creates a client for the node's agent, sharing the configuration of `other` if given.
+    fn agent(&self, operator: &Identity, name: &NodeName, other: Option<&Client>) -> Option<Client> {
+        let address = agent_address(self.spec.as_ref()?)?;
+        match other {
+            Some(other) => other.for_node(name, address).ok(),
+            None => dial::agent(operator, &self.machine.as_ref()?.netns, name, address).ok(),
+        }
+    }
+}
+
+/// Waits until the engines of running nodes have finished any operation that an interrupted command started, so that
+/// the plan is based on the actual membership. `members` are the recorded members.
+async fn settle_engines(
+    observed: &mut Observed,
+    members: &BTreeSet<NodeName>,
+    agents: &Agents,
+    events: &Events,
+) {
+    let member_is_down = members.iter().any(|m| !observed.nodes.get(m).is_some_and(ObservedNode::is_up));
+    let online_timeout = if member_is_down { STEP_DOWN_TIMEOUT } else { Duration::ZERO };
+    // Routers and testers have no engine.
+    let has_engine = |name: &NodeName| {
+        observed.nodes.get(name).and_then(|n| n.spec.as_ref()).is_none_or(|spec| spec.engine.is_some())
+    };
+    let queried: Vec<(&NodeName, &Client)> = agents.iter().filter(|(name, _)| has_engine(name)).collect();
+    let queries = queried.iter().map(|&(name, agent)| async {
+        let machine = observed.nodes.get(name).and_then(|n| n.machine.as_ref());
+        let start_timeout =
+            machine.map_or(Duration::ZERO, |m| backend::startup_timeouts(m.backend, m.accelerator).agent);
+        let (began, mut reported) = (Instant::now(), false);
+        loop {
+            let engine = match agent.engine().await {
+                // Retrying cannot fix a version mismatch.
+                Err(e) if e.is_version_mismatch() => return None,
+                engine => engine.ok(),
+            };
+            let timeout = match engine.as_ref().map(|e| e.state) {
+                Some(EngineState::Waiting) => Duration::ZERO,
+                Some(EngineState::Online | EngineState::Evacuated) => online_timeout,
+                Some(EngineState::Offline | EngineState::Failed) => ELECTION_TIMEOUT,
+                _ => start_timeout,
+            };
+            if began.elapsed() >= timeout {
+                let status = agent.status().await.ok()?;
+                return Some(NodeStatus { engine, ..status });
+            }
+            if !reported && began.elapsed() > REPORT_AFTER {
+                reported = true;
+                events.node(name, "engine", "waiting for the engine to settle");
+            }
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    });
+    let answers = join_all(queries).await;
+    for ((name, _), status) in queried.into_iter().zip(answers) {
+        if let (Some(status), Some(node)) = (status, observed.nodes.get_mut(name)) {
+            node.status = Some(status);
+        }
+    }
+}
+
+/// Returns the address of a node's agent, which listens on the node's first address.
+pub fn agent_address(spec: &NodeSpec) -> Option<SocketAddr> {
+    let address = spec.network.interfaces.iter().find_map(|i| i.addresses.first())?.addr();
+    Some(SocketAddr::new(address, spec.agent.as_ref().map_or(AGENT_PORT, |a| a.listen.port())))
+}

@@ -1,0 +1,58 @@
+//! Checks the desired nodes against existing disk files before `up` makes a plan.
+
+use crate::{
+    ClusterError, Events, Layout, Record, access::remote, apply::observe, plan::desired::Desired,
+    state::files,
+};
+use stead_machine::{MachineSpec, spec::MachineDisk};
+use stead_model::NodeSpec;
+
+/// Fails if a cluster has no record but its nodes have disks. The record is written before any disk, so it must have
+/// been lost.
+pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
+    if layout.existing_nodes()?.iter().all(|node| observe::disk_files(layout, node).is_empty()) {
+        return Ok(());
+    }
+    let reason = "the file is missing, but the cluster's nodes have disks".to_owned();
+    Err(ClusterError::Damaged { path: layout.record(), reason })
+}
+
+/// Returns the disk that holds the engine's storage pool.
+fn pool_disk<'m>(machine: &'m MachineSpec, spec: &NodeSpec) -> Option<&'m MachineDisk> {
+    let serial = spec.engine.as_ref()?.storage_disk.as_ref()?;
+    machine.disks.iter().find(|disk| disk.serial == *serial && machine.hosting.is_none())
+}
+
+/// Fails if the cluster file removes or renames a member's storage disk, and warns if that disk's file is missing. In
+/// both cases the member would start without its instances.
+pub(super) fn check_pools(
+    layout: &Layout,
+    record: &Record,
+    desired: &Desired,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    for node in desired.nodes.iter().filter(|node| record.members.contains(&node.machine.name)) {
+        let name = &node.machine.name;
+        let spec = files::read_json(&layout.node_spec_dir(name).join("node.json")).unwrap_or_default();
+        let (Ok(machine), Some(spec)) = (remote::machine(layout, name), spec) else { continue };
+        let Some(before) = pool_disk(&machine, &spec) else { continue };
+        // The state directory may have been moved since the machine last started.
+        let file = layout.node(name).join("disks").join(before.path.file_name().unwrap_or_default());
+        let is_kept = pool_disk(&node.machine, &node.spec).is_some_and(|now| now.serial == before.serial);
+        match (is_kept, file.exists()) {
+            (false, true) => {
+                return Err(ClusterError::PoolDropped {
+                    node: name.clone(),
+                    disk: before.serial.clone(),
+                    file,
+                });
+            }
+            (true, false) => events.warning(format!(
+                "the storage disk of {name} is missing; its instances cannot start until {} is restored",
+                file.display()
+            )),
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,264 @@
+//! The first stage of `up`: resolves the image, builds overlays, loads certificates and computes the desired state.
+
+mod disks;
+
+use crate::{
+    ClusterError, Events, Host, Layout, Record,
+    apply::{compat, manifests},
+    blocking::blocking,
+    plan::{
+        desired,
+        desired::{Desired, Inputs},
+    },
+    state::{claim, files, identities::Pki},
+};
+use futures_util::future::join_all;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+use stead_image::Store;
+use stead_machine::supervise;
+use stead_model::{
+    ClusterSpec, Digest, NodeName, cluster::ResolvedNode, node::Interface, recipe::OverlaySource,
+};
+
+/// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
+/// same default.
+const TUNNELLED_MTU: u16 = 1400;
+
+/// The arguments of `up`.
+#[derive(Debug, Clone)]
+pub struct UpRequest {
+    /// The parsed cluster file.
+    pub spec: ClusterSpec,
+    /// The directory that relative paths in the cluster file are resolved against.
+    pub base_dir: PathBuf,
+}
+
+/// Everything that `up` needs. Preparing it changes nothing except the image store's layer cache.
+pub(crate) struct Prepared {
+    pub(crate) layout: Layout,
+    pub(crate) record: Record,
+    pub(crate) desired: Desired,
+    pub(crate) pki: Pki,
+    /// Why the backend was chosen.
+    pub(crate) backend_reason: String,
+}
+
+impl Prepared {
+    /// Pins all nodes except `these` to the configuration they were last started with.
+    pub(crate) fn keep_others(&mut self, these: &[NodeName]) -> Result<(), ClusterError> {
+        for node in self.desired.nodes.iter_mut().filter(|node| !these.contains(&node.machine.name)) {
+            let name = node.machine.name.clone();
+            let machine = files::read_json(&self.layout.node(&name).join("machine.json"))?;
+            let spec = files::read_json(&self.layout.node_spec_dir(&name).join("node.json"))?;
+            if let (Some(machine), Some(spec)) = (machine, spec) {
+                (node.machine, node.spec) = (machine, spec);
+            }
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn prepare(
+    host: &Host,
+    request: UpRequest,
+    events: &Events,
+) -> Result<Prepared, ClusterError> {
+    let UpRequest { mut spec, base_dir } = request;
+    let layout = host.layout(&spec.name);
+    claim::check(&layout)?;
+    let state_dir = host.state_dir.clone();
+    let facts = blocking("inspect this host", move || stead_machine::backend::observe(&state_dir)).await?;
+    if !facts.ipv6 {
+        disable_ipv6(&mut spec, events)?;
+    }
+    if spec.machine.remote.is_some() {
+        spec.networks.iter_mut().for_each(|network| network.mtu = network.mtu.or(Some(TUNNELLED_MTU)));
+    }
+    let store = host.store()?;
+    let (digest, manifest) = store.manifest(&spec.image)?;
+    let engine = spec.engine_kind().unwrap_or(manifest.engine);
+    if !engine.is_none() && engine != manifest.engine {
+        return Err(ClusterError::Refused(format!(
+            "cluster {} requires engine {engine}, but image {} contains {}",
+            spec.name, spec.image, manifest.engine
+        )));
+    }
+    let mut images = BTreeMap::new();
+    let mut digests = vec![digest.clone()];
+    let names: BTreeSet<_> = spec.resolve().into_iter().filter_map(|node| node.image).collect();
+    for name in names {
+        let (digest, manifest) = store.manifest(&name)?;
+        digests.push(digest);
+        images.insert(name, manifest);
+    }
+    let own = host.clone();
+    let take = move || {
+        let stores =
+            digests.iter().map(|digest| own.import_to_user_store(digest)).collect::<Result<Vec<_>, _>>();
+        // Every call returns the same store, which now contains all the images.
+        stores.map(|mut stores| stores.swap_remove(0))
+    };
+    let store = blocking("copy the images", take).await??;
+    let old = Record::load(&layout)?;
+    if old.is_none() {
+        refuse_orphans(&layout).await?;
+        disks::require_none(&layout)?;
+    }
+    if let Some(old) = &old {
+        old.check_not_restoring()?;
+        if old.spec.machine.remote != spec.machine.remote {
+            return Err(ClusterError::Refused(format!(
+                "machine.remote cannot change, because the disks of cluster {0} cannot be moved between \
+                 hosts; `stead down {0}` deletes the cluster and its disks",
+                spec.name
+            )));
+        }
+    }
+    let record = Record {
+        schema: 1,
+        members: old.as_ref().map(|r| r.members.clone()).unwrap_or_default(),
+        leaving: old.map(|r| r.leaving).unwrap_or_default(),
+        restoring: None,
+        stopped: false,
+        spec,
+        base_dir,
+        image: digest,
+        engine,
+    };
+    let overlays = overlay_layers(&store, &record, events).await?;
+    let choice = stead_machine::backend::choose(&facts);
+    let pki = Pki::load(&layout, &record)?;
+    let mut desired = desired::desired(&Inputs {
+        layout: &layout,
+        record: &record,
+        manifest: &manifest,
+        images: &images,
+        blobs: store.blob_dir(),
+        overlays: &overlays,
+        manifests: &manifests::read(&record.spec, &record.base_dir)?,
+        identities: &pki.nodes,
+        host: &facts,
+        auto: choice.backend,
+        templates: host.templates(),
+        fleet: host.fleet(),
+    })?;
+    compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
+    if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
+        let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";
+        hosting.check().map_err(|e| ClusterError::Refused(format!("machine.remote: {e}; {hint}")))?;
+    }
+    disks::check_pools(&layout, &record, &desired, events)?;
+    check_drivers(&desired).await?;
+    Ok(Prepared { layout, record, desired, pki, backend_reason: choice.reason })
+}
+
+/// Fails if namespace nodes use bonds or VLANs and the host kernel does not support them.
+async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
+    let first_node_with = |is: fn(&Interface) -> bool| {
+        let mut shared = desired
+            .nodes
+            .iter()
+            .filter(|node| !node.machine.backend.has_kernel() && node.machine.hosting.is_none());
+        shared.find(|node| node.spec.network.interfaces.iter().any(is)).map(|node| &node.machine.name)
+    };
+    let bonds = first_node_with(|interface| interface.bond.is_some());
+    let vlans = first_node_with(|interface| interface.vlan.is_some());
+    if bonds.is_none() && vlans.is_none() {
+        return Ok(());
+    }
+    let kernel = blocking("inspect the host kernel", stead_machine::network::drivers)
+        .await?
+        .map_err(|e| ClusterError::Refused(e.to_string()))?;
+    let features = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
+    match features.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
+        None => Ok(()),
+        Some((node, what)) => Err(ClusterError::Refused(format!(
+            "node {node}: the host kernel does not support {what}; use `machine: {{backend: qemu}}` to \
+             give nodes their own kernel"
+        ))),
+    }
+}
+
+/// Fails if a cluster with this name is still running after its directory was deleted. It would share its network and
+/// cgroups with the new one.
+async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
+    let dir = layout.dir();
+    if blocking("find orphaned machines", move || supervise::orphans(&dir)).await?.is_empty() {
+        return Ok(());
+    }
+    let cluster = layout.cluster();
+    Err(ClusterError::Refused(format!(
+        "machines of cluster {cluster} are still running, although its files were deleted; stop them with \
+         `stead down {cluster}`"
+    )))
+}
+
+/// Removes IPv6 from the cluster file, for a host kernel that does not support it.
+fn disable_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
+    let had = spec.remove_ipv6().map_err(|network| {
+        ClusterError::Refused(format!(
+            "network {network} of cluster {} is IPv6-only, but the host kernel has IPv6 disabled; add \
+             `ipv4` to the network, or boot the host without ipv6.disable=1",
+            spec.name
+        ))
+    })?;
+    if had {
+        events
+            .warning("the host kernel has IPv6 disabled (ipv6.disable=1), so the cluster will use IPv4 only");
+    }
+    Ok(())
+}
+
+/// Builds every distinct boot overlay in parallel, reusing cached layers. Returns each node's layers.
+pub(crate) async fn overlay_layers(
+    store: &Store,
+    record: &Record,
+    events: &Events,
+) -> Result<BTreeMap<NodeName, Vec<Digest>>, ClusterError> {
+    let nodes = record.spec.resolve();
+    let mut wanted: Vec<&OverlaySource> = Vec::new();
+    for o in nodes.iter().flat_map(|n| &n.overlays) {
+        if !wanted.contains(&o) {
+            wanted.push(o);
+        }
+    }
+    if !wanted.is_empty() {
+        events.step(format!("overlays ({})", wanted.len()));
+    }
+    let builds = wanted.iter().map(|o| {
+        let (store, base, options) = (store.clone(), record.base_dir.clone(), o.options());
+        blocking("build an overlay", move || stead_image::overlay::build_layer(&store, &options, &base))
+    });
+    let mut layers = Vec::new();
+    for built in join_all(builds).await {
+        let (layer, warnings) = built??;
+        warnings.into_iter().for_each(|text| events.warning(text));
+        layers.push(layer.artifact.digest);
+    }
+    let digest_of = |o: &OverlaySource| wanted.iter().position(|w| *w == o).map(|i| layers[i].clone());
+    let containers = container_layer(store, record, events).await?;
+    let of_node =
+        |n: &ResolvedNode| n.overlays.iter().filter_map(digest_of).chain(containers.clone()).collect();
+    Ok(nodes.iter().map(|n| (n.name.clone(), of_node(n))).collect())
+}
+
+/// Builds a layer with the container images that the cluster file lists, or reuses a cached one.
+async fn container_layer(
+    store: &Store,
+    record: &Record,
+    events: &Events,
+) -> Result<Option<Digest>, ClusterError> {
+    let images = record.spec.kubernetes.as_ref().map(|k| k.images.clone()).unwrap_or_default();
+    if images.is_empty() {
+        return Ok(None);
+    }
+    let (store, base, progress) = (store.clone(), record.base_dir.clone(), events.clone());
+    let build =
+        move || stead_image::build::images::build_layer(&store, &images, &base, &|what| progress.step(what));
+    let (layer, warnings) = blocking("pack container images", build).await??;
+    warnings.into_iter().for_each(|text| events.warning(text));
+    Ok(Some(layer.artifact.digest))
+}

@@ -1,0 +1,366 @@
+//! Saves a stopped cluster as one archive, and loads it again.
+//!
+//! The archive is a zstd-compressed tar with sparse disks:
+//! ```text
+//! cluster.json  pki/  nodes/<node>/{spec,disks}/  backup.tar     copied from the cluster's directory
+//! files/                                                         files that the cluster file refers to
+//! blobs/sha256/  images/                                         an image store with the cluster's images
+//! ```
+//! Unpacking it creates a stopped cluster, which `up` can start.
+
+mod scan;
+
+use crate::{ClusterError, Host, Layout, Record, blocking::blocking, state::files, up::UpRequest};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::{
+        fd::AsRawFd,
+        unix::{ffi::OsStrExt, fs::PermissionsExt},
+    },
+    path::{Component, Path, PathBuf},
+    time::Duration,
+};
+use stead_image::{Store, store::artifacts};
+use stead_machine::supervise;
+use stead_model::{ClusterName, Digest, ImageName};
+use stead_os::Program;
+use tempfile::{NamedTempFile, TempDir};
+
+/// Timeout for tar and cp. Disks can be very large.
+const COPY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Prefix of the temporary files and directories used while packing or unpacking.
+const SCRATCH_PREFIX: &str = ".parcel-";
+/// The archive directory for files that the cluster file refers to.
+const FILES: &str = "files";
+
+/// Packs a stopped cluster into a new file. Returns the file size in bytes.
+///
+/// # Errors
+/// Fails if the cluster is running, the file exists, or the cluster file refers to files outside its own directory.
+pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64, ClusterError> {
+    let layout = host.layout(cluster);
+    let _lock = layout.take_lock()?;
+    let record = Record::require(&layout)?;
+    record.check_not_restoring()?;
+    if let Some(remote) = &record.spec.machine.remote {
+        return Err(ClusterError::Refused(format!(
+            "the disks of cluster {cluster} are volumes on remote {remote}; export them there"
+        )));
+    }
+    let nodes = layout.existing_nodes()?;
+    if nodes.iter().any(|node| supervise::observe(&layout.node(node)).is_some()) {
+        return Err(ClusterError::Refused(format!(
+            "cluster {cluster} is running, so its disks are not consistent; stop it with `stead down \
+             {cluster} --keep-disks` and restart it later with `stead up`"
+        )));
+    }
+    if file.exists() {
+        return Err(ClusterError::Refused(format!("{} already exists", file.display())));
+    }
+    let store = host.import_to_user_store(&record.image)?;
+    let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
+    images.insert(record.spec.image.clone(), record.image.clone());
+    for name in record.spec.resolve().into_iter().filter_map(|node| node.image) {
+        let digest = host.store()?.manifest(&name)?.0;
+        host.import_to_user_store(&digest)?;
+        images.insert(name, digest);
+    }
+    let named = referenced_files(&record)?;
+    let (layout, file) = (layout.clone(), file.to_owned());
+    blocking("pack the cluster", move || write(&layout, &record, &store, &images, &named, &file)).await?
+}
+
+/// Returns the files that the cluster file refers to. They must be inside the cluster file's directory.
+fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
+    let named = record.spec.files().into_iter().map(|(key, path)| {
+        let plain = Path::new(&path)
+            .components()
+            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
+        match plain {
+            true => Ok(PathBuf::from(path)),
+            false => Err(ClusterError::Refused(format!(
+                "{key}: {path} is outside the cluster file's directory and cannot be saved with the cluster"
+            ))),
+        }
+    });
+    named.collect()
+}
+
+fn command(action: &'static str, path: &Path, program: &Program) -> Result<(), ClusterError> {
+    let failed = |source| ClusterError::Command { action, path: path.to_owned(), source: Box::new(source) };
+    program.run().map(drop).map_err(failed)
+}
+
+/// Returns a tar command, after checking that zstd is installed.
+fn tar(action: &'static str, path: &Path) -> Result<Program, ClusterError> {
+    command(action, path, &Program::new("zstd").package("zstd").arg("--version"))?;
+    Ok(Program::new("tar").package("tar").arg("--zstd"))
+}
+
+fn write(
+    layout: &Layout,
+    record: &Record,
+    store: &Store,
+    images: &BTreeMap<ImageName, Digest>,
+    named: &[PathBuf],
+    file: &Path,
+) -> Result<u64, ClusterError> {
+    let scratch = scratch(&layout.dir())?;
+    let own = scratch.path().join(FILES);
+    files::private_dir(&own)?;
+    if !named.is_empty() {
+        let copy = Program::new("cp").args(["--archive", "-H", "--parents", "--"]).args(named).arg(&own);
+        command(
+            "copy files from",
+            &record.base_dir,
+            &copy.directory(&record.base_dir).timeout(COPY_TIMEOUT),
+        )?;
+    }
+    // Write the digests explicitly, because the names in the store may now refer to newer images.
+    let names = scratch.path().join("images");
+    files::private_dir(&names)?;
+    let mut blobs: Vec<String> = Vec::new();
+    for (name, digest) in images {
+        let path = names.join(name.as_str());
+        fs::write(&path, format!("{digest}\n")).map_err(ClusterError::file("write", &path))?;
+        let manifest = store.manifest_of(digest)?;
+        blobs.push(digest.hex().to_owned());
+        blobs.extend(artifacts(&manifest).iter().map(|(_, artifact)| artifact.digest.hex().to_owned()));
+    }
+    blobs.sort();
+    blobs.dedup();
+    let part = PartialFile::create_next_to(file).map_err(ClusterError::file("create", file))?;
+    let of_nodes = layout
+        .existing_nodes()?
+        .into_iter()
+        .flat_map(|node| ["spec", "disks"].map(|folder| Path::new("nodes").join(node.as_str()).join(folder)));
+    let more = of_nodes.chain([PathBuf::from("backup.tar")]);
+    let tar = tar("write", file)?
+        .args(["--create", "--sparse", "--file"])
+        .arg(part.path())
+        .arg("--directory")
+        .arg(layout.dir())
+        .args(["cluster.json", "pki"])
+        .args(more.filter(|path| layout.dir().join(path).exists()))
+        .arg("--directory")
+        .arg(scratch.path())
+        .args([FILES, "images"])
+        .arg("--directory")
+        .arg(store.dir())
+        .args(blobs.iter().map(|blob| format!("blobs/sha256/{blob}")));
+    // tar exits 1 with "file changed as we read it" if another store hard-links a blob meanwhile. The content is
+    // unchanged.
+    command("write", file, &tar.accept(1).timeout(COPY_TIMEOUT))?;
+    part.persist(file).map_err(ClusterError::file("write", file))
+}
+
+/// Creates a temporary directory in `parent` and removes any that killed runs left. The caller must hold the lock for
+/// `parent`.
+fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
+    for entry in fs::read_dir(parent).map_err(ClusterError::file("read", parent))?.flatten() {
+        if entry.file_name().as_bytes().starts_with(SCRATCH_PREFIX.as_bytes()) {
+            // A leftover tar process may still be writing here. If so, the next run removes the directory.
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+    let made = tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempdir_in(parent);
+    made.map_err(ClusterError::file("create a directory in", parent))
+}
+
+/// Returns a path that lets a child process open one of this process's files.
+fn descriptor_path(file: &fs::File) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
+}
+
+/// An archive that is still being written. It has mode 0600 because it contains the cluster's keys.
+enum PartialFile {
+    /// An `O_TMPFILE` file, which disappears when this process exits.
+    Unnamed(fs::File),
+    /// A fallback for filesystems without `O_TMPFILE`, such as NFS.
+    Hidden(NamedTempFile),
+}
+
+impl PartialFile {
+    fn create_next_to(file: &Path) -> io::Result<Self> {
+        let parent = file.parent().unwrap_or(Path::new("/"));
+        match open(parent, OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR) {
+            Ok(nameless) => Ok(Self::Unnamed(nameless.into())),
+            Err(_) => tempfile::Builder::new().prefix(SCRATCH_PREFIX).tempfile_in(parent).map(Self::Hidden),
+        }
+    }
+
+    /// Returns the path that tar writes to.
+    fn path(&self) -> PathBuf {
+        match self {
+            Self::Unnamed(file) => descriptor_path(file),
+            Self::Hidden(file) => file.path().to_owned(),
+        }
+    }
+
+    /// Syncs the file, links it as `name`, and returns its size in bytes. Never replaces an existing file.
+    fn persist(self, name: &Path) -> io::Result<u64> {
+        let file = fs::File::open(self.path())?;
+        file.sync_all()?;
+        linkat(CWD, self.path(), CWD, name, AtFlags::SYMLINK_FOLLOW)?;
+        Ok(file.metadata()?.len())
+    }
+}
+
+/// Unpacks an archive written by [`pack`] into a stopped cluster, and returns the request that starts it.
+///
+/// # Errors
+/// Fails if the archive is invalid or a cluster with the same name exists.
+pub async fn unpack(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
+    let (host, file) = (host.clone(), file.to_owned());
+    blocking("unpack the cluster", move || read(&host, &file)).await?
+}
+
+fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
+    let clusters = host.user_dir.join("clusters");
+    files::private_dir(&clusters)?;
+    let _one_at_a_time = files::wait_lock(&host.user_dir.join("unpack.lock"))?;
+    let scratch = scratch(&clusters)?;
+    let invalid =
+        |reason: &str| ClusterError::Refused(format!("{} is not a saved cluster: {reason}", file.display()));
+    let copy = scan::check(file, scratch.path()).map_err(|e| match e {
+        scan::ScanError::Space(e) => e.into(),
+        scan::ScanError::Io(e) => ClusterError::file("unpack", file)(e),
+        e => invalid(&e.to_string()),
+    })?;
+    let archive = copy.as_ref().map_or_else(|| file.to_owned(), descriptor_path);
+    let mut tar = tar("unpack", file)?.args(["--extract", "--preserve-permissions"]);
+    tar = tar.args(["--no-same-owner", "--file"]).arg(archive).arg("--directory").arg(scratch.path());
+    command("unpack", file, &tar.timeout(COPY_TIMEOUT))?;
+    // tar replaced the directory's mode with that of the archive's `.` entry.
+    fs::set_permissions(scratch.path(), fs::Permissions::from_mode(0o700))
+        .map_err(ClusterError::file("unpack", file))?;
+    if let Some(unexpected) =
+        find_unexpected(scratch.path(), Path::new("")).map_err(ClusterError::file("read", file))?
+    {
+        return Err(invalid(&scan::ScanError::Entry(unexpected).to_string()));
+    }
+    let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
+        // The hint for `Damaged` refers to state on this host and would be misleading here.
+        Err(ClusterError::Damaged { reason, .. }) => return Err(invalid(&format!("cluster.json: {reason}"))),
+        record => record?,
+    };
+    let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
+    record.spec.check().map_err(|(key, reason)| invalid(&format!("{key}: {reason}")))?;
+    let layout = host.layout(&record.spec.name);
+    let _lock = layout.take_lock()?;
+    if layout.dir().exists() {
+        let name = &record.spec.name;
+        return Err(ClusterError::Refused(format!(
+            "cluster {name} already exists on this host; stop it with `stead down {name} --keep-disks` and \
+             load the saved cluster into another `--state-dir`"
+        )));
+    }
+    import_images(host, &mut record, scratch.path())?;
+    record.base_dir = layout.dir().join(FILES);
+    record.stopped = false;
+    files::write_json(&scratch.path().join("cluster.json"), &record)?;
+    // Remove the images, which are now in the host's store.
+    for folder in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten()
+    {
+        let name = folder.file_name();
+        if !["cluster.json", "pki", "nodes", "backup.tar", FILES].iter().any(|known| name == **known) {
+            let path = folder.path();
+            let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
+            removed.map_err(ClusterError::file("remove", &path))?;
+        }
+    }
+    let dir = layout.dir();
+    // The rename makes the cluster appear atomically.
+    fs::rename(scratch.path(), &dir).map_err(ClusterError::file("create", &dir))?;
+    Ok(UpRequest { spec: record.spec, base_dir: record.base_dir })
+}
+
+/// Returns the first unpacked entry that [`write`] would not have archived.
+///
+/// A symlink or a supervisor's state file could make root write or delete arbitrary paths. Only the contents of
+/// `files/` are unrestricted.
+fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(top.join(dir))? {
+        let entry = entry?;
+        let (path, kind) = (dir.join(entry.file_name()), entry.file_type()?);
+        let parts: Vec<&str> = path.iter().map(|part| part.to_str().unwrap_or_default()).collect();
+        let is_packed = match parts[..] {
+            [FILES] if kind.is_dir() => continue,
+            ["cluster.json" | "backup.tar"] | ["pki" | "images" | "blobs", ..] => true,
+            ["nodes"] | ["nodes", _] | ["nodes", _, "spec" | "disks", ..] => true,
+            _ => false,
+        };
+        if !is_packed || !(kind.is_dir() || kind.is_file()) {
+            return Ok(Some(path));
+        }
+        if kind.is_dir()
+            && let Some(unexpected) = find_unexpected(top, &path)?
+        {
+            return Ok(Some(unexpected));
+        }
+    }
+    Ok(None)
+}
+
+/// Imports the archive's images into the host's store. An image is renamed if its name already refers to a different
+/// image.
+fn import_images(host: &Host, record: &mut Record, unpacked: &Path) -> Result<(), ClusterError> {
+    let (store, archived) = (host.store()?, Store::open(unpacked)?);
+    if let Some((_, newer)) = archived.newer_images()?.pop() {
+        return Err(newer.into());
+    }
+    let mut renamed: BTreeMap<ImageName, ImageName> = BTreeMap::new();
+    for image in archived.list()? {
+        store.import_from(&archived, &image.digest)?;
+        let is_free = store.manifest(&image.name).is_ok_and(|(digest, _)| digest == image.digest)
+            || !store.list()?.iter().any(|other| other.name == image.name);
+        let name = match is_free {
+            true => image.name.clone(),
+            false => {
+                let name = format!("{:.30}-{}", image.name.as_str(), image.digest.short());
+                name.parse().map_err(|e| ClusterError::Refused(format!("{e}")))?
+            }
+        };
+        store.tag(&name, &image.digest)?;
+        renamed.insert(image.name, name);
+    }
+    let roles = record.spec.roles.values_mut().filter_map(|role| role.image.as_mut());
+    for image in roles.chain([&mut record.spec.image]) {
+        if let Some(name) = renamed.get(&*image) {
+            image.clone_from(name);
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unexpected_entries_are_found() {
+        let found = |files: &[&str], links: &[&str]| {
+            let top = tempfile::tempdir().unwrap();
+            let made = |name: &str| {
+                let path = top.path().join(name);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                path
+            };
+            files.iter().for_each(|name| fs::write(made(name), "").unwrap());
+            links.iter().for_each(|name| std::os::unix::fs::symlink("/", made(name)).unwrap());
+            find_unexpected(top.path(), Path::new("")).unwrap()
+        };
+        assert_eq!(
+            found(&["cluster.json", "nodes/a/disks/d.raw", "blobs/sha256/0"], &["files/ov/link"]),
+            None
+        );
+        for link in
+            ["tmp", "nodes", "files", "cluster.json", "nodes/a/spec", "nodes/a/disks/d.raw", "pki/ca.pem"]
+        {
+            assert_eq!(found(&[], &[link]), Some(link.into()));
+        }
+        assert_eq!(found(&["nodes/a/machine.json"], &[]), Some("nodes/a/machine.json".into()));
+    }
+}

@@ -1,0 +1,54 @@
+//! Checks that a plan lists exactly the resources that its steps delete. Shares no code with the planner.
+
+use super::Flaw;
+use crate::{
+    apply::observe::Observed,
+    plan::{Action, Deletion, DeletionKind, Plan},
+};
+use std::collections::BTreeSet;
+use stead_model::NodeName;
+
+pub(super) fn check(plan: &Plan, observed: &Observed) -> Result<(), Flaw> {
+    let (mut deleted, mut joining, mut replaced) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut new_cluster = false;
+    for step in &plan.steps {
+        match &step.action {
+            Action::Delete { node } => drop(deleted.insert(node)),
+            Action::Initialise { node } => new_cluster |= joining.insert(node),
+            Action::Join { node, rejoin: true, .. } => drop((joining.insert(node), replaced.insert(node))),
+            Action::Join { node, .. } => drop(joining.insert(node)),
+            _ => {}
+        }
+    }
+    let loses_instances = |node: &&NodeName| {
+        let has_pool = observed.nodes.get(*node).is_some_and(|seen| seen.has_pool);
+        match new_cluster {
+            true => deleted.contains(node) || (joining.contains(node) && !has_pool),
+            false => replaced.contains(node) && !has_pool,
+        }
+    };
+    let mut expected = BTreeSet::new();
+    for (node, seen) in observed.nodes.iter().filter(|(node, _)| deleted.contains(node)) {
+        expected.extend(seen.disks(node));
+    }
+    if stead_incus::Dialect::of(plan.engine).is_some() {
+        for node in observed.members.iter().filter(loses_instances) {
+            let Some(records) = &observed.records else {
+                let name = plan.engine.to_string();
+                expected.insert(Deletion { node: node.clone(), kind: DeletionKind::AllInstances, name });
+                continue;
+            };
+            expected.extend(records.iter().filter(|record| record.node == *node).cloned());
+        }
+    }
+    let listed: BTreeSet<Deletion> = plan.deletes.iter().cloned().collect();
+    if let Some(deletion) = expected.difference(&listed).next() {
+        return Err(Flaw::DeletesUnlisted { node: deletion.node.clone(), what: deletion.to_string() });
+    }
+    match listed.difference(&expected).next() {
+        Some(deletion) => {
+            Err(Flaw::ListedNotDeleted { node: deletion.node.clone(), what: deletion.to_string() })
+        }
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,503 @@
+//! Computes the desired state of a cluster's network and machines from its record, image and certificates. Has no side
+//! effects, and leaves no choice to later stages.
+
+use crate::{ClusterError, Layout, Record};
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    mem,
+    net::{IpAddr, Ipv6Addr, SocketAddr},
+    path::PathBuf,
+};
+use stead_agent::Identity;
+use stead_image::digest;
+use stead_machine::{
+    MachineSpec, backend,
+    host::HostFacts,
+    network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget},
+    spec::{Hosting, MachineDisk, MachineNic},
+};
+use stead_model::{
+    Digest, EngineKind, ImageName, Manifest, NodeName, Topology,
+    cluster::{Backend, DiskRole, NicKind, Publish, ResolvedNic, ResolvedNode, topology::TopologyNode},
+    kubernetes::{KubernetesSpec, REGISTRY_PACKAGE},
+    manifest::Artifact,
+    node::{
+        AGENT_PORT, AgentSpec, Bond, EngineRole, EngineSpec, Interface, NetworkSpec, NodeSpec, RootUpper,
+        Route, Vlan,
+    },
+    recipe::SystemSpec,
+};
+
+/// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
+const MAX_ARP_TARGETS: usize = 4;
+
+/// The desired state of a cluster.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Desired {
+    pub network: HostNetworkSpec,
+    pub engine: EngineKind,
+    /// The engine version in the image, if its manifest records one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// All nodes, in cluster file order.
+    pub nodes: Vec<DesiredNode>,
+}
+
+/// The desired state of one node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct DesiredNode {
+    pub machine: MachineSpec,
+    /// The node spec. Its engine role is always `Join`; the plan decides which node initialises the cluster.
+    pub spec: NodeSpec,
+    /// The address of the node's agent.
+    pub agent: SocketAddr,
+    /// Serial of the disk that persists the engine's state. Without one, the state is lost on restart.
+    pub data_disk: Option<String>,
+}
+
+/// Inputs of [`desired`].
+#[derive(Debug)]
+pub struct Inputs<'a> {
+    pub layout: &'a Layout,
+    pub record: &'a Record,
+    /// The manifest of the cluster's image.
+    pub manifest: &'a Manifest,
+    /// Manifests of role-specific images, by name.
+    pub images: &'a BTreeMap<ImageName, Manifest>,
+    /// The store's blob directory, where files are named by their hex digest.
+    pub blobs: PathBuf,
+    /// Each node's boot overlay layers, in order.
+    pub overlays: &'a BTreeMap<NodeName, Vec<Digest>>,
+    /// Kubernetes manifests, by name.
+    pub manifests: &'a BTreeMap<String, String>,
+    /// Each node's certificates.
+    pub identities: &'a BTreeMap<NodeName, Identity>,
+    pub host: &'a HostFacts,
+    /// The backend that `auto` resolves to on this host.
+    pub auto: Backend,
+    /// Directory of boot snapshots.
+    pub templates: PathBuf,
+    /// Directory of trusted remotes.
+    pub fleet: PathBuf,
+}
+
+/// Computes the desired state.
+///
+/// # Errors
+/// Fails if the image cannot run as requested, for example because it has no kernel for QEMU.
+pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
+    let spec = &inputs.record.spec;
+    let refused = |reason: String| Err(ClusterError::Refused(reason));
+    let resolved = spec.resolve();
+    let topology = Topology::from_spec(spec)
+        .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
+    let kind = inputs.record.engine;
+    if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
+        return refused(format!(
+            "node {}: the first node must initialise the {kind} cluster, but its role {} does not run the \
+             engine; list another role first",
+            first.name, first.role
+        ));
+    }
+    let parts = kubernetes(inputs)?;
+    let mut member_parts = parts.iter();
+    let mut nodes = Vec::with_capacity(resolved.len());
+    for (node, place) in resolved.iter().zip(&topology.nodes) {
+        let engine = if node.is_member { kind } else { EngineKind::None };
+        let image = node.image.as_ref().and_then(|name| inputs.images.get(name)).unwrap_or(inputs.manifest);
+        let Some(boot) = &image.boot else {
+            return refused(format!("image {} is an instance image and cannot boot as a node", image.name));
+        };
+        let backend = node.backend.or(inputs.auto);
+        let profile = backend::profile(backend);
+        // Skip this check for namespaces: the host kernel may load missing modules on demand.
+        let obstacles = if backend.has_kernel() || backend.is_remote() {
+            backend::unmet_requirements(backend, inputs.host)
+        } else {
+            Vec::new()
+        };
+        if !obstacles.is_empty() {
+            return refused(format!(
+                "node {}: backend {backend} is not available on this host: {}",
+                node.name,
+                obstacles.join(", ")
+            ));
+        }
+        if backend.has_kernel() && (boot.vmlinux.is_none() || boot.initrd.is_none()) {
+            return refused(format!(
+                "node {}: image {} has no kernel, which the {backend} backend requires; add a kernel to \
+                 the recipe, or use one of these backends: {}",
+                node.name,
+                image.name,
+                backends_without_kernel()
+            ));
+        }
+        if !backend.has_kernel() && !node.kernel_arguments.is_empty() {
+            return refused(format!(
+                "node {}: kernel_arguments cannot be used with the {backend} backend, which shares the \
+                 host's kernel; use `backend: qemu`",
+                node.name
+            ));
+        }
+        let layers = image
+            .layers
+            .iter()
+            .map(|l| inputs.blobs.join(l.artifact.digest.hex()))
+            .chain(inputs.overlays.get(&node.name).into_iter().flatten().map(|d| inputs.blobs.join(d.hex())))
+            .collect();
+        let dir = inputs.layout.node(&node.name);
+        let forks = backend::forks(backend, node.fork)
+            .map_err(|reason| ClusterError::Refused(format!("node {}: fork: {reason}", node.name)))?;
+        let part = if node.is_member { member_parts.next() } else { None };
+        let Some(identity) = inputs.identities.get(&node.name) else {
+            return refused(format!("node {} has no certificate", node.name));
+        };
+        // Control planes must run on different members of the remote, regardless of where the workers run.
+        let anti_affinity = part.is_some_and(|part| part.control_plane)
+            && parts.iter().filter(|part| part.control_plane).count() > 1;
+        let machine = MachineSpec {
+            hosting: hosting(inputs, node, engine, identity, anti_affinity)?,
+            cluster: spec.name.clone(),
+            name: node.name.clone(),
+            backend,
+            accelerator: backend::accelerator(backend, inputs.host),
+            cpus: node.cpus.or(profile.cpus),
+            memory: node.memory.map(|m| m.resolve(inputs.host.memory)).or(profile.memory),
+            vmlinux: boot.vmlinux.as_ref().map(blob),
+            initrd: boot.initrd.as_ref().map(blob),
+            stead_node: blob(&boot.stead_node),
+            layers,
+            layers_dir: inputs.layout.layers(),
+            spec_dir: inputs.layout.node_spec_dir(&node.name),
+            disks: node
+                .disks
+                .iter()
+                .map(|d| MachineDisk {
+                    serial: d.serial().to_owned(),
+                    path: dir.join("disks").join(format!("{}.raw", d.name)),
+                    size: d.size,
+                })
+                .collect(),
+            nics: node
+                .nics
+                .iter()
+                .filter(|nic| nic.is_physical())
+                .map(|n| MachineNic {
+                    name: n.name.clone(),
+                    bridge: n.network.clone(),
+                    mac: n.mac,
+                    mtu: n.mtu,
+                })
+                .collect(),
+            netns: format!("stead-{}", spec.name),
+            stop_timeout_s: engine.stop_seconds(),
+            templates: forks.then(|| inputs.templates.clone()),
+            kernel_arguments: node.kernel_arguments.clone(),
+            dir,
+        };
+        nodes.push(DesiredNode {
+            machine,
+            spec: node_spec(inputs, (node, place, &topology), engine, identity, part),
+            agent: SocketAddr::new(first_address(node), AGENT_PORT),
+            data_disk: node.disks.iter().find(|d| d.stores_state()).map(|d| d.serial().to_owned()),
+        });
+    }
+    let version = inputs.manifest.engine_version().filter(|_| !kind.is_none()).map(str::to_owned);
+    Ok(Desired { network: host_network(inputs, &resolved, &parts), engine: kind, version, nodes })
+}
+
+/// Returns the node's placement on a remote, or `None` if it runs on this host. Nodes with `anti_affinity` get their
+/// own placement group.
+fn hosting(
+    inputs: &Inputs<'_>,
+    node: &ResolvedNode,
+    engine: EngineKind,
+    identity: &Identity,
+    anti_affinity: bool,
+) -> Result<Option<Hosting>, ClusterError> {
+    let spec = &inputs.record.spec;
+    let Some(remote) = spec.machine.remote.clone() else { return Ok(None) };
+    let privileged = node.privileged.unwrap_or(false);
+    let refused = |reason: String| Err(ClusterError::Refused(format!("node {}: {reason}", node.name)));
+    if !engine.is_none() && !engine.has_control_planes() {
+        return refused(format!(
+            "engine {engine} cannot run on a remote, because its instances would get no IP addresses"
+        ));
+    }
+    if !engine.is_none() && !privileged {
+        return refused(format!(
+            "{engine} requires `privileged: true` in `machine`; this gives root on a node root access to \
+             the member of {remote} that hosts it"
+        ));
+    }
+    let owner = digest::of_bytes(identity.ca_pem.as_bytes()).hex()[..16].to_owned();
+    let group = if anti_affinity { format!("{}.control", spec.name) } else { spec.name.to_string() };
+    Ok(Some(Hosting {
+        remote,
+        fleet: inputs.fleet.clone(),
+        network: inputs.layout.network(),
+        owner,
+        group,
+        privileged,
+    }))
+}
+
+/// Returns the node specs of a bare-metal cluster, in order. The first node initialises the engine's cluster unless it
+/// already exists.
+pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
+    let spec = &inputs.record.spec;
+    let topology = Topology::from_spec(spec)
+        .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let parts = kubernetes(inputs)?;
+    let mut member_parts = parts.iter();
+    let mut specs = Vec::new();
+    for (at, (node, place)) in spec.resolve().iter().zip(&topology.nodes).enumerate() {
+        let Some(identity) = inputs.identities.get(&node.name) else {
+            return Err(ClusterError::Refused(format!("node {} has no certificate", node.name)));
+        };
+        let (engine, part) = match node.is_member {
+            true => (inputs.record.engine, member_parts.next()),
+            false => (EngineKind::None, None),
+        };
+        let mut spec = node_spec(inputs, (node, place, &topology), engine, identity, part);
+        if let Some(engine) = spec.engine.as_mut().filter(|_| at == 0 && inputs.record.members.is_empty()) {
+            engine.role = EngineRole::Init;
+        }
+        specs.push(spec);
+    }
+    Ok(specs)
+}
+
+/// Returns each member's Kubernetes configuration, or an empty list for other engines.
+fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> {
+    let spec = &inputs.record.spec;
+    let engine = inputs.record.engine;
+    if !engine.has_control_planes() {
+        return match &spec.kubernetes {
+            None => Ok(Vec::new()),
+            Some(_) => Err(ClusterError::Refused(format!(
+                "cluster {} has a `kubernetes` section, but the engine of image {} is {engine}",
+                spec.name, spec.image
+            ))),
+        };
+    }
+    let mut parts =
+        spec.kubernetes_nodes().map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let image = inputs.manifest;
+    if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
+        return Err(ClusterError::Refused(format!(
+            "kubernetes.registry: image {} does not contain the package {REGISTRY_PACKAGE}; add it to the recipe",
+            image.name
+        )));
+    }
+    for part in parts.iter_mut().filter(|part| part.control_plane) {
+        part.manifests.clone_from(inputs.manifests);
+    }
+    Ok(parts)
+}
+
+fn backends_without_kernel() -> String {
+    let names = backend::ALL.iter().filter(|b| !b.has_kernel() && !b.is_remote()).map(ToString::to_string);
+    names.collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the address at which other members reach this node's engine.
+fn engine_address(node: &ResolvedNode, kubernetes: Option<&KubernetesSpec>) -> IpAddr {
+    // Kubernetes uses the address family that the cluster file lists first.
+    let own = kubernetes.and_then(|part| part.addresses.first());
+    own.copied().unwrap_or_else(|| first_address(node))
+}
+
+fn first_address(node: &ResolvedNode) -> IpAddr {
+    node.nics.first().and_then(|n| n.addresses.first()).map_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED), IpNet::addr)
+}
+
+/// Builds the configuration of one of a node's interfaces.
+fn interface(nic: &ResolvedNic, place: &TopologyNode, all: &Topology) -> Interface {
+    let mut interface = Interface {
+        mtu: Some(nic.mtu),
+        addresses: nic.addresses.clone(),
+        ..Interface::named(nic.name.clone())
+    };
+    match &nic.carrier {
+        NicKind::Wire => interface.mac = Some(nic.mac),
+        NicKind::Vlan { link, id } => interface.vlan = Some(Vlan { link: link.clone(), id: *id }),
+        NicKind::Bond { links, mode } => {
+            let others = all.nodes.iter().filter(|other| other.name != place.name);
+            let peers = others.filter_map(|other| other.nic_on(&nic.network)).flat_map(|nic| &nic.addresses);
+            let asks = peers.filter_map(|address| match address {
+                IpNet::V4(address) => Some(address.addr()),
+                IpNet::V6(_) => None,
+            });
+            interface.bond = Some(Bond {
+                links: links.clone(),
+                mode: *mode,
+                arp_targets: asks.take(MAX_ARP_TARGETS).collect(),
+            });
+        }
+    }
+    interface
+}
+
+fn node_spec(
+    inputs: &Inputs<'_>,
+    (node, place, topology): (&ResolvedNode, &TopologyNode, &Topology),
+    engine: EngineKind,
+    identity: &Identity,
+    kubernetes: Option<&KubernetesSpec>,
+) -> NodeSpec {
+    let spec = &inputs.record.spec;
+    let facts = engine.facts();
+    let mut interfaces = Vec::new();
+    let mut nameservers = Vec::new();
+    for (i, nic) in node.nics.iter().enumerate() {
+        let Some(network) = spec.networks.iter().find(|n| n.name == nic.network) else { continue };
+        let gateways: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
+        nameservers.extend(&gateways);
+        // The cluster file may define its own default route.
+        let has_default = |v4: bool| {
+            place.routes.iter().any(|route| route.to.prefix_len() == 0 && route.to.addr().is_ipv4() == v4)
+        };
+        let routes = gateways
+            .iter()
+            .filter(|gateway| network.nat && !has_default(gateway.is_ipv4()))
+            .filter_map(|g| {
+                let to = if g.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
+                Some(Route { to: to.parse().ok()?, via: Some(*g) })
+            })
+            .collect();
+        let mut own = interface(nic, place, topology);
+        let bridge = facts.and_then(|f| f.bridge).filter(|_| i == 0);
+        if let Some(bridge) = bridge {
+            let addresses = mem::take(&mut own.addresses);
+            interfaces.push(own);
+            interfaces.push(Interface {
+                bridge_ports: Some(vec![nic.name.clone()]),
+                mtu: Some(nic.mtu),
+                addresses,
+                routes,
+                ..Interface::named(bridge.to_owned())
+            });
+        } else {
+            own.routes = routes;
+            interfaces.push(own);
+        }
+    }
+    let disk_of = |role| node.disks.iter().find(|d| d.role == role).map(|d| d.serial().to_owned());
+    NodeSpec {
+        schema: 1,
+        cluster: spec.name.clone(),
+        name: node.name.clone(),
+        network: NetworkSpec {
+            interfaces,
+            nameservers,
+            search: vec![spec.name.to_string()],
+            hosts: BTreeMap::new(),
+            routes: place.routes.clone(),
+            forwards: place.forwards,
+        },
+        system: SystemSpec {
+            sysctl: spec.sysctl.clone(),
+            services: spec.services.clone(),
+            ..SystemSpec::default()
+        },
+        root: match disk_of(DiskRole::Data) {
+            Some(serial) if node.persistent_root => RootUpper::Disk(serial),
+            _ => RootUpper::Tmpfs,
+        },
+        engine: facts.map(|facts| EngineSpec {
+            kind: facts.kind,
+            role: EngineRole::Join,
+            address: SocketAddr::new(engine_address(node, kubernetes), facts.port),
+            bridge: facts.bridge.unwrap_or_default().to_owned(),
+            storage_disk: disk_of(DiskRole::Storage),
+            preseed: spec.preseed(),
+            pressure: spec.pressure(),
+            kubernetes: kubernetes.cloned().map(Box::new),
+        }),
+        agent: Some(AgentSpec {
+            listen: SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), AGENT_PORT),
+            ca_pem: identity.ca_pem.clone(),
+            certificate_pem: identity.certificate_pem.clone(),
+            key_pem: identity.key_pem.clone(),
+        }),
+    }
+}
+
+fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[KubernetesSpec]) -> HostNetworkSpec {
+    let spec = &inputs.record.spec;
+    let load_balancers = parts.first().map_or(&[][..], |part| &part.load_balancer_cidrs);
+    let bridges = spec
+        .networks
+        .iter()
+        .enumerate()
+        .filter(|(_, n)| n.over.is_empty())
+        .map(|(at, n)| BridgeSpec {
+            name: n.name.clone(),
+            addresses: n.host_addresses(),
+            mtu: n.mtu.unwrap_or(1500),
+            dhcp: n.dhcp && !n.host_addresses().is_empty(),
+            nat: n.nat,
+            hosts: nodes
+                .iter()
+                .filter_map(|node| {
+                    let nic = node.nics.iter().find(|nic| nic.network == n.name)?;
+                    Some(HostEntry {
+                        name: node.name.clone(),
+                        mac: nic.mac,
+                        addresses: nic.addresses.iter().map(IpNet::addr).collect(),
+                    })
+                })
+                .collect(),
+            reserved: if at == 0 { load_balancers.to_vec() } else { Vec::new() },
+        })
+        .collect();
+    let target = |p: &Publish| {
+        let mut served = p.targets(nodes).into_iter().map(|n| SocketAddr::new(first_address(n), p.port));
+        let target = served.next()?;
+        Some(PublishTarget { publish: p.clone(), target, others: served.collect(), identity: None })
+    };
+    // The registry only accepts clients with a certificate from the cluster's CA.
+    let registry = spec.publish_registry().as_ref().and_then(target);
+    let registry = registry.map(|t| PublishTarget { identity: Some(inputs.layout.operator()), ..t });
+    HostNetworkSpec {
+        cluster: spec.name.clone(),
+        dir: inputs.layout.network(),
+        bridges,
+        publish: engine_publish(inputs.record, nodes, parts)
+            .into_iter()
+            .chain(spec.publish.iter().filter_map(target))
+            .chain(registry)
+            .collect(),
+    }
+}
+
+/// Publishes the engine's API on a free loopback port for the standard client. This is always the network's first
+/// published port.
+///
+/// Connections go to the first node and fail over to any other member, or on Kubernetes to any other control plane.
+fn engine_publish(
+    record: &Record,
+    nodes: &[ResolvedNode],
+    parts: &[KubernetesSpec],
+) -> Option<PublishTarget> {
+    let port = record.engine.facts()?.port;
+    let first = nodes.first()?;
+    let serves = |node: &ResolvedNode| SocketAddr::new(first_address(node), port);
+    let is_served = |at: usize| parts.get(at).is_none_or(|part| part.control_plane);
+    let members = nodes.iter().filter(|node| node.is_member);
+    let others = members.enumerate().skip(1).filter(|(at, _)| is_served(*at));
+    Some(PublishTarget {
+        publish: Publish {
+            listen: SocketAddr::new(IpAddr::from([127, 0, 0, 1]), 0),
+            node: first.name.clone(),
+            port,
+        },
+        target: serves(first),
+        others: others.map(|(_, node)| serves(node)).collect(),
+        identity: None,
+    })
+}

@@ -1,0 +1,607 @@
+//! The planner: computes the steps that lead from the observed state to the desired state.
+//!
+//! A plan has these phases, each only if needed:
+//! 1. Create or update the network.
+//! 2. Start, in parallel, all nodes that are stopped or unusable. Wait for members that recover on their own, and join
+//!    the others via an online member.
+//! 3. Remove surplus members that are down, because they count as missing voters.
+//! 4. Restart members one at a time while all others are online. The database leader goes last.
+//! 5. Evacuate, remove and delete the remaining surplus nodes.
+//! 6. Wait until all members are online together.
+//!
+//! On Kubernetes, control planes come before workers, because only control planes handle joins and store the cluster's
+//! state. Members are drained before a restart.
+
+use super::{
+    deletions,
+    steps::{Action, NetworkChange, Plan, Step, StepId, StopMode},
+    summary,
+    view::{Membership, View, is_worker},
+};
+use crate::{
+    apply::{
+        machines::state_disk,
+        observe::{Observed, ObservedNode},
+    },
+    plan::{desired::Desired, health, non_members},
+};
+use std::collections::BTreeMap;
+use stead_model::{NodeName, agent::EngineState, node::EngineRole};
+
+/// Returns the plan that leads from the observed state to the desired state.
+pub fn plan(desired: &Desired, observed: &Observed) -> Plan {
+    let mut plan = match non_members::split(desired, observed) {
+        None => plan_part(desired, observed),
+        Some(((members, seen), (others, others_seen))) => {
+            let mut plan = plan_part(&members, &seen);
+            plan.append(plan_part(&others, &others_seen));
+            plan
+        }
+    };
+    plan.deletes = deletions::collect(&plan, observed);
+    plan.summary = summary::summarise(&plan, desired, observed);
+    plan
+}
+
+fn plan_part(desired: &Desired, observed: &Observed) -> Plan {
+    let views: Vec<View<'_>> = desired.nodes.iter().map(|want| View::new(want, observed)).collect();
+    let mut plan = Plan::new(desired.network.cluster.clone(), desired.engine, Vec::new());
+    let network = network_change(desired, observed).map(|change| plan.push(Action::Network { change }, &[]));
+    let quorum = views.iter().any(|v| v.membership == Membership::Online && !v.is_worker());
+    let with_state = views.iter().filter(|v| !v.is_worker()).count();
+    let mut planner = Planner { plan, observed, views, first: network.into_iter().collect(), quorum };
+    if desired.engine.is_none() {
+        planner.without_engine();
+    } else if planner.views.iter().any(|v| v.survives(with_state)) {
+        planner.existing_cluster();
+        planner.warn_of_state_in_memory();
+    } else {
+        planner.new_cluster();
+    }
+    planner.plan
+}
+
+fn network_change(desired: &Desired, observed: &Observed) -> Option<NetworkChange> {
+    match &observed.network {
+        Some(n) if observed.network_runs => (*n != desired.network).then_some(NetworkChange::Update),
+        _ => Some(NetworkChange::Create),
+    }
+}
+
+impl Plan {
+    fn push(&mut self, action: Action, after: &[StepId]) -> StepId {
+        let id = StepId(self.steps.len() as u32 + 1);
+        let mut after = after.to_vec();
+        after.sort_unstable();
+        after.dedup();
+        self.steps.push(Step { id, action, after });
+        id
+    }
+
+    /// Appends a plan for a different set of nodes. If both plans change the network, only one network step is kept.
+    fn append(&mut self, other: Self) {
+        let is_network = |step: &&Step| matches!(step.action, Action::Network { .. });
+        let own = self.steps.iter().find(is_network).map(|step| step.id);
+        let mut renumbered: BTreeMap<StepId, StepId> = BTreeMap::new();
+        for step in other.steps {
+            let id = match own.filter(|_| is_network(&&step)) {
+                Some(own) => own,
+                None => {
+                    let after: Vec<StepId> =
+                        step.after.iter().filter_map(|id| renumbered.get(id).copied()).collect();
+                    self.push(step.action, &after)
+                }
+            };
+            renumbered.insert(step.id, id);
+        }
+        self.warnings.extend(other.warnings);
+    }
+}
+
+struct Planner<'a> {
+    plan: Plan,
+    observed: &'a Observed,
+    views: Vec<View<'a>>,
+    /// Steps that every other step depends on: the network step, if there is one.
+    first: Vec<StepId>,
+    /// Whether a member is online, which means that there is a quorum that restarts must preserve.
+    quorum: bool,
+}
+
+impl<'a> Planner<'a> {
+    fn push(&mut self, action: Action, after: &[StepId]) -> StepId {
+        let after = if after.is_empty() { self.first.clone() } else { after.to_vec() };
+        self.plan.push(action, &after)
+    }
+    /// Adds steps that stop the node at this index, if it is running, and start it. Returns the last step.
+    fn restart(&mut self, at: usize, mode: StopMode, reasons: Vec<String>, initialises: bool) -> StepId {
+        self.restart_after(at, mode, reasons, initialises, &[])
+    }
+    fn restart_after(
+        &mut self,
+        at: usize,
+        mode: StopMode,
+        reasons: Vec<String>,
+        initialises: bool,
+        after: &[StepId],
+    ) -> StepId {
+        let view = &self.views[at];
+        let node = view.name().clone();
+        let stop = view
+            .is_supervised()
+            .then(|| self.push(Action::Stop { node: node.clone(), mode, reasons }, after));
+        let after = stop.map_or(after.to_vec(), |s| vec![s]);
+        self.push(Action::Start { node, initialises }, &after)
+    }
+    /// Adds a warning if restarting the node loses its engine state.
+    fn warn_of_loss(&mut self, at: usize) {
+        let (view, engine) = (&self.views[at], self.plan.engine);
+        if !view.keeps_state && view.engine() != Some(EngineState::Waiting) {
+            self.plan
+                .warnings
+                .push(format!("{} has no data disk, so the restart loses its {engine} state", view.name()));
+        }
+    }
+    /// Adds a warning for each unchanged member whose engine state is only in memory.
+    fn warn_of_state_in_memory(&mut self) {
+        for view in self.views.iter().filter(|view| view.saves_state && view.is_unchanged()) {
+            self.plan.warnings.push(state_disk::warning(&self.plan.cluster, view.name(), self.plan.engine));
+        }
+    }
+    /// Like [`Self::restart`], for a node that is not up. A machine that is still stopping is shut down cleanly first.
+    fn start(&mut self, at: usize, initialises: bool) -> StepId {
+        let unlinked = self.views[at].observed.is_some_and(|o| o.unlinked);
+        let reasons = if unlinked { "its network link was removed" } else { "it was already stopping" };
+        self.restart(at, StopMode::Clean, vec![reasons.into()], initialises)
+    }
+
+    fn without_engine(&mut self) {
+        let mut ends = Vec::new();
+        for at in 0..self.views.len() {
+            let view = &self.views[at];
+            let node = view.name().clone();
+            let started = match &view.changes {
+                None => Some(self.start(at, false)),
+                Some(reasons) if !reasons.is_empty() => {
+                    let (mode, reasons) = (stop_mode(view.keeps_state), reasons.clone());
+                    Some(self.restart(at, mode, reasons, false))
+                }
+                Some(_) => None,
+            };
+            let settled = || self.views[at].status().is_some_and(health::is_settled);
+            if started.is_some() || !settled() {
+                ends.push(self.push(Action::AwaitServices { node }, started.as_slice()));
+            }
+        }
+        self.removals(&ends, None, &BTreeMap::new());
+    }
+
+    /// Plans a new engine cluster, initialised by the first node, because no member has kept its state.
+    fn new_cluster(&mut self) {
+        let engine = self.plan.engine;
+        let has_pool = |view: &View<'_>| view.observed.is_some_and(|seen| seen.has_pool);
+        if !self.observed.members.is_empty() && self.views.iter().any(has_pool) {
+            self.plan.warnings.push(format!(
+                "no member kept its {engine} state, so a new cluster will be created and the instances on \
+                 storage disks will be imported; profiles, projects, networks, images and trusted clients \
+                 are lost"
+            ));
+        } else if !self.observed.members.is_empty() {
+            self.plan.warnings.push(format!(
+                "no member kept its {engine} state, so a new, empty cluster will be created (add a disk \
+                 with `role: data` to keep the state)"
+            ));
+        }
+        let mut first: Option<(NodeName, StepId)> = None;
+        // The new cluster's certificate, if the first node is already running and has initialised it.
+        let mut cluster = None;
+        // Joins that change the cluster's database. Workers wait for these.
+        let mut joins = Vec::new();
+        let mut ends = Vec::new();
+        for at in 0..self.views.len() {
+            let view = &self.views[at];
+            let (node, keeps_state, worker) = (view.name().clone(), view.keeps_state, view.is_worker());
+            let is_first = first.is_none();
+            let reasons = match &view.changes {
+                None => None,
+                Some(reasons) if !reasons.is_empty() => Some(reasons.clone()),
+                Some(_) => fresh_start(view, is_first, cluster).map(|reasons| vec![reasons.into()]),
+            };
+            if is_first && view.is_unchanged() && reasons.is_none() {
+                cluster = view.cluster();
+            }
+            let is_member = !is_first && view.is_unchanged() && reasons.is_none() && view.cluster().is_some();
+            let started = match reasons {
+                Some(reasons) => Some(self.restart(at, stop_mode(keeps_state), reasons, is_first)),
+                None if self.views[at].changes.is_none() => Some(self.start(at, is_first)),
+                None => None,
+            };
+            let mut after: Vec<StepId> = started
+                .map(|s| self.push(Action::AwaitAgent { node: node.clone() }, &[s]))
+                .into_iter()
+                .collect();
+            let end = match &first {
+                None => self.push(Action::Initialise { node: node.clone() }, &after),
+                Some((through, initialised)) => {
+                    after.push(*initialised);
+                    let action = match is_member {
+                        true => Action::AwaitMember { node: node.clone() },
+                        false => {
+                            let (node, through) = (node.clone(), through.clone());
+                            Action::Join { node, through, rejoin: false, worker }
+                        }
+                    };
+                    if worker {
+                        after.extend(&joins);
+                    }
+                    let end = self.push(action, &after);
+                    if !worker {
+                        joins.push(end);
+                    }
+                    end
+                }
+            };
+            first.get_or_insert((node, end));
+            ends.push(end);
+        }
+        let ends = self.removals(&ends, None, &BTreeMap::new());
+        self.steady(&ends);
+    }
+
+    /// Plans changes to an engine cluster whose state survives on at least one node.
+    fn existing_cluster(&mut self) {
+        // Start the nodes, roll back interrupted removals, and wait for the agents.
+        let count = self.views.len();
+        let the_cluster = self.surviving_cluster();
+        let mut fresh = vec![false; count];
+        let mut before: Vec<Vec<StepId>> = vec![Vec::new(); count];
+        for at in 0..count {
+            let view = &self.views[at];
+            let node = view.name().clone();
+            let started = if view.changes.is_none() {
+                Some(self.start(at, false))
+            } else if self.is_rolled(view) {
+                None
+            } else {
+                let reasons = match &view.changes {
+                    Some(reasons) if !reasons.is_empty() => Some(reasons.clone()),
+                    _ => other_cluster(view, the_cluster).map(|reasons| vec![reasons.to_owned()]),
+                };
+                let mode = match view.membership {
+                    Membership::NonMember => stop_mode(view.keeps_state),
+                    _ => clean_stop(view),
+                };
+                if reasons.is_some() {
+                    self.warn_of_loss(at);
+                }
+                reasons.map(|reasons| self.restart(at, mode, reasons, false))
+            };
+            fresh[at] = started.is_some();
+            let mut steps: Vec<StepId> = started
+                .map(|s| self.push(Action::AwaitAgent { node: node.clone() }, &[s]))
+                .into_iter()
+                .collect();
+            let view = &self.views[at];
+            if let Some(through) = self.readmits(at)
+                && !view.is_worker()
+                && (!self.is_rolled(view) || view.membership == Membership::Online)
+            {
+                steps = vec![self.push(Action::Readmit { node, through, drained: false }, &steps)];
+            }
+            before[at] = steps;
+        }
+        // Wait for members that recover on their own.
+        let mut member_since: Vec<Option<Vec<StepId>>> = vec![None; count];
+        let (workers, others): (Vec<usize>, Vec<usize>) =
+            (0..count).partition(|at| self.views[*at].is_worker());
+        for at in others.iter().chain(&workers).copied() {
+            if self.views[at].is_worker() {
+                self.readmit_worker(at, &mut before, &member_since);
+            }
+            let view = &self.views[at];
+            let rolled = self.is_rolled(view);
+            if self.is_member(at, fresh[at]) && (!rolled || view.membership == Membership::Online) {
+                let is_healthy = view.membership == Membership::Online
+                    && before[at].is_empty()
+                    && (rolled || view.status().is_some_and(health::is_running));
+                let step = (!is_healthy).then(|| {
+                    self.push(Action::AwaitMember { node: self.views[at].name().clone() }, &before[at])
+                });
+                member_since[at] = Some(step.into_iter().collect());
+            }
+        }
+        // Join the remaining nodes through one of those members.
+        if let Some(seed) = self.seed(&member_since) {
+            let through = self.views[seed].name().clone();
+            let online = member_since[seed].clone().unwrap_or_default();
+            let mut joins = Vec::new();
+            for at in others.iter().chain(&workers).copied() {
+                let view = &self.views[at];
+                if member_since[at].is_none() && !self.is_rolled(view) {
+                    let (node, anew, worker) =
+                        (view.name().clone(), view.membership == Membership::Lost, view.is_worker());
+                    let mut after: Vec<StepId> = before[at].iter().chain(&online).copied().collect();
+                    if worker {
+                        after.extend(&joins);
+                    }
+                    let join = Action::Join { node, through: through.clone(), rejoin: anew, worker };
+                    let step = self.push(join, &after);
+                    if !worker {
+                        joins.push(step);
+                    }
+                    member_since[at] = Some(vec![step]);
+                }
+            }
+        }
+        // Restart members one at a time once all others are online, starting with the unhealthy ones.
+        let mut ends: Vec<StepId> = member_since.into_iter().flatten().flatten().collect();
+        let through = self.remover();
+        let removed = self.forced_removals(&ends, through.as_ref());
+        let (online, unhealthy): (Vec<usize>, Vec<usize>) = (0..count)
+            .filter(|at| self.is_rolled(&self.views[*at]))
+            .partition(|at| self.views[*at].membership == Membership::Online);
+        // Restart the database leader last. Stopping it earlier could hand leadership to the next member to stop.
+        let (leader, others): (Vec<usize>, Vec<usize>) =
+            online.into_iter().partition(|at| self.views[*at].leads());
+        let mut rolls: Vec<usize> = unhealthy.into_iter().chain(others).chain(leader).collect();
+        // Kubernetes' version skew policy: a worker must never be newer than the control planes.
+        rolls.sort_by_key(|at| self.views[*at].is_worker());
+        if !rolls.is_empty() {
+            ends.extend(removed.values());
+        }
+        if self.plan.engine.has_control_planes()
+            && let Some(at) = rolls.iter().find(|at| !self.views[**at].is_worker())
+        {
+            let node = through.clone().unwrap_or_else(|| self.views[*at].name().clone());
+            ends = vec![self.push(Action::Backup { node }, &ends)];
+        }
+        for at in rolls {
+            ends = vec![self.roll(at, &ends)];
+        }
+        let ends = self.removals(&ends, through.as_ref(), &removed);
+        self.steady(&ends);
+    }
+
+    /// Readmits a worker whose removal or restart was interrupted, through a control plane.
+    fn readmit_worker(
+        &mut self,
+        at: usize,
+        before: &mut [Vec<StepId>],
+        member_since: &[Option<Vec<StepId>>],
+    ) {
+        let view = &self.views[at];
+        let (node, up) = (view.name().clone(), view.membership == Membership::Online);
+        if self.readmits(at).is_none() || (self.is_rolled(view) && !up) {
+            return;
+        }
+        if let Some(through) = self.restorer(at, member_since) {
+            let online = member_since[through].clone().unwrap_or_default();
+            let after: Vec<StepId> = before[at].iter().copied().chain(online).collect();
+            let through = self.views[through].name().clone();
+            before[at] = vec![self.push(Action::Readmit { node, through, drained: false }, &after)];
+        }
+    }
+
+    /// Picks the member that readmits a worker: the one that was removing it if that is online, or else the seed
+    /// member.
+    fn restorer(&self, at: usize, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
+        let driver = self.observed.leaving.get(self.views[at].name());
+        let drives =
+            |v: &View<'_>| Some(v.name()) == driver && v.membership == Membership::Online && !v.is_worker();
+        self.views.iter().position(drives).or_else(|| self.seed(member_since))
+    }
+
+    /// Adds the steps that restart one member while all others are online.
+    fn roll(&mut self, at: usize, after: &[StepId]) -> StepId {
+        let view = &self.views[at];
+        let (node, keeps_state, worker) = (view.name().clone(), view.keeps_state, view.is_worker());
+        let reasons = view.changes.clone().unwrap_or_default();
+        // Prefer a member that is not being restarted itself.
+        let rank = |v: &&View<'_>| (self.is_rolled(v), v.membership != Membership::Online);
+        let others = self.views.iter().filter(|v| v.name() != &node && !v.is_worker());
+        let through = others.min_by_key(rank).map(|v| v.name().clone());
+        self.warn_of_loss(at);
+        let drains = is_drained(&self.views, at);
+        // A member that the operator evacuated or cordoned stays that way.
+        let drained_manually = self.views[at].engine() == Some(EngineState::Evacuated)
+            && !self.observed.leaving.contains_key(&node);
+        // Stop cleanly even if the state will be lost, so that the member hands over its database role.
+        let helper = through.clone().unwrap_or_else(|| node.clone());
+        let drained = drains.then(|| {
+            let drain = Action::Drain { node: node.clone(), through: helper.clone() };
+            self.push(drain, after)
+        });
+        let after = drained.map_or(after.to_vec(), |drained| vec![drained]);
+        let started = self.restart_after(at, clean_stop(&self.views[at]), reasons, false, &after);
+        let mut answers = self.push(Action::AwaitAgent { node: node.clone() }, &[started]);
+        if drains && keeps_state && !drained_manually {
+            let uncordon = Action::Readmit { node: node.clone(), through: helper, drained: true };
+            answers = self.push(uncordon, &[answers]);
+        } else if let Some(through) =
+            self.readmits(at).filter(|_| self.views[at].membership != Membership::Online)
+        {
+            let through = if worker { helper } else { through };
+            answers = self.push(Action::Readmit { node: node.clone(), through, drained: false }, &[answers]);
+        }
+        let back = match through {
+            Some(through) if !keeps_state => Action::Join { node, through, rejoin: true, worker },
+            _ => Action::AwaitMember { node },
+        };
+        self.push(back, &[answers])
+    }
+
+    /// Returns whether the node needs a rolling restart. Without quorum, members are restarted in parallel instead,
+    /// because none can come online alone.
+    fn is_rolled(&self, view: &View<'_>) -> bool {
+        let up = matches!(view.membership, Membership::Online | Membership::Unknown | Membership::Offline);
+        self.quorum && up && view.is_changed()
+    }
+
+    /// Returns whether the node will be a member without having to join.
+    fn is_member(&self, at: usize, fresh: bool) -> bool {
+        let view = &self.views[at];
+        match view.membership {
+            Membership::Online | Membership::Stopped => true,
+            Membership::Unknown | Membership::Offline => view.keeps_state || !fresh,
+            Membership::Lost => false,
+            Membership::NonMember => !fresh && view.cluster().is_some(),
+        }
+    }
+
+    /// Picks the member that other nodes join through, preferring one that is online and will not be restarted.
+    fn seed(&self, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
+        let leaving = |v: &View<'_>| self.observed.leaving.contains_key(v.name());
+        let rank = |at: usize| {
+            let v = &self.views[at];
+            let rank = match v.membership {
+                Membership::Online if leaving(v) => 5,
+                Membership::Online if v.is_unchanged() => 0,
+                Membership::Online => 1,
+                Membership::Unknown => 2,
+                Membership::Stopped => 3,
+                Membership::Offline => 4,
+                Membership::Lost | Membership::NonMember => 6,
+            };
+            (rank, at)
+        };
+        let joined = |at: &usize| member_since[*at].is_some() && !self.views[*at].is_worker();
+        (0..self.views.len()).filter(joined).min_by_key(|at| rank(*at))
+    }
+
+    /// Picks the node that rolls back an interrupted removal.
+    ///
+    /// The node that started the removal is preferred, because it may still be running it and knows when it ends. If
+    /// that node is down, the member itself is used, unless it has lost its state.
+    fn readmits(&self, at: usize) -> Option<NodeName> {
+        let view = &self.views[at];
+        let driver = self.observed.leaving.get(view.name())?;
+        let running =
+            |v: &&View<'_>| v.name() == driver && v.membership == Membership::Online && !v.is_worker();
+        match self.views.iter().find(running) {
+            Some(driver) if driver.name() != view.name() => Some(driver.name().clone()),
+            _ => (view.membership != Membership::Lost).then(|| view.name().clone()),
+        }
+    }
+
+    /// Returns the certificate that identifies the surviving engine cluster.
+    fn surviving_cluster(&self) -> Option<Option<&'a String>> {
+        let members = self.views.iter().filter(|v| v.membership == Membership::Online);
+        members
+            .filter(|v| v.is_unchanged())
+            .chain(self.views.iter().filter(|v| v.membership == Membership::Online))
+            .find_map(View::cluster)
+    }
+
+    /// Picks the member that handles removals.
+    fn remover(&self) -> Option<NodeName> {
+        let rank = |v: &View<'_>| match v.membership {
+            Membership::Online if v.is_unchanged() => 0,
+            Membership::Online => 1,
+            Membership::Unknown | Membership::Stopped | Membership::Offline => 2,
+            Membership::Lost | Membership::NonMember => 3,
+        };
+        let able = self.views.iter().filter(|v| !v.is_worker());
+        able.min_by_key(|v| rank(v)).map(|v| v.name().clone())
+    }
+
+    /// Returns the nodes that are no longer desired, each with whether it can be evacuated.
+    fn surplus(&self) -> Vec<(NodeName, bool)> {
+        let wanted = |name: &NodeName| self.views.iter().any(|v| v.name() == name);
+        let has_state = |o: &ObservedNode| o.is_up() && o.engine() != Some(EngineState::Waiting);
+        let surplus = self.observed.nodes.iter().filter(|(name, _)| !wanted(name));
+        surplus.map(|(name, o)| (name.clone(), has_state(o))).collect()
+    }
+
+    /// Adds steps that forcibly remove surplus members that are down.
+    fn forced_removals(
+        &mut self,
+        after: &[StepId],
+        through: Option<&NodeName>,
+    ) -> BTreeMap<NodeName, StepId> {
+        let mut removed = BTreeMap::new();
+        for (node, has_state) in self.surplus() {
+            if let Some(through) = through.filter(|_| !has_state && self.observed.members.contains(&node)) {
+                let remove = Action::Remove { node: node.clone(), through: through.clone() };
+                removed.insert(node, self.push(remove, after));
+            }
+        }
+        removed
+    }
+
+    /// Adds steps that remove surplus nodes once all desired nodes are healthy. Returns the final steps of the plan so
+    /// far.
+    ///
+    /// `through` handles the removals, and is `None` if the old cluster does not survive. `removed` lists members that
+    /// are already removed.
+    fn removals(
+        &mut self,
+        after: &[StepId],
+        through: Option<&NodeName>,
+        removed: &BTreeMap<NodeName, StepId>,
+    ) -> Vec<StepId> {
+        let mut ends = Vec::new();
+        for (node, has_state) in self.surplus() {
+            let is_member = self.observed.members.contains(&node);
+            let mut last: Vec<StepId> = after.iter().chain(removed.get(&node)).copied().collect();
+            if let Some(through) = through.filter(|_| is_member && has_state) {
+                let seen = self.observed.nodes.get(&node).and_then(|o| o.spec.as_ref());
+                let worker = seen.is_some_and(is_worker);
+                let evacuate = Action::Evacuate { node: node.clone(), through: through.clone(), worker };
+                last = vec![self.push(evacuate, &last)];
+            }
+            // Kill nodes with an engine: their data has been evacuated, and the engine may ignore a clean stop while it
+            // resets. Without an engine, services may have work to finish.
+            let mode = if self.plan.engine.is_none() { StopMode::Clean } else { StopMode::Kill };
+            let reasons = vec!["no longer in the cluster".to_owned()];
+            let stopped = self.push(Action::Stop { node: node.clone(), mode, reasons }, &last);
+            ends.push(self.push(Action::Delete { node }, &[stopped]));
+        }
+        if ends.is_empty() { after.to_vec() } else { ends }
+    }
+
+    fn steady(&mut self, after: &[StepId]) {
+        let nodes = self.views.iter().map(|v| v.name().clone()).collect();
+        self.push(Action::AwaitSteady { nodes }, after);
+    }
+}
+
+/// Returns whether a member is drained before its restart, which requires another node that can take its pods.
+fn is_drained(views: &[View<'_>], at: usize) -> bool {
+    let others = views.iter().enumerate().filter(|(other, _)| *other != at);
+    views[at].membership == Membership::Online && others.into_iter().any(|(_, other)| other.can_take_pods())
+}
+
+/// Returns how to stop a member of a surviving cluster.
+fn clean_stop(view: &View<'_>) -> StopMode {
+    if view.saves_state { StopMode::SaveState } else { StopMode::Clean }
+}
+
+fn stop_mode(keeps_state: bool) -> StopMode {
+    if keeps_state { StopMode::Clean } else { StopMode::Kill }
+}
+
+/// Returns the reason, if any, why an otherwise unchanged node must restart when a new engine cluster is created.
+fn fresh_start(view: &View<'_>, is_first: bool, cluster: Option<Option<&String>>) -> Option<&'static str> {
+    let role = view.observed.and_then(|o| o.spec.as_ref()?.engine.as_ref()).map(|e| e.role);
+    if is_first && role != Some(EngineRole::Init) {
+        return Some("it must initialise the engine's cluster");
+    }
+    if view.engine() == Some(EngineState::Offline) {
+        return Some("its engine has lost quorum");
+    }
+    (!is_first && view.cluster().is_some_and(|c| Some(c) != cluster))
+        .then_some("its engine belongs to a cluster that no longer exists")
+}
+
+/// Returns the reason, if any, why an otherwise unchanged node must restart before it can join.
+fn other_cluster(view: &View<'_>, surviving: Option<Option<&String>>) -> Option<&'static str> {
+    if view.membership != Membership::NonMember {
+        return None;
+    }
+    if view.engine() == Some(EngineState::Offline) {
+        return Some("its engine has lost quorum");
+    }
+    view.cluster()
+        .is_some_and(|c| Some(c) != surviving)
+        .then_some("its engine belongs to a cluster that no longer exists")
+}

@@ -1,0 +1,201 @@
+//! Rejects version, role and address changes that a running cluster does not support. Has no side effects.
+//!
+//! For Kubernetes this enforces the version skew policy; the planner does its part by restarting control planes before
+//! workers. For Incus and LXD it rejects rolling upgrades across release series.
+
+use crate::{apply::observe::Observed, plan::desired::Desired};
+use ipnet::IpNet;
+use std::net::IpAddr;
+use stead_model::{NodeName, NodeSpec, agent::EngineState, kubernetes::Bootstrap};
+
+/// How many minor versions a kubelet may lag behind the API server.
+const MAX_KUBELET_SKEW: u32 = 3;
+
+/// Returns why the running members cannot change to the desired state, or `None` if they can.
+pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Option<String> {
+    if !desired.engine.has_control_planes() {
+        return schema_change(desired, observed);
+    }
+    if let Some(reason) = immutable_setting_change(desired, observed) {
+        return Some(reason);
+    }
+    let control_plane = |spec: &NodeSpec| Some(spec.engine.as_ref()?.kubernetes.as_ref()?.control_plane);
+    let mut running: Vec<(&NodeName, bool, &String)> = Vec::new();
+    for (name, node) in observed.nodes.iter().filter(|(name, _)| observed.members.contains(*name)) {
+        let Some(was) = node.spec.as_ref().and_then(control_plane) else { continue };
+        let wanted = desired.nodes.iter().find(|d| d.machine.name == *name);
+        if let Some(becomes) = wanted.and_then(|d| control_plane(&d.spec)).filter(|becomes| *becomes != was) {
+            let word = |plane| if plane { "a control plane" } else { "a worker" };
+            return Some(format!(
+                "{name} is {} and cannot become {}; remove it from the cluster first (the control planes \
+                 are the first nodes in the cluster file)",
+                word(was),
+                word(becomes),
+            ));
+        }
+        let engine = node.status.as_ref().and_then(|s| s.engine.as_ref());
+        let member = engine.filter(|e| e.state != EngineState::Waiting);
+        running.extend(member.and_then(|e| e.version.as_ref()).map(|version| (name, was, version)));
+    }
+    let to = desired.version.as_ref()?;
+    let next = minor(to)?;
+    for (node, was_control_plane, from) in running {
+        let Some(now) = minor(from) else { continue };
+        let reason = if now > next {
+            "Kubernetes does not support downgrading to an older minor version"
+        } else if was_control_plane && next > now + 1 {
+            "control planes can only be upgraded one minor version at a time"
+        } else if next > now + MAX_KUBELET_SKEW {
+            "a worker may be at most three minor versions older than the control planes"
+        } else {
+            continue;
+        };
+        return Some(format!("{node} runs {from}, but the image has {to}: {reason}"));
+    }
+    None
+}
+
+/// Rejects a rolling upgrade of Incus or LXD across database schemas. An upgraded member blocks until all others are
+/// upgraded, so the first one would never come back.
+fn schema_change(desired: &Desired, observed: &Observed) -> Option<String> {
+    let to = desired.version.as_ref()?;
+    // Versions in the same series share a database schema.
+    let series = |version: &str| version.splitn(3, '.').take(2).map(str::to_owned).collect::<Vec<_>>();
+    let online = |node: &&NodeName| {
+        let engine = observed.nodes.get(*node)?.status.as_ref()?.engine.as_ref()?;
+        matches!(engine.state, EngineState::Online | EngineState::Evacuated)
+            .then_some(engine.version.as_ref()?)
+    };
+    let members: Vec<(&NodeName, &String)> =
+        observed.members.iter().filter_map(|node| Some((node, online(&node)?))).collect();
+    let (node, from) = members.iter().find(|(_, from)| series(from) != series(to))?;
+    (members.len() > 1).then(|| {
+        format!(
+            "{node} runs {from}, but the image has {to}; all members must be upgraded together with `stead \
+             fleet upgrade-engine --cluster CLUSTER --image IMAGE`"
+        )
+    })
+}
+
+/// Rejects changes to settings that are fixed when the cluster is created, because Services, pods and certificates keep
+/// their addresses.
+fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<String> {
+    let part = |spec: &NodeSpec| Some(*spec.engine.as_ref()?.kubernetes.clone()?);
+    let list = |ranges: &[IpNet]| ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");
+    let members = observed.nodes.iter().filter(|(name, _)| observed.members.contains(*name));
+    let kept = members.filter_map(|(name, node)| {
+        let becomes = desired.nodes.iter().find(|d| d.machine.name == *name)?;
+        Some((name, part(node.spec.as_ref()?)?, part(&becomes.spec)?))
+    });
+    let kept: Vec<_> = kept.collect();
+    if let Some((name, was, becomes)) =
+        kept.iter().find(|(_, was, becomes)| was.addresses != becomes.addresses)
+    {
+        let list = |all: &[IpAddr]| all.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
+        return Some(format!(
+            "the Kubernetes address of {name} cannot change from {} to {}, because the other nodes would not find it",
+            list(&was.addresses),
+            list(&becomes.addresses)
+        ));
+    }
+    let (_, was, becomes) = kept.into_iter().next()?;
+    let word = |by: Bootstrap| if by == Bootstrap::Kubeadm { "kubeadm" } else { "direct" }.to_owned();
+    let (key, was, becomes) = [
+        ("service_cidrs", list(&was.service_cidrs), list(&becomes.service_cidrs)),
+        ("pod_cidrs", list(&was.pod_cidrs), list(&becomes.pod_cidrs)),
+        ("bootstrap", word(was.bootstrap), word(becomes.bootstrap)),
+    ]
+    .into_iter()
+    .find(|(_, was, becomes)| was != becomes)?;
+    Some(format!(
+        "kubernetes.{key} is fixed when the cluster is created and cannot change from {was} to {becomes}"
+    ))
+}
+
+/// Returns the minor version of a string such as `v1.37.2`.
+fn minor(version: &str) -> Option<u32> {
+    version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{as_applied, desired_state};
+    use stead_model::EngineKind;
+
+    fn kubernetes(yaml: &str, version: &str) -> Desired {
+        Desired { version: Some(version.to_owned()), ..desired_state(yaml, 1, EngineKind::Kubernetes) }
+    }
+
+    #[test]
+    fn versions_go_one_step_at_a_time() {
+        let all = ["node1", "node2"];
+        let mut observed = as_applied(&kubernetes("nodes: 2", ""), EngineState::Online, &all);
+        for node in observed.nodes.values_mut() {
+            node.status.as_mut().unwrap().engine.as_mut().unwrap().version = Some("v1.37.2".into());
+        }
+        let error_for =
+            |to: &str| unsupported_change(&kubernetes("nodes: 2", to), &observed).unwrap_or_default();
+        assert_eq!((error_for("v1.37.0"), error_for("v1.38.1"), error_for("unknown")), Default::default());
+        assert!(error_for("v1.39.0").ends_with("one minor version at a time"));
+        assert!(error_for("v1.36.9").starts_with(
+            "node1 runs v1.37.2, but the image has v1.36.9: Kubernetes does not support downgrading"
+        ));
+    }
+
+    #[test]
+    fn rolling_upgrade_across_series_is_rejected() {
+        let desired = |to: &str| Desired {
+            version: Some(to.to_owned()),
+            ..desired_state("nodes: 2", 1, EngineKind::Incus)
+        };
+        let running = |state| {
+            let mut observed = as_applied(&desired(""), state, &["node1", "node2"]);
+            for node in observed.nodes.values_mut() {
+                node.status.as_mut().unwrap().engine.as_mut().unwrap().version = Some("6.0.4".into());
+            }
+            observed
+        };
+        let observed = running(EngineState::Online);
+        assert_eq!(unsupported_change(&desired("6.0.6"), &observed), None);
+        assert!(
+            unsupported_change(&desired("7.0.1"), &observed)
+                .unwrap()
+                .starts_with("node1 runs 6.0.4, but the image has 7.0.1")
+        );
+        // Without quorum the members restart together, which is allowed.
+        assert_eq!(unsupported_change(&desired("7.0.1"), &running(EngineState::Offline)), None);
+    }
+
+    #[test]
+    fn address_ranges_cannot_change() {
+        let observed = as_applied(&kubernetes("nodes: 1", ""), EngineState::Online, &["node1"]);
+        let error_for = |key: &str| {
+            unsupported_change(&kubernetes(&format!("nodes: 1\nkubernetes: {{{key}}}"), ""), &observed)
+        };
+        for (key, reason) in [
+            ("service_cidrs: [10.111.0.0/16, 'fd00:77::/112']", "kubernetes.service_cidrs is fixed"),
+            ("pod_cidrs: [10.112.0.0/16, 'fd00:78::/56']", "kubernetes.pod_cidrs is fixed"),
+            ("bootstrap: kubeadm", "cannot change from direct to kubeadm"),
+        ] {
+            assert!(error_for(key).unwrap().contains(reason), "{key}");
+        }
+        assert_eq!(error_for("proxy: iptables"), None);
+        let moved = kubernetes("nodes: 1\nnetworks: [{name: lan, ipv4: 10.9.0.0/24, ipv6: 'fd99::/64'}]", "");
+        assert!(unsupported_change(&moved, &observed).unwrap().contains("to 10.9.0.2, fd99::2"));
+    }
+
+    #[test]
+    fn node_role_cannot_change() {
+        let names = ["node1", "node2", "node3"];
+        let observed = as_applied(&kubernetes("nodes: 3", ""), EngineState::Online, &names);
+        let more = kubernetes("nodes: 3\nkubernetes: {control_planes: 3}", "");
+        assert!(
+            unsupported_change(&more, &observed)
+                .unwrap()
+                .starts_with("node2 is a worker and cannot become a control plane")
+        );
+        let single = as_applied(&kubernetes("nodes: 1", ""), EngineState::Online, &["node1"]);
+        assert_eq!(unsupported_change(&more, &single), None);
+    }
+}

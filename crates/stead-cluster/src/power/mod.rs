@@ -1,0 +1,123 @@
+//! Powers individual nodes off and on: `stead stop`, `start` and `reset`.
+//!
+//! A node restarts with the configuration it last had. No plan is made and the engine is not involved. `up` also starts
+//! stopped nodes.
+
+pub mod losses;
+
+use crate::{
+    ClusterError, Events, Host, Layout, Record,
+    access::remote,
+    apply::{machines, machines::save_state, wait::Watch},
+    down, metal,
+    plan::{StopMode, health},
+    state::{files, identities},
+};
+use futures_util::future::join_all;
+use stead_files::Lock;
+use stead_machine::{MachineSpec, network, network::HostNetworkSpec, supervise};
+use stead_model::{ClusterName, NodeName, NodeSpec};
+
+/// A power operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Power {
+    /// Stop the nodes and keep their disks.
+    Off(StopMode),
+    /// Start the nodes that are stopped.
+    On,
+    /// Kill the nodes and start them again.
+    Reset,
+    /// Stop the nodes cleanly and start them again.
+    Restart,
+}
+
+/// Applies a power operation to nodes in parallel. Returns once they have stopped or their services are running.
+///
+/// # Errors
+/// Fails without changes if a node does not exist or the cluster is not up. Otherwise reports each node's failure.
+pub async fn switch(
+    host: &Host,
+    cluster: &ClusterName,
+    names: &[String],
+    power: Power,
+    events: &Events,
+) -> Result<(), ClusterError> {
+    let nodes = names.iter().map(|name| remote::require_node(host, cluster, name));
+    let nodes = nodes.collect::<Result<std::collections::BTreeSet<_>, _>>()?;
+    let (layout, _lock) = lock_running(host, cluster)?;
+    down::finish_pending_stops(&layout).await?;
+    let switched = nodes.iter().map(|node| async {
+        match power {
+            Power::Off(mode) => stop(&layout, node, mode, events).await,
+            Power::On => start(host, &layout, node, events).await,
+            Power::Reset | Power::Restart => {
+                let mode = if power == Power::Reset { StopMode::Kill } else { StopMode::Clean };
+                stop(&layout, node, mode, events).await?;
+                start(host, &layout, node, events).await
+            }
+        }
+    });
+    ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())
+}
+
+/// Returns whether the node must get its data disk before it reboots. A plain reboot would lose its state, and
+/// [`Power::Restart`] keeps it.
+pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> Result<bool, ClusterError> {
+    let layout = host.layout(cluster);
+    crate::state::formats::check_cluster(&layout)?;
+    Ok(save_state::required_disk(&layout, node).is_some())
+}
+
+/// Locks a cluster and checks that its network is up.
+fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), ClusterError> {
+    if metal::is_bare_metal(host, cluster)? {
+        return Err(ClusterError::Refused(format!(
+            "{cluster} is a bare-metal cluster; Stead cannot power its machines on or off"
+        )));
+    }
+    let layout = host.layout(cluster);
+    let lock = layout.take_lock()?;
+    Record::require(&layout)?;
+    let spec: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
+    match spec.as_ref().and_then(network::observe) {
+        Some(_) => Ok((layout, lock)),
+        None => Err(ClusterError::NotUp(format!("cluster {cluster} is not up"))),
+    }
+}
+
+async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events) -> Result<(), ClusterError> {
+    let dir = layout.node(node);
+    events.node(node, "stopping", "");
+    match mode {
+        StopMode::Clean | StopMode::SaveState => match save_state::required_disk(layout, node) {
+            Some(disk) => save_state::save_and_stop(layout, node, &disk).await?,
+            None => machines::stop(&dir, node, down::agent(layout, node).as_ref()).await?,
+        },
+        StopMode::Kill => machines::kill(&dir, node).await?,
+    }
+    // A machine on a remote keeps running if its supervisor was killed or disconnected.
+    machines::clean_up(&dir, node).await?;
+    events.node(node, "stopped", "");
+    Ok(())
+}
+
+async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -> Result<(), ClusterError> {
+    let machine: MachineSpec = remote::machine(layout, node)?;
+    if supervise::observe(&machine.dir).and_then(|state| state.absence).is_some_and(|absence| absence.is_off)
+    {
+        // The machine is off, but its supervisor is still waiting to see whether it reboots.
+        machines::stop(&machine.dir, node, None).await?;
+    }
+    if supervise::observe(&machine.dir).is_none() {
+        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
+        let spec = spec.ok_or_else(|| remote::never_started(node))?;
+        events.node(node, "starting", machine.backend.to_string());
+        machines::start(host.exe.clone(), machine.clone(), &spec).await?;
+    }
+    let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
+    // A member's services may never settle while other members are stopped, so a responding engine is enough.
+    let runs = |status: &_| health::is_settled(status) || health::engine_responds(status);
+    let status = Watch::new(&machine, &agent, events).until("its services to start", runs).await?;
+    events.node(node, "running", health::uptime(&status));
+    Ok(())
+}

@@ -1,0 +1,64 @@
+//! Prevents commands from modifying state written by a newer Stead.
+//!
+//! Most readers recreate a missing or damaged state file, which would destroy a newer release's state. Commands
+//! therefore check all of a cluster's files here before they change anything.
+
+use crate::{ClusterError, Layout, Record, state::files};
+use std::path::Path;
+use stead_agent::Identity;
+use stead_machine::{MachineSpec, MachineState, network};
+use stead_model::{
+    NodeSpec,
+    format::{NewerFormat, Stored},
+};
+
+/// Fails if a newer Stead wrote this file. Other errors are left to the code that reads the file.
+pub(crate) fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
+    match files::read_json::<T>(path) {
+        Err(error) if NewerFormat::find(&error).is_some() => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
+pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
+    refuse_newer::<Record>(&layout.record())?;
+    refuse_newer::<Identity>(&layout.operator())?;
+    network::refuse_newer(&layout.network())
+        .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
+    for node in layout.existing_nodes()? {
+        refuse_newer::<MachineSpec>(&layout.node(&node).join("machine.json"))?;
+        refuse_newer::<MachineState>(&layout.node(&node).join("state.json"))?;
+        refuse_newer::<NodeSpec>(&layout.node_spec_dir(&node).join("node.json"))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    #[test]
+    fn state_of_a_newer_release_blocks_the_cluster_and_damaged_state_does_not() {
+        for file in [
+            "network/network.json",
+            "network/state.json",
+            "network/faults.json",
+            "network/ports.json",
+            "nodes/n1/machine.json",
+            "nodes/n1/state.json",
+            "nodes/n1/spec/node.json",
+        ] {
+            let state = tempfile::tempdir().unwrap();
+            let layout = Layout::new(state.path(), &"demo".parse().unwrap());
+            let path = layout.dir().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(&path, "{").unwrap();
+            drop(layout.take_lock().unwrap());
+            fs::write(&path, r#"{"schema":99}"#).unwrap();
+            let error = crate::error::chain(&layout.take_lock().unwrap_err());
+            assert!(error.contains(file) && error.ends_with("upgrade Stead"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The paths of a cluster's state files.
+//!
+//! ```text
+//! <state>/clusters/<name>/
+//!   lock            held by up, scale and down
+//!   cluster.json    the record of the desired cluster (written first, removed last)
+//!   pki/            the CA and the operator's certificate, mode 0600
+//!   layers/         mounted root layers of namespace machines
+//!   network/        host network: network.json, state.json, dnsmasq's files
+//!   nodes/<node>/   machine: machine.json, lock, state.json, console.log, spec/node.json, disks/*.raw
+//!   client/         configuration for the engine's standard client
+//!   backup.tar      the backup saved before a rolling restart of the control planes
+//! ```
+
+use crate::{
+    ClusterError,
+    state::{files, formats},
+};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+use stead_files::Lock;
+use stead_model::{ClusterName, NodeName};
+
+/// The paths of one cluster's files.
+#[derive(Debug, Clone)]
+pub struct Layout {
+    clusters: PathBuf,
+    cluster: ClusterName,
+}
+
+impl Layout {
+    pub fn new(state_dir: &Path, cluster: &ClusterName) -> Self {
+        Self { clusters: state_dir.join("clusters"), cluster: cluster.clone() }
+    }
+    /// Returns the names of the clusters under `state_dir`, sorted.
+    pub fn list(state_dir: &Path) -> Result<Vec<ClusterName>, ClusterError> {
+        let dir = state_dir.join("clusters");
+        let entries = match fs::read_dir(&dir) {
+            Ok(e) => e,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(e) => return Err(ClusterError::file("read", dir)(e)),
+        };
+        let mut names: Vec<ClusterName> =
+            entries.flatten().filter_map(|e| ClusterName::new(e.file_name().to_str()?).ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+    pub fn cluster(&self) -> &ClusterName {
+        &self.cluster
+    }
+    pub fn dir(&self) -> PathBuf {
+        self.clusters.join(self.cluster.as_str())
+    }
+    /// Returns the path that the directory is moved to before deletion, so that a half-deleted cluster is never
+    /// visible.
+    pub fn trash(&self) -> PathBuf {
+        self.clusters.join(format!(".removed-{}", self.cluster))
+    }
+    /// Returns the lock file. It is outside the cluster's directory so that it outlives the directory.
+    pub fn lock(&self) -> PathBuf {
+        self.clusters.join(format!(".lock-{}", self.cluster))
+    }
+    pub fn record(&self) -> PathBuf {
+        self.dir().join("cluster.json")
+    }
+    pub fn pki(&self) -> PathBuf {
+        self.dir().join("pki")
+    }
+    /// Returns the file with the operator's certificate and key.
+    pub fn operator(&self) -> PathBuf {
+        self.pki().join("operator.json")
+    }
+    /// Returns the directory where root layers are mounted.
+    pub fn layers(&self) -> PathBuf {
+        self.dir().join("layers")
+    }
+    pub fn network(&self) -> PathBuf {
+        self.dir().join("network")
+    }
+    pub fn nodes(&self) -> PathBuf {
+        self.dir().join("nodes")
+    }
+    pub fn node(&self, node: &NodeName) -> PathBuf {
+        self.nodes().join(node.as_str())
+    }
+    /// Returns the directory that is passed to a node as its config drive.
+    pub fn node_spec_dir(&self, node: &NodeName) -> PathBuf {
+        self.node(node).join("spec")
+    }
+    /// Returns the configuration directory for the engine's standard client.
+    pub fn client(&self) -> PathBuf {
+        self.dir().join("client")
+    }
+    /// Returns the most recent backup that a plan saved.
+    pub fn backup(&self) -> PathBuf {
+        self.dir().join("backup.tar")
+    }
+    /// Returns the nodes that have a directory, sorted.
+    pub fn existing_nodes(&self) -> Result<Vec<NodeName>, ClusterError> {
+        let dir = self.nodes();
+        let entries = match fs::read_dir(&dir) {
+            Ok(e) => e,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(e) => return Err(ClusterError::file("read", dir)(e)),
+        };
+        let mut names: Vec<NodeName> =
+            entries.flatten().filter_map(|e| NodeName::new(e.file_name().to_str()?).ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+    /// Takes the cluster's lock and deletes any trash left by an interrupted `down`.
+    ///
+    /// # Errors
+    /// Fails with [`ClusterError::Busy`] if another command holds the lock. Also fails if a newer Stead wrote the
+    /// cluster's state.
+    pub fn take_lock(&self) -> Result<Lock, ClusterError> {
+        files::private_dir(&self.clusters)?;
+        let lock = files::try_lock(&self.lock())?.ok_or_else(|| ClusterError::Busy(self.cluster.clone()))?;
+        formats::check_cluster(self)?;
+        let trash = self.trash();
+        if trash.exists() {
+            files::remove_tree(&trash)?;
+        }
+        Ok(lock)
+    }
+}

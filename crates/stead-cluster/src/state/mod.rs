@@ -1,0 +1,8 @@
+//! A cluster's files on this host: their paths, the record, certificates, locks and the name claim.
+
+pub(crate) mod claim;
+pub mod files;
+pub(crate) mod formats;
+pub(crate) mod identities;
+pub mod layout;
+pub mod record;

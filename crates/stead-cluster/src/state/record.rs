@@ -1,0 +1,76 @@
+//! The cluster record: the desired configuration, and the progress that commands must remember across runs.
+
+use crate::{ClusterError, Layout, state::files};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+use stead_model::{
+    ClusterSpec, Digest, EngineKind, NodeName,
+    format::{Format, Stored},
+};
+
+/// A cluster's record, stored as `cluster.json` before anything else is created.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Record {
+    /// The format version, currently 1.
+    pub schema: u32,
+    /// The parsed cluster file. `scale` updates its number of nodes.
+    pub spec: ClusterSpec,
+    /// The directory that relative paths in `spec` are resolved against.
+    pub base_dir: PathBuf,
+    /// The manifest digest of the image that the cluster was last brought up with.
+    pub image: Digest,
+    /// The engine, resolved from the spec and the image.
+    pub engine: EngineKind,
+    /// The nodes that Stead has joined to the engine's cluster. Empty if the cluster has never been initialised.
+    #[serde(default)]
+    pub members: BTreeSet<NodeName>,
+    /// Members whose removal has started, each with the node that is removing it. Entries only persist after an
+    /// interruption.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub leaving: BTreeMap<NodeName, NodeName>,
+    /// The backup file of an interrupted restore. While this is set, some nodes may have the restored state and others
+    /// the old one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restoring: Option<PathBuf>,
+    /// Whether the cluster was stopped deliberately. `up --all` skips such clusters.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
+}
+
+impl Stored for Record {
+    const FORMAT: Format = Format::with_field("cluster record");
+}
+
+impl Record {
+    /// Reads the record. Returns `None` if the cluster does not exist.
+    pub fn load(layout: &Layout) -> Result<Option<Self>, ClusterError> {
+        files::read_json(&layout.record())
+    }
+    /// Reads the record, or fails with [`ClusterError::NoCluster`].
+    pub fn require(layout: &Layout) -> Result<Self, ClusterError> {
+        Self::load(layout)?.ok_or_else(|| ClusterError::NoCluster(layout.cluster().clone()))
+    }
+    /// Returns members that were removed from the spec but still have a directory.
+    pub fn remaining(&self, layout: &Layout) -> Vec<NodeName> {
+        let wanted = self.spec.node_names();
+        let members = self.members.iter().filter(|m| !wanted.contains(m));
+        members.filter(|m| layout.node(m).exists()).cloned().collect()
+    }
+    /// Fails if a restore was interrupted.
+    pub fn check_not_restoring(&self) -> Result<(), ClusterError> {
+        let Some(file) = &self.restoring else { return Ok(()) };
+        let (cluster, file) = (&self.spec.name, file.display());
+        Err(ClusterError::Refused(format!(
+            "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it \
+             with `stead kubernetes restore {cluster} {file}`"
+        )))
+    }
+    pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
+        files::private_dir(&layout.dir())?;
+        files::write_json(&layout.record(), self).map(|_| ())
+    }
+}

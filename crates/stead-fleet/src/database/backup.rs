@@ -1,0 +1,338 @@
+//! Backs up a cluster's database and its members' keys to this host.
+//!
+//! ```text
+//! DIR/manifest.json     the list of files, and the last raft entry in each member's database
+//!    MEMBER.tar.gz     `database`, `cluster.*` and `server.*` from the engine's state directory
+//!    global.sql        an SQL dump; missing if the cluster had no quorum
+//! ```
+//! A backup contains the cluster's private keys, so only its owner can read it. It is written under a temporary name
+//! and renamed after every archive has been verified.
+//!
+//! Instances and volumes are not backed up.
+
+use crate::{
+    daemon,
+    daemon::Daemon,
+    database::{Log, LogError, Position, replay, sqlite::Database},
+    shell::Shell,
+};
+use futures_util::future::try_join_all;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    fs,
+    fs::{File, OpenOptions},
+    io,
+    io::{BufReader, Read},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_files::Durability;
+use stead_model::{
+    Failure, FailureKind,
+    format::{Format, Stored},
+};
+use stead_os::{PathContext, PathError};
+use stead_placement::snapshot::MemberName;
+
+/// Archives a member's database and keys. The first argument is the engine's state directory.
+const ARCHIVE_SCRIPT: &str = r#"cd "$1" && set -- database && for file in cluster.* server.*; do
+[ -f "$file" ] && set -- "$@" "$file"; done; exec tar -cz "$@""#;
+
+/// Maximum number of attempts to archive a member whose daemon keeps writing to its database.
+const MAX_ATTEMPTS: u32 = 5;
+/// Extension of an incomplete backup. It must be unusual, because stale directories with this extension are deleted.
+const PARTIAL_EXTENSION: &str = "stead-backup-part";
+/// Age after which an incomplete backup is considered abandoned.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
+
+/// Size limit for a raft segment. A real segment holds 8 MiB, or a single larger transaction.
+const MAX_SEGMENT_BYTES: u64 = 1 << 30;
+
+/// File name of the SQL dump.
+const DUMP_FILE: &str = "global.sql";
+
+/// Describes the contents of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// Time at which the backup was created.
+    pub at: Timestamp,
+    /// `Incus` or `LXD`.
+    pub engine: String,
+    pub members: BTreeMap<MemberName, MemberArchive>,
+}
+
+impl Stored for Manifest {
+    const FORMAT: Format = Format::new("backup manifest");
+}
+
+/// The archive of one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct MemberArchive {
+    /// File name within the backup directory.
+    pub file: String,
+    pub bytes: u64,
+    /// The last raft entry, or `None` if the member does not hold the database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub position: Option<Position>,
+}
+
+/// A failed backup. Its partial files have been removed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    #[error("{} already exists", .0.display())]
+    Exists(PathBuf),
+    #[error("cannot back up {member}: {reason}")]
+    Member { member: MemberName, reason: String },
+    #[error("not enough disk space in {}: the backup needs up to {needed_mib} MiB, but only {free_mib} MiB are free", dir.display())]
+    NoSpace {
+        /// Total size of all members' databases.
+        needed_mib: u64,
+        free_mib: u64,
+        dir: PathBuf,
+    },
+    /// A member's archive was still invalid after the last attempt.
+    #[error("the backup archive of {member} is incomplete")]
+    Incomplete {
+        member: MemberName,
+        #[source]
+        source: ArchiveError,
+    },
+    #[error(transparent)]
+    File(#[from] PathError),
+}
+
+/// The reason why a member's archive is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    /// The file is truncated or is not a tar.gz archive.
+    #[error("cannot read the archive")]
+    Archive(#[from] io::Error),
+    #[error(transparent)]
+    Database(#[from] LogError),
+    #[error("{0} is missing")]
+    Missing(&'static str),
+}
+
+impl Failure for BackupError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Exists(_) => FailureKind::BadInput,
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::NoSpace { .. } => Some("choose another directory with --to".into()),
+            _ => None,
+        }
+    }
+}
+
+/// Backs up `members` into a new directory. If `with_dump` is set, also writes an SQL dump, which requires a quorum.
+pub async fn back_up(
+    shell: &dyn Shell,
+    members: &[MemberName],
+    dir: &Path,
+    with_dump: bool,
+) -> Result<Manifest, BackupError> {
+    if dir.symlink_metadata().is_ok() {
+        return Err(BackupError::Exists(dir.to_owned()));
+    }
+    let mut found = BTreeMap::new();
+    for (member, daemon) in daemon::detect_all(shell, members).await {
+        let daemon = daemon.map_err(|reason| BackupError::Member { member: member.clone(), reason })?;
+        found.insert(member, daemon);
+    }
+    remove_abandoned(dir);
+    let mut part = dir.as_os_str().to_owned();
+    part.push(format!(".{PARTIAL_EXTENSION}"));
+    let part = PartialDir::new(part.into())?;
+    let needed_mib = found.values().map(|daemon| daemon.database_kib).sum::<u64>() / 1024;
+    let space = rustix::fs::statvfs(&part.0).at("check free space in", &part.0)?;
+    let free_mib = space.f_bavail.saturating_mul(space.f_frsize) >> 20;
+    if needed_mib >= free_mib {
+        return Err(BackupError::NoSpace { needed_mib, free_mib, dir: dir.to_owned() });
+    }
+    let copies = found.iter().map(|(member, daemon)| archive_member(shell, member, daemon, &part.0));
+    let copies = try_join_all(copies).await?;
+    let first = found.first_key_value();
+    if let Some((member, daemon)) = first.filter(|_| with_dump) {
+        write_dump(shell, member, &daemon.sql(".dump"), &part.0).await?;
+    }
+    let manifest = Manifest {
+        at: Timestamp::now(),
+        engine: first.map_or("", |(_, daemon)| daemon.dialect.facts().title).to_owned(),
+        members: found.into_keys().zip(copies).collect(),
+    };
+    let file = part.0.join("manifest.json");
+    stead_files::write_json(&file, &manifest, Durability::Durable).at("write", &file)?;
+    part.commit(dir)?;
+    Ok(manifest)
+}
+
+/// Removes abandoned partial backups next to `dir`. They contain private keys.
+fn remove_abandoned(dir: &Path) {
+    let siblings = dir.parent().and_then(|parent| fs::read_dir(parent).ok());
+    for path in siblings.into_iter().flatten().flatten().map(|entry| entry.path()) {
+        let age = || path.metadata().ok()?.modified().ok()?.elapsed().ok();
+        if path.extension().is_some_and(|end| end == PARTIAL_EXTENSION)
+            && age().is_some_and(|age| age > ABANDONED_AFTER)
+        {
+            let _ = fs::remove_dir_all(&path);
+        }
+    }
+}
+
+/// Runs the `dump` command on a member and saves its output as the backup's SQL dump.
+///
+/// # Errors
+/// Fails if the cluster has no quorum or the file cannot be written.
+pub async fn write_dump(
+    shell: &dyn Shell,
+    member: &MemberName,
+    dump: &[String],
+    dir: &Path,
+) -> Result<(), BackupError> {
+    let path = dir.join(DUMP_FILE);
+    let output = shell.run_to_file(&member.0, dump, create_private(&path)?).await;
+    let failed = |reason| BackupError::Member { member: member.clone(), reason };
+    let output = output.map_err(failed)?;
+    // The dump is a single transaction, so a complete one ends with COMMIT.
+    let is_complete = stead_files::tail(&path, 99).trim_end().ends_with("COMMIT;");
+    if output.code != 0 || !is_complete {
+        return Err(failed(format!("the database dump failed: {}", output.stderr.trim())));
+    }
+    File::open(&path).and_then(|file| file.sync_all()).at("write", &path)?;
+    Ok(())
+}
+
+/// Downloads a member's archive and verifies it.
+async fn archive_member(
+    shell: &dyn Shell,
+    member: &MemberName,
+    daemon: &Daemon,
+    dir: &Path,
+) -> Result<MemberArchive, BackupError> {
+    let file = format!("{}.tar.gz", member.0.replace('/', "_"));
+    let path = dir.join(&file);
+    let argv = ["sh", "-c", ARCHIVE_SCRIPT, "sh", &daemon.directory].map(str::to_owned);
+    let mut tries = 1;
+    loop {
+        let output = shell.run_to_file(&member.0, &argv, create_private(&path)?).await;
+        let output = output.map_err(|reason| BackupError::Member { member: member.clone(), reason })?;
+        let written = path.clone();
+        let read = tokio::task::spawn_blocking(move || verify_archive(&written)).await;
+        let read = read.unwrap_or_else(|e| Err(io::Error::other(e).into()));
+        tries += 1;
+        match read {
+            // tar exits with 1 if a file was modified, renamed or removed while it was being read.
+            Ok(position) if output.code == 0 || (output.code == 1 && tries > MAX_ATTEMPTS) => {
+                let written = File::open(&path).and_then(|file| file.sync_all().and(file.metadata()));
+                return Ok(MemberArchive { file, bytes: written.at("write", &path)?.len(), position });
+            }
+            _ if output.code > 1 => {
+                let reason = output.stderr.trim().to_owned();
+                return Err(BackupError::Member { member: member.clone(), reason });
+            }
+            Err(source) if tries > MAX_ATTEMPTS => {
+                return Err(BackupError::Incomplete { member: member.clone(), source });
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Verifies an archive and returns the last raft entry of the database in it. Does blocking I/O.
+pub fn verify_archive(copy: &Path) -> Result<Option<Position>, ArchiveError> {
+    let packed = flate2::read::GzDecoder::new(BufReader::new(File::open(copy)?));
+    let mut archive = tar::Archive::new(packed);
+    let (mut log, mut has_local) = (Log::default(), false);
+    for entry in archive.entries()? {
+        let entry = entry?;
+        let path = entry.path()?.into_owned();
+        has_local |= path == Path::new("database/local.db");
+        let Ok(name) = path.strip_prefix("database/global") else { continue };
+        let name = name.to_string_lossy();
+        let mut content = Vec::new();
+        if Log::needs_content(&name) {
+            entry.take(MAX_SEGMENT_BYTES).read_to_end(&mut content)?;
+        }
+        log.add(&name, &content)?;
+    }
+    // Read to the end so that the gzip checksum is verified.
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+    match has_local {
+        true => Ok(log.end()?),
+        false => Err(ArchiveError::Missing("database/local.db")),
+    }
+}
+
+/// Reconstructs the cluster's database from a member's archive. Returns `None` if the archive is unreadable, is larger
+/// than [`replay::MAX_BYTES`], or has an unknown format. Does blocking I/O.
+pub fn read_database(copy: &Path) -> Option<Database> {
+    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(BufReader::new(File::open(copy).ok()?)));
+    let (mut files, mut remaining) = (BTreeMap::new(), replay::MAX_BYTES as u64);
+    for entry in archive.entries().ok()? {
+        let mut entry = entry.ok()?;
+        let path = entry.path().ok()?.into_owned();
+        let Ok(name) = path.strip_prefix("database/global") else { continue };
+        remaining = remaining.checked_sub(entry.size())?;
+        let mut content = Vec::new();
+        entry.read_to_end(&mut content).ok()?;
+        files.insert(name.to_string_lossy().into_owned(), content);
+    }
+    replay::replay(&files)
+}
+
+/// Creates or truncates a file with mode 0600.
+fn create_private(path: &Path) -> Result<File, PathError> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path).at("create", path)
+}
+
+/// A backup directory under its temporary name. It is deleted on drop unless it has been committed.
+struct PartialDir(PathBuf);
+
+impl PartialDir {
+    fn new(path: PathBuf) -> Result<Self, PathError> {
+        let parent = path.parent().unwrap_or(Path::new("/"));
+        stead_files::private_dir(parent).at("create directory", parent)?;
+        // Fails if the directory already exists.
+        fs::DirBuilder::new().mode(0o700).create(&path).at("create directory", &path)?;
+        Ok(Self(path))
+    }
+    fn commit(self, dir: &Path) -> Result<(), PathError> {
+        stead_files::sync_dir(&self.0).at("write", &self.0)?;
+        fs::rename(&self.0, dir).at("create", dir)?;
+        stead_files::sync_dir(dir.parent().unwrap_or(Path::new("/"))).at("write", dir)
+    }
+}
+
+impl Drop for PartialDir {
+    fn drop(&mut self) {
+        // After `commit`, the path no longer exists.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_partial_backups_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [mine, half] =
+            ["thesis.part", &format!("old.{PARTIAL_EXTENSION}")].map(|name| dir.path().join(name));
+        for folder in [&mine, &half] {
+            fs::create_dir(folder).unwrap();
+            File::open(folder).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        remove_abandoned(&dir.path().join("new"));
+        assert_eq!((mine.exists(), half.exists()), (true, false));
+    }
+}

@@ -1,0 +1,558 @@
+//! Evacuates a member and restores it afterwards.
+//!
+//! Instances are moved by an ordinary rebalance, so placement rules, preflight checks and the journal all apply. The
+//! engine then marks the member as evacuated, which keeps its scheduler from using it. The instances to bring back are
+//! stored in the cluster ([`record`]). Every step is idempotent, so an interrupted command resumes when it is run
+//! again.
+
+mod remaining;
+
+use crate::{
+    facts::GatherOptions,
+    maintenance::{record, record::EvacuationRecord},
+    plan,
+    plan::{ClusterPlan, ObserveOptions, PlanError, goal::Goal},
+    rebalance,
+    rebalance::{
+        Clock, Event, Outcome, RebalanceError, Request, Summary, is_busy,
+        journal::{Journal, JournalError},
+        now_s,
+    },
+};
+use remaining::Shutdown;
+use serde::Serialize;
+use std::{collections::BTreeSet, fmt, time::Duration};
+use stead_incus::{
+    Client, Error,
+    requests::cluster::MemberAction,
+    types::{Member, MemberPut},
+};
+use stead_model::{Failure, FailureKind, format::FormatError};
+use stead_placement::{
+    plan::{Move, Violation},
+    snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
+};
+use tokio::sync::watch;
+
+/// Maximum number of drain rounds. Another round is needed if instances are created on the member during a drain.
+const MAX_ROUNDS: usize = 3;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time allowed for a restored member to come online, which covers two heartbeats.
+const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What happens to an instance that remains on an evacuated member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Disposition {
+    /// The instance is already stopped.
+    Idle,
+    /// The instance's `cluster.evacuate` setting requests a stop until the member is restored.
+    #[serde(rename = "stops-as-asked")]
+    StopsByPolicy,
+    /// The instance is running and cannot be moved.
+    #[serde(rename = "stuck")]
+    Unmovable,
+    /// The instance is running and cannot be moved, and stopping it would delete it.
+    #[serde(rename = "lost")]
+    Ephemeral,
+}
+
+/// An instance that remains on an evacuated member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RemainingInstance {
+    pub instance: InstanceId,
+    #[serde(rename = "fate")]
+    pub disposition: Disposition,
+    /// The reason why the instance is not moved.
+    #[serde(rename = "why")]
+    pub reason: String,
+}
+
+impl fmt::Display for RemainingInstance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { instance, reason, .. } = self;
+        match self.disposition {
+            Disposition::Idle => write!(f, "{instance} is already stopped and will not be moved: {reason}"),
+            Disposition::StopsByPolicy => {
+                write!(
+                    f,
+                    "{instance} is stopped until the member is restored, as set by its cluster.evacuate"
+                )
+            }
+            Disposition::Ephemeral if !reason.contains("ephemeral") => {
+                write!(
+                    f,
+                    "{instance} is running and cannot be moved: {reason}; it is ephemeral, so stopping it would delete it"
+                )
+            }
+            Disposition::Unmovable | Disposition::Ephemeral => {
+                write!(f, "{instance} is running and cannot be moved: {reason}")
+            }
+        }
+    }
+}
+
+/// The plan for evacuating a member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Evacuation {
+    pub member: MemberName,
+    pub moves: Vec<Move>,
+    #[serde(rename = "staying")]
+    pub remaining: Vec<RemainingInstance>,
+}
+
+impl Evacuation {
+    /// Derives the evacuation from a plan that drains `member`.
+    pub fn from_plan(member: &MemberName, planned: &ClusterPlan) -> Self {
+        let plan = &planned.plan;
+        let leaves: BTreeSet<&InstanceId> =
+            plan.moves.iter().filter(|m| m.from == *member).map(|m| &m.instance).collect();
+        let here = planned.snapshot.instances.iter().filter(|i| i.member == *member);
+        let mut remaining: Vec<RemainingInstance> = here
+            .filter(|i| !leaves.contains(&i.workload.id))
+            .map(|i| {
+                let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if *instance == i.workload.id);
+                let refusal = plan.report.refusals.iter().find(|r| about(&r.violation));
+                let reason = refusal.map_or_else(|| "no member has enough capacity for it".to_owned(), |r| r.why.clone());
+                RemainingInstance { instance: i.workload.id.clone(), disposition: disposition_of(i), reason }
+            })
+            .collect();
+        remaining.sort_by(|a, b| a.instance.cmp(&b.instance));
+        Self { member: member.clone(), moves: plan.moves.clone(), remaining }
+    }
+
+    /// Returns an evacuation without moves in which the given instances remain.
+    #[cfg(test)]
+    pub(crate) fn example(member: &str, remaining: &[(&str, Disposition)]) -> Self {
+        let remaining = remaining.iter().map(|(name, disposition)| RemainingInstance {
+            instance: InstanceId { project: "default".into(), name: (*name).into() },
+            disposition: *disposition,
+            reason: "it is pinned to its member".into(),
+        });
+        Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
+    }
+
+    /// Returns the instances that block the evacuation. With `stop_unmovable`, only ephemeral instances do.
+    pub fn blockers(&self, stop_unmovable: bool) -> Vec<&RemainingInstance> {
+        self.remaining
+            .iter()
+            .filter(|s| {
+                s.disposition == Disposition::Ephemeral
+                    || s.disposition == Disposition::Unmovable && !stop_unmovable
+            })
+            .collect()
+    }
+}
+
+fn disposition_of(instance: &Instance) -> Disposition {
+    match instance.evacuation {
+        _ if !instance.running => Disposition::Idle,
+        _ if instance.ephemeral => Disposition::Ephemeral,
+        Wish::Stop => Disposition::StopsByPolicy,
+        _ => Disposition::Unmovable,
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum EvacuationError {
+    #[error("member {0} not found in the cluster")]
+    NoMember(MemberName),
+    #[error("member {0} is offline")]
+    Offline(MemberName),
+    /// Running instances can be neither moved nor stopped.
+    #[error("cannot evacuate {member}: {}", obstacles.join("; "))]
+    Blocked {
+        member: MemberName,
+        /// A description of each blocking instance.
+        obstacles: Vec<String>,
+        /// Whether `--stop` would unblock the evacuation.
+        stop_helps: bool,
+    },
+    /// The engine's evacuation would move instances that must remain.
+    #[error("cannot evacuate {member}: the server does not support evacuation modes and cannot safely leave these \
+     instances in place: {}", instances.join(", "))]
+    NoEvacuationMode { member: MemberName, instances: Vec<String> },
+    /// A member's evacuation record is invalid or was written by a newer release.
+    #[error("cannot read {} of {member}", record::KEY)]
+    Record {
+        member: MemberName,
+        #[source]
+        source: FormatError,
+    },
+    #[error("cannot stop {instance} as its cluster.evacuate specifies")]
+    Stop {
+        instance: InstanceId,
+        #[source]
+        source: Box<Error>,
+    },
+    /// The engine's evacuation failed. It may already have stopped some of the remaining instances.
+    #[error("the server failed to mark {member} as evacuated")]
+    Mark {
+        member: MemberName,
+        #[source]
+        source: Box<Error>,
+    },
+    /// The engine's restore would stop ephemeral instances in order to move them back.
+    #[error("restoring {member} would stop, and therefore delete, these ephemeral instances: {}", instances.join(", "))]
+    RestoreDeletes { member: MemberName, instances: Vec<String> },
+    #[error(transparent)]
+    Plan(#[from] PlanError),
+    #[error(transparent)]
+    Rebalance(#[from] RebalanceError),
+    #[error(transparent)]
+    Journal(#[from] JournalError),
+    #[error("cannot {action}")]
+    Request {
+        action: &'static str,
+        #[source]
+        source: Box<Error>,
+    },
+}
+
+impl Failure for EvacuationError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::NoMember(_) => FailureKind::BadInput,
+            Self::Plan(source) => source.failure_kind(),
+            Self::Rebalance(source) => source.failure_kind(),
+            Self::Journal(source) => source.failure_kind(),
+            Self::Request { source, .. } => source.failure_kind(),
+            Self::Offline(_)
+            | Self::Blocked { .. }
+            | Self::NoEvacuationMode { .. }
+            | Self::Stop { .. }
+            | Self::Record { .. }
+            | Self::Mark { .. }
+            | Self::RestoreDeletes { .. } => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Offline(member) => {
+                Some(format!("start or repair {member} first; `stead fleet health` shows what is wrong"))
+            }
+            Self::Blocked { stop_helps: true, .. } => Some(
+                "fix the causes above, or pass --stop to stop these instances until the member is restored"
+                    .into(),
+            ),
+            Self::Blocked { .. } | Self::RestoreDeletes { .. } => Some(
+                "stopping an ephemeral instance deletes it; wait until it exits, or set `ephemeral: false` \
+                 with `incus config edit` or `lxc config edit`"
+                    .into(),
+            ),
+            Self::NoEvacuationMode { .. } => {
+                Some("set cluster.evacuate=stop on these instances and rerun the command".into())
+            }
+            Self::Stop { .. } | Self::Mark { .. } => Some(
+                "fix the cause and rerun the command, or run `stead fleet restore` to start the instances \
+                 that were stopped"
+                    .into(),
+            ),
+            Self::Plan(source) => source.hint(),
+            Self::Rebalance(source) => source.hint(),
+            Self::Journal(source) => source.hint(),
+            Self::Request { source, .. } => source.hint(),
+            Self::NoMember(_) | Self::Record { .. } => None,
+        }
+    }
+}
+
+fn request_failed(action: &'static str) -> impl Fn(Error) -> EvacuationError {
+    move |e| EvacuationError::Request { action, source: Box::new(e) }
+}
+
+/// The result of an evacuation or a restore.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Report {
+    pub summary: Summary,
+    /// The instances that were not moved, each with an explanation.
+    pub remaining: Vec<(InstanceId, String)>,
+    /// Whether the member is now evacuated, or restored with all its instances.
+    pub is_done: bool,
+}
+
+/// Plans the evacuation of `member` without changing anything.
+pub async fn plan_evacuation(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+    on_wait: &dyn Fn(String),
+) -> Result<Evacuation, EvacuationError> {
+    let Request { client, policy, journals, shell, .. } = request;
+    let listed = get_member(client, member).await?;
+    if listed.status == "Offline" {
+        return Err(EvacuationError::Offline(member.clone()));
+    }
+    rebalance::check_records(client).await?;
+    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
+    let learned =
+        Journal::peek(journals, &server.environment.certificate_fingerprint)?.active_rejections(now_s(clock));
+    let options = ObserveOptions {
+        gather: GatherOptions { cache_dir: Some(journals), on_wait },
+        shell,
+        rejections: &learned,
+    };
+    let planned = plan::for_cluster(client, policy, &Goal::Drain(member.clone()), options).await?;
+    Ok(Evacuation::from_plan(member, &planned))
+}
+
+/// Moves all instances off a member and marks it as evacuated. The goal in `request` is ignored.
+///
+/// With `stop_unmovable`, running instances that cannot be moved are stopped until the member is restored. Blocking
+/// instances are detected before anything is stopped. Failed moves are listed in the report and are not errors.
+pub async fn evacuate(
+    request: Request<'_>,
+    member: &MemberName,
+    stop_unmovable: bool,
+    clock: Clock<'_>,
+    stop: watch::Receiver<bool>,
+    emit: &dyn Fn(Event),
+) -> Result<Report, EvacuationError> {
+    let client = request.client;
+    let goal = Goal::Drain(member.clone());
+    let on_wait = |who| emit(Event::Waiting(who));
+    let mut report = Report::default();
+    let mut evacuation = Box::pin(plan_evacuation(request, member, clock, &on_wait)).await?;
+    for _ in 0..MAX_ROUNDS {
+        Box::pin(check_evacuation(client, &evacuation, stop_unmovable)).await?;
+        let here: BTreeSet<InstanceId> =
+            evacuation.moves.iter().filter(|m| m.from == *member).map(|m| m.instance.clone()).collect();
+        let members = client.members().await.map_err(request_failed("list the cluster's members"))?;
+        members.iter().try_for_each(check_record)?;
+        update_member(client, member, |now| record::begin(now, &here, &members)).await?;
+        let moved =
+            Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop.clone(), emit))
+                .await?;
+        let is_moved = |o: &Outcome| matches!(o, Outcome::Moved { .. } | Outcome::AlreadyThere);
+        let mut failed = moved.summary.moves.clone();
+        failed.retain(|(planned, outcome)| planned.from == *member && !is_moved(outcome));
+        report.summary.moves.extend(moved.summary.moves);
+        report.summary.pending_restarts = moved.summary.pending_restarts;
+        if !failed.is_empty() && !stop_unmovable {
+            return Ok(report);
+        }
+        // Plan again, because instances may have been created on the member with an explicit target.
+        evacuation = Box::pin(plan_evacuation(request, member, clock, &on_wait)).await?;
+        if !failed.is_empty() {
+            Box::pin(keep_failed(request, &mut evacuation, &failed)).await?;
+            break;
+        }
+        if evacuation.moves.is_empty() {
+            break;
+        }
+    }
+    if *stop.borrow() || evacuation.moves.iter().any(|m| m.from == *member) {
+        return Ok(report);
+    }
+    if let Some(shutdown) = Box::pin(check_evacuation(client, &evacuation, stop_unmovable)).await? {
+        Box::pin(shutdown.apply(client, member)).await?;
+    }
+    let outcome = |s: &RemainingInstance| match s.disposition {
+        Disposition::Unmovable => {
+            format!("{} is stopped until the member is restored: {}", s.instance, s.reason)
+        }
+        _ => s.to_string(),
+    };
+    report.remaining = evacuation.remaining.iter().map(|s| (s.instance.clone(), outcome(s))).collect();
+    report.is_done = true;
+    Ok(report)
+}
+
+/// Reclassifies instances whose moves failed as remaining on the member. Skips an instance if stopping it would
+/// interrupt a running operation or a slow shutdown.
+async fn keep_failed(
+    request: Request<'_>,
+    evacuation: &mut Evacuation,
+    failed: &[(Move, Outcome)],
+) -> Result<(), EvacuationError> {
+    let client = request.client;
+    let server = client.server_info().await.map_err(request_failed("get the server's information"))?;
+    let past = Journal::peek(request.journals, &server.environment.certificate_fingerprint)?;
+    for (Move { instance, .. }, outcome) in failed {
+        let Outcome::Failed(reason) = outcome else { continue };
+        let InstanceId { project, name } = instance;
+        if !evacuation.moves.iter().any(|m| m.instance == *instance)
+            || past.pending_restarts.iter().any(|debt| debt.instance == *instance)
+            || is_busy(client, project, name).await.map_err(request_failed("list the running operations"))?
+        {
+            continue;
+        }
+        let now = client.instance(project, name).await.map_err(request_failed("get an instance"))?.value;
+        let disposition = match (crate::instance::power::may_run(&now), now.ephemeral) {
+            (false, _) => Disposition::Idle,
+            (true, true) => Disposition::Ephemeral,
+            (true, false) => Disposition::Unmovable,
+        };
+        evacuation.moves.retain(|m| m.instance != *instance);
+        evacuation.remaining.push(RemainingInstance {
+            instance: instance.clone(),
+            disposition,
+            reason: reason.clone(),
+        });
+    }
+    Ok(())
+}
+
+/// Fails if an instance blocks the evacuation. Otherwise returns the final shutdown step, or `None` if the member is
+/// already evacuated.
+async fn check_evacuation(
+    client: &Client,
+    evacuation: &Evacuation,
+    stop_unmovable: bool,
+) -> Result<Option<Shutdown>, EvacuationError> {
+    let member = evacuation.member.clone();
+    let obstacles = evacuation.blockers(stop_unmovable);
+    if !obstacles.is_empty() {
+        return Err(EvacuationError::Blocked {
+            member,
+            stop_helps: obstacles.iter().all(|s| s.disposition == Disposition::Unmovable),
+            obstacles: obstacles.iter().map(ToString::to_string).collect(),
+        });
+    }
+    if get_member(client, &member).await?.status == "Evacuated" {
+        return Ok(None);
+    }
+    Shutdown::plan(client, evacuation).await.map(Some)
+}
+
+/// Restores a member and moves back the instances that its evacuation moved away.
+///
+/// Instances that cannot start or return are listed in the report and are not errors. The next restore retries them.
+pub async fn restore(
+    request: Request<'_>,
+    member: &MemberName,
+    clock: Clock<'_>,
+    stop: watch::Receiver<bool>,
+    emit: &dyn Fn(Event),
+) -> Result<Report, EvacuationError> {
+    let client = request.client;
+    // A daemon that is killed during an evacuation leaves its member in the status `Evacuating`.
+    if matches!(get_member(client, member).await?.status.as_str(), "Evacuated" | "Evacuating") {
+        Box::pin(remaining::restore_member(client, member)).await?;
+    }
+    wait_until_online(client, member).await?;
+    let not_started = Box::pin(remaining::start_recorded(client, member)).await?;
+    update_member(client, member, record::restore_scheduler).await?;
+    let instances = EvacuationRecord::of(&get_member(client, member).await?).unwrap_or_default().instances;
+    if instances.is_empty() {
+        let (is_done, summary) =
+            (not_started.is_empty(), Summary { moves: Vec::new(), pending_restarts: not_started });
+        return Ok(Report { summary, remaining: Vec::new(), is_done });
+    }
+    let goal = Goal::Return { member: member.clone(), instances: instances.clone() };
+    let mut moved =
+        Box::pin(rebalance::rebalance(Request { goal: &goal, ..request }, clock, stop, emit)).await?;
+    let now = client.instances().await.map_err(request_failed("list the cluster's instances"))?;
+    let away: BTreeSet<InstanceId> = now
+        .iter()
+        .filter(|i| i.location != member.0)
+        .map(crate::observe::snapshot::id_of)
+        .filter(|id| instances.contains(id))
+        .collect();
+    update_member(client, member, |now| record::with_instances(now, &away)).await?;
+    let reason = |id: &InstanceId| {
+        let about = |v: &Violation| matches!(v, Violation::Misplaced { instance, .. } if instance == id);
+        let refusal = moved.plan.report.refusals.iter().find(|r| about(&r.violation));
+        refusal.map_or_else(|| "its move did not complete".to_owned(), |r| r.why.clone())
+    };
+    let remaining = away
+        .iter()
+        .map(|id| (id.clone(), format!("{id} was not moved back to {member}: {}", reason(id))))
+        .collect();
+    let is_done = away.is_empty() && not_started.is_empty();
+    moved.summary.pending_restarts.extend(not_started);
+    Ok(Report { summary: moved.summary, remaining, is_done })
+}
+
+/// Asks the engine to evacuate or restore a member. A request from an interrupted run may still complete first, so
+/// errors such as "Cluster member is already restored" count as success.
+async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Result<(), Error> {
+    match client.set_member_state(&member.0, action).await {
+        Err(e) if e.is_done_already() => Ok(()),
+        marked => marked,
+    }
+}
+
+/// Waits until the cluster reports a restored member as online, which it must be to receive instances.
+async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
+    let deadline = tokio::time::Instant::now() + ONLINE_TIMEOUT;
+    while get_member(client, member).await?.status != "Online" {
+        if tokio::time::Instant::now() > deadline {
+            return Err(EvacuationError::Offline(member.clone()));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn get_member(client: &Client, member: &MemberName) -> Result<Member, EvacuationError> {
+    match client.member(&member.0).await {
+        Ok(member) => check_record(&member.value).map(|()| member.value),
+        Err(e) if e.is_not_found() => Err(EvacuationError::NoMember(member.clone())),
+        Err(e) => Err(request_failed("get the member")(e)),
+    }
+}
+
+fn check_record(member: &Member) -> Result<(), EvacuationError> {
+    let unreadable = |source| EvacuationError::Record { member: member.server_name.as_str().into(), source };
+    EvacuationRecord::read(member).map(drop).map_err(unreadable)
+}
+
+async fn update_member(
+    client: &Client,
+    member: &MemberName,
+    changed: impl Fn(&Member) -> MemberPut,
+) -> Result<(), EvacuationError> {
+    let done = client.change_member(&member.0, changed).await;
+    done.map_err(request_failed("save the evacuation record in the member's configuration"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_placement::{Policy, Snapshot};
+
+    /// Plans the drain of a member that has one instance of each kind, next to an empty member.
+    fn planned() -> ClusterPlan {
+        let member = |name| {
+            serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",
+                "memory_mib": 8192, "cpu_milli": 64_000 })
+        };
+        let instance = |name: &str, more: serde_json::Value| {
+            let mut i = serde_json::json!({ "workload": { "id": { "project": "default", "name": name }, "kind": "container",
+                "architecture": "x86_64", "limits": { "memory_mib": 512 } },
+                "member": "a", "running": true, "migration": "stopped", "size_mib": 100 });
+            i.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+            i
+        };
+        let all = serde_json::json!({ "members": [member("a"), member("b")], "instances": [
+            instance("free", serde_json::json!({})),
+            instance("device", serde_json::json!({ "pinned": true })),
+            instance("off", serde_json::json!({ "pinned": true, "running": false })),
+            instance("job", serde_json::json!({ "ephemeral": true })),
+            instance("cache", serde_json::json!({ "evacuation": "stop" })),
+        ]});
+        let snapshot = Snapshot::from_json("s.json", &all.to_string()).unwrap();
+        let aimed = Goal::Drain("a".into()).plan(&snapshot, &Policy::default()).unwrap();
+        ClusterPlan { fingerprint: "f00".into(), snapshot: aimed.snapshot, plan: aimed.plan }
+    }
+
+    #[test]
+    fn remaining_instances_are_classified() {
+        let evacuation = Evacuation::from_plan(&"a".into(), &planned());
+        let lines: Vec<String> = evacuation.remaining.iter().map(ToString::to_string).collect();
+        insta::assert_snapshot!(lines.join("\n"), @r"
+            cache is stopped until the member is restored: its cluster.evacuate says so
+            device runs and cannot be moved: it is tied to its member
+            job runs and cannot be moved: it is ephemeral: stopping it for a move would delete it
+            off is stopped and stays: it is tied to its member
+            ");
+        let names =
+            |stop| evacuation.blockers(stop).iter().map(|s| s.instance.to_string()).collect::<Vec<_>>();
+        assert_eq!(
+            (names(false), names(true)),
+            (vec!["device".into(), "job".into()], vec!["job".to_owned()])
+        );
+        assert_eq!(evacuation.moves.len(), 1);
+    }
+}

@@ -1,0 +1,152 @@
+//! The record of an evacuation, stored in the member's configuration so that any operator can restore the member.
+//!
+//! The functions here compute the updated member configuration, including the setting that disables the engine's
+//! scheduler. They do no I/O.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use stead_incus::types::{Member, MemberPut};
+use stead_model::{
+    format,
+    format::{Format, FormatError, Stored},
+};
+use stead_placement::snapshot::InstanceId;
+
+/// The member configuration key that holds the record.
+pub const KEY: &str = "user.stead.evacuation";
+/// The engine's setting that controls automatic placement on a member.
+const SCHEDULER: &str = "scheduler.instance";
+/// Allows only instances that target the member explicitly.
+const MANUAL: &str = "manual";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct EvacuationRecord {
+    /// The value of `scheduler.instance` before the evacuation, or empty if it was unset. `None` once it has been
+    /// restored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scheduler: Option<String>,
+    /// The instances to move back when the member is restored.
+    pub instances: BTreeSet<InstanceId>,
+    /// Instances that were stopped on the member. `restore` starts them if the engine does not.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub stopped: BTreeSet<InstanceId>,
+}
+
+impl Stored for EvacuationRecord {
+    const FORMAT: Format = Format::implicit("evacuation record");
+}
+
+impl EvacuationRecord {
+    /// Reads a member's record, if it has one.
+    ///
+    /// # Errors
+    /// Fails if the record is invalid or was written by a newer release. This module never overwrites such a record.
+    pub fn read(member: &Member) -> Result<Option<Self>, FormatError> {
+        member.config.get(KEY).map(format::decode).transpose()
+    }
+
+    /// Returns the record of a member that has already passed [`Self::read`].
+    pub(crate) fn of(member: &Member) -> Option<Self> {
+        Self::read(member).ok().flatten()
+    }
+}
+
+/// Disables automatic placement on the member and adds the instances in `here` to its record. Instances that already
+/// belong to another evacuated member are not added.
+pub fn begin(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) -> MemberPut {
+    let mut record = EvacuationRecord::of(member).unwrap_or_default();
+    let elsewhere: BTreeSet<InstanceId> = others
+        .iter()
+        .filter(|other| other.server_name != member.server_name)
+        .filter_map(EvacuationRecord::of)
+        .flat_map(|record| record.instances)
+        .collect();
+    record.instances.extend(here.difference(&elsewhere).cloned());
+    let mut changed = member.writable();
+    let before = changed.config.insert(SCHEDULER.to_owned(), MANUAL.to_owned());
+    if record.scheduler.is_none() {
+        // This is a new evacuation, so entries that an earlier restore failed to start are stale.
+        record.stopped.clear();
+    }
+    record.scheduler.get_or_insert(before.unwrap_or_default());
+    with_record(changed, &record)
+}
+
+/// Restores the member's original `scheduler.instance` setting.
+pub fn restore_scheduler(member: &Member) -> MemberPut {
+    let mut changed = member.writable();
+    let Some(mut record) = EvacuationRecord::of(member) else { return changed };
+    match record.scheduler.take().as_deref() {
+        None => {}
+        Some("") => drop(changed.config.remove(SCHEDULER)),
+        Some(before) => drop(changed.config.insert(SCHEDULER.to_owned(), before.to_owned())),
+    }
+    with_record(changed, &record)
+}
+
+/// Replaces the instances to move back. The record is removed when it becomes empty.
+pub fn with_instances(member: &Member, instances: &BTreeSet<InstanceId>) -> MemberPut {
+    let record =
+        EvacuationRecord { instances: instances.clone(), ..EvacuationRecord::of(member).unwrap_or_default() };
+    with_record(member.writable(), &record)
+}
+
+/// Applies `change` to [`EvacuationRecord::stopped`].
+pub fn with_stopped(member: &Member, change: impl FnOnce(&mut BTreeSet<InstanceId>)) -> MemberPut {
+    let before = EvacuationRecord::of(member).unwrap_or_default();
+    let mut record = before.clone();
+    change(&mut record.stopped);
+    if record == before { member.writable() } else { with_record(member.writable(), &record) }
+}
+
+fn with_record(mut member: MemberPut, record: &EvacuationRecord) -> MemberPut {
+    if member.config.get(KEY).is_some_and(|text| format::decode::<EvacuationRecord>(text).is_err()) {
+        return member;
+    }
+    match *record == EvacuationRecord::default() {
+        true => drop(member.config.remove(KEY)),
+        false => {
+            let text = format::encode(record).expect("an evacuation record always serializes").to_string();
+            member.config.insert(KEY.to_owned(), text);
+        }
+    }
+    member
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ids(names: &[&str]) -> BTreeSet<InstanceId> {
+        names.iter().map(|n| InstanceId { project: "default".into(), name: (*n).into() }).collect()
+    }
+    fn with(name: &str, put: MemberPut) -> Member {
+        Member { server_name: name.into(), config: put.config, groups: put.groups, ..Member::default() }
+    }
+
+    #[test]
+    fn restore_returns_the_member_to_its_original_config() {
+        for before in [None, Some("group"), Some("manual")] {
+            let mut member = Member { server_name: "a".into(), ..Member::default() };
+            member.config.extend(before.map(|v| (SCHEDULER.to_owned(), v.to_owned())));
+            let began = with("a", begin(&member, &ids(&["x"]), &[]));
+            assert_eq!(began.config[SCHEDULER], "manual");
+            // Rerun after an interruption: x has left and y is still there.
+            let again = with("a", begin(&began, &ids(&["y"]), &[]));
+            assert_eq!(EvacuationRecord::of(&again).unwrap().instances, ids(&["x", "y"]));
+            let open = with("a", restore_scheduler(&again));
+            assert_eq!(open.config.get(SCHEDULER).map(String::as_str), before);
+            assert_eq!(with("a", restore_scheduler(&open)), open);
+            assert_eq!(with("a", with_instances(&open, &ids(&[]))), member);
+        }
+    }
+
+    #[test]
+    fn instance_returns_only_to_its_original_member() {
+        let a = with("a", begin(&Member { server_name: "a".into(), ..Member::default() }, &ids(&["x"]), &[]));
+        let b = Member { server_name: "b".into(), ..Member::default() };
+        let b = with("b", begin(&b, &ids(&["x", "y"]), &[a, b.clone()]));
+        assert_eq!(EvacuationRecord::of(&b).unwrap().instances, ids(&["y"]));
+    }
+}

@@ -1,0 +1,311 @@
+//! Collects the volumes, interfaces and projects that instances depend on, and finds the members that lack them.
+//!
+//! The planner and the preflight check of a move share these constraints. Capacity is left to `stead-placement`.
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use stead_incus::{
+    Client, Error, Feature, Scope,
+    mobility::{MoveRules, is_dependent},
+    requests,
+    types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
+};
+use stead_placement::snapshot::{Bar, MemberName, PoolName};
+
+/// Number of requests in flight.
+const CONCURRENCY: usize = 8;
+
+/// The volumes of one storage pool.
+#[derive(Debug, Clone, Default)]
+pub struct Volumes {
+    all: Vec<Volume>,
+    /// Lookup keys: (is an instance volume, member, project, name without the snapshot suffix).
+    index: HashSet<(bool, String, String, String)>,
+}
+
+impl Volumes {
+    pub fn new(all: Vec<Volume>) -> Self {
+        let key = |v: &Volume| {
+            let is_instance = is_instance_volume(v);
+            (is_instance || v.kind == "custom").then(|| {
+                (
+                    is_instance,
+                    v.location.clone(),
+                    project_or_default(&v.project).to_owned(),
+                    base(&v.name).to_owned(),
+                )
+            })
+        };
+        let at = all.iter().filter_map(key).collect();
+        Self { all, index: at }
+    }
+
+    fn has(&self, is_instance: bool, member: &str, project: &str, name: &str) -> bool {
+        self.index.contains(&(is_instance, member.to_owned(), project.to_owned(), name.to_owned()))
+    }
+}
+
+/// The storage, networks and projects of a cluster.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterResources {
+    pub pools: Vec<StoragePool>,
+    /// The volumes of each member-local pool, by pool name.
+    pub volumes: BTreeMap<String, Volumes>,
+    /// The networks of all projects.
+    pub networks: Vec<Network>,
+    pub projects: Vec<Project>,
+    /// (member, interface) pairs where a member lacks the parent interface of some instance's NIC.
+    pub missing_parents: BTreeSet<(String, String)>,
+    /// Decides which instances can leave their members, and which pools are shared.
+    pub rules: MoveRules,
+}
+
+impl ClusterResources {
+    /// Collects the resources that `instances` need on `members`, which must be online.
+    pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
+        let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
+        let networks = networks_of(client, &projects).await?;
+        let rules = MoveRules::gather(client, &pools, &networks).await?;
+        let mut volumes = BTreeMap::new();
+        for pool in pools.iter().filter(|p| !rules.is_shared(&p.name)) {
+            volumes
+                .insert(pool.name.clone(), Volumes::new(client.volumes_of_all(&pool.name, &projects).await?));
+        }
+        let parents: BTreeSet<&str> = instances.iter().flat_map(|i| parents(&i.expanded_devices)).collect();
+        let mut without_parent = BTreeSet::new();
+        if !parents.is_empty() && client.has(Feature::NetworkState).await? {
+            let pairs = members.iter().flat_map(|m| parents.iter().map(move |p| (*m, *p)));
+            let found: Vec<Option<(String, String)>> = stream::iter(pairs)
+                .map(|(member, parent)| async move {
+                    match client.network_state("default", parent, Some(member)).await {
+                        Err(e) if e.is_not_found() => Ok(Some((member.to_owned(), parent.to_owned()))),
+                        // Some interface types report no state, so other API errors do not exclude the member.
+                        Ok(_) | Err(Error::Api { .. } | Error::Shape { .. }) => Ok(None),
+                        Err(e) => Err(e),
+                    }
+                })
+                .buffered(CONCURRENCY)
+                .try_collect()
+                .await?;
+            without_parent = found.into_iter().flatten().collect();
+        }
+        Ok(Self { pools, volumes, networks, projects, missing_parents: without_parent, rules })
+    }
+
+    /// Returns whether all members can access the pool.
+    pub fn is_shared(&self, pool: &str) -> bool {
+        self.rules.is_shared(pool)
+    }
+
+    /// Returns whether an instance's root pool supports the engine's refresh migration (`nearLiveMigrationSupported` in
+    /// Incus).
+    pub fn supports_refresh(&self, instance: &Instance) -> bool {
+        let pool = instance.root_pool().and_then(|name| self.pools.iter().find(|p| p.name == name));
+        pool.is_some_and(|p| self.is_shared(&p.name) || ["btrfs", "zfs"].contains(&p.driver.as_str()))
+    }
+
+    /// Returns the constraint that prevents moving `instance` to `member`, if there is one.
+    pub fn constraint(&self, instance: &Instance, member: &Member) -> Option<Bar> {
+        let name = member.server_name.as_str();
+        let project = project_of(instance);
+        if self.projects.iter().any(|p| p.name == project && p.excludes(member)) {
+            return Some(Bar::Project(project.to_owned()));
+        }
+        for (pool, source) in disks(&instance.expanded_devices) {
+            let Some(volumes) = self.volumes.get(pool) else { continue };
+            match source.map(base) {
+                Some(volume) if !volumes.has(false, name, self.volume_project(project), volume) => {
+                    return Some(Bar::Volume { pool: PoolName(pool.to_owned()), name: volume.to_owned() });
+                }
+                None if volumes.has(true, name, project, &instance.name) => {
+                    return Some(Bar::LeftOver(PoolName(pool.to_owned())));
+                }
+                _ => {}
+            }
+        }
+        parents(&instance.expanded_devices)
+            .find(|parent| self.missing_parents.contains(&(name.to_owned(), (*parent).to_owned())))
+            .map(|parent| Bar::Parent(parent.to_owned()))
+    }
+
+    /// Returns the constraint for every member that cannot accept `instance`.
+    pub fn constraints(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Bar> {
+        let others = members.iter().filter(|m| m.server_name != instance.location);
+        others
+            .filter_map(|m| Some((MemberName(m.server_name.clone()), self.constraint(instance, m)?)))
+            .collect()
+    }
+
+    /// Finds leftover volumes: those named after an instance that is on another member. Returns (pool, volume,
+    /// instance).
+    pub fn leftover_volumes<'a>(
+        &'a self,
+        instances: &'a [Instance],
+    ) -> Vec<(&'a str, &'a Volume, &'a Instance)> {
+        let known: HashMap<(&str, &str), &Instance> =
+            instances.iter().map(|i| ((project_of(i), i.name.as_str()), i)).collect();
+        let mut found = Vec::new();
+        for (pool, volumes) in &self.volumes {
+            for v in volumes.all.iter().filter(|v| is_instance_volume(v) && !v.name.contains('/')) {
+                let of = known.get(&(project_or_default(&v.project), v.name.as_str()));
+                if let Some(i) = of.filter(|i| !v.location.is_empty() && v.location != i.location) {
+                    found.push((pool.as_str(), v, *i));
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the project that stores the custom volumes of `project`.
+    fn volume_project<'a>(&self, project: &'a str) -> &'a str {
+        let own = self.projects.iter().any(|p| p.name == project && p.is("features.storage.volumes"));
+        if own { project } else { "default" }
+    }
+}
+
+async fn networks_of(client: &Client, projects: &[Project]) -> Result<Vec<Network>, Error> {
+    if client.has(Feature::NetworksAllProjects).await? {
+        return client.list(&requests::networks::list(Scope::AllProjects)).await;
+    }
+    let mut all = Vec::new();
+    for project in projects {
+        // Projects without their own networks list those of the default project. The duplicates are harmless.
+        all.extend(client.networks(&project.name).await?);
+    }
+    Ok(all)
+}
+
+/// Returns an instance's project, which old servers omit for the default project.
+pub fn project_of(instance: &Instance) -> &str {
+    project_or_default(&instance.project)
+}
+
+fn is_instance_volume(volume: &Volume) -> bool {
+    matches!(volume.kind.as_str(), "container" | "virtual-machine")
+}
+
+/// Old servers omit the project of a volume.
+fn project_or_default(project: &str) -> &str {
+    if project.is_empty() { "default" } else { project }
+}
+
+/// Strips the snapshot suffix from a volume name.
+fn base(name: &str) -> &str {
+    name.split('/').next().unwrap_or(name)
+}
+
+/// Lists the disks in storage pools as (pool, custom volume), with `None` for the root disk. Dependent volumes are
+/// skipped because they move with the instance.
+fn disks(devices: &Devices) -> impl Iterator<Item = (&str, Option<&str>)> {
+    devices.values().filter(|d| d.get("type").is_some_and(|t| t == "disk") && !is_dependent(d)).filter_map(
+        |d| {
+            let pool = d.get("pool").map(String::as_str).filter(|p| !p.is_empty())?;
+            Some((pool, d.get("source").map(String::as_str).filter(|s| !s.is_empty())))
+        },
+    )
+}
+
+/// Lists the host interfaces that NICs are attached to with `parent`.
+fn parents(devices: &Devices) -> impl Iterator<Item = &str> {
+    devices
+        .values()
+        .filter(|d| d.get("type").is_some_and(|t| t == "nic") && d.contains_key("nictype"))
+        .filter_map(|d| d.get("parent").map(String::as_str).filter(|p| !p.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use stead_incus::types::Config;
+
+    fn map(pairs: &[(&str, &str)]) -> Config {
+        pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect()
+    }
+    fn volume(kind: &str, name: &str, location: &str) -> Volume {
+        Volume {
+            kind: kind.into(),
+            name: name.into(),
+            location: location.into(),
+            project: "p".into(),
+            ..Volume::default()
+        }
+    }
+    fn member(name: &str, groups: &[&str]) -> Member {
+        let groups = groups.iter().map(|g| (*g).to_owned()).collect();
+        Member { server_name: name.into(), groups, ..Member::default() }
+    }
+    fn instance(devices: &[&[(&str, &str)]]) -> Instance {
+        let devices = devices.iter().enumerate().map(|(n, d)| (format!("d{n}"), map(d)));
+        Instance {
+            name: "c1".into(),
+            project: "p".into(),
+            location: "a".into(),
+            expanded_devices: devices.collect(),
+            ..Instance::default()
+        }
+    }
+    const ROOT: &[(&str, &str)] = &[("type", "disk"), ("path", "/"), ("pool", "local")];
+
+    fn resources(volumes: Vec<Volume>, project: &[(&str, &str)]) -> ClusterResources {
+        let project = &[project, &[("features.storage.volumes", "Yes")]].concat();
+        ClusterResources {
+            volumes: BTreeMap::from([("local".into(), Volumes::new(volumes))]),
+            projects: vec![Project { name: "p".into(), config: map(project), ..Project::default() }],
+            missing_parents: BTreeSet::from([("b".into(), "br7".into())]),
+            ..ClusterResources::default()
+        }
+    }
+
+    #[test]
+    fn missing_resources_exclude_members() {
+        let (a, b) = (member("a", &["default"]), member("b", &["default", "east"]));
+        let data: &[(&str, &str)] =
+            &[("type", "disk"), ("path", "/srv"), ("pool", "local"), ("source", "data/snap")];
+        let with_data = instance(&[ROOT, data]);
+        let lacking = resources(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
+        let want = Bar::Volume { pool: PoolName("local".into()), name: "data".into() };
+        assert_eq!(lacking.constraint(&with_data, &b), Some(want.clone()));
+        // A volume with the same name in another project does not count.
+        let mut other_project = volume("custom", "data", "b");
+        other_project.project = "other".into();
+        assert_eq!(resources(vec![other_project], &[]).constraint(&with_data, &b), Some(want));
+        let has = resources(vec![volume("custom", "data", "b")], &[]);
+        assert_eq!(has.constraint(&with_data, &b), None);
+
+        let nic: &[(&str, &str)] = &[("type", "nic"), ("nictype", "macvlan"), ("parent", "br7")];
+        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &b), Some(Bar::Parent("br7".into())));
+        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &a), None);
+        let managed: &[(&str, &str)] = &[("type", "nic"), ("network", "br7")];
+        assert_eq!(has.constraint(&instance(&[ROOT, managed]), &b), None);
+
+        let east = [("restricted", "true"), ("restricted.cluster.groups", "east, west")];
+        assert_eq!(
+            resources(vec![], &east).constraint(&instance(&[ROOT]), &a),
+            Some(Bar::Project("p".into()))
+        );
+        assert_eq!(resources(vec![], &east).constraint(&instance(&[ROOT]), &b), None);
+        assert_eq!(resources(vec![], &east[1..]).constraint(&instance(&[ROOT]), &a), None);
+    }
+
+    #[test]
+    fn volume_on_a_second_member_is_a_leftover() {
+        let (b, c) = (member("b", &[]), member("c", &[]));
+        let i = instance(&[ROOT]);
+        let g = resources(
+            vec![
+                volume("container", "c1", "a"),
+                volume("container", "c1", "b"),
+                volume("container", "c1/s", "c"),
+                volume("custom", "c1", "d"),
+            ],
+            &[],
+        );
+        let left = Some(Bar::LeftOver(PoolName("local".into())));
+        assert_eq!((g.constraint(&i, &b), g.constraint(&i, &c)), (left.clone(), left));
+        assert_eq!(g.constraint(&i, &member("d", &[])), None);
+        let all = [i];
+        let found: Vec<_> =
+            g.leftover_volumes(&all).into_iter().map(|(_, v, _)| v.location.as_str()).collect();
+        assert_eq!(found, ["b"]);
+    }
+}

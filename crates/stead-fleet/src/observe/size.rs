@@ -1,0 +1,176 @@
+//! Measures how much data a move will copy, for instances whose size the engine does not report.
+//!
+//! Callers decide how to treat an unknown size: the planner estimates its cost, and a bandwidth limit rejects it.
+
+use crate::{
+    facts::Facts,
+    observe::{resources::project_of, snapshot::disks},
+    shell::Shell,
+};
+use std::collections::BTreeMap;
+use stead_incus::{Client, Error, Feature, types::Instance};
+use stead_placement::snapshot::InstanceId;
+
+/// The size of a root disk, as far as it is known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Size {
+    /// `None` if unknown.
+    pub mib: Option<u64>,
+    /// A lower bound.
+    pub at_least_mib: u64,
+}
+
+/// Measures an instance's root disk. Disks on shared storage and attached volumes are not copied and count as zero.
+/// `images` caches image sizes between calls.
+///
+/// A server that cannot measure a volume is not an error.
+pub async fn measure(
+    client: &Client,
+    facts: &Facts,
+    shell: &dyn Shell,
+    images: &mut ImageSizes,
+    instance: &Instance,
+) -> Result<Size, Error> {
+    for (device, pool, limit) in disks(&instance.expanded_devices) {
+        let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
+        if is_root && !facts.resources.is_shared(pool) {
+            let size = measure_root(client, shell, images, pool, instance).await?;
+            // Fall back to the disk's size limit, which is an upper bound.
+            return Ok(Size { mib: size.mib.or((limit > 0).then_some(limit)), ..size });
+        }
+    }
+    Ok(Size { mib: Some(0), at_least_mib: 0 })
+}
+
+/// Measures a root disk in `pool`, using the volume's state, then `du`, then the image size as a lower bound.
+pub async fn measure_root(
+    client: &Client,
+    shell: &dyn Shell,
+    images: &mut ImageSizes,
+    pool: &str,
+    instance: &Instance,
+) -> Result<Size, Error> {
+    let measured = match volume_usage(client, pool, instance).await? {
+        Some(mib) => Some(mib),
+        None => du_usage(client, shell, pool, instance).await,
+    };
+    let at_least_mib = match measured {
+        Some(mib) => mib,
+        None => image_size(client, images, instance).await?,
+    };
+    Ok(Size { mib: measured, at_least_mib })
+}
+
+async fn volume_usage(client: &Client, pool: &str, instance: &Instance) -> Result<Option<u64>, Error> {
+    if !client.has(Feature::VolumeState).await? {
+        return Ok(None);
+    }
+    let (project, name) = (project_of(instance), &instance.name);
+    let kind = if instance.kind == "virtual-machine" { "virtual-machine" } else { "container" };
+    match client.volume_state(pool, project, kind, name, Some(&instance.location)).await {
+        Ok(state) => Ok(state.usage.map(|u| u.used).filter(|used| *used > 0).map(mib)),
+        // Drivers that cannot measure usage report that with various errors.
+        Err(Error::Api { .. } | Error::Shape { .. }) => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+/// Runs `du` on the member. Sparse files and shared extents can only make the result too large.
+async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instance) -> Option<u64> {
+    if !shell.reaches(&instance.location) {
+        return None;
+    }
+    let directory = client.dialect().facts().directory;
+    let path = volume_path(directory, pool, instance)?;
+    let mut argv = ["du", "-s", "-k", path.as_str()].map(str::to_owned).to_vec();
+    if instance.snapshots.as_ref().is_some_and(|s| !s.is_empty()) {
+        // Snapshots are copied too.
+        argv.push(snapshots_path(&path));
+    }
+    let output = shell.run(&instance.location, &argv).await.ok().filter(|output| output.code == 0)?;
+    let kib = output.stdout.lines().map(|line| line.split_whitespace().next()?.parse::<u64>().ok());
+    Some(kib.sum::<Option<u64>>()?.div_ceil(1 << 10))
+}
+
+/// Returns the path of an instance's volume on its member: `<directory>/storage-pools/POOL/containers/NAME`. Outside
+/// the default project, the name is prefixed with the project. Returns `None` if a name is not a safe path component.
+pub fn volume_path(directory: &str, pool: &str, instance: &Instance) -> Option<String> {
+    let project = project_of(instance);
+    let plain = |name: &str| !name.is_empty() && !name.contains('/') && !name.starts_with('.');
+    if ![pool, project, &instance.name].into_iter().all(plain) {
+        return None;
+    }
+    let kind = if instance.kind == "virtual-machine" { "virtual-machines" } else { "containers" };
+    let name = match project {
+        "default" => instance.name.clone(),
+        project => format!("{project}_{}", instance.name),
+    };
+    Some(format!("{directory}/storage-pools/{pool}/{kind}/{name}"))
+}
+
+/// Returns the directory that holds the snapshots of the volume at `path`.
+pub fn snapshots_path(path: &str) -> String {
+    path.replacen("/containers/", "/containers-snapshots/", 1).replacen(
+        "/virtual-machines/",
+        "/virtual-machines-snapshots/",
+        1,
+    )
+}
+
+/// Returns the compressed size of an instance's base image, which is a lower bound for the instance.
+async fn image_size(client: &Client, images: &mut ImageSizes, instance: &Instance) -> Result<u64, Error> {
+    let project = project_of(instance);
+    let Some(fingerprint) = instance.config.get("volatile.base_image") else { return Ok(0) };
+    let key = (project.to_owned(), fingerprint.clone());
+    if let Some(known) = images.get(&key) {
+        return Ok(*known);
+    }
+    let size = match client.image(project, fingerprint).await {
+        Ok(image) => mib(image.value.size),
+        // The image may have been deleted.
+        Err(Error::Api { .. } | Error::Shape { .. } | Error::NoETag { .. }) => 0,
+        Err(e) => return Err(e),
+    };
+    images.insert(key, size);
+    Ok(size)
+}
+
+fn mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
+}
+
+/// Image sizes in MiB, keyed by project and fingerprint.
+pub type ImageSizes = BTreeMap<(String, String), u64>;
+
+/// Measured sizes by instance.
+pub type Sizes = BTreeMap<InstanceId, Size>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_paths_match_the_engine_layout() {
+        let at = |project: &str, kind: &str, name: &str| {
+            let instance = Instance {
+                name: name.into(),
+                project: project.into(),
+                kind: kind.into(),
+                ..Instance::default()
+            };
+            volume_path("/var/lib/incus", "default", &instance)
+        };
+        assert_eq!(
+            at("", "container", "c1").as_deref(),
+            Some("/var/lib/incus/storage-pools/default/containers/c1")
+        );
+        assert_eq!(
+            at("web", "virtual-machine", "v1").as_deref(),
+            Some("/var/lib/incus/storage-pools/default/virtual-machines/web_v1")
+        );
+        assert_eq!(
+            [at("", "container", "../x"), at("a/b", "container", "c"), at("", "container", "")],
+            [None, None, None]
+        );
+    }
+}

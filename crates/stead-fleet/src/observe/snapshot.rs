@@ -1,0 +1,237 @@
+//! Converts [`Facts`] into the snapshot that `stead-placement` plans with.
+//!
+//! Limits become amounts, and devices become constraints. This module does no I/O.
+
+use crate::{
+    facts::{Facts, MemberFacts},
+    instance::{power, units},
+    observe::{
+        resources::project_of,
+        size::{Size, Sizes},
+        usage::demand,
+    },
+    rebalance::belongs_to,
+    sysctl::requirements::Requirements,
+};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
+use stead_model::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
+use stead_placement::snapshot::{
+    Amounts, Bar, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState, Migration,
+    PoolName, Schedulable, Snapshot, Workload,
+};
+
+/// The key in which the engine stores the cluster group that an instance was created for.
+pub(crate) const CLUSTER_GROUP: &str = "volatile.cluster.group";
+
+/// Members that rejected an instance for a reason that the API does not show.
+pub type Rejections = BTreeMap<(InstanceId, MemberName), Bar>;
+
+/// Builds a snapshot from the facts alone.
+pub fn snapshot(facts: &Facts) -> Snapshot {
+    snapshot_with(facts, &Sizes::new(), &Rejections::new())
+}
+
+/// Builds a snapshot that includes measured sizes and recorded rejections.
+pub fn snapshot_with(facts: &Facts, sizes: &Sizes, rejections: &Rejections) -> Snapshot {
+    let members: Vec<Member> = facts.members.iter().map(|m| member(m, facts)).collect();
+    let memory: HashMap<&str, u64> = members.iter().map(|m| (m.name.0.as_str(), m.memory_mib)).collect();
+    let mut instances: Vec<Instance> = facts
+        .instances
+        .iter()
+        .filter(|i| belongs_to(i).is_none())
+        .map(|i| instance(i, facts, memory.get(i.location.as_str()).copied().unwrap_or(0)))
+        .collect();
+    for i in &mut instances {
+        if let Some(size) = sizes.get(&i.workload.id).filter(|_| i.size_mib.is_none()) {
+            (i.size_mib, i.at_least_mib) = (size.mib, size.at_least_mib);
+        }
+    }
+    for ((id, member), bar) in rejections {
+        let found = instances.iter_mut().find(|i| i.workload.id == *id && i.member != *member);
+        if let Some(i) = found {
+            i.workload.barred.entry(member.clone()).or_insert_with(|| bar.clone());
+        }
+    }
+    Snapshot { members, instances }
+}
+
+pub fn id_of(instance: &EngineInstance) -> InstanceId {
+    InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
+}
+
+fn member(m: &MemberFacts, facts: &Facts) -> Member {
+    let name = &m.member.server_name;
+    let on_member = |locations: &[String]| locations.is_empty() || locations.contains(name);
+    let pools = facts.resources.pools.iter().filter(|p| on_member(&p.locations)).map(|pool| {
+        let space = m.state.as_ref().and_then(|s| s.storage_pools.get(&pool.name));
+        let size = space
+            .map(|s| s.space.total >> 20)
+            .filter(|total| *total > 0 && !facts.resources.is_shared(&pool.name));
+        (PoolName(pool.name.clone()), size)
+    });
+    let networks = facts
+        .resources
+        .networks
+        .iter()
+        .filter(|n| n.managed && on_member(&n.locations))
+        .map(|n| n.name.clone());
+    // `architectureSupportedPersonalities` in the engines' shared/osarch.
+    let personalities: &[&str] = match m.member.architecture.as_str() {
+        "x86_64" => &["i686"],
+        "armv7l" => &["armv6l"],
+        "armv8l" => &["armv6l", "armv7l"],
+        "aarch64" => &["armv6l", "armv7l", "armv8l"],
+        "ppc64" => &["ppc"],
+        "mips64" => &["mips"],
+        _ => &[],
+    };
+    let mut architectures = BTreeSet::from([m.member.architecture.clone()]);
+    architectures.extend(personalities.iter().map(|name| (*name).to_owned()));
+    Member {
+        name: MemberName(name.clone()),
+        architectures,
+        state: match m.member.status.as_str() {
+            _ if !m.is_responding() => MemberState::Offline,
+            "Online" => MemberState::Online,
+            "Evacuated" | "Evacuating" | "Restoring" => MemberState::Evacuated,
+            "Blocked" => MemberState::Blocked,
+            _ => MemberState::Offline,
+        },
+        schedulable: match m.member.config.get("scheduler.instance").map(String::as_str) {
+            Some("manual") => Schedulable::Manual,
+            Some("group") => Schedulable::Group,
+            _ => Schedulable::All,
+        },
+        cluster_groups: m.member.groups.iter().cloned().collect(),
+        domain: domain(&m.member),
+        roles: m.member.roles.iter().cloned().collect(),
+        virtual_machines: facts.virtual_machines,
+        memory_mib: m.resources.as_ref().map_or(0, |r| r.memory.total >> 20),
+        cpu_milli: m.resources.as_ref().map_or(0, |r| r.cpu.total.saturating_mul(1000)),
+        pools_mib: pools.collect(),
+        networks: networks.collect(),
+    }
+}
+
+/// Returns a member's failure domain. Stead's setting takes precedence over the engine's, where `default` means unset.
+fn domain(member: &EngineMember) -> Option<String> {
+    let configured = member.config.get(DOMAIN).filter(|name| !name.is_empty());
+    let engine = Some(&member.failure_domain).filter(|name| !["", "default"].contains(&name.as_str()));
+    configured.or(engine).cloned()
+}
+
+fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
+    let running = power::is_running(i);
+    let kind = match i.kind.as_str() {
+        "virtual-machine" => InstanceKind::VirtualMachine,
+        _ => InstanceKind::Container,
+    };
+    let usage = |n: i64| u64::try_from(n).ok().filter(|n| *n > 0).map(|n| n.div_ceil(1 << 20));
+    let state = i.state.as_ref();
+    let Size { mib: size_mib, at_least_mib } = size(i, facts);
+    let mut workload =
+        workload(id_of(i), kind, &i.architecture, &i.expanded_config, &i.expanded_devices, member_mib);
+    workload.barred = facts.kernels.constraints(&Requirements::parse(&i.expanded_config));
+    workload.barred.extend(facts.resources.constraints(i, &facts.all_members()));
+    // Ignore a cluster group that has been deleted; the engine keeps its name on the instance.
+    workload.cluster_group.take_if(|group| !facts.members.iter().any(|m| m.member.groups.contains(group)));
+    let waiting = facts.usage.pressure.get(&i.location).copied().unwrap_or_default();
+    let memory = state.and_then(|s| usage(s.memory.usage));
+    let cpu = facts.usage.cpu_milli.get(&workload.id);
+    let measured = Amounts {
+        memory_mib: memory.map(|used| demand(used, waiting.memory)),
+        cpu_milli: cpu.map(|used| demand(*used, waiting.cpu)),
+    };
+    Instance {
+        workload,
+        member: MemberName(i.location.clone()),
+        running,
+        resumes: power::was_stopped_by_evacuation(i, facts.member(&i.location)),
+        ephemeral: i.ephemeral,
+        // An unknown value pins the instance but does not request a stop.
+        evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
+        pinned: facts.resources.rules.tie(i).is_some(),
+        terraform: i.expanded_config.contains_key(TERRAFORM),
+        migration: migration(i, kind, running, facts),
+        size_mib,
+        at_least_mib,
+        measured,
+    }
+}
+
+/// Returns how much a move copies: the root disk if its pool is local. Attached volumes are not copied.
+fn size(i: &EngineInstance, facts: &Facts) -> Size {
+    let usage = |n: i64| u64::try_from(n).ok().filter(|n| *n > 0).map(|n| n.div_ceil(1 << 20));
+    let mut size = Size { mib: Some(0), at_least_mib: 0 };
+    for (device, pool, _) in disks(&i.expanded_devices) {
+        let is_root = i.expanded_devices[device].get("path").is_some_and(|p| p == "/");
+        if is_root && !facts.resources.is_shared(pool) {
+            let used = i.state.as_ref().and_then(|s| s.disk.get(device)).and_then(|d| usage(d.usage));
+            size.mib = size.mib.zip(used).map(|(sum, used)| sum + used);
+        }
+    }
+    size
+}
+
+/// Builds the workload of an instance from its expanded configuration and devices. `member_mib` is the base for memory
+/// percentages.
+pub fn workload(
+    id: InstanceId,
+    kind: InstanceKind,
+    architecture: &str,
+    config: &Config,
+    devices: &Devices,
+    member_mib: u64,
+) -> Workload {
+    let mut disk_mib: BTreeMap<PoolName, u64> = BTreeMap::new();
+    for (_, pool, size) in disks(devices) {
+        let sum = disk_mib.entry(PoolName(pool.to_owned())).or_default();
+        *sum = sum.saturating_add(size).min(MAX_AMOUNT);
+    }
+    let networks = devices.values().filter_map(|d| d.get("network").cloned());
+    let settings = config.iter().filter(|(key, _)| key.starts_with("user.stead."));
+    Workload {
+        id,
+        kind,
+        architecture: architecture.to_owned(),
+        cluster_group: config.get(CLUSTER_GROUP).filter(|g| !g.is_empty()).cloned(),
+        limits: limits(config, member_mib),
+        disk_mib,
+        networks: networks.collect(),
+        settings: settings.map(|(key, value)| (key.clone(), value.clone())).collect(),
+        barred: BTreeMap::new(),
+    }
+}
+
+/// Parses an instance's CPU and memory limits.
+pub fn limits(config: &Config, member_mib: u64) -> Amounts {
+    let get = |key: &str| config.get(key).map(String::as_str).filter(|v| !v.is_empty());
+    // Clamp the values, so that an absurd limit set by a project's user cannot break planning for the whole cluster.
+    let possible = |amount: u64| amount.min(MAX_AMOUNT);
+    let threads = get("limits.cpu").and_then(units::cpu_milli);
+    let allowed = get("limits.cpu.allowance").and_then(|text| units::allowance_milli(text, threads));
+    Amounts {
+        memory_mib: get("limits.memory").and_then(|text| units::memory_mib(text, member_mib)).map(possible),
+        cpu_milli: threads.into_iter().chain(allowed).min().map(possible),
+    }
+}
+
+/// Lists the disks in storage pools as (device, pool, size limit in MiB). The limit is 0 if unset.
+pub(crate) fn disks(devices: &Devices) -> impl Iterator<Item = (&str, &str, u64)> {
+    devices.iter().filter(|(_, d)| d.get("type").is_some_and(|t| t == "disk")).filter_map(|(name, d)| {
+        let size = d.get("size").and_then(|s| units::mib(s)).unwrap_or(0);
+        Some((name.as_str(), d.get("pool")?.as_str(), size))
+    })
+}
+
+fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Facts) -> Migration {
+    match (kind, running) {
+        (_, false) => Migration::Stopped,
+        (InstanceKind::VirtualMachine, true) if i.moves_live() => Migration::Live,
+        (InstanceKind::Container, true) if facts.refresh_migration && facts.resources.supports_refresh(i) => {
+            Migration::Refresh
+        }
+        _ => Migration::Stopped,
+    }
+}

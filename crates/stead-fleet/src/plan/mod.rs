@@ -1,0 +1,163 @@
+//! Observes a cluster, computes a placement plan for it, and verifies the plan.
+//!
+//! The planner and the checker themselves are in `stead-placement`.
+
+pub mod goal;
+
+use crate::{
+    facts,
+    facts::{Facts, FactsError, GatherOptions},
+    observe::{
+        size,
+        size::{ImageSizes, Sizes},
+        snapshot::{Rejections, id_of, snapshot_with},
+        usage,
+    },
+    plan::goal::{Goal, GoalPlan},
+    shell::{NoShell, Shell},
+    sysctl::Kernels,
+};
+use std::collections::HashMap;
+use stead_incus::{Client, Error};
+use stead_model::{Failure, FailureKind};
+use stead_placement::{Plan, Policy, Snapshot, check, plan, plan::Violation, snapshot::SnapshotError};
+
+/// Maximum number of times to replan after measuring the instances that a plan moves.
+const MAX_ROUNDS: usize = 4;
+
+/// A verified plan for the observed state of a cluster.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ClusterPlan {
+    /// SHA-256 fingerprint of the cluster certificate.
+    pub fingerprint: String,
+    /// The snapshot that the plan is based on.
+    pub snapshot: Snapshot,
+    pub plan: Plan,
+}
+
+/// Options for observing a cluster before planning.
+#[derive(Clone, Copy)]
+pub struct ObserveOptions<'a> {
+    pub gather: GatherOptions<'a>,
+    pub shell: &'a dyn Shell,
+    /// Members that have recently rejected an instance.
+    pub rejections: &'a Rejections,
+}
+
+impl std::fmt::Debug for ObserveOptions<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ObserveOptions").field("gather", &self.gather).finish_non_exhaustive()
+    }
+}
+
+impl ObserveOptions<'_> {
+    /// Uses only the API, without a shell, a cache or progress messages.
+    pub const API_ONLY: Self =
+        Self { gather: GatherOptions::QUIET, shell: &NoShell, rejections: &Rejections::new() };
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PlanError {
+    #[error(transparent)]
+    Facts(#[from] FactsError),
+    #[error("cannot get the sizes of the instances")]
+    Size(#[source] Box<Error>),
+    #[error("the cluster reported an inconsistent state")]
+    Inconsistent(#[source] SnapshotError),
+    /// The policy drains a member that does not exist. Ignoring a mistyped name would leave the intended member
+    /// undrained.
+    #[error("the policy drains {0}, which is not a member of the cluster")]
+    NoMember(String),
+    /// The independent checker rejected the plan.
+    #[error("the plan violates the placement rules: {}", .0.join("; "))]
+    Refused(Vec<String>),
+}
+
+impl Failure for PlanError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Facts(source) => source.failure_kind(),
+            Self::Size(source) => source.failure_kind(),
+            Self::Inconsistent(_) => FailureKind::Failed,
+            Self::NoMember(_) => FailureKind::BadInput,
+            Self::Refused(_) => FailureKind::Internal,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Facts(source) => source.hint(),
+            _ => None,
+        }
+    }
+}
+
+/// Computes and verifies a plan for a snapshot, without contacting the cluster.
+pub fn for_snapshot(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, PlanError> {
+    check_drain_names(snapshot, policy)?;
+    let plan = plan(snapshot, policy).map_err(PlanError::Inconsistent)?;
+    verify(snapshot, policy, &plan)?;
+    Ok(plan)
+}
+
+fn check_drain_names(snapshot: &Snapshot, policy: &Policy) -> Result<(), PlanError> {
+    let unknown = policy.drain.iter().find(|name| !snapshot.members.iter().any(|m| m.name == **name));
+    unknown.map_or(Ok(()), |name| Err(PlanError::NoMember(name.to_string())))
+}
+
+fn verify(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), PlanError> {
+    check(snapshot, policy, plan)
+        .map_err(|faults| PlanError::Refused(faults.iter().map(ToString::to_string).collect()))
+}
+
+/// Observes the cluster, then computes and verifies a plan. Instances that the plan moves are measured if the engine
+/// did not report their size.
+pub async fn for_cluster(
+    client: &Client,
+    policy: &Policy,
+    goal: &Goal,
+    options: ObserveOptions<'_>,
+) -> Result<ClusterPlan, PlanError> {
+    let mut facts = facts::gather(client, options.gather).await?;
+    facts.usage = usage::measure(client, &facts, policy, options.shell, options.gather.cache_dir).await;
+    let kernels =
+        Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;
+    facts.kernels = kernels;
+    let (mut sizes, mut images) = (Sizes::new(), ImageSizes::new());
+    let mut rounds = 0;
+    let GoalPlan { snapshot, policy, mut plan } = loop {
+        let snapshot = snapshot_with(&facts, &sizes, options.rejections);
+        check_drain_names(&snapshot, policy)?;
+        let planned = goal.plan(&snapshot, policy).map_err(PlanError::Inconsistent)?;
+        let unknown: Vec<_> = planned
+            .plan
+            .moves
+            .iter()
+            .filter(|m| m.size_mib.is_none() && !sizes.contains_key(&m.instance))
+            .map(|m| m.instance.clone())
+            .collect();
+        rounds += 1;
+        if unknown.is_empty() || rounds > MAX_ROUNDS {
+            break planned;
+        }
+        for instance in facts.instances.iter().filter(|i| unknown.contains(&id_of(i))) {
+            let size = size::measure(client, &facts, options.shell, &mut images, instance).await;
+            sizes.insert(id_of(instance), size.map_err(|e| PlanError::Size(Box::new(e)))?);
+        }
+    };
+    verify(&snapshot, &policy, &plan)?;
+    explain_ties(&mut plan, &facts);
+    Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan })
+}
+
+/// Adds the cause to each refusal about a pinned instance. The snapshot records only that the instance is pinned.
+fn explain_ties(plan: &mut Plan, facts: &Facts) {
+    let ties: HashMap<_, _> =
+        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.tie(i)?))).collect();
+    for refusal in &mut plan.report.refusals {
+        if let Violation::Misplaced { instance, .. } = &refusal.violation
+            && let Some(tie) = ties.get(instance)
+        {
+            refusal.why = format!("{}: {tie}", refusal.why);
+        }
+    }
+}

@@ -1,0 +1,507 @@
+//! The copy-and-refresh move, for running containers on servers without refresh migration. The container is copied
+//! while it runs, and is stopped only to copy the remaining changes.
+//!
+//! ```text
+//! on the source          on the target
+//! c1                     stead-copy-of-c1      copy while c1 runs; stop c1; copy the changes
+//! stead-original-of-c1   c1                    swap the names; give the copy c1's identity; start it
+//!                       c1                    once it runs, delete the original
+//! ```
+//!
+//! The names alone show how to recover from any of these states ([`Mover::undo_swap`]). If the copy has never run, the
+//! original gets its name back. Otherwise the original is deleted. Autostart is disabled on both in the meantime, so
+//! two running instances never share a MAC address.
+//!
+//! [`super::method`] decides which instances qualify, and [`super::mover`] performs the rest of the move.
+
+use super::{
+    Event, is_busy,
+    method::{MoveMethod, move_method, project_obstacle},
+    mover::{MoveState, Mover, RetryReason, ends, id, now_s},
+};
+use crate::{instance::power, observe::snapshot::id_of};
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use stead_incus::{
+    Client, Dialect, Error, Feature, Scope, Tagged,
+    requests::{
+        instances,
+        instances::{Detail, InstanceSource, NewInstance},
+    },
+    types::{Config, Instance, InstancePut},
+};
+use stead_model::{
+    format,
+    format::{Format, FormatError, Stored},
+    instance::IDENTITY,
+};
+use stead_placement::{plan::Move, snapshot::InstanceId};
+
+/// Name prefix of a copy that is in progress.
+pub(super) const COPY_PREFIX: &str = "stead-copy-of-";
+/// Name prefix of an original whose copy has taken its name.
+const ORIGINAL_PREFIX: &str = "stead-original-of-";
+
+/// The snapshot that serves as the base for copying the remaining changes.
+pub(super) const BASE_SNAPSHOT: &str = "stead-move";
+/// Seconds after which the engine deletes that snapshot if Stead has not.
+const BASE_EXPIRES_S: u64 = 24 * 3600;
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Parts of the engine's error when a copy does not fit. The preflight check can miss this, because btrfs reserves some
+/// of its free space for metadata.
+const TARGET_IS_FULL: [&str; 2] = ["Failed migration on target", "No space left on device"];
+
+const UUID: &str = "volatile.uuid";
+const AUTOSTART: &str = "boot.autostart";
+const CLOUD_INIT_ID: &str = "volatile.cloud-init.instance-id";
+const TEMPLATE: &str = "volatile.apply_template";
+/// Settings that change during a move and are restored afterwards. Stead disables autostart, and a rename resets the
+/// cloud-init ID.
+const TEMPORARY_KEYS: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
+/// Prefixes of the ID map settings. The copy keeps its own, which its member assigned.
+const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
+
+/// Lists the temporary copies and replaced originals that interrupted moves left behind. The next run deletes the
+/// duplicates.
+pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
+    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
+    Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
+}
+
+/// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.
+pub fn belongs_to(instance: &Instance) -> Option<&str> {
+    let of = moved_name(instance).filter(|_| !power::may_run(instance));
+    of.filter(|name| *name != instance.name)
+}
+
+/// If `instance` is part of a copy-and-refresh move, returns the name of the instance being moved.
+pub fn moved_name(instance: &Instance) -> Option<&str> {
+    let name = instance.name.as_str();
+    let of = name.strip_prefix(COPY_PREFIX).or_else(|| name.strip_prefix(ORIGINAL_PREFIX)).unwrap_or(name);
+    instance.config.contains_key(IDENTITY).then_some(of)
+}
+
+/// Returns whether an interrupted move left both the instance and its copy stopped. `all` lists the instances of its
+/// project.
+pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> bool {
+    let original = format!("{ORIGINAL_PREFIX}{name}");
+    let held: Vec<_> =
+        all.filter(|i| i.config.contains_key(IDENTITY) && (i.name == name || i.name == original)).collect();
+    !held.is_empty() && !held.iter().any(|i| power::may_run(i))
+}
+
+/// Returns the name that an original has while its copy replaces it.
+pub fn name_of_original(name: &str) -> String {
+    format!("{ORIGINAL_PREFIX}{name}")
+}
+
+/// Returns the error for a name that belongs to neither the original nor its copy. Nothing may be renamed, copied or
+/// deleted then.
+fn name_conflict(name: &str) -> RetryReason {
+    RetryReason::Refused(format!(
+        "another instance has taken its name, so it is still named {ORIGINAL_PREFIX}{name}; rename the other instance"
+    ))
+}
+
+/// The value of [`IDENTITY`], which holds the settings to restore after the move.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedSettings {
+    #[serde(rename = "boot.autostart", default, skip_serializing_if = "Option::is_none")]
+    autostart: Option<String>,
+    #[serde(rename = "volatile.cloud-init.instance-id", default, skip_serializing_if = "Option::is_none")]
+    cloud_init_id: Option<String>,
+}
+
+impl Stored for SavedSettings {
+    const FORMAT: Format = Format::implicit("move record");
+}
+
+pub(super) fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, FormatError> {
+    config.get(IDENTITY).map(format::decode).transpose()
+}
+
+/// Fails if the instance has a move record that cannot be read.
+fn readable(instance: Instance) -> Result<Instance, RetryReason> {
+    match saved_settings(&instance.config) {
+        Ok(_) => Ok(instance),
+        Err(e) => Err(RetryReason::Refused(format!("cannot read {IDENTITY} of {}: {e}", instance.name))),
+    }
+}
+
+fn encode_saved_settings(config: &Config) -> String {
+    let [autostart, cloud_init_id] = TEMPORARY_KEYS.map(|key| config.get(key).cloned());
+    format::encode(&SavedSettings { autostart, cloud_init_id }).expect("strings always serialize").to_string()
+}
+
+/// Returns the configuration with autostart disabled and the original settings saved.
+fn with_hold(config: &Config) -> Config {
+    let mut held = config.clone();
+    held.entry(IDENTITY.to_owned()).or_insert_with(|| encode_saved_settings(config));
+    held.insert(AUTOSTART.to_owned(), "false".to_owned());
+    held
+}
+
+/// Returns the configuration from before [`with_hold`], or `None` if it is not on hold.
+fn without_hold(config: &Config) -> Option<Config> {
+    let SavedSettings { autostart, cloud_init_id } = saved_settings(config).ok()??;
+    let gone = |key: &str| TEMPORARY_KEYS.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
+    let mut now: Config =
+        config.iter().filter(|(k, _)| !gone(k)).map(|(k, v)| (k.clone(), v.clone())).collect();
+    let saved = TEMPORARY_KEYS.into_iter().zip([autostart, cloud_init_id]);
+    now.extend(saved.filter_map(|(key, value)| Some((key.to_owned(), value?))));
+    Some(now)
+}
+
+/// Returns the update that gives a copy the identity of its stopped original.
+fn identity(original: &Instance, copy: &Instance) -> InstancePut {
+    let of_files = |key: &str| IDMAPS.iter().any(|idmap| key.starts_with(idmap));
+    let mut same = original.writable();
+    same.config.retain(|key, _| !of_files(key) && key != TEMPLATE);
+    same.config.extend(copy.config.clone().into_iter().filter(|(key, _)| of_files(key)));
+    same
+}
+
+/// Like [`identity`], for a copy that was started before it got its identity. Keeps the volatile keys of the current
+/// boot.
+fn late_identity(original: &Instance, copy: &Instance) -> InstancePut {
+    let of_run = |key: &str| {
+        key.starts_with("volatile.") && (key.ends_with(".host_name") || key.contains(".last_state."))
+    };
+    let mut same = identity(original, copy);
+    same.config.extend(copy.config.clone().into_iter().filter(|(key, _)| of_run(key)));
+    same
+}
+
+/// Returns whether an instance has ever been started.
+fn has_run(instance: &Instance) -> bool {
+    let at = &instance.last_used_at;
+    !(at.is_empty() || ["0001-", "1970-"].iter().any(|never| at.starts_with(never)))
+}
+
+impl<F: Fn(Event)> Mover<'_, F> {
+    /// Replaces a running instance with a stopped copy on the target. Returns false if the engine's move must be used
+    /// instead. In that case the copy has been removed, and the instance may already be stopped.
+    pub(super) async fn replace_with_copy(
+        &self,
+        planned: &Move,
+        state: &mut MoveState,
+    ) -> Result<bool, RetryReason> {
+        // LXD 5.0 sends the entire btrfs volume on every refresh, and a snapshot taken in between breaks the copy
+        // permanently: it can be neither refreshed nor deleted (lxd/storage/drivers/driver_btrfs_volumes.go).
+        if self.client.dialect() == Dialect::Lxd {
+            return Ok(false);
+        }
+        let (project, name) = id(planned);
+        let instance = readable(self.client.instance_full(project, name).await?)?;
+        if self.original(&planned.instance).await?.is_some() {
+            return Err(name_conflict(name));
+        }
+        let runs = power::may_run(&instance);
+        let copy = self.find_instance(project, &format!("{COPY_PREFIX}{name}")).await?;
+        let is_there = copy.as_ref().is_some_and(|c| c.location == planned.to.0);
+        let pools = self.client.storage_pools().await?;
+        let shared = self.client.shared_pools(&pools).await?;
+        let method = match move_method(&instance, &pools, &self.client.networks(project).await?) {
+            _ if instance.root_pool().is_some_and(|pool| shared.contains(pool)) => MoveMethod::SharedStorage,
+            MoveMethod::CopyAndRefresh => {
+                project_obstacle(&instance, &self.client.project(project).await?.value)
+                    .map_or(MoveMethod::CopyAndRefresh, MoveMethod::Stopped)
+            }
+            other => other,
+        };
+        match method {
+            // If an earlier attempt stopped the instance and left no copy, the engine's move is just as fast.
+            MoveMethod::CopyAndRefresh if runs || is_there => {}
+            MoveMethod::Stopped(cause) if runs => return self.fall_back(planned, state, cause).await,
+            _ if state.copied => return self.discard(&planned.instance).await.map(|()| false),
+            _ => return Ok(false),
+        }
+        state.copied = true;
+        if runs {
+            if copy.is_some() && !is_there {
+                self.delete_copy(&planned.instance).await?;
+            }
+            match self.copy_running(planned, &instance).await {
+                // A full target is an error, because the engine's move would fail in the same way.
+                Err(RetryReason::Refused(cause))
+                    if !TARGET_IS_FULL.iter().all(|words| cause.contains(words)) =>
+                {
+                    return self.fall_back(planned, state, cause).await;
+                }
+                done => done?,
+            }
+            self.shut_down(planned, state).await?;
+        }
+        match self.swap(planned).await {
+            Err(RetryReason::Refused(cause)) => self.fall_back(planned, state, cause).await,
+            done => done.map(|()| true),
+        }
+    }
+
+    async fn copy_running(&self, planned: &Move, instance: &Instance) -> Result<(), RetryReason> {
+        let (project, name) = id(planned);
+        let has_base = instance.snapshots.iter().flatten().any(|s| s.name == BASE_SNAPSHOT);
+        let copied = async {
+            if !has_base {
+                let expires_s = now_s(self.clock) + BASE_EXPIRES_S;
+                let expires = Timestamp::from_second(expires_s.try_into().unwrap_or(i64::MAX)).ok();
+                let expires = match self.client.has(Feature::SnapshotExpiry).await? {
+                    true => expires.map(|at| at.to_string()),
+                    false => None,
+                };
+                let snapshot =
+                    instances::create_snapshot(project, name, BASE_SNAPSHOT, false, expires.as_deref());
+                self.client.run(&snapshot, SNAPSHOT_TIMEOUT).await?;
+            }
+            self.copy(planned, instance, true).await?;
+            self.rewrite(project, name, |now| Some(with_hold(&now.config))).await
+        };
+        self.run_request(&ends(planned), copied).await
+    }
+
+    /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
+    async fn copy(&self, planned: &Move, instance: &Instance, with_snapshots: bool) -> Result<(), Error> {
+        let (project, name) = id(planned);
+        let like = NewInstance::like(instance);
+        // Drop Stead's settings so that the copy does not count as a member of a placement group.
+        let config = like.config.into_iter().filter(|(key, _)| !key.starts_with("user.stead."));
+        let new = NewInstance {
+            name: format!("{COPY_PREFIX}{name}"),
+            config: with_hold(&config.collect()),
+            source: InstanceSource::Copy {
+                name: name.to_owned(),
+                project: None,
+                // Without snapshots the engine compares files, but it would also delete the copy's existing snapshots.
+                instance_only: !with_snapshots && instance.snapshots.iter().flatten().next().is_none(),
+                refresh: true,
+                allow_inconsistent: false,
+            },
+            ..like
+        };
+        self.client.create_instance(project, Some(&planned.to.0), &new).await
+    }
+
+    /// Refreshes the copy of a stopped instance, then gives it the instance's name and identity.
+    async fn swap(&self, planned: &Move) -> Result<(), RetryReason> {
+        let (project, name) = id(planned);
+        let exchanged = async {
+            self.rewrite(project, name, |now| {
+                (!now.config.contains_key(IDENTITY)).then(|| with_hold(&now.config))
+            })
+            .await?;
+            let original = self.client.instance_full(project, name).await?;
+            self.copy(planned, &original, false).await?;
+            self.client.rename_instance(project, name, &format!("{ORIGINAL_PREFIX}{name}")).await?;
+            self.client.rename_instance(project, &format!("{COPY_PREFIX}{name}"), name).await?;
+            let Tagged { value: copy, etag } = self.client.instance(project, name).await?;
+            self.client.update_instance(project, name, &identity(&original, &copy), etag).await
+        };
+        self.run_request(&ends(planned), exchanged).await
+    }
+
+    /// Restores the original's name and settings after an interrupted swap, unless the copy has already run. Returns
+    /// whether the original was renamed back.
+    pub(super) async fn undo_swap(&self, instance: &InstanceId) -> Result<bool, RetryReason> {
+        self.undo_swap_if(instance, |copy| !has_run(copy)).await
+    }
+
+    /// Like [`Self::undo_swap`], for a copy that just failed to start. The engines record even a failed start as a use.
+    pub(super) async fn undo_swap_after_failed_start(
+        &self,
+        instance: &InstanceId,
+    ) -> Result<bool, RetryReason> {
+        self.undo_swap_if(instance, |_| true).await
+    }
+
+    async fn undo_swap_if(
+        &self,
+        instance: &InstanceId,
+        is_unused: impl Fn(&Instance) -> bool,
+    ) -> Result<bool, RetryReason> {
+        let InstanceId { project, name } = instance;
+        let [copy, original] = [COPY_PREFIX, ORIGINAL_PREFIX].map(|prefix| format!("{prefix}{name}"));
+        self.wait_until_idle(project, &copy).await?;
+        self.wait_until_idle(project, &original).await?;
+        let is_replaced = self.original(instance).await?.is_some();
+        if is_replaced {
+            match self.find_instance(project, name).await? {
+                Some(now) if !now.config.contains_key(IDENTITY) => return Err(name_conflict(name)),
+                Some(now) if power::may_run(&now) || !is_unused(&now) => return Ok(false),
+                Some(_) => self.client.rename_instance(project, name, &copy).await?,
+                None => {}
+            }
+            self.client.rename_instance(project, &original, name).await?;
+        }
+        // Undo the effects of the rename before the instance starts. Otherwise the hold is released when the move ends.
+        if let Some(now) = self.find_instance(project, name).await?
+            && now.config.contains_key(TEMPLATE)
+            && !power::may_run(&now)
+        {
+            self.release(instance).await?;
+        }
+        Ok(is_replaced)
+    }
+
+    /// Completes a move by deleting the original once the copy runs. Returns false if the copy is not running.
+    pub(super) async fn commit(
+        &self,
+        instance: &InstanceId,
+        state: Option<&mut MoveState>,
+    ) -> Result<bool, RetryReason> {
+        let InstanceId { project, name } = instance;
+        let now = readable(self.client.instance(project, name).await?.value)?;
+        let runs = power::may_run(&now);
+        if let Some(state) = state.filter(|_| runs) {
+            state.end_downtime();
+        }
+        if !now.config.contains_key(IDENTITY) {
+            return Ok(true);
+        }
+        let original = format!("{ORIGINAL_PREFIX}{name}");
+        let concluded = async {
+            if let Some(replaced) = self.original(instance).await? {
+                if !runs {
+                    return Ok(false);
+                }
+                if !power::is_running(&now) {
+                    // The original is deleted only when the copy is known to run.
+                    return Err(RetryReason::Busy(format!("its status is {}", now.status)));
+                }
+                if replaced.config.get(UUID) != now.config.get(UUID) {
+                    self.client.change_instance(project, name, |now| late_identity(&replaced, now)).await?;
+                }
+                self.client.delete_instance(project, &original).await?;
+            }
+            self.delete_base_snapshot(instance).await?;
+            self.release(instance).await.map(|()| true)
+        };
+        concluded.await.map_err(|reason| match reason {
+            // The instance is running, so leave the cleanup to a retry or to the next run.
+            RetryReason::Refused(cause) => {
+                RetryReason::Busy(format!("it is running, but {original} could not be removed: {cause}"))
+            }
+            other => other,
+        })
+    }
+
+    /// Deletes the original of a copy that has already run and is about to start on the same member with the same
+    /// addresses.
+    pub(super) async fn delete_original(
+        &self,
+        InstanceId { project, name }: &InstanceId,
+    ) -> Result<(), RetryReason> {
+        let original = format!("{ORIGINAL_PREFIX}{name}");
+        if let Some(found) = self.find_instance(project, &original).await?
+            && belongs_to(&found).is_some()
+        {
+            self.client.delete_instance(project, &original).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes an unneeded copy and the base snapshot.
+    async fn discard(&self, instance: &InstanceId) -> Result<(), RetryReason> {
+        self.delete_copy(instance).await?;
+        self.delete_base_snapshot(instance).await
+    }
+
+    async fn delete_copy(&self, InstanceId { project, name }: &InstanceId) -> Result<(), RetryReason> {
+        let copy = format!("{COPY_PREFIX}{name}");
+        self.wait_until_idle(project, &copy).await?;
+        if let Some(found) = self.find_instance(project, &copy).await?
+            && belongs_to(&found).is_some()
+        {
+            self.client.delete_instance(project, &copy).await?;
+        }
+        Ok(())
+    }
+
+    /// Cleans up after an abandoned move: deletes the copy if the instance exists, or the original if its copy is
+    /// running.
+    pub(super) async fn clean_up(&self, instance: &InstanceId) -> Result<(), RetryReason> {
+        let InstanceId { project, name } = instance;
+        for name in [name, &format!("{COPY_PREFIX}{name}"), &format!("{ORIGINAL_PREFIX}{name}")] {
+            if is_busy(self.client, project, name).await? {
+                return Ok(());
+            }
+        }
+        if self.find_instance(project, name).await?.is_some() && self.commit(instance, None).await? {
+            self.discard(instance).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the copy and falls back to the engine's move.
+    async fn fall_back(&self, planned: &Move, state: &MoveState, cause: String) -> Result<bool, RetryReason> {
+        if state.copied {
+            self.undo_swap(&planned.instance).await.map_err(RetryReason::stranded)?;
+            match self.discard(&planned.instance).await {
+                // Plans ignore a leftover copy, and the next run tries to delete it again.
+                Ok(()) | Err(RetryReason::Refused(_)) => {}
+                Err(other) => return Err(other),
+            }
+        }
+        (self.emit)(Event::StopsBeforeCopy { planned: planned.clone(), reason: cause });
+        Ok(false)
+    }
+
+    async fn release(&self, instance: &InstanceId) -> Result<(), RetryReason> {
+        let InstanceId { project, name } = instance;
+        // A project with limits or restrictions forbids changing the cloud-init ID. That must not keep the instance stopped.
+        let with_current_id = |now: &Instance| {
+            let mut config = without_hold(&now.config)?;
+            config.extend(now.config.get(CLOUD_INIT_ID).map(|id| (CLOUD_INIT_ID.to_owned(), id.clone())));
+            Some(config)
+        };
+        match self.rewrite(project, name, |now| without_hold(&now.config)).await {
+            Err(Error::Api { message, .. }) if message.ends_with("is forbidden") => {
+                Ok(self.rewrite(project, name, with_current_id).await?)
+            }
+            done => Ok(done?),
+        }
+    }
+
+    async fn delete_base_snapshot(
+        &self,
+        InstanceId { project, name }: &InstanceId,
+    ) -> Result<(), RetryReason> {
+        match self.client.delete_snapshot(project, name, BASE_SNAPSHOT).await {
+            Err(e) if !e.is_not_found() => Err(e.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces an instance's configuration unless `config` returns `None`.
+    async fn rewrite(
+        &self,
+        project: &str,
+        name: &str,
+        config: impl Fn(&Instance) -> Option<Config>,
+    ) -> Result<(), Error> {
+        let changed = |now: &Instance| {
+            let same = now.writable();
+            InstancePut { config: config(now).unwrap_or_else(|| same.config.clone()), ..same }
+        };
+        self.client.change_instance(project, name, changed).await
+    }
+
+    /// Returns the original of an instance if a copy has taken its name.
+    async fn original(
+        &self,
+        InstanceId { project, name }: &InstanceId,
+    ) -> Result<Option<Instance>, RetryReason> {
+        let found = self.find_instance(project, &name_of_original(name)).await?;
+        Ok(found.filter(|found| found.config.contains_key(IDENTITY)))
+    }
+
+    async fn find_instance(&self, project: &str, name: &str) -> Result<Option<Instance>, RetryReason> {
+        match self.client.instance(project, name).await {
+            Ok(found) => readable(found.value).map(Some),
+            Err(e) if e.is_not_found() => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+}

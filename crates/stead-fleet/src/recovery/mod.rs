@@ -1,0 +1,246 @@
+//! Recovers a cluster that has permanently lost its quorum.
+//!
+//! The surviving member with the newest database becomes the only voter, the other survivors rejoin it, and the lost
+//! members are removed. A member that still responds is never treated as lost, because that would split the cluster in
+//! two. The plan is a list of commands to run on members. It is computed from the current state, so an interrupted
+//! recovery resumes when it is run again.
+
+mod apply;
+pub mod inventory;
+mod plan;
+
+pub use apply::recover;
+pub use plan::{Plan, RunMode, Step};
+
+use crate::{
+    daemon::{Daemons, detect_all},
+    database::{
+        backup,
+        backup::{BackupError, Manifest},
+    },
+    health::{ApiState, Health},
+    shell::Shell,
+    upgrade::engine::plan::join_names,
+};
+use inventory::{Disposition, Inventory, Item};
+use serde::Deserialize;
+use std::{collections::BTreeSet, path::Path};
+use stead_model::{Failure, FailureKind, text};
+use stead_placement::snapshot::MemberName;
+
+/// The state of a cluster, as seen through commands on its members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Observed {
+    /// Each member's daemon, or the reason why it could not be detected.
+    pub daemons: Daemons,
+    /// Members whose API or host responds.
+    pub reachable: BTreeSet<MemberName>,
+    /// The database voters, according to the surviving members.
+    pub voters: BTreeSet<MemberName>,
+    pub has_quorum: bool,
+}
+
+/// The raft configuration that `cluster show` prints.
+#[derive(Deserialize)]
+struct RaftConfig {
+    #[serde(default)]
+    members: Vec<RaftMember>,
+}
+
+#[derive(Deserialize)]
+struct RaftMember {
+    #[serde(default)]
+    name: String,
+    #[serde(default)]
+    role: String,
+}
+
+/// Inspects the members' hosts. `local_name` is this host's name, which is tried as a member if no members are known.
+pub async fn observe(shell: &dyn Shell, health: &Health, local_name: &str) -> Observed {
+    let mut names: BTreeSet<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
+    if names.is_empty() {
+        names.insert(MemberName(local_name.to_owned()));
+    }
+    let mut found = detect_all(shell, &names).await;
+    let mut voters = BTreeSet::new();
+    for (member, daemon) in found.iter().filter_map(|(m, d)| Some((m, d.as_ref().ok()?))) {
+        let Ok(output) = shell.run(&member.0, &daemon.show_raft_config()).await else { continue };
+        let config = text::from_yaml::<RaftConfig>("cluster show", &output.stdout);
+        for m in config.into_iter().flat_map(|config| config.members).filter(|m| !m.name.is_empty()) {
+            if m.role == "voter" {
+                voters.insert(MemberName(m.name.clone()));
+            }
+            names.insert(MemberName(m.name));
+        }
+    }
+    let more: Vec<MemberName> = names.iter().filter(|m| !found.contains_key(m)).cloned().collect();
+    found.extend(detect_all(shell, &more).await);
+    let is_reachable = |m: &&MemberName| {
+        let api = health.member(&m.0).and_then(|m| m.api);
+        found[*m].is_ok() || matches!(api, Some(ApiState::Ready | ApiState::Starting | ApiState::Down))
+    };
+    let reachable = names.iter().filter(is_reachable).cloned().collect();
+    Observed { daemons: found, reachable, voters, has_quorum: health.quorum.holds == Some(true) }
+}
+
+/// Reads the inventory from the running cluster or, without a quorum, from the newest database in the backup at `dir`.
+/// Returns `None` if that database has an unknown format.
+pub async fn read_inventory(
+    shell: &dyn Shell,
+    observed: &Observed,
+    copies: &Manifest,
+    dir: &Path,
+) -> Result<Option<Inventory>, RecoveryError> {
+    let (member, _) = plan::newest_copy(copies)?;
+    if let Some(Ok(daemon)) = observed.daemons.get(member).filter(|_| observed.has_quorum) {
+        let inventory = Inventory::query(shell, member, daemon).await;
+        return inventory.map(Some).map_err(|reason| RecoveryError::Query { member: member.clone(), reason });
+    }
+    let copy = dir.join(&copies.members[member].file);
+    let read = tokio::task::spawn_blocking(move || Inventory::from_database(&backup::read_database(&copy)?));
+    Ok(read.await.ok().flatten())
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    #[error("member {0} not found in the cluster")]
+    NoMember(MemberName),
+    #[error("{} {} reachable and cannot be marked as lost", join_names(.0), if .0.len() == 1 { "is" } else { "are" })]
+    Alive(Vec<MemberName>),
+    /// A member is unreachable but was not declared lost.
+    #[error("cannot inspect {member}: {reason}")]
+    Unknown { member: MemberName, reason: String },
+    #[error("no recovery is needed: the surviving members {} are a majority of the database voters", join_names(.0))]
+    Majority(Vec<MemberName>),
+    #[error("no surviving member has a copy of the database")]
+    NoDatabase,
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error("cannot list the contents of the lost members through {member}: {reason}")]
+    Query { member: MemberName, reason: String },
+    /// The engine failed to move an instance off a lost member.
+    #[error("no member was removed, because {} could not be moved: {reason}", item.label())]
+    Move { item: Box<Item>, reason: String },
+    /// The lost members have records that the plan does not list as deleted.
+    #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
+    WouldDelete(Vec<Item>),
+    #[error("{command} failed on {member}: {reason}")]
+    Command { member: MemberName, command: String, reason: String },
+}
+
+impl Failure for RecoveryError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::Backup(source) => source.failure_kind(),
+            Self::NoMember(_) | Self::Alive(_) | Self::Unknown { .. } | Self::Majority(_) => {
+                FailureKind::BadInput
+            }
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        match self {
+            Self::Alive(_) => {
+                Some("start their daemons; if that restores the quorum, no recovery is needed".into())
+            }
+            Self::Unknown { reason, .. } if reason.contains("--shell") => None,
+            Self::Unknown { member, .. } => Some(format!(
+                "start the member, or if it is permanently gone, add --lost {member}, which deletes the \
+                 records of its local instances"
+            )),
+            Self::Majority(_) => {
+                Some("start their daemons; use --lost only for members that are permanently gone".into())
+            }
+            Self::Backup(source) => source.hint(),
+            Self::Command { .. } | Self::Query { .. } => Some("rerun the command to continue".into()),
+            Self::Move { .. } => Some(
+                "the quorum is restored; move the instance to a surviving member with `incus move` or `lxc \
+                 move`, then rerun the command"
+                    .into(),
+            ),
+            Self::WouldDelete(items)
+                if items.iter().any(|item| item.disposition == Disposition::Undecided) =>
+            {
+                Some(
+                    "the quorum is restored and the cluster works with the lost members offline; only the \
+                 engine's `cluster remove --force` can remove them now, and it deletes these records even \
+                 if their data is intact"
+                        .into(),
+                )
+            }
+            Self::WouldDelete(_) => {
+                Some("the quorum is restored; rerun without --yes to review the new plan".into())
+            }
+            Self::NoMember(member) => {
+                Some(format!("if an earlier run has removed {member}, rerun without --lost {member}"))
+            }
+            Self::NoDatabase => None,
+        }
+    }
+}
+
+impl Observed {
+    /// Returns the members that remain when `lost` are removed.
+    ///
+    /// # Errors
+    /// Fails if a member in `lost` is reachable, if any other member is unreachable, or if no recovery is needed.
+    pub fn survivors(&self, lost: &BTreeSet<MemberName>) -> Result<Vec<MemberName>, RecoveryError> {
+        if let Some(unknown) = lost.iter().find(|m| !self.daemons.contains_key(m)) {
+            return Err(RecoveryError::NoMember(unknown.clone()));
+        }
+        let alive: Vec<MemberName> = lost.intersection(&self.reachable).cloned().collect();
+        if !alive.is_empty() {
+            return Err(RecoveryError::Alive(alive));
+        }
+        let left = || self.daemons.iter().filter(|(member, _)| !lost.contains(member));
+        if let Some((member, Err(reason))) = left().find(|(_, daemon)| daemon.is_err()) {
+            return Err(RecoveryError::Unknown { member: member.clone(), reason: reason.clone() });
+        }
+        let voters: Vec<MemberName> = self.voters.difference(lost).cloned().collect();
+        if !self.has_quorum && voters.len() * 2 > self.voters.len() {
+            return Err(RecoveryError::Majority(voters));
+        }
+        Ok(left().map(|(member, _)| member.clone()).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::Daemon;
+    use stead_incus::Dialect;
+
+    pub fn names(all: &[&str]) -> BTreeSet<MemberName> {
+        all.iter().map(|m| MemberName((*m).to_owned())).collect()
+    }
+
+    /// Returns a four-member cluster in which only the given members are reachable.
+    pub fn observed(reachable: &[&str]) -> Observed {
+        let daemon = |name: &MemberName| match reachable.contains(&name.0.as_str()) {
+            true => Ok(Daemon::example(Dialect::Incus)),
+            false => Err("its host is not responding".to_owned()),
+        };
+        Observed {
+            daemons: names(&["a", "b", "c", "d"]).into_iter().map(|m| (m.clone(), daemon(&m))).collect(),
+            reachable: names(reachable),
+            voters: names(&["a", "b", "c"]),
+            has_quorum: false,
+        }
+    }
+
+    #[test]
+    fn reachable_members_cannot_be_declared_lost() {
+        let result = |reachable: &[&str], lost: &[&str]| match observed(reachable).survivors(&names(lost)) {
+            Ok(left) => join_names(&left),
+            Err(e) => e.to_string(),
+        };
+        assert_eq!(result(&["a"], &["b", "c", "d"]), "a");
+        assert_eq!(result(&["a", "b"], &["b", "c", "d"]), "b is reachable and cannot be marked as lost");
+        assert_eq!(result(&["a"], &["b", "c"]), "cannot inspect d: its host is not responding");
+        assert!(
+            result(&["a", "b", "d"], &["c"])
+                .starts_with("no recovery is needed: the surviving members a, b are a majority")
+        );
+        assert_eq!(result(&["a"], &["b", "c", "d", "e"]), "member e not found in the cluster");
+    }
+}

@@ -1,0 +1,558 @@
+//! Executes an engine upgrade plan, saving its progress to disk before each step.
+//!
+//! The only decision made here concerns members that never come back. The upgraded members wait for them with a blocked
+//! API, based on the version that the database records for each member. Writing the new version into a lost member's
+//! record lets the others continue. The lost member stays in the cluster and rejoins once it has been upgraded.
+
+use super::{
+    World,
+    outage::OutageMonitor,
+    plan::{InstallMethod, Observed, Plan, Release, Step, UpgradeOptions},
+    progress::{Progress, ProgressFile},
+};
+use crate::{
+    daemon::{detect_all, sql_list, table_rows},
+    database::{
+        backup,
+        backup::{BackupError, Manifest},
+    },
+    shell::{CommandOutput, MEMBER, Shell},
+    upgrade::host::apply::run_on_member,
+};
+use futures_util::{
+    FutureExt,
+    future::{LocalBoxFuture, join_all},
+};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    pin::pin,
+    time::{Duration, Instant},
+};
+use stead_incus::Client;
+use stead_model::{Failure, FailureKind};
+use stead_os::{PathError, chain};
+use stead_placement::snapshot::MemberName;
+use tokio::time::timeout;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval for checking the first member while its command runs. That can take minutes, and each check runs commands
+/// on the other members.
+const CANARY_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for a database query on one member.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A member that keeps reporting the old version for this long has not been upgraded.
+const UNCHANGED_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of raft entries that a member's backup may lag behind the newest one. Backups are taken in parallel,
+/// members write a few entries per second, and the engines take a snapshot every 1024 entries.
+const MAX_LAG: u64 = 1024;
+
+/// Selects each member's release.
+const RELEASES_QUERY: &str = "SELECT name, schema, api_extensions FROM nodes";
+
+/// Progress of an engine upgrade.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Event {
+    /// An interrupted upgrade is being resumed.
+    Resumed,
+    StepStarted(Step),
+    /// A step failed on some members. The upgrade continues and waits for all of them.
+    PartialFailure(String),
+    Waiting(String),
+    /// The cluster continues without these members.
+    GivingUp(Vec<MemberName>),
+}
+
+/// The result of an engine upgrade.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// The previous version.
+    pub from: String,
+    /// The new version.
+    pub to: String,
+    /// Total time for which the API was unavailable.
+    pub blocked_ms: u64,
+    /// Whether this run observed the entire outage. A resumed run may not have.
+    pub is_complete_measurement: bool,
+    /// The members that were given up on and still need the upgrade.
+    pub remaining: Vec<MemberName>,
+    /// The backup taken before the upgrade.
+    pub backup: PathBuf,
+}
+
+/// A failed engine upgrade. Its progress is saved, so rerunning the command resumes it.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineUpgradeError {
+    #[error("this cluster has an unfinished upgrade with different options")]
+    OptionsDiffer,
+    #[error("cannot upgrade the cluster now: {}", .0.join("; "))]
+    Unsafe(Vec<String>),
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    /// A member's copy of the database lags too far behind.
+    #[error("the database of {member} is {entries} entries behind")]
+    Behind { member: MemberName, entries: u64 },
+    #[error("cannot {step}: {reason}")]
+    Step {
+        step: Step,
+        /// The errors, each prefixed with its member's name.
+        reason: String,
+    },
+    /// The upgrade command did not change the version.
+    #[error("{member} still runs {version}")]
+    Unchanged { member: MemberName, version: String },
+    /// The first member did not start with the new version.
+    #[error("{member} did not start with the new version within {after_s} s: {reason}")]
+    CanaryFailed { member: MemberName, after_s: u64, reason: String },
+    #[error("the cluster did not become healthy within {after_s} s: {reason}")]
+    Unhealthy { after_s: u64, reason: String },
+    #[error(transparent)]
+    Progress(#[from] PathError),
+    #[error("cannot query the cluster: {0}")]
+    Query(String),
+}
+
+impl Failure for EngineUpgradeError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::OptionsDiffer => FailureKind::BadInput,
+            Self::Backup(source) => source.failure_kind(),
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        let again = "rerun the command to resume";
+        match self {
+            Self::OptionsDiffer => {
+                Some("rerun with the original options to finish it, or pass --restart to start over".into())
+            }
+            Self::Unsafe(_) | Self::Behind { .. } => {
+                Some("no member was changed; check the cluster with `stead fleet health`".into())
+            }
+            Self::Backup(source) => source.hint(),
+            Self::Step { .. } => Some(again.into()),
+            Self::Unchanged { .. } => {
+                Some("the --run command must install the new version and restart the engine".into())
+            }
+            Self::CanaryFailed { member, .. } => Some(format!(
+                "the other members are unchanged and still available; repair {member}, then {again}, or \
+                 reinstall its old version to have it rejoin"
+            )),
+            Self::Unhealthy { .. } => Some(format!(
+                "repair the missing members, then {again}, or pass --give-up-after 0 to continue without them"
+            )),
+            Self::Progress(_) | Self::Query(_) => None,
+        }
+    }
+}
+
+/// The environment in which an upgrade runs.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub world: &'a dyn World,
+    pub shell: &'a dyn Shell,
+    /// The directory to create for the backup.
+    pub backup_dir: &'a Path,
+    /// Path of the progress file.
+    pub progress: &'a Path,
+    /// Time allowed for the members to become healthy again.
+    pub timeout: Duration,
+    /// Time after which the cluster continues without members that have not come back.
+    pub give_up_after: Option<Duration>,
+    pub emit: &'a dyn Fn(Event),
+}
+
+impl std::fmt::Debug for Context<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context").field("progress", &self.progress).finish_non_exhaustive()
+    }
+}
+
+async fn observe(context: Context<'_>) -> Result<Observed, EngineUpgradeError> {
+    let query_failed = |e: stead_incus::Error| EngineUpgradeError::Query(chain(&e));
+    let health = context.world.health().await.map_err(EngineUpgradeError::Query)?;
+    let client = context.world.connect().await.map_err(EngineUpgradeError::Query)?;
+    let server = client.server_info().await.map_err(query_failed)?;
+    let members: Vec<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
+    Ok(Observed {
+        health,
+        version: server.environment.server_version.clone(),
+        releases: releases(context.shell, &members).await.map_err(EngineUpgradeError::Query)?,
+        instances: client.instances().await.map_err(query_failed)?,
+        entry_member: MemberName(server.environment.server_name.clone()),
+    })
+}
+
+/// Reads every member's release from the database, through the first of `members` that responds.
+async fn releases(
+    shell: &dyn Shell,
+    members: &[MemberName],
+) -> Result<BTreeMap<MemberName, Release>, String> {
+    let mut last = "there are no members".to_owned();
+    for (member, daemon) in detect_all(shell, members).await {
+        let read = async {
+            let daemon = daemon?;
+            let CommandOutput { code, stdout, stderr } =
+                shell.run(&member.0, &daemon.sql(RELEASES_QUERY)).await?;
+            let of = |row: Vec<&str>| {
+                let [name, schema, extensions] = row[..] else { return None };
+                let (schema, extensions) = (schema.parse().ok()?, extensions.parse().ok()?);
+                Some((MemberName(name.to_owned()), Release { schema, extensions }))
+            };
+            let found: BTreeMap<_, _> = table_rows(&stdout).filter_map(of).collect();
+            match code {
+                0 if !found.is_empty() => Ok(found),
+                _ => Err(format!("the database query failed: {}", stderr.trim())),
+            }
+        };
+        // A member that is waiting for the others never responds.
+        match timeout(QUERY_TIMEOUT, read).await {
+            Ok(Ok(found)) => return Ok(found),
+            Ok(Err(reason)) => last = format!("{member}: {reason}"),
+            Err(_) => last = format!("{member}: the database query timed out"),
+        }
+    }
+    Err(last)
+}
+
+/// Observes a cluster and plans the upgrade of its engine.
+pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, EngineUpgradeError> {
+    Ok(Plan::new(&observe(context).await?, options))
+}
+
+/// Upgrades a cluster's engine. `restart` discards the progress of an interrupted upgrade.
+pub async fn upgrade(
+    context: Context<'_>,
+    options: &UpgradeOptions,
+    restart: bool,
+) -> Result<Report, EngineUpgradeError> {
+    let file = ProgressFile::take(context.progress)?;
+    let saved = file.read()?.filter(|_| !restart);
+    let is_new = saved.is_none();
+    let mut progress = match saved {
+        Some(saved) if saved.options != *options => return Err(EngineUpgradeError::OptionsDiffer),
+        Some(saved) => {
+            (context.emit)(Event::Resumed);
+            saved
+        }
+        None => {
+            let observed = observe(context).await?;
+            let plan = Plan::new(&observed, options);
+            if !plan.obstacles.is_empty() {
+                return Err(EngineUpgradeError::Unsafe(plan.obstacles));
+            }
+            let Observed { releases, version, .. } = observed;
+            Progress {
+                options: options.clone(),
+                from: version,
+                releases,
+                steps: plan.steps,
+                step: 0,
+                backup: None,
+            }
+        }
+    };
+    let (mut outage, mut ended) = (None, Completion::default());
+    let mut background = None;
+    while let Some(step) = progress.steps.get(progress.step).cloned() {
+        file.write(&progress)?;
+        (context.emit)(Event::StepStarted(step.clone()));
+        let mut begun = None;
+        let taken =
+            with_background(context, &mut background, run_step(context, &step, &mut progress, &mut begun));
+        ended = match step {
+            Step::BackUp { .. } | Step::Stage { .. } => {
+                let taken = taken.await;
+                if taken.is_err() {
+                    // Nothing has changed yet, so the next run may use different options.
+                    file.remove()?;
+                }
+                taken?
+            }
+            _ => outage.get_or_insert_with(OutageMonitor::default).during(context.world, taken).await?,
+        };
+        background = background.or(begun);
+        progress.step += 1;
+    }
+    let blocked_ms = match outage {
+        Some(outage) => outage.finish(context.world).await,
+        None => 0,
+    };
+    if let Some(command) = background {
+        command.await.into_iter().for_each(|reason| (context.emit)(Event::PartialFailure(reason)));
+    }
+    file.remove()?;
+    Ok(Report {
+        from: progress.from,
+        to: ended.version,
+        blocked_ms,
+        is_complete_measurement: is_new,
+        remaining: ended.remaining,
+        backup: progress.backup.unwrap_or_default(),
+    })
+}
+
+/// The result of the last step.
+#[derive(Debug, Default)]
+struct Completion {
+    version: String,
+    remaining: Vec<MemberName>,
+}
+
+/// The first member's command while it is still running. It resolves to the errors. A package's install script waits
+/// for the new daemon, which in turn waits for the other members, so those must be upgraded in the meantime.
+type BackgroundCommand<'a> = Option<LocalBoxFuture<'a, Vec<String>>>;
+
+/// Runs `work` while also driving the first member's command.
+async fn with_background<T>(
+    context: Context<'_>,
+    background: &mut BackgroundCommand<'_>,
+    work: impl Future<Output = T>,
+) -> T {
+    let mut work = pin!(work);
+    if let Some(command) = background {
+        tokio::select! {
+            done = &mut work => return done,
+            failed = command => failed.into_iter().for_each(|reason| (context.emit)(Event::PartialFailure(reason))),
+        }
+        *background = None;
+    }
+    work.await
+}
+
+/// Waits until the database records a newer release for one of `members`, which shows that it has started with the new
+/// version.
+async fn wait_until_ahead(context: Context<'_>, members: &[MemberName], progress: &Progress) {
+    let others: Vec<MemberName> =
+        progress.releases.keys().filter(|m| !members.contains(m)).cloned().collect();
+    let is_ahead = |now: BTreeMap<_, _>| members.iter().any(|m| now.get(m) > progress.releases.get(m));
+    while !releases(context.shell, &others).await.is_ok_and(is_ahead) {
+        tokio::time::sleep(CANARY_POLL_INTERVAL).await;
+    }
+}
+
+/// Runs one step. If it leaves a command running, stores that command in `background`.
+async fn run_step<'a>(
+    context: Context<'a>,
+    step: &Step,
+    progress: &mut Progress,
+    background: &mut BackgroundCommand<'a>,
+) -> Result<Completion, EngineUpgradeError> {
+    let is_first = matches!(progress.steps.get(progress.step + 1), Some(Step::Prove { .. }));
+    match step {
+        Step::BackUp { members } => {
+            if progress.backup.is_none() {
+                let manifest = backup::back_up(context.shell, members, context.backup_dir, true).await?;
+                check_lag(&manifest)?;
+                progress.backup = Some(context.backup_dir.to_owned());
+            }
+        }
+        Step::Stage { members, line } => {
+            let failed = run_on_all(context.shell, members, line).await;
+            if !failed.is_empty() {
+                return Err(EngineUpgradeError::Step { step: step.clone(), reason: failed.join("; ") });
+            }
+        }
+        Step::Switch { members, method: how } => {
+            let failed = match how {
+                InstallMethod::Command { line } if is_first => {
+                    let (first, line) = (members.clone(), line.clone());
+                    let mut command =
+                        async move { run_on_all(context.shell, &first, &line).await }.boxed_local();
+                    tokio::select! {
+                        failed = &mut command => failed,
+                        () = wait_until_ahead(context, members, progress) => {
+                            *background = Some(command);
+                            Vec::new()
+                        }
+                    }
+                }
+                InstallMethod::Command { line } => run_on_all(context.shell, members, line).await,
+                InstallMethod::Image { name } => {
+                    context.world.boot_image_on_all(members, name).await.err().into_iter().collect()
+                }
+            };
+            let reason = failed.join("; ");
+            // After a partial failure, keep going: the upgraded members may already be waiting for the rest.
+            match failed.len() {
+                0 => {}
+                n if n >= members.len() && context.give_up_after.is_none() => {
+                    return Err(EngineUpgradeError::Step { step: step.clone(), reason });
+                }
+                _ => (context.emit)(Event::PartialFailure(reason)),
+            }
+        }
+        Step::Prove { member } => wait_for_canary(context, member, progress).await?,
+        Step::Await { members } => return wait_for_all(context, members, progress).await,
+    }
+    Ok(Completion::default())
+}
+
+/// Fails if a member's database lags so far behind that its backup could not replace another member's.
+fn check_lag(manifest: &Manifest) -> Result<(), EngineUpgradeError> {
+    let ends = || manifest.members.iter().filter_map(|(member, kept)| Some((member, kept.position?.entry)));
+    let newest = ends().map(|(_, entry)| entry).max().unwrap_or(0);
+    match ends().find(|(_, entry)| newest - entry > MAX_LAG) {
+        Some((member, entry)) => {
+            Err(EngineUpgradeError::Behind { member: member.clone(), entries: newest - entry })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Runs a shell command on all `members` in parallel and returns the errors.
+async fn run_on_all(shell: &dyn Shell, members: &[MemberName], line: &str) -> Vec<String> {
+    let results = members.iter().map(|member| async move {
+        let line = line.replace(MEMBER, &member.0);
+        run_on_member(shell, member, &line).await.err().map(|reason| format!("{member}: {reason}"))
+    });
+    join_all(results).await.into_iter().flatten().collect()
+}
+
+/// Waits until the first member runs the new version. It then either reports that version, or waits for the others with
+/// a newer release in the database.
+async fn wait_for_canary(
+    context: Context<'_>,
+    member: &MemberName,
+    progress: &Progress,
+) -> Result<(), EngineUpgradeError> {
+    let others: Vec<MemberName> = progress.releases.keys().filter(|m| *m != member).cloned().collect();
+    let began = Instant::now();
+    loop {
+        let (reason, is_responding) = match releases(context.shell, &others).await {
+            Ok(now) if now.get(member) > progress.releases.get(member) => return Ok(()),
+            Ok(_) => match version_of(context.world, member).await {
+                Ok(version) if version != progress.from => return Ok(()),
+                Ok(_) => (String::new(), true),
+                Err(reason) => (reason, false),
+            },
+            Err(reason) => (reason, false),
+        };
+        if is_responding && began.elapsed() > UNCHANGED_TIMEOUT {
+            return Err(EngineUpgradeError::Unchanged {
+                member: member.clone(),
+                version: progress.from.clone(),
+            });
+        }
+        if began.elapsed() > context.timeout {
+            let (member, after_s) = (member.clone(), context.timeout.as_secs());
+            return Err(EngineUpgradeError::CanaryFailed { member, after_s, reason });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn version_of(world: &dyn World, member: &MemberName) -> Result<String, String> {
+    let client = world.connect().await?;
+    let server = client.server_of(&member.0).await.map_err(|e| chain(&e))?;
+    Ok(server.environment.server_version)
+}
+
+/// Waits until all members are healthy on the new version, giving up on missing members if that is allowed.
+async fn wait_for_all(
+    context: Context<'_>,
+    members: &[MemberName],
+    progress: &Progress,
+) -> Result<Completion, EngineUpgradeError> {
+    let began = Instant::now();
+    let (mut last_reason, mut abandoned) = (String::new(), Vec::new());
+    loop {
+        let reason = match common_version(context.world, members, &abandoned).await {
+            Ok(version) if version != progress.from => {
+                return Ok(Completion { version, remaining: abandoned });
+            }
+            Ok(version) if began.elapsed() > UNCHANGED_TIMEOUT => {
+                let member = members.first().cloned().unwrap_or_else(|| MemberName(String::new()));
+                return Err(EngineUpgradeError::Unchanged { member, version });
+            }
+            Ok(version) => format!("the members still report {version}"),
+            Err(reason) => reason,
+        };
+        if abandoned.is_empty() && context.give_up_after.is_some_and(|limit| began.elapsed() >= limit) {
+            abandoned = give_up_on_missing(context, members).await?;
+        }
+        if began.elapsed() > context.timeout {
+            return Err(EngineUpgradeError::Unhealthy { after_s: context.timeout.as_secs(), reason });
+        }
+        if last_reason != reason {
+            (context.emit)(Event::Waiting(reason.clone()));
+            last_reason = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the version that all members except `abandoned` report, or the reason why they are not ready.
+async fn common_version(
+    world: &dyn World,
+    members: &[MemberName],
+    abandoned: &[MemberName],
+) -> Result<String, String> {
+    let client: Client = world.connect().await?;
+    let listed = client.members().await.map_err(|e| chain(&e))?;
+    let mut version = None;
+    for member in members.iter().filter(|m| !abandoned.contains(m)) {
+        let found = listed.iter().find(|m| m.server_name == member.0);
+        match found.map(|m| m.status.as_str()) {
+            Some("Online" | "Evacuated") => {}
+            Some(status) => return Err(format!("{member} is {}", status.to_lowercase())),
+            None => return Err(format!("the cluster does not list {member}")),
+        }
+        let server = client.server_of(&member.0).await.map_err(|e| format!("{member}: {}", chain(&e)))?;
+        let member_version = server.environment.server_version;
+        let first = version.get_or_insert_with(|| member_version.clone());
+        if *first != member_version {
+            return Err(format!("{member} runs {member_version}, but other members run {first}"));
+        }
+    }
+    version.ok_or_else(|| "no member remains".to_owned())
+}
+
+/// Records the new version for members whose hosts are unreachable, so that the others stop waiting. Returns those
+/// members.
+///
+/// The update goes into a patch file that the engine applies at startup, because it accepts no other changes while
+/// members are waiting.
+async fn give_up_on_missing(
+    context: Context<'_>,
+    members: &[MemberName],
+) -> Result<Vec<MemberName>, EngineUpgradeError> {
+    let found = detect_all(context.shell, members).await;
+    let lost: Vec<MemberName> = found.iter().filter(|(_, d)| d.is_err()).map(|(m, _)| m.clone()).collect();
+    let reachable = found.iter().find_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
+    let Some((through, daemon)) = reachable.filter(|_| !lost.is_empty()) else { return Ok(Vec::new()) };
+    (context.emit)(Event::GivingUp(lost.clone()));
+    let query = format!(
+        "UPDATE nodes SET schema=(SELECT MAX(schema) FROM nodes), api_extensions=(SELECT MAX(api_extensions) FROM nodes) \
+         WHERE name IN ({});",
+        sql_list(lost.iter().map(|member| member.0.as_str()))
+    );
+    for argv in [daemon.patch(&query)].into_iter().chain(daemon.restart()) {
+        let output = context.shell.run(&through.0, &argv).await.map_err(EngineUpgradeError::Query)?;
+        if output.code != 0 {
+            return Err(EngineUpgradeError::Query(format!("{through}: {}", output.stderr.trim())));
+        }
+    }
+    Ok(lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::{Position, backup::MemberArchive};
+
+    #[test]
+    fn lagging_database_is_refused() {
+        let ending = |b: u64| {
+            let kept = |entry: Option<u64>| {
+                let position = entry.map(|entry| Position { term: 1, entry });
+                MemberArchive { file: String::new(), bytes: 1, position }
+            };
+            let members = [("a", Some(5000)), ("b", Some(b)), ("spare", None)];
+            let members = members.map(|(name, entry)| (name.into(), kept(entry))).into();
+            check_lag(&Manifest { at: jiff::Timestamp::UNIX_EPOCH, engine: "Incus".into(), members })
+        };
+        ending(5000 - MAX_LAG).unwrap();
+        assert_eq!(ending(3000).unwrap_err().to_string(), "the database of b is 2000 entries behind");
+    }
+}

@@ -1,0 +1,497 @@
+//! Executes a host upgrade plan, saving its progress to disk before each step.
+//!
+//! Before each member's turn, the cluster is observed again and must pass the safety checks. The quorum is checked
+//! again before every step that can take the member down. A step that was interrupted is repeated, except for a reboot,
+//! which is detected by the saved boot ID.
+
+use super::{
+    kernel::{HostKernels, QUERY},
+    plan::{Observed, Plan, Step, Turn, UpgradeOptions, blockers, not_ready_reason, quorum_risk},
+    progress::{Progress, ProgressFile},
+};
+use crate::{
+    maintenance::{evacuation, evacuation::EvacuationError},
+    rebalance,
+    rebalance::{Clock, Request, StartWindow},
+    shell::{Shell, check_substitution},
+    upgrade::World,
+};
+use std::{
+    collections::BTreeMap,
+    process::Stdio,
+    time::{Duration, Instant},
+};
+use stead_incus::{Error, Feature};
+use stead_model::{Failure, FailureKind};
+use stead_os::PathError;
+use stead_placement::snapshot::{InstanceId, MemberName};
+use tokio::sync::watch;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of times the safety checks are tried before a turn, which rides out a leader election.
+const MAX_CHECK_ATTEMPTS: u32 = 20;
+
+/// Progress of a host upgrade.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Event {
+    /// An interrupted upgrade resumes at this member.
+    Resumed(MemberName),
+    StepStarted(MemberName, Step),
+    /// Progress of an evacuation or a restore.
+    Moves(rebalance::Event),
+    /// The upgrade is waiting for a member, for the given reason.
+    Waiting(MemberName, String),
+    Done(MemberName),
+    /// The upgrade pauses for this many seconds before the next member.
+    Pausing(u64),
+}
+
+/// The result of a host upgrade.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Report {
+    /// The members that were upgraded.
+    pub done: Vec<MemberName>,
+    /// The members that remain because the run was interrupted or the window closed.
+    pub remaining: Vec<MemberName>,
+    /// The instances that did not return to their members, each with an explanation.
+    pub not_returned: Vec<(InstanceId, String)>,
+}
+
+/// A failed host upgrade. Its progress is saved, so rerunning the command resumes it.
+#[derive(Debug, thiserror::Error)]
+pub enum UpgradeError {
+    #[error("an unfinished upgrade with different options stopped at {0}")]
+    OptionsDiffer(MemberName),
+    /// The safety checks failed.
+    #[error("cannot take {member} out of service: {}", obstacles.join("; "))]
+    Unsafe { member: MemberName, obstacles: Vec<String> },
+    #[error("{member}: cannot {step}: {reason}")]
+    Step { member: MemberName, step: Step, reason: String },
+    #[error("{member} did not become healthy within {after_s} s: {reason}")]
+    Unhealthy { member: MemberName, after_s: u64, reason: String },
+    #[error(transparent)]
+    Evacuation(#[from] EvacuationError),
+    #[error(transparent)]
+    Progress(#[from] PathError),
+    #[error("cannot query the cluster: {0}")]
+    Query(String),
+}
+
+impl Failure for UpgradeError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            Self::OptionsDiffer(_) => FailureKind::BadInput,
+            Self::Evacuation(source) => source.failure_kind(),
+            _ => FailureKind::Failed,
+        }
+    }
+    fn hint(&self) -> Option<String> {
+        let again = "rerun the command to resume";
+        match self {
+            Self::OptionsDiffer(_) => {
+                Some("rerun with the original options to finish it, or pass --restart to start over".into())
+            }
+            Self::Unsafe { .. } => Some(format!(
+                "no member was taken out of service; check the cluster with `stead fleet health`, then {again}"
+            )),
+            Self::Unhealthy { member, .. } => Some(format!(
+                "no other member was changed; repair {member} until `stead fleet health` reports it as \
+                 healthy, then {again}"
+            )),
+            Self::Step { member, .. } => Some(format!(
+                "no other member was changed; {again}, or run `stead fleet restore {member}` to put the \
+                 member back in service"
+            )),
+            Self::Evacuation(source) => source.hint(),
+            Self::Progress(_) | Self::Query(_) => None,
+        }
+    }
+}
+
+/// The environment in which an upgrade runs.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub world: &'a dyn World,
+    /// Parameters for moving instances, and the windows in which a turn may start. Its client is replaced by a fresh
+    /// connection at each step.
+    pub request: Request<'a>,
+    /// Time allowed for a member to become healthy again.
+    pub timeout: Duration,
+    pub clock: Clock<'a>,
+    pub emit: &'a dyn Fn(Event),
+}
+
+impl std::fmt::Debug for Context<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Context")
+            .field("request", &self.request)
+            .field("timeout", &self.timeout)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Observes the cluster and plans the upgrade of its hosts.
+pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
+    let health = context.world.health().await.map_err(UpgradeError::Query)?;
+    if let Some(unknown) = options.members.iter().find(|m| health.member(&m.0).is_none()) {
+        return Err(EvacuationError::NoMember(unknown.clone()).into());
+    }
+    for m in health
+        .members
+        .iter()
+        .filter(|m| options.members.is_empty() || options.members.iter().any(|w| w.0 == m.name))
+    {
+        let mut lines = [&options.before, &options.run, &options.after].into_iter().flatten();
+        let checked = lines.try_for_each(|line| check_substitution(line, &m.name));
+        checked.map_err(|reason| UpgradeError::Unsafe {
+            member: MemberName(m.name.clone()),
+            obstacles: vec![reason],
+        })?;
+    }
+    let (mut kernels, mut evacuations) = (BTreeMap::new(), BTreeMap::new());
+    for m in &health.members {
+        let member = MemberName(m.name.clone());
+        if let Some(found) =
+            installed_kernels(context.request.shell, &member).await.filter(|_| options.only_needed)
+        {
+            kernels.insert(member.clone(), found);
+        }
+        match evacuation::plan_evacuation(context.request, &member, context.clock, &|_| {}).await {
+            Ok(evacuation) => drop(evacuations.insert(member, evacuation)),
+            // The health check reports offline members.
+            Err(EvacuationError::Offline(_)) => {}
+            Err(e) => return Err(e.into()),
+        }
+    }
+    let begun = progress_file(context).await?.read()?.filter(|left| left.step > 0);
+    let unfinished = begun.and_then(|left| left.turns.into_iter().next());
+    let unfinished = unfinished.filter(|turn| turn.steps.contains(&Step::Restore)).map(|turn| turn.member);
+    Ok(Plan::new(&Observed { health, kernels, evacuations, unfinished }, options))
+}
+
+async fn progress_file(context: Context<'_>) -> Result<ProgressFile, UpgradeError> {
+    let server =
+        context.request.client.server_info().await.map_err(|e| UpgradeError::Query(stead_os::chain(&e)))?;
+    Ok(ProgressFile::new(context.request.journals, &server.environment.certificate_fingerprint))
+}
+
+async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<HostKernels> {
+    if !shell.reaches(&member.0) {
+        return None;
+    }
+    let output = shell.run(&member.0, &QUERY.map(str::to_owned)).await.ok()?;
+    HostKernels::parse(&output.stdout)
+}
+
+/// Upgrades the members one at a time and aborts at the first failure. Once `stop` is true, the current member is
+/// finished and no other is started. `restart` discards the progress of an interrupted upgrade.
+pub async fn upgrade(
+    context: Context<'_>,
+    options: &UpgradeOptions,
+    restart: bool,
+    mut stop: watch::Receiver<bool>,
+) -> Result<Report, UpgradeError> {
+    let file = progress_file(context).await?;
+    let saved = file.read()?.filter(|_| !restart);
+    let mut progress = match saved {
+        Some(saved) if saved.options != *options => {
+            let member = saved.turns.first().map_or_else(|| MemberName(String::new()), |t| t.member.clone());
+            return Err(UpgradeError::OptionsDiffer(member));
+        }
+        Some(mut saved) => {
+            if let Some(turn) = saved.turns.first() {
+                (context.emit)(Event::Resumed(turn.member.clone()));
+                if turn.steps.get(saved.step).is_some_and(Step::is_disruptive)
+                    && is_restored(context, &turn.member).await?
+                {
+                    (saved.step, saved.boot_id) = (0, None);
+                }
+            }
+            saved
+        }
+        None => {
+            let turns = plan(context, options).await?.turns;
+            Progress { options: options.clone(), turns, step: 0, voters: 0, boot_id: None }
+        }
+    };
+    let mut report = Report::default();
+    while let Some(turn) = progress.turns.first().cloned() {
+        if progress.step == 0 {
+            let moves = |event| (context.emit)(Event::Moves(event));
+            let window = rebalance::wait_for_window(&context.request, context.clock, &mut stop, &moves).await;
+            if window == StartWindow::Closed || *stop.borrow() {
+                break;
+            }
+            progress.voters = check_before_turn(context, &turn.member, options).await?;
+        }
+        take_turn(context, &turn, &file, &mut progress, &mut report).await?;
+        (context.emit)(Event::Done(turn.member.clone()));
+        report.done.push(turn.member);
+        progress.turns.remove(0);
+        (progress.step, progress.boot_id) = (0, None);
+        file.write(&progress)?;
+        if options.pause_s > 0 && !progress.turns.is_empty() {
+            (context.emit)(Event::Pausing(options.pause_s));
+            tokio::select! {
+                () = tokio::time::sleep(Duration::from_secs(options.pause_s)) => {}
+                _ = stop.wait_for(|stop| *stop) => {}
+            }
+        }
+    }
+    match progress.turns.is_empty() {
+        true => file.remove()?,
+        false => file.write(&progress)?,
+    }
+    report.remaining = progress.turns.into_iter().map(|t| t.member).collect();
+    Ok(report)
+}
+
+/// Returns whether a member that this upgrade evacuated is back in service, for example after `stead fleet restore`.
+async fn is_restored(context: Context<'_>, member: &MemberName) -> Result<bool, UpgradeError> {
+    let listed =
+        async || context.world.connect().await?.member(&member.0).await.map_err(|e| stead_os::chain(&e));
+    Ok(retry(context, member, listed).await?.value.status != "Evacuated")
+}
+
+/// Waits until the cluster would keep its quorum without `member`. Another member may have failed since the turn
+/// started.
+async fn wait_for_spare_quorum(context: Context<'_>, member: &MemberName) -> Result<(), String> {
+    let began = Instant::now();
+    let mut last_reason = String::new();
+    loop {
+        let reason = context.world.health().await.map_or_else(Some, |health| quorum_risk(&health, member));
+        let Some(reason) = reason else { return Ok(()) };
+        if began.elapsed() > context.timeout {
+            return Err(reason);
+        }
+        if last_reason != reason {
+            (context.emit)(Event::Waiting(member.clone(), reason.clone()));
+            last_reason = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Runs the safety checks before a turn and returns the number of voters. Retries briefly to ride out an election or a
+/// missed heartbeat.
+async fn check_before_turn(
+    context: Context<'_>,
+    member: &MemberName,
+    options: &UpgradeOptions,
+) -> Result<usize, UpgradeError> {
+    let mut tries = 0;
+    loop {
+        let health = context.world.health().await.map_err(UpgradeError::Query)?;
+        let client = context.world.connect().await.map_err(UpgradeError::Query)?;
+        let request = Request { client: &client, ..context.request };
+        let evacuation = evacuation::plan_evacuation(request, member, context.clock, &|_| {}).await;
+        let evacuation = match evacuation {
+            Ok(evacuation) => Some(evacuation),
+            Err(EvacuationError::Offline(_)) => None,
+            Err(e) => return Err(e.into()),
+        };
+        let mut obstacles = blockers(&health, member, evacuation.as_ref(), options.stop_unmovable);
+        if evacuation.is_none() {
+            obstacles.push(format!("{member} is offline"));
+        }
+        tries += 1;
+        match obstacles.is_empty() {
+            true => return Ok(health.quorum.voters),
+            false if tries == MAX_CHECK_ATTEMPTS => {
+                return Err(UpgradeError::Unsafe { member: member.clone(), obstacles });
+            }
+            false => {
+                if tries == 1 {
+                    (context.emit)(Event::Waiting(member.clone(), obstacles.join("; ")));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Runs the remaining steps of a member's turn.
+async fn take_turn(
+    context: Context<'_>,
+    turn: &Turn,
+    file: &ProgressFile,
+    progress: &mut Progress,
+    report: &mut Report,
+) -> Result<(), UpgradeError> {
+    let member = &turn.member;
+    while let Some(step) = turn.steps.get(progress.step) {
+        let failed = |reason| UpgradeError::Step { member: member.clone(), step: step.clone(), reason };
+        if step.is_disruptive() {
+            file.write(progress)?;
+            wait_for_spare_quorum(context, member).await.map_err(failed)?;
+        }
+        if *step == Step::Reboot && progress.boot_id.is_none() {
+            progress.boot_id = Some(context.world.boot_id(&member.0).await.map_err(failed)?);
+        }
+        file.write(progress)?;
+        (context.emit)(Event::StepStarted(member.clone(), step.clone()));
+        match step {
+            Step::Hook { command } => run_locally(command).await.map_err(failed)?,
+            Step::Run { command } => {
+                run_on_member(context.request.shell, member, command).await.map_err(failed)?
+            }
+            Step::BootImage { image } => context.world.boot_image(&member.0, image).await.map_err(failed)?,
+            Step::Reboot => reboot(context, member, progress.boot_id.as_deref().unwrap_or_default()).await?,
+            Step::Await => wait_until_healthy(context, member, progress.voters).await?,
+            Step::Evacuate | Step::Restore => {
+                let client = retry(context, member, async || context.world.connect().await).await?;
+                let request = Request { client: &client, windows: &[], ..context.request };
+                // Never interrupt a turn that has started.
+                let (_keep, never) = watch::channel(false);
+                let emit = |event| (context.emit)(Event::Moves(event));
+                let ended = match step {
+                    Step::Evacuate => {
+                        let stop_unmovable = progress.options.stop_unmovable;
+                        evacuation::evacuate(request, member, stop_unmovable, context.clock, never, &emit)
+                            .await?
+                    }
+                    _ => evacuation::restore(request, member, context.clock, never, &emit).await?,
+                };
+                let stopped: Vec<String> = ended
+                    .summary
+                    .pending_restarts
+                    .iter()
+                    .map(|(id, reason)| format!("{id} was running and is now stopped: {reason}"))
+                    .collect();
+                if !stopped.is_empty() {
+                    return Err(failed(stopped.join("; ")));
+                }
+                match step {
+                    Step::Evacuate if !ended.is_done => {
+                        return Err(failed("some of its instances were not moved".to_owned()));
+                    }
+                    // Not an error: these instances are running on other members.
+                    Step::Restore => report.not_returned.extend(ended.remaining),
+                    _ => {}
+                }
+            }
+        }
+        progress.step += 1;
+    }
+    Ok(())
+}
+
+/// Runs a shell command on this host with inherited stdout and stderr.
+async fn run_locally(command: &str) -> Result<(), String> {
+    let mut shell = tokio::process::Command::new("sh");
+    stead_os::command::share_ctrl_c(shell.as_std_mut());
+    let ended = shell.arg("-c").arg(command).stdin(Stdio::null()).kill_on_drop(true).status().await;
+    match ended {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(status.to_string()),
+        Err(e) => Err(e.to_string()),
+    }
+}
+
+/// Runs a shell command on a member's host.
+pub(crate) async fn run_on_member(
+    shell: &dyn Shell,
+    member: &MemberName,
+    command: &str,
+) -> Result<(), String> {
+    let argv = ["sh", "-c", command].map(str::to_owned);
+    let output = shell.run(&member.0, &argv).await?;
+    let last = |text: &str| text.lines().rfind(|l| !l.trim().is_empty()).unwrap_or_default().to_owned();
+    match output.code {
+        0 => Ok(()),
+        code => Err(format!("exit code {code}: {}", last(&format!("{}\n{}", output.stdout, output.stderr)))),
+    }
+}
+
+/// Reboots a host unless its boot ID already differs from `before`, and waits until it has booted.
+async fn reboot(context: Context<'_>, member: &MemberName, before: &str) -> Result<(), UpgradeError> {
+    let began = Instant::now();
+    let has_rebooted = async || context.world.boot_id(&member.0).await.is_ok_and(|now| now != before);
+    let mut detail = String::new();
+    if !has_rebooted().await
+        && let Err(reason) = context.world.reboot(&member.0).await
+    {
+        // Not fatal: the connection often drops before the command returns.
+        detail = format!(": {reason}");
+    }
+    while !has_rebooted().await {
+        if began.elapsed() > context.timeout {
+            let (member, after_s) = (member.clone(), context.timeout.as_secs());
+            return Err(UpgradeError::Unhealthy {
+                member,
+                after_s,
+                reason: format!("its host has not come back from the reboot{detail}"),
+            });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Waits until a member is healthy and can read the cluster's database.
+async fn wait_until_healthy(
+    context: Context<'_>,
+    member: &MemberName,
+    voters: usize,
+) -> Result<(), UpgradeError> {
+    let began = Instant::now();
+    let mut last_reason = String::new();
+    loop {
+        let missing = match context.world.health().await {
+            Ok(health) => not_ready_reason(&health, member, voters),
+            Err(reason) => Some(reason),
+        };
+        let missing = match missing {
+            None => check_database_access(context, member).await.err(),
+            missing => missing,
+        };
+        let Some(reason) = missing else { return Ok(()) };
+        if began.elapsed() > context.timeout {
+            return Err(UpgradeError::Unhealthy {
+                member: member.clone(),
+                after_s: context.timeout.as_secs(),
+                reason,
+            });
+        }
+        if last_reason != reason {
+            (context.emit)(Event::Waiting(member.clone(), reason.clone()));
+            last_reason = reason;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Sends the member a request that needs the cluster's database.
+async fn check_database_access(context: Context<'_>, member: &MemberName) -> Result<(), String> {
+    let client = context.world.connect().await?;
+    let request = async {
+        match client.has(Feature::MemberState).await? {
+            true => client.member_state(&member.0).await.map(drop),
+            false => client.resources(Some(&member.0)).await.map(drop),
+        }
+    };
+    request.await.map_err(|e: Error| stead_os::chain(&e))
+}
+
+/// Retries a cluster request until the timeout, since the member that was handling requests may be the one that is
+/// down.
+async fn retry<T>(
+    context: Context<'_>,
+    member: &MemberName,
+    request: impl AsyncFn() -> Result<T, String>,
+) -> Result<T, UpgradeError> {
+    let began = Instant::now();
+    loop {
+        match request().await {
+            Ok(answer) => return Ok(answer),
+            Err(reason) if began.elapsed() > context.timeout => {
+                return Err(UpgradeError::Unhealthy {
+                    member: member.clone(),
+                    after_s: context.timeout.as_secs(),
+                    reason,
+                });
+            }
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Prepares a node image for network boot: an iPXE script, a kernel, and an initrd that contains all layers.
+//!
+//! Once the initrd is loaded, the node needs neither a disk nor the network for its root filesystem.
+
+use super::{ARGUMENTS, BootImage, disk, initrd_part};
+use crate::{
+    archive::cpio,
+    error::{ImageError, IoContext, Result},
+};
+use std::{
+    fs,
+    fs::{File, Permissions},
+    io,
+    io::Write,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+};
+use stead_model::metal::{ImageContents, ImageLocation, Lease, cmdline};
+
+/// A chunk of an initrd that is streamed rather than built in memory.
+#[derive(Debug)]
+pub enum Chunk {
+    Bytes(Vec<u8>),
+    /// An open file and its size.
+    File(File, u64),
+}
+
+impl Chunk {
+    /// Returns the size in bytes.
+    pub fn size(&self) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes.len() as u64,
+            Self::File(_, size) => *size,
+        }
+    }
+
+    fn open(path: &Path) -> Result<Self> {
+        let file = File::open(path).at("open", path)?;
+        let size = file.metadata().at("stat", path)?.len();
+        Ok(Self::File(file, size))
+    }
+}
+
+/// Returns the chunks of an initrd that contains the entire image. The caller may append more cpio archives.
+///
+/// # Errors
+/// Fails if a file cannot be opened or a layer exceeds the 4 GiB limit of cpio.
+pub fn initrd(image: &BootImage) -> Result<Vec<Chunk>> {
+    let mut chunks = vec![Chunk::open(image.file("initrd")?)?];
+    let padding = |size: u64| Chunk::Bytes(vec![0; (size.next_multiple_of(4) - size) as usize]);
+    chunks.push(padding(chunks[0].size()));
+    let texts = image.texts().into_iter().filter(|(name, _)| *name == ImageContents::FILE);
+    chunks.push(Chunk::Bytes(initrd_part(
+        texts.map(|(name, text)| (name.to_owned(), text.into_bytes())).collect(),
+    )));
+    for (name, path) in image.layers() {
+        let layer = Chunk::open(path)?;
+        let size = u32::try_from(layer.size()).map_err(|_| {
+            ImageError::input(
+                format!("layer {name}"),
+                "larger than 4 GiB, which is the limit for a file in an initrd",
+            )
+        })?;
+        chunks.push(Chunk::Bytes(cpio::file_header(name, 0o400, size)));
+        let trailing = padding(layer.size());
+        chunks.extend([layer, trailing]);
+    }
+    chunks.push(Chunk::Bytes(cpio::trailer()));
+    Ok(chunks)
+}
+
+/// Returns the kernel command line for an iPXE boot. iPXE substitutes the address from its DHCP lease.
+pub fn kernel_arguments(arguments: &str) -> String {
+    format!("initrd=initrd {} {} {ARGUMENTS} {arguments}", ImageLocation::Memory.argument(), Lease::FOR_IPXE)
+}
+
+/// Returns an iPXE script that boots the kernel and initrd at the given URLs, which may be relative to the script.
+pub fn script(kernel: &str, initrd: &str, arguments: &str) -> String {
+    let arguments = kernel_arguments(arguments);
+    format!(
+        "#!ipxe\n# Made by Stead.\nimgfree\nkernel {kernel} {}\ninitrd --name initrd {initrd}\nboot\n",
+        arguments.trim_end()
+    )
+}
+
+/// Options for writing network boot files.
+#[derive(Clone, Default)]
+pub struct Options {
+    /// The node spec from [`super::spec_tar`]. It is for a single machine, and anyone on the network can download its
+    /// private keys.
+    pub spec: Option<Vec<u8>>,
+    /// Kernel command-line arguments to add to [`ARGUMENTS`].
+    pub arguments: String,
+}
+
+/// Writes `boot.ipxe`, `kernel` and `initrd` to a new directory that any web server can serve. Fails if `to` exists.
+pub fn write(image: &BootImage, options: &Options, to: &Path) -> Result<()> {
+    disk::ensure_absent(to)?;
+    cmdline::check(&options.arguments).map_err(|e| ImageError::input("boot.ipxe", e.to_string()))?;
+    let parent = to.parent().unwrap_or(Path::new("/"));
+    let staging =
+        tempfile::Builder::new().prefix(".new-").tempdir_in(parent).at("create a directory in", parent)?;
+    let at = |name: &str| staging.path().join(name);
+    fs::copy(image.file("kernel")?, at("kernel")).at("write", at("kernel"))?;
+    let mut chunks = initrd(image)?;
+    if let Some(spec) = &options.spec {
+        chunks.push(Chunk::Bytes(initrd_part(vec![(ImageContents::SPEC.to_owned(), spec.clone())])));
+    }
+    let mut out = File::create(at("initrd")).at("create", at("initrd"))?;
+    for chunk in chunks {
+        match chunk {
+            Chunk::Bytes(bytes) => out.write_all(&bytes),
+            Chunk::File(mut file, _) => io::copy(&mut file, &mut out).map(drop),
+        }
+        .at("write", at("initrd"))?;
+    }
+    fs::write(at("boot.ipxe"), script("kernel", "initrd", &options.arguments))
+        .at("write", at("boot.ipxe"))?;
+    let mode = if options.spec.is_some() { 0o700 } else { 0o755 };
+    fs::set_permissions(staging.path(), Permissions::from_mode(mode))
+        .at("change the mode of", staging.path())?;
+    for name in ["kernel", "initrd", "boot.ipxe"] {
+        File::open(at(name)).and_then(|file| file.sync_all()).at("write", at(name))?;
+    }
+    fs::rename(staging.path(), to).at("create", to)?;
+    // The directory has been renamed, so disable its cleanup.
+    let _ = staging.keep();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ipxe_script() {
+        insta::assert_snapshot!(script("kernel", "initrd", ""), @r"
+        #!ipxe
+        # Made by Stead.
+        imgfree
+        kernel kernel initrd=initrd stead.image=memory stead.lease=${mac},${ip},${netmask},${gateway} panic=10 gpt
+        initrd --name initrd initrd
+        boot
+        ");
+    }
+}

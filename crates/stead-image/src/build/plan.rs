@@ -1,0 +1,577 @@
+//! Resolves a recipe into a build plan. `--dry-run` prints the plan, and `build` executes it.
+
+use crate::{
+    build::{embedded::EmbeddedImages, files, images},
+    debian,
+    digest::Key,
+    error::{ImageError, IoContext, Result},
+    kernel,
+    kernel::{KernelParts, build::KernelRequest},
+    overlay,
+    overlay::Observed,
+    programs,
+    programs::ProgramParts,
+    store::{Store, inputs::Inputs},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+};
+use stead_files::input;
+use stead_model::{
+    Artifact, Digest, ImageName, Manifest, Recipe,
+    recipe::{Base, Kernel, OverlayOptions, RecipeKind},
+    text::{Home, MAX_TEXT_BYTES},
+};
+
+/// A request to build an image.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BuildRequest {
+    /// Path of the recipe. Relative paths in the recipe start from its directory.
+    pub recipe_path: PathBuf,
+    /// The recipe's text, if the caller has already read it (for example from stdin). `recipe_path` is then not opened.
+    pub recipe_text: Option<String>,
+    /// Path of the static `stead-node` binary for node images.
+    pub stead_node: PathBuf,
+    /// Whether to rebuild the base and the kernel even if they are cached, to pick up newer packages.
+    pub refresh: bool,
+    /// Whether to also write a unified tarball for an instance image.
+    pub unified: bool,
+    /// The store in which to look up images that the recipe references. Defaults to the store being built into.
+    pub kernels: Option<PathBuf>,
+}
+
+impl BuildRequest {
+    /// Creates a request with default options.
+    pub fn new(recipe_path: impl Into<PathBuf>, stead_node: impl Into<PathBuf>) -> Self {
+        Self {
+            recipe_path: recipe_path.into(),
+            recipe_text: None,
+            stead_node: stead_node.into(),
+            refresh: false,
+            unified: false,
+            kernels: None,
+        }
+    }
+
+    /// Reads and validates the recipe, and expands `~` in its paths.
+    pub(crate) fn recipe(&self) -> Result<Recipe> {
+        let path = &self.recipe_path;
+        let read = || {
+            input::read_text(path, MAX_TEXT_BYTES as u64).map_err(|e| match e.kind() {
+                std::io::ErrorKind::NotFound => {
+                    ImageError::input(path.display().to_string(), "recipe not found")
+                }
+                _ => ImageError::input(format!("cannot read recipe {}", path.display()), e.to_string()),
+            })
+        };
+        let (name, text) = match &self.recipe_text {
+            Some(text) => ("-".to_owned(), text.clone()),
+            None => (path.display().to_string(), read()?),
+        };
+        let mut recipe = Recipe::from_yaml(&name, &text).map_err(ImageError::Recipe)?;
+        // A directory that is literally named `~` takes precedence.
+        let home =
+            std::env::var_os("HOME").filter(|home| !home.is_empty() && !path.with_file_name("~").exists());
+        if let Some(home) = home {
+            Home(Path::new(&home)).recipe(&mut recipe);
+        }
+        Ok(recipe)
+    }
+}
+
+/// One step of a build plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PlanStep {
+    /// `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`, `overlay:<name>`, `initrd`,
+    /// `stead-node`, `rootfs`, `metadata`.
+    pub name: String,
+    /// A human-readable description.
+    pub what: String,
+    /// The cache key, or `None` if it depends on the result of an earlier step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Digest>,
+    pub cached: bool,
+    /// The command that the step runs, if any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub argv: Vec<String>,
+}
+
+/// The steps that a build would run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct BuildPlan {
+    pub name: ImageName,
+    pub kind: RecipeKind,
+    /// Hash of the parsed recipe and of all files that it references.
+    pub recipe: Digest,
+    /// The steps in order. All steps before `files` run concurrently.
+    pub steps: Vec<PlanStep>,
+    /// Warnings about recipe keys that have no effect, and about skipped optional files.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+impl BuildPlan {
+    /// Returns whether every step is cached.
+    pub fn is_done(&self) -> bool {
+        self.steps.iter().all(|s| s.cached)
+    }
+}
+
+/// The cached result of the base step.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BaseParts {
+    /// A squashfs for nodes. For other kinds it is a zstd tar, which is merged into the root filesystem later.
+    pub artifact: Artifact,
+    /// Installed packages and their versions.
+    pub packages: BTreeMap<String, String>,
+    /// Sorted names of the [`crate::secrets::IDENTITIES`] that were removed.
+    pub left_out: Vec<String>,
+    /// Warnings about the base's contents.
+    pub warnings: Vec<String>,
+}
+
+/// A recipe with all its inputs resolved and hashed.
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub recipe: Recipe,
+    pub dir: PathBuf,
+    pub stead_node: PathBuf,
+    pub unified: bool,
+    /// Whether to leave a container image's layers uncompressed, because a node unpacks them on first boot.
+    pub uncompressed: bool,
+    pub recipe_digest: Digest,
+    pub base_key: Digest,
+    pub kernel_key: Option<Digest>,
+    /// The image that provides the kernel, and the store that holds it.
+    pub kernel_image: Option<(Store, Manifest)>,
+    /// The kernel to build from source.
+    pub kernel_build: Option<kernel::build::Job>,
+    pub files_key: Digest,
+    pub node_digest: Option<Digest>,
+    pub programs: Vec<programs::Observed>,
+    pub overlays: Vec<(OverlayOptions, Observed)>,
+    pub images: Vec<images::Observed>,
+    /// Node images to embed in a container image.
+    pub embedded: EmbeddedImages,
+    /// Warnings about unused keys and skipped files.
+    pub warnings: Vec<String>,
+}
+
+/// Returns the Debian name of the host's architecture. Images are always built for the host.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+impl Job {
+    /// Reads the recipe and resolves all its inputs.
+    pub fn observe(store: &Store, request: &BuildRequest) -> Result<Self> {
+        Self::from_recipe(store, request, request.recipe()?)
+    }
+
+    /// Resolves all inputs of an already parsed recipe.
+    pub fn from_recipe(store: &Store, request: &BuildRequest, recipe: Recipe) -> Result<Self> {
+        if request.unified && recipe.kind != RecipeKind::Instance {
+            return Err(ImageError::input("--unified", "applies only to recipes with \"kind: instance\""));
+        }
+        let path = &request.recipe_path;
+        let absolute = std::path::absolute(path).at("resolve", path)?;
+        let dir = absolute.parent().unwrap_or(Path::new("/")).to_owned();
+        let node = recipe.kind == RecipeKind::Node;
+        let mut inputs = Inputs::open(store, &format!("recipe {}", absolute.display()));
+
+        let base_key = base_key(&recipe, &dir, &mut inputs)?;
+        let named = || request.kernels.as_ref().map_or_else(|| Ok(store.clone()), |dir| Store::open(dir));
+        let kernel_image = match recipe.kernel.as_ref().and_then(|kernel| kernel.image.as_ref()) {
+            Some(image) => {
+                let from = named()?;
+                let (_, manifest) = from.manifest(image)?;
+                Some((from, manifest))
+            }
+            None => None,
+        };
+        let embedded = EmbeddedImages::observe(named()?, &recipe.carries)?;
+        let kernel_build = kernel_build(&recipe, &dir)?;
+        let kernel_key = match &recipe.kernel {
+            Some(_) if node && kernel_build.is_some() => kernel_build.as_ref().map(kernel::build::Job::key),
+            Some(kernel) if node => {
+                let image = kernel_image.as_ref().map(|(_, manifest)| manifest);
+                Some(kernel_key(kernel, image, &recipe, &dir, &mut inputs)?)
+            }
+            _ => None,
+        };
+        let mut files_key = Key::new("files-2");
+        files_key.text(&json(&recipe.kind)).text(&json(&recipe.files)).text(&json(&recipe.system));
+        if recipe.base == Base::Scratch {
+            files_key.text("as named");
+        }
+        for source in files::sources(&recipe, &dir)? {
+            files_key.text(&source.to_string_lossy()).text(inputs.file(&source)?.as_str());
+        }
+        let files_key = files_key.digest();
+        let programs = recipe
+            .programs
+            .iter()
+            .map(|source| programs::observe(source, &dir, &mut inputs))
+            .collect::<Result<Vec<_>>>()?;
+        let images = recipe
+            .images
+            .iter()
+            .map(|source| images::observe(store, source, &dir, &mut inputs))
+            .collect::<Result<Vec<_>>>()?;
+        let node_digest = if node { Some(check_stead_node(&request.stead_node, &mut inputs)?) } else { None };
+        inputs.save();
+
+        let mut overlays = Vec::new();
+        for source in &recipe.overlays {
+            let options = source.options();
+            let observed = overlay::observe(store, &options, &dir)?;
+            overlays.push((options, observed));
+        }
+        let mut recipe_key = Key::new("recipe-1");
+        recipe_key.text(&json(&recipe)).text(base_key.as_str()).text(files_key.as_str());
+        recipe_key.text(kernel_key.as_ref().map_or("", Digest::as_str));
+        for (_, observed) in &overlays {
+            recipe_key.text(observed.inputs.as_str());
+        }
+        if !programs.is_empty() {
+            recipe_key.text(programs::tree_key(&recipe.programs, &programs).as_str());
+        }
+        for image in &images {
+            recipe_key.text(image.inputs.as_str());
+        }
+        for digest in embedded.digests() {
+            recipe_key.text(digest.as_str());
+        }
+        let mut warnings: Vec<String> = recipe.unused_keys().iter().map(ToString::to_string).collect();
+        warnings.extend(files::missing_optional(&recipe, &dir)?);
+        Ok(Self {
+            warnings,
+            recipe,
+            dir,
+            stead_node: request.stead_node.clone(),
+            unified: request.unified,
+            uncompressed: false,
+            recipe_digest: recipe_key.digest(),
+            base_key,
+            kernel_key,
+            kernel_image,
+            kernel_build,
+            files_key,
+            node_digest,
+            programs,
+            overlays,
+            images,
+            embedded,
+        })
+    }
+
+    /// Returns the cache key of the files layer, or `None` if the base has not been built yet. The layer depends on the
+    /// base because it holds the boot steps that regenerate removed identities.
+    pub fn files_layer_key(&self, base: Option<&BaseParts>) -> Option<Digest> {
+        if !matches!(self.recipe.base, Base::Debian(_)) {
+            return Some(self.files_key.clone());
+        }
+        let base = base?;
+        let mut key = Key::new("files-layer-1");
+        key.text(self.files_key.as_str()).text(&json(&base.left_out));
+        // Hash the steps too, since they can change between releases.
+        key.text(&json(&crate::secrets::with_steps(&self.recipe, &base.left_out).system.onboot));
+        Some(key.digest())
+    }
+
+    /// Returns the cache key of the programs layer, or `None` if the recipe has no programs.
+    pub fn programs_key(&self) -> Option<Digest> {
+        (!self.programs.is_empty()).then(|| programs::tree_key(&self.recipe.programs, &self.programs))
+    }
+
+    /// Returns the cache key of the initrd, or `None` if there is no kernel or it has not been built yet.
+    pub fn initrd_key(&self, kernel: Option<&KernelParts>) -> Option<Digest> {
+        let node = self.node_digest.as_ref()?;
+        let recipe = self.recipe.kernel.as_ref()?;
+        let kernel = kernel?;
+        let mut key = Key::new("initrd-1");
+        key.text(node.as_str()).text(&kernel.release).text(&json(&recipe.initrd_modules));
+        key.text(kernel.modules.as_ref().map_or("", |m| m.digest.as_str()));
+        key.text(&json(&(kernel::initrd::REQUIRED, kernel::initrd::OPTIONAL)));
+        Some(key.digest())
+    }
+
+    /// Returns the cache key of an instance or container root filesystem, or `None` if the base has not been built yet.
+    pub fn rootfs_key(&self, base: Option<&BaseParts>) -> Option<Digest> {
+        let base = base?;
+        let mut key = Key::new("rootfs-2");
+        key.text(base.artifact.digest.as_str()).text(self.files_key.as_str());
+        for (_, observed) in &self.overlays {
+            key.text(observed.inputs.as_str());
+        }
+        if let Some(programs) = self.programs_key() {
+            key.text(programs.as_str());
+        }
+        if self.recipe.kind == RecipeKind::Container {
+            key.text(if self.uncompressed { "container-plain-1" } else { "container-1" });
+            key.text(&json(&self.recipe.container));
+            for digest in self.embedded.digests() {
+                key.text(digest.as_str());
+            }
+        }
+        for (entry, text) in crate::secrets::units(&base.left_out) {
+            key.part(&entry.path).part(&text);
+        }
+        key.number(u64::from(self.unified));
+        key.text(self.recipe.name.as_str())
+            .text(&json(&self.recipe.description))
+            .text(&json(&self.recipe.base));
+        Some(key.digest())
+    }
+
+    /// Returns the steps of this job and whether each is cached.
+    pub fn plan(&self, store: &Store, refresh: bool) -> BuildPlan {
+        let mut steps = Vec::new();
+        let mut step = |name: &str, what: String, inputs: Option<Digest>, cached: bool, argv: Vec<String>| {
+            steps.push(PlanStep { name: name.to_owned(), what, inputs, cached, argv });
+        };
+        let base: Option<BaseParts> = store.cached(&self.base_key).filter(|_| !refresh);
+        let (what, argv) = match &self.recipe.base {
+            Base::Debian(d) => (
+                format!("bootstrap Debian {} with {} requested packages", d.suite, d.packages.len()),
+                debian::bootstrap(d, &store.dir().join("tmp")).map(|i| i.argv()).unwrap_or_default(),
+            ),
+            Base::Tar(path) => (format!("import the root filesystem {path}"), Vec::new()),
+            Base::Scratch => ("start from an empty filesystem".to_owned(), Vec::new()),
+            Base::Oci(oci) => {
+                let which = oci.reference.as_ref().map_or(String::new(), |r| format!("{r} "));
+                (format!("import the OCI image {which}from {}", oci.path), Vec::new())
+            }
+        };
+        step("base", what, Some(self.base_key.clone()), base.is_some(), argv);
+        let mut kernel: Option<KernelParts> = None;
+        if let (Some(key), Some(spec)) = (&self.kernel_key, &self.recipe.kernel) {
+            kernel = store.cached(key).filter(|_| !refresh);
+            let what = match (&spec.package, &spec.image, &spec.path) {
+                _ if spec.build.is_some() => {
+                    let named = self.kernel_build.as_ref().map_or("", |build| &build.label);
+                    format!("build the kernel {named} from Debian's source")
+                }
+                (Some(package), ..) => format!("extract the kernel and modules from {package}"),
+                (_, Some(image), _) => format!("use the kernel and modules of image {image}"),
+                (.., path) => format!("use the kernel {}", path.as_deref().unwrap_or_default()),
+            };
+            step("kernel", what, Some(key.clone()), kernel.is_some(), Vec::new());
+        }
+        for p in &self.programs {
+            let cached = store.cached::<ProgramParts>(&p.inputs).is_some();
+            step(&p.step, p.description.clone(), Some(p.inputs.clone()), cached, p.argv.clone());
+        }
+        if let Some(key) = self.programs_key().filter(|_| self.recipe.kind == RecipeKind::Node) {
+            let cached = store.cached::<overlay::LayerParts>(&key).is_some();
+            step("programs", "pack the programs".into(), Some(key), cached, Vec::new());
+        }
+        for image in &self.images {
+            let cached = image.cached(store).is_some();
+            step(
+                &image.step,
+                image.description.clone(),
+                Some(image.inputs.clone()),
+                cached,
+                image.argv.clone(),
+            );
+        }
+        if !self.images.is_empty() {
+            let built: Option<Vec<_>> = self.images.iter().map(|image| image.cached(store)).collect();
+            let key = built.map(|built| images::layer_key("", &built));
+            let cached = key.as_ref().is_some_and(|k| store.cached::<overlay::LayerParts>(k).is_some());
+            step(images::LAYER, "pack the container images".into(), key, cached, Vec::new());
+        }
+        for (_, o) in &self.overlays {
+            let what = match o.kind {
+                overlay::OverlayKind::Directory => "pack the directory",
+                overlay::OverlayKind::Tar => "repack the tar",
+                overlay::OverlayKind::Script => "run ./tar and pack the output of",
+            };
+            let cached = if self.recipe.kind == RecipeKind::Node {
+                store.cached::<overlay::LayerParts>(&o.inputs).is_some()
+            } else {
+                // The overlay is part of the rootfs step, which reports whether it is cached.
+                true
+            };
+            let name = format!("overlay:{}", o.name);
+            step(&name, format!("{what} {}", o.path.display()), Some(o.inputs.clone()), cached, Vec::new());
+        }
+        if self.recipe.kind == RecipeKind::Container {
+            let key = self.rootfs_key(base.as_ref());
+            let cached = key
+                .as_ref()
+                .is_some_and(|k| store.cached::<crate::build::container::ContainerParts>(k).is_some());
+            let mut what = "merge the base, files and overlays, and pack an OCI layout".to_owned();
+            if !self.recipe.carries.is_empty() {
+                let embedded: Vec<&str> = self.recipe.carries.iter().map(ImageName::as_str).collect();
+                what.push_str(&format!(" with {}", embedded.join(" and ")));
+            }
+            step("rootfs", what, key, cached, Vec::new());
+        } else if self.recipe.kind == RecipeKind::Instance {
+            let key = self.rootfs_key(base.as_ref());
+            let cached = key
+                .as_ref()
+                .is_some_and(|k| store.cached::<crate::build::instance::InstanceParts>(k).is_some());
+            let what =
+                "merge the base, files and overlays, and pack the root filesystem and metadata".to_owned();
+            step("rootfs", what, key, cached, Vec::new());
+        } else {
+            let key = self.files_layer_key(base.as_ref());
+            let cached = key.as_ref().is_some_and(|k| store.cached::<overlay::LayerParts>(k).is_some());
+            let what = format!("pack the system spec and {} files", self.recipe.files.len());
+            step("files", what, key, cached, Vec::new());
+            if let Some(node) = &self.node_digest {
+                let cached = store.blob(node).exists();
+                step(
+                    "stead-node",
+                    self.stead_node.display().to_string(),
+                    Some(node.clone()),
+                    cached,
+                    Vec::new(),
+                );
+            }
+            if self.recipe.kernel.is_some() {
+                let key = self.initrd_key(kernel.as_ref());
+                let cached = key.as_ref().is_some_and(|k| store.cached::<Artifact>(k).is_some());
+                step("initrd", "pack stead-node and modules".into(), key, cached, Vec::new());
+            }
+        }
+        BuildPlan {
+            name: self.recipe.name.clone(),
+            kind: self.recipe.kind,
+            recipe: self.recipe_digest.clone(),
+            steps,
+            warnings: self.warnings.clone(),
+        }
+    }
+}
+
+/// Returns the steps that building a recipe would run.
+///
+/// # Errors
+/// Fails if the recipe or one of its inputs is missing or invalid.
+pub fn plan(store: &Store, request: &BuildRequest) -> Result<BuildPlan> {
+    let job = Job::observe(store, request)?;
+    Ok(job.plan(store, request.refresh))
+}
+
+fn json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("plain data")
+}
+
+fn base_key(recipe: &Recipe, dir: &Path, inputs: &mut Inputs) -> Result<Digest> {
+    let mut key = Key::new("base-3");
+    // Nodes and instances store their base in different formats.
+    key.text(&json(&recipe.kind)).text(architecture());
+    match &recipe.base {
+        Base::Debian(debian) => {
+            debian::archive(debian)?;
+            let mut sorted = debian.clone();
+            sorted.packages.sort();
+            sorted.packages.dedup();
+            key.text("debian").text(&json(&sorted));
+        }
+        Base::Scratch => {
+            key.text("scratch");
+        }
+        Base::Tar(path) => {
+            let path = existing(dir, path, "base.tar")?;
+            key.text("tar").text(inputs.file(&path)?.as_str());
+        }
+        Base::Oci(oci) => {
+            let path = existing(dir, &oci.path, "base.oci")?;
+            key.text("oci").text(inputs.file(&crate::oci::key_file(&path)?)?.as_str());
+            key.text(oci.reference.as_deref().unwrap_or_default());
+        }
+    }
+    Ok(key.digest())
+}
+
+/// Returns the kernel build job, if the recipe builds its kernel from source.
+fn kernel_build(recipe: &Recipe, dir: &Path) -> Result<Option<kernel::build::Job>> {
+    let Some(parts) = recipe.kernel.as_ref().and_then(|kernel| kernel.build.as_ref()) else {
+        return Ok(None);
+    };
+    let Base::Debian(debian) = &recipe.base else {
+        let reason = "requires a Debian base, because the source is downloaded from the base's suite";
+        return Err(ImageError::input("kernel.build", reason));
+    };
+    kernel::build::Job::observe(&KernelRequest {
+        fragments: parts.0.clone(),
+        dir: dir.to_owned(),
+        debian: debian.clone(),
+        refresh: false,
+        jobs: None,
+    })
+    .map(Some)
+}
+
+fn kernel_key(
+    kernel: &Kernel,
+    image: Option<&Manifest>,
+    recipe: &Recipe,
+    dir: &Path,
+    inputs: &mut Inputs,
+) -> Result<Digest> {
+    let mut key = Key::new("kernel-1");
+    key.text(architecture());
+    if let Some(image) = image {
+        for blob in KernelParts::from_manifest(image)?.blobs() {
+            key.text(blob.as_str());
+        }
+    }
+    if let Some(package) = &kernel.package {
+        let Base::Debian(debian) = &recipe.base else {
+            let reason = "requires a Debian base, because the package is downloaded from the base's suite; otherwise set \"path\"";
+            return Err(ImageError::input("kernel.package", reason));
+        };
+        let valid = |b: u8| b.is_ascii_alphanumeric() || b"+-.~".contains(&b);
+        if package.starts_with('-') || !package.bytes().all(valid) {
+            return Err(ImageError::input(
+                "kernel.package",
+                format!("{package:?} is not a valid package name"),
+            ));
+        }
+        let from = (&debian.suite, &debian.mirror, &debian.snapshot, &debian.components);
+        key.text("package").text(package).text(&json(&from));
+    }
+    if let Some(path) = &kernel.path {
+        key.text("path").text(inputs.file(&existing(dir, path, "kernel.path")?)?.as_str());
+        if let Some(modules) = &kernel.modules_path {
+            let modules = existing(dir, modules, "kernel.modules_path")?.join("lib/modules");
+            key.text(inputs.tree(&modules, false)?.as_str());
+        }
+    }
+    Ok(key.digest())
+}
+
+/// Resolves a path from the recipe and checks that it exists. `key` names the recipe key in the error.
+pub(crate) fn existing(dir: &Path, path: &str, key: &str) -> Result<PathBuf> {
+    let full = dir.join(path);
+    if full.exists() {
+        return Ok(full);
+    }
+    Err(ImageError::input(key, format!("{} does not exist", full.display())))
+}
+
+/// Checks that stead-node is a static ELF executable, since it runs without shared libraries. Returns its digest.
+fn check_stead_node(path: &Path, inputs: &mut Inputs) -> Result<Digest> {
+    let shown = path.display().to_string();
+    if !path.is_file() {
+        return Err(ImageError::input(shown, "the static stead-node binary for the image was not found"));
+    }
+    let digest = inputs.file(path)?;
+    let bytes = fs::read(path).at("read", path)?;
+    if !matches!(programs::elf::identify(&bytes), programs::elf::Executable::Elf { interpreter: None, .. }) {
+        return Err(ImageError::input(shown, "not a statically linked executable"));
+    }
+    Ok(digest)
+}

@@ -1,0 +1,144 @@
+//! Exports a container image from the store, as a tar archive or as an OCI layout directory.
+//!
+//! Both are written under a temporary name and then renamed, so a partial export is never visible.
+
+use crate::{
+    error::{ImageError, IoContext, Result},
+    oci,
+    oci::Layout,
+};
+use std::{
+    fs,
+    fs::{File, Permissions},
+    io,
+    io::Read,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+/// Offset and value of the tar magic number; see tar(5).
+const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
+
+/// Copies an archive to `to`. An existing file is replaced only if it is empty or is also a tar archive.
+pub fn archive(from: &Path, to: &Path) -> Result<()> {
+    // Replace a symlink's target, not the symlink.
+    let to = resolved(to)?;
+    if fs::symlink_metadata(&to).is_ok() && !is_replaceable(&to).at("read", &to)? {
+        return Err(ImageError::input(
+            to.display().to_string(),
+            "refusing to overwrite a file that is not an archive",
+        ));
+    }
+    let parent = to.parent().unwrap_or(Path::new("/"));
+    let mut file = tempfile::Builder::new()
+        .prefix(".new-")
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(parent)
+        .at("create a file in", parent)?;
+    io::copy(&mut File::open(from).at("open", from)?, file.as_file_mut()).at("write", &to)?;
+    file.persist(&to).map_err(|e| e.error).at("write", &to)?;
+    Ok(())
+}
+
+/// Canonicalizes `path` if it exists, and otherwise makes it absolute.
+fn resolved(path: &Path) -> Result<PathBuf> {
+    fs::canonicalize(path).or_else(|_| std::path::absolute(path)).at("resolve", path)
+}
+
+fn is_replaceable(path: &Path) -> io::Result<bool> {
+    // Opening a named pipe would block until it has a writer.
+    if !fs::metadata(path)?.is_file() {
+        return Ok(false);
+    }
+    let mut first = Vec::new();
+    let end = TAR_MAGIC.0 + TAR_MAGIC.1.len();
+    File::open(path)?.take(end as u64).read_to_end(&mut first)?;
+    Ok(first.is_empty() || first.get(TAR_MAGIC.0..end) == Some(TAR_MAGIC.1))
+}
+
+/// Unpacks an OCI layout archive into a directory, which must be empty or not exist yet.
+pub fn directory(from: &Path, to: &Path) -> Result<()> {
+    let to = resolved(to)?;
+    let shown = || to.display().to_string();
+    match fs::read_dir(&to).map(|mut entries| entries.next().is_none()) {
+        Ok(true) => {}
+        Ok(false) => {
+            return Err(ImageError::input(
+                shown(),
+                "directory is not empty; export to a new or empty directory",
+            ));
+        }
+        Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+        Err(e) if e.kind() == io::ErrorKind::NotADirectory => {
+            return Err(ImageError::input(shown(), "not a directory"));
+        }
+        Err(e) => return Err(e).at("read", &to),
+    }
+    let parent = to.parent().unwrap_or(Path::new("/"));
+    let staging = tempfile::Builder::new()
+        .prefix(".new-")
+        .permissions(Permissions::from_mode(0o777))
+        .tempdir_in(parent)
+        .at("create a directory in", parent)?;
+    oci::with_path(from, || Layout::open(from)?.unpack(staging.path()))?;
+    fs::rename(staging.path(), &to).at("create", &to)?;
+    // The directory has been renamed, so disable its cleanup.
+    let _ = staging.keep();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layout(dir: &Path) -> PathBuf {
+        let path = dir.join("from.tar");
+        let mut tar = tar::Builder::new(File::create(&path).unwrap());
+        for (name, data) in [("oci-layout", "{}"), ("blobs/sha256/ab", "abc")] {
+            let mut header = tar::Header::new_ustar();
+            header.set_size(data.len() as u64);
+            header.set_mode(0o600);
+            header.set_uid(0);
+            header.set_gid(0);
+            header.set_mtime(0);
+            tar.append_data(&mut header, name, data.as_bytes()).unwrap();
+        }
+        tar.finish().unwrap();
+        path
+    }
+
+    #[test]
+    fn only_archives_are_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = layout(dir.path());
+        let (to, link, text) = (dir.path().join("to.tar"), dir.path().join("link"), dir.path().join("text"));
+        std::os::unix::fs::symlink(&to, &link).unwrap();
+        fs::write(&text, "precious").unwrap();
+        for target in [&to, &to, &link] {
+            archive(&from, target).unwrap();
+            assert!(fs::read(&to).unwrap() == fs::read(&from).unwrap());
+        }
+        assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
+        for target in [&text, dir.path(), Path::new("/dev/null")] {
+            assert!(
+                archive(&from, target).unwrap_err().to_string().contains("is not an archive"),
+                "{target:?}"
+            );
+        }
+        assert_eq!(fs::read(&text).unwrap(), b"precious");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 4);
+    }
+
+    #[test]
+    fn layout_requires_an_empty_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = layout(dir.path());
+        let to = dir.path().join("to");
+        fs::create_dir(&to).unwrap();
+        directory(&from, &to).unwrap();
+        assert_eq!(fs::read(to.join("blobs/sha256/ab")).unwrap(), b"abc");
+        assert!(directory(&from, &to).unwrap_err().to_string().contains("is not empty"));
+        assert!(directory(&from, &from).unwrap_err().to_string().contains("not a directory"));
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+}

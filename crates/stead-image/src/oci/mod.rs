@@ -1,0 +1,1118 @@
+//! Reads images from an OCI layout (a directory or tar) or a `docker save` archive, and verifies each layer's digest
+//! before use.
+//!
+//! [`choose`] selects the image without doing I/O. An image matches the requested platform if its configuration says so
+//! and its index entry does not contradict that. Unless exactly one image matches, the error lists the available
+//! images.
+
+pub mod export;
+pub mod registry;
+
+use crate::{
+    archive::{
+        compression::{Compression, decompressed},
+        merge::Source,
+        tarball::{TarPolicy, members::Members},
+    },
+    digest,
+    error::{ImageError, IoContext, Result},
+};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    fs::File,
+    io::{BufReader, Read, Seek, SeekFrom},
+    path::{Path, PathBuf},
+};
+use stead_model::{Digest, recipe::ContainerConfig};
+
+/// Size limit for an index, manifest or configuration. The distribution specification requires registries to accept 4
+/// MiB.
+const MAX_JSON_BYTES: u64 = 4 << 20;
+/// Maximum number of layers in an image. Docker's limit is 127.
+const MAX_LAYERS: usize = 512;
+/// Maximum nesting depth of indexes.
+const MAX_NESTING: u32 = 4;
+/// Maximum number of manifests to read while searching for an image.
+const MAX_MANIFESTS: u32 = 1000;
+/// Maximum number of files in a layout archive.
+const MAX_ARCHIVE_FILES: usize = 100_000;
+/// Maximum number of images to list in an error message.
+const MAX_LISTED: usize = 12;
+
+/// An OCI content descriptor, which references an index, manifest, configuration or layer.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Descriptor {
+    pub digest: String,
+    pub size: u64,
+    #[serde(default)]
+    media_type: String,
+    #[serde(default)]
+    platform: Option<Platform>,
+    #[serde(default, deserialize_with = "or_default")]
+    annotations: BTreeMap<String, String>,
+    #[serde(default)]
+    artifact_type: Option<String>,
+}
+
+/// The platform of an image, as given in an index or a configuration.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Platform {
+    /// For example `linux`.
+    #[serde(default)]
+    pub os: String,
+    /// For example `amd64`.
+    #[serde(default)]
+    pub architecture: String,
+    /// For example `v8`. Empty for the default variant.
+    #[serde(default)]
+    pub variant: String,
+}
+
+impl Platform {
+    /// Converts the names to Go's and drops the default variant.
+    fn normalized(&self) -> Self {
+        let architecture = match self.architecture.to_ascii_lowercase().as_str() {
+            "x86_64" | "x86-64" => "amd64".to_owned(),
+            "aarch64" => "arm64".to_owned(),
+            other => other.to_owned(),
+        };
+        let is_default =
+            matches!((architecture.as_str(), self.variant.as_str()), ("amd64", "v1") | ("arm64", "v8"));
+        let variant = if is_default { String::new() } else { self.variant.clone() };
+        Self { os: self.os.to_ascii_lowercase(), architecture, variant }
+    }
+    fn is_empty(&self) -> bool {
+        self.os.is_empty() && self.architecture.is_empty()
+    }
+}
+
+impl std::fmt::Display for Platform {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.os, self.architecture)?;
+        if self.variant.is_empty() { Ok(()) } else { write!(f, "/{}", self.variant) }
+    }
+}
+
+/// An index or a manifest, distinguished by its fields.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Document {
+    #[serde(default)]
+    media_type: String,
+    manifests: Option<Vec<Descriptor>>,
+    config: Option<Descriptor>,
+    layers: Option<Vec<Descriptor>>,
+    artifact_type: Option<String>,
+    subject: Option<serde::de::IgnoredAny>,
+}
+
+/// The fields of an image configuration that are needed to select an image.
+#[derive(Debug, Default, Deserialize)]
+struct Config {
+    #[serde(flatten)]
+    platform: Platform,
+    #[serde(default)]
+    rootfs: RootFs,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct RootFs {
+    #[serde(default, deserialize_with = "or_default")]
+    diff_ids: Vec<String>,
+}
+
+/// Deserializes `null` as the default value, because Go encodes empty slices and maps that way.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(value: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(value)?.unwrap_or_default())
+}
+
+/// An image found in a layout.
+#[derive(Debug)]
+struct Candidate {
+    /// Digest of the manifest, or of the configuration in a Docker archive.
+    digest: String,
+    /// Every reference that selects this image: its tags, its digest, and the digests of enclosing indexes.
+    names: BTreeSet<String>,
+    tags: BTreeSet<String>,
+    /// The platform according to the index.
+    indexed: Option<Platform>,
+    config: Config,
+    config_part: BlobRef,
+    layers: Vec<BlobRef>,
+}
+
+/// The image that [`choose`] selected.
+#[derive(Debug)]
+pub struct Selected {
+    /// Digest of the manifest, or of the configuration in a Docker archive.
+    pub digest: String,
+    /// Bare tags or fully qualified references.
+    pub tags: BTreeSet<String>,
+    pub config: BlobRef,
+    /// Digests of the uncompressed layers, from the configuration. Empty if it lists none.
+    pub diff_ids: Vec<String>,
+    /// The layers, lowest first.
+    pub layers: Vec<BlobRef>,
+}
+
+/// The location of a configuration or layer within a layout.
+#[derive(Debug, Clone)]
+pub enum BlobRef {
+    /// A blob in an OCI layout.
+    Blob(Descriptor),
+    /// A file name in a Docker archive, and the digest of the file's uncompressed contents.
+    File(String, String),
+}
+
+impl Candidate {
+    /// Returns the image's platform, or a description of the problem if it is missing or the index and configuration
+    /// disagree.
+    fn platform(&self) -> Result<Platform, String> {
+        let config = self.config.platform.normalized();
+        let Some(indexed) = self.indexed.as_ref().map(Platform::normalized).filter(|p| !p.is_empty()) else {
+            return if config.is_empty() { Err("no platform specified".into()) } else { Ok(config) };
+        };
+        if config.is_empty() {
+            return Ok(indexed);
+        }
+        let differ = |a: &str, b: &str| !a.is_empty() && !b.is_empty() && a != b;
+        if differ(&config.os, &indexed.os)
+            || differ(&config.architecture, &indexed.architecture)
+            || differ(&config.variant, &indexed.variant)
+        {
+            return Err(format!("{config} in the configuration, but {indexed} in the index"));
+        }
+        let or = |a: String, b: String| if a.is_empty() { b } else { a };
+        Ok(Platform {
+            os: or(config.os, indexed.os),
+            architecture: or(config.architecture, indexed.architecture),
+            variant: or(config.variant, indexed.variant),
+        })
+    }
+
+    fn describe(&self) -> String {
+        let platform = self.platform().map_or_else(|reason| reason, |p| p.to_string());
+        let tags: Vec<String> = self.tags.iter().map(|t| format!("{t:?}")).collect();
+        if tags.is_empty() {
+            // Show the full digest, because it is the only way to select this image.
+            return format!("{} ({platform})", self.digest);
+        }
+        let digest: String = self.digest.chars().take(19).collect();
+        format!("{} ({platform}, {digest})", tags.join(" "))
+    }
+}
+
+fn list(candidates: &[Candidate]) -> String {
+    let mut shown: Vec<String> = candidates.iter().take(MAX_LISTED).map(Candidate::describe).collect();
+    if candidates.len() > MAX_LISTED {
+        shown.push(format!("and {} more", candidates.len() - MAX_LISTED));
+    }
+    if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
+}
+
+/// Criteria for selecting one image from a layout.
+#[derive(Debug, Clone)]
+pub struct Selector {
+    /// The architecture in Go's naming. The operating system is always Linux.
+    pub architecture: String,
+    /// A tag, or the digest of a manifest or index.
+    pub reference: Option<String>,
+}
+
+/// Reads and verifies the JSON document that a descriptor references. Returns `None` if the blob is missing.
+type ReadBlob<'a> = dyn Fn(&Descriptor) -> Result<Option<Vec<u8>>> + 'a;
+
+/// Selects the matching image from an OCI index.
+///
+/// # Errors
+/// Fails if a document is malformed, or unless exactly one image matches. The error does not include the layout's path.
+pub fn choose(index: &[u8], selector: &Selector, read: &ReadBlob<'_>) -> Result<Selected, ImageError> {
+    let mut candidates = Vec::new();
+    let mut walk = Walk { read, remaining: Cell::new(MAX_MANIFESTS), absent: Vec::new() };
+    let document: Document = parse(index, "the index")?;
+    let manifests = document.manifests.ok_or_else(|| invalid("index.json lists no manifests"))?;
+    walk.index(&manifests, &Ancestry::default(), &mut candidates)?;
+    pick(candidates, selector).map_err(|e| match e {
+        ImageError::Input { subject, reason } if !walk.absent.is_empty() => ImageError::input(
+            subject,
+            format!("{reason}; listed in the index but missing from the layout: {}", walk.absent.join(", ")),
+        ),
+        other => other,
+    })
+}
+
+fn invalid(reason: impl Into<String>) -> ImageError {
+    ImageError::input("layout", reason)
+}
+
+fn missing(blob: &Descriptor) -> ImageError {
+    invalid(format!("blob {:?} is missing", blob.digest))
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8], what: &str) -> Result<T> {
+    serde_json::from_slice(json).map_err(|e| invalid(format!("cannot parse {what}: {e}")))
+}
+
+struct Walk<'a> {
+    read: &'a ReadBlob<'a>,
+    remaining: Cell<u32>,
+    /// Manifests that an index lists but the layout lacks. A single-platform export omits the other platforms.
+    absent: Vec<String>,
+}
+
+/// The names and nesting depth that a manifest inherits from the indexes above it.
+#[derive(Debug, Clone, Default)]
+struct Ancestry {
+    names: BTreeSet<String>,
+    tags: BTreeSet<String>,
+    depth: u32,
+}
+
+const INDEX_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.index.v1+json", "application/vnd.docker.distribution.manifest.list.v2+json"];
+const MANIFEST_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.manifest.v1+json", "application/vnd.docker.distribution.manifest.v2+json"];
+const CONFIG_TYPES: [&str; 2] =
+    ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
+
+impl Walk<'_> {
+    fn index(
+        &mut self,
+        manifests: &[Descriptor],
+        above: &Ancestry,
+        candidates: &mut Vec<Candidate>,
+    ) -> Result<()> {
+        if above.depth >= MAX_NESTING {
+            return Err(invalid(format!("indexes are nested deeper than {MAX_NESTING}")));
+        }
+        for descriptor in manifests {
+            if is_attachment(descriptor) {
+                continue;
+            }
+            let left = self.remaining.get();
+            self.remaining.set(
+                left.checked_sub(1).ok_or_else(|| {
+                    invalid(format!("the layout lists more than {MAX_MANIFESTS} manifests"))
+                })?,
+            );
+            let mut found = above.clone();
+            found.depth += 1;
+            found.names.insert(descriptor.digest.clone());
+            // Only the top-level index assigns tags.
+            if above.depth == 0 {
+                for key in ["org.opencontainers.image.ref.name", "io.containerd.image.name"] {
+                    found.tags.extend(descriptor.annotations.get(key).filter(|t| !t.is_empty()).cloned());
+                }
+                found.names.extend(found.tags.iter().cloned());
+            }
+            self.manifest(descriptor, found, candidates)?;
+        }
+        Ok(())
+    }
+
+    fn manifest(
+        &mut self,
+        descriptor: &Descriptor,
+        found: Ancestry,
+        candidates: &mut Vec<Candidate>,
+    ) -> Result<()> {
+        let what = format!("manifest {}", descriptor.digest);
+        let Some(json) = (self.read)(descriptor)? else {
+            let platform = descriptor.platform.as_ref().map(|p| format!(" ({p})")).unwrap_or_default();
+            self.absent.push(format!("{}{platform}", descriptor.digest));
+            return Ok(());
+        };
+        let document: Document = parse(&json, &what)?;
+        let declared = [&descriptor.media_type, &document.media_type];
+        let is = |types: &[&str]| declared.iter().any(|t| types.contains(&t.as_str()));
+        // Reject a document that some tools would read as an index and others as a manifest (a type confusion attack).
+        if document.manifests.is_some() && document.layers.is_some()
+            || is(&INDEX_TYPES) && is(&MANIFEST_TYPES)
+            || document.manifests.is_some() && is(&MANIFEST_TYPES)
+            || document.layers.is_some() && is(&INDEX_TYPES)
+        {
+            return Err(invalid(format!("{what} is both an index and a manifest")));
+        }
+        if let Some(manifests) = &document.manifests {
+            return self.index(manifests, &found, candidates);
+        }
+        let (Some(layers), Some(config)) = (document.layers, document.config) else {
+            return Err(invalid(format!("{what} has no layers or no configuration")));
+        };
+        // Signatures, attestations and Helm charts use the manifest format but are not images.
+        let no_image = is_other_artifact(document.artifact_type.as_deref())
+            || document.subject.is_some()
+            || !(config.media_type.is_empty() || CONFIG_TYPES.contains(&config.media_type.as_str()))
+            || (!layers.is_empty() && !layers.iter().any(|l| l.media_type.contains("tar")));
+        if no_image {
+            return Ok(());
+        }
+        let json = (self.read)(&config)?.ok_or_else(|| missing(&config))?;
+        let parsed: Config = parse(&json, &format!("configuration {}", config.digest))?;
+        candidates.push(Candidate {
+            digest: descriptor.digest.clone(),
+            names: found.names,
+            tags: found.tags,
+            indexed: descriptor.platform.clone(),
+            config: parsed,
+            config_part: BlobRef::Blob(config),
+            layers: layers.into_iter().map(BlobRef::Blob).collect(),
+        });
+        Ok(())
+    }
+}
+
+/// Returns whether an `artifactType` marks something other than a container image.
+fn is_other_artifact(kind: Option<&str>) -> bool {
+    kind.is_some_and(|t| !t.is_empty() && !CONFIG_TYPES.contains(&t))
+}
+
+/// Returns whether a descriptor references metadata about an image, such as an attestation.
+fn is_attachment(descriptor: &Descriptor) -> bool {
+    let known = |t: &str| t.is_empty() || INDEX_TYPES.contains(&t) || MANIFEST_TYPES.contains(&t);
+    descriptor.annotations.contains_key("vnd.docker.reference.type")
+        || is_other_artifact(descriptor.artifact_type.as_deref())
+        || descriptor.platform.as_ref().is_some_and(|p| p.os == "unknown" && p.architecture == "unknown")
+        || !known(&descriptor.media_type)
+}
+
+/// Returns the single candidate that matches the selector.
+fn pick(mut candidates: Vec<Candidate>, selector: &Selector) -> Result<Selected> {
+    // Merge entries that are different names for the same image.
+    let mut seen: Vec<Candidate> = Vec::new();
+    for candidate in candidates.drain(..) {
+        let same = |o: &&mut Candidate| o.digest == candidate.digest && o.indexed == candidate.indexed;
+        match seen.iter_mut().find(same) {
+            Some(other) => {
+                other.names.extend(candidate.names);
+                other.tags.extend(candidate.tags);
+            }
+            None => seen.push(candidate),
+        }
+    }
+    let everything = list(&seen);
+    let platform =
+        Platform { os: "linux".into(), architecture: selector.architecture.clone(), variant: String::new() };
+    if let Some(reference) = &selector.reference {
+        seen.retain(|o| o.names.contains(reference));
+        if seen.is_empty() {
+            return Err(invalid(format!("image {reference:?} not found; available images: {everything}")));
+        }
+    }
+    let named = list(&seen);
+    seen.retain(|candidate| {
+        // A non-default CPU variant, such as amd64/v3, matches only when selected by digest.
+        let by_digest = selector.reference.as_ref() == Some(&candidate.digest);
+        candidate.platform().is_ok_and(|p| {
+            let p = if by_digest { Platform { variant: String::new(), ..p } } else { p };
+            p == platform
+        })
+    });
+    let chosen = match (seen.pop(), seen.is_empty()) {
+        (Some(only), true) => only,
+        (None, _) => return Err(invalid(format!("no image for {platform}; available images: {named}"))),
+        (Some(last), false) => {
+            seen.push(last);
+            let count = seen.len();
+            return Err(invalid(format!(
+                "found {count} images for {platform}; set \"ref\" to the tag or digest of one of them: {}",
+                list(&seen)
+            )));
+        }
+    };
+    let (layers, ids) = (chosen.layers.len(), chosen.config.rootfs.diff_ids.len());
+    if layers == 0 || layers > MAX_LAYERS {
+        return Err(invalid(format!(
+            "image {} has {layers} layers, expected 1 to {MAX_LAYERS}",
+            chosen.describe()
+        )));
+    }
+    if ids != 0 && ids != layers {
+        return Err(invalid(format!(
+            "image {} has {layers} layers in its manifest but {ids} in its configuration",
+            chosen.describe()
+        )));
+    }
+    Ok(Selected {
+        digest: chosen.digest,
+        tags: chosen.tags,
+        config: chosen.config_part,
+        diff_ids: chosen.config.rootfs.diff_ids,
+        layers: chosen.layers,
+    })
+}
+
+/// An entry in the `manifest.json` of a `docker save` archive.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct DockerManifest {
+    config: String,
+    #[serde(default, deserialize_with = "or_default")]
+    repo_tags: Vec<String>,
+    #[serde(default, deserialize_with = "or_default")]
+    layers: Vec<String>,
+}
+
+/// Like [`choose`], for the `manifest.json` of a `docker save` archive.
+pub fn choose_docker(
+    manifest: &[u8],
+    selector: &Selector,
+    read: &dyn Fn(&str) -> Result<Vec<u8>>,
+) -> Result<Selected> {
+    let saved: Vec<DockerManifest> = parse(manifest, "manifest.json")?;
+    if saved.len() > MAX_MANIFESTS as usize {
+        return Err(invalid(format!("manifest.json lists more than {MAX_MANIFESTS} images")));
+    }
+    let mut candidates = Vec::new();
+    for image in saved {
+        let json = read(&image.config)?;
+        let config: Config = parse(&json, &image.config)?;
+        let ids = &config.rootfs.diff_ids;
+        // The diff IDs are the only digests that a Docker archive has for its layers.
+        if ids.len() != image.layers.len() {
+            let counts = format!(
+                "{} layers in manifest.json but {} in the configuration",
+                image.layers.len(),
+                ids.len()
+            );
+            return Err(invalid(format!("{}: {counts}", image.config)));
+        }
+        let tags: BTreeSet<String> = image.repo_tags.into_iter().collect();
+        let digest = digest::of_bytes(&json).to_string();
+        candidates.push(Candidate {
+            names: tags.iter().cloned().chain([digest.clone()]).collect(),
+            tags,
+            config_part: BlobRef::File(image.config, digest.clone()),
+            digest,
+            indexed: None,
+            layers: image
+                .layers
+                .iter()
+                .cloned()
+                .zip(ids.iter().cloned())
+                .map(|(f, d)| BlobRef::File(f, d))
+                .collect(),
+            config,
+        });
+    }
+    pick(candidates, selector)
+}
+
+/// An image layout: a directory, or an archive indexed by the offset and length of each file.
+pub(crate) enum Layout {
+    Directory(PathBuf),
+    Archive { path: PathBuf, files: BTreeMap<String, (u64, u64)>, links: BTreeMap<String, String> },
+}
+
+/// Returns the file whose hash identifies a layout: the archive itself, or the directory's `index.json` or
+/// `manifest.json`.
+pub fn key_file(path: &Path) -> Result<PathBuf> {
+    if path.is_file() {
+        return Ok(path.to_owned());
+    }
+    let found = ["index.json", "manifest.json"].map(|name| path.join(name)).into_iter().find(|f| f.exists());
+    found.ok_or_else(|| {
+        let reason = "not an OCI image layout: found neither index.json nor manifest.json";
+        ImageError::input(path.display().to_string(), reason)
+    })
+}
+
+/// Returns the layers of the matching image, lowest first, after verifying their digests.
+///
+/// # Errors
+/// Fails if a file is missing, malformed or does not match its digest, or unless exactly one image matches.
+pub fn layers(path: &Path, selector: &Selector) -> Result<Vec<Source>> {
+    with_path(path, || {
+        let layout = Layout::open(path)?;
+        let layers = layout.choose(selector)?.layers;
+        layers.iter().map(|layer| Ok(layout.layer(layer)?.source())).collect()
+    })
+}
+
+/// Returns the runtime configuration of the matching image. `names` is left empty.
+pub fn config(path: &Path, selector: &Selector) -> Result<ContainerConfig> {
+    with_path(path, || {
+        let layout = Layout::open(path)?;
+        let chosen = layout.choose(selector)?;
+        let Runtime { config } = parse(&layout.config(&chosen)?, "the image configuration")?;
+        let set = |text: String| Some(text).filter(|text| !text.is_empty());
+        let pair =
+            |text: String| text.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Ok(ContainerConfig {
+            names: Vec::new(),
+            entrypoint: config.entrypoint,
+            command: config.cmd,
+            environment: config.env.into_iter().filter_map(pair).collect(),
+            user: set(config.user),
+            working_directory: set(config.working_dir),
+            stop_signal: set(config.stop_signal),
+        })
+    })
+}
+
+/// The runtime section of an image configuration.
+#[derive(Deserialize)]
+struct Runtime {
+    #[serde(default, deserialize_with = "or_default")]
+    config: RuntimeConfig,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct RuntimeConfig {
+    #[serde(deserialize_with = "or_default")]
+    entrypoint: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    cmd: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    env: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    user: String,
+    #[serde(deserialize_with = "or_default")]
+    working_dir: String,
+    #[serde(deserialize_with = "or_default")]
+    stop_signal: String,
+}
+
+/// An image's configuration and verified layers.
+pub(crate) struct Image {
+    /// Bare tags or fully qualified references.
+    pub tags: BTreeSet<String>,
+    /// The configuration, byte for byte.
+    pub config: Vec<u8>,
+    /// The layers with their diff IDs, lowest first.
+    pub layers: Vec<(LayerFile, Digest)>,
+}
+
+/// A layer tar, optionally compressed, at an offset and length within a file.
+pub(crate) struct LayerFile {
+    name: String,
+    path: PathBuf,
+    range: (u64, u64),
+}
+
+impl LayerFile {
+    fn source(self) -> Source {
+        Source::Tar { path: self.path, range: Some(self.range), name: self.name, policy: TarPolicy::OCI }
+    }
+
+    /// Returns a reader for the uncompressed tar.
+    pub fn decompressed(&self) -> Result<Box<dyn Read>> {
+        let broken = |e| invalid(format!("cannot read {}: {e}", self.name));
+        decompressed(open_range(&self.path, self.range.0, self.range.1)?).map_err(broken)
+    }
+}
+
+/// Returns the matching image after verifying its digests. Fails if its configuration does not list the diff IDs.
+pub(crate) fn image(path: &Path, selector: &Selector) -> Result<Image> {
+    with_path(path, || {
+        let layout = Layout::open(path)?;
+        let chosen = layout.choose(selector)?;
+        let config = layout.config(&chosen)?;
+        if chosen.diff_ids.len() != chosen.layers.len() {
+            return Err(invalid("the image configuration does not list the layers' diff IDs"));
+        }
+        let layer =
+            |(layer, id): (&BlobRef, &String)| Ok((layout.layer(layer)?, id.parse().map_err(invalid)?));
+        let layers = chosen.layers.iter().zip(&chosen.diff_ids).map(layer).collect::<Result<_>>()?;
+        Ok(Image { tags: chosen.tags, config, layers })
+    })
+}
+
+/// An image's manifest and blobs exactly as stored, for pushing to a registry.
+#[derive(Debug)]
+pub struct RawImage {
+    pub manifest: Vec<u8>,
+    /// The media type of the manifest.
+    pub media_type: String,
+    /// The manifest's digest.
+    pub digest: Digest,
+    /// The configuration and the layers, without duplicates.
+    pub blobs: Vec<Blob>,
+}
+
+/// A blob's location within a file. Its digest has not been verified.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blob {
+    /// The expected digest.
+    pub digest: Digest,
+    pub size: u64,
+    pub path: PathBuf,
+    /// Offset of the blob in the file, in bytes.
+    pub offset: u64,
+}
+
+/// Returns the matching image exactly as stored. Fails for legacy `docker save` archives, which have no OCI layout.
+pub fn raw_image(path: &Path, selector: &Selector) -> Result<RawImage> {
+    with_path(path, || {
+        let layout = Layout::open(path)?;
+        if layout.read("index.json")?.is_none() && layout.read("manifest.json")?.is_some() {
+            return Err(invalid(
+                "this is a legacy `docker save` archive without an OCI layout; push it with `skopeo copy \
+                 docker-archive:FILE docker://…`",
+            ));
+        }
+        let digest: Digest = layout.choose(selector)?.digest.parse().map_err(invalid)?;
+        let name = format!("blobs/sha256/{}", digest.hex());
+        let manifest = layout.read(&name)?.ok_or_else(|| invalid(format!("{name} is missing")))?;
+        let document: Document = parse(&manifest, "the manifest")?;
+        let mut blobs: Vec<Blob> = Vec::new();
+        for part in document.config.iter().chain(document.layers.iter().flatten()) {
+            let (digest, path, offset, size) = layout.locate(part)?.ok_or_else(|| missing(part))?;
+            // Some builders repeat an empty layer.
+            if !blobs.iter().any(|blob| blob.digest == digest) {
+                blobs.push(Blob { digest, size, path, offset });
+            }
+        }
+        let default = || MANIFEST_TYPES[0].to_owned();
+        let media_type = Some(document.media_type).filter(|kind| !kind.is_empty()).unwrap_or_else(default);
+        Ok(RawImage { manifest, media_type, digest, blobs })
+    })
+}
+
+/// Runs `read` and adds the layout's path to its errors.
+pub(crate) fn with_path<T>(path: &Path, read: impl FnOnce() -> Result<T>) -> Result<T> {
+    read().map_err(|e| match e {
+        ImageError::Input { subject, reason } if subject == "layout" => {
+            ImageError::input(path.display().to_string(), reason)
+        }
+        other => other,
+    })
+}
+
+impl Layout {
+    /// Returns an image's configuration, byte for byte.
+    fn config(&self, image: &Selected) -> Result<Vec<u8>> {
+        match &image.config {
+            BlobRef::Blob(descriptor) => self.blob(descriptor)?.ok_or_else(|| missing(descriptor)),
+            BlobRef::File(name, _) => self.file(name),
+        }
+    }
+
+    /// Opens a layout directory, or indexes a layout archive.
+    pub(crate) fn open(path: &Path) -> Result<Self> {
+        if path.is_dir() {
+            return Ok(Self::Directory(path.to_owned()));
+        }
+        let shown = path.display().to_string();
+        let mut file = File::open(path).at("open", path)?;
+        let mut magic = [0; 6];
+        let n = file.read(&mut magic).at("read", path)?;
+        if Compression::detect(&magic[..n]) != Compression::Plain {
+            return Err(ImageError::input(shown, "the archive is compressed; decompress it first"));
+        }
+        file.seek(SeekFrom::Start(0)).at("read", path)?;
+        let mut members = Members::new(BufReader::with_capacity(256 << 10, file));
+        let (mut files, mut links) = (BTreeMap::new(), BTreeMap::new());
+        let refused = |source| ImageError::Archive { archive: shown.clone(), source };
+        while let Some(member) = members.advance().map_err(refused)? {
+            let name = String::from_utf8_lossy(&member.name);
+            let name = name.strip_prefix("./").unwrap_or(&name).to_owned();
+            if let (true, Some(offset)) = (member.kind.is_file(), member.offset) {
+                files.insert(name, (offset, member.size));
+            } else if !member.link.is_empty() {
+                let target = String::from_utf8_lossy(&member.link);
+                // A hard link's target is relative to the archive root, and a symlink's to its own directory.
+                let from = if member.kind.is_hard_link() { "" } else { &name };
+                links.insert(name.clone(), resolve_link(from, &target));
+            }
+            if files.len() + links.len() > MAX_ARCHIVE_FILES {
+                return Err(ImageError::input(
+                    shown,
+                    format!("the archive has more than {MAX_ARCHIVE_FILES} files"),
+                ));
+            }
+        }
+        members.finish(false, MAX_JSON_BYTES).map_err(refused)?;
+        Ok(Self::Archive { path: path.to_owned(), files, links })
+    }
+
+    /// Extracts a layout archive into a directory.
+    pub(crate) fn unpack(&self, to: &Path) -> Result<()> {
+        let Self::Archive { path: archive, files, .. } = self else {
+            return Err(invalid("the layout is already a directory"));
+        };
+        for (name, (offset, len)) in files {
+            check_path(name)?;
+            let path = to.join(name);
+            let dir = path.parent().unwrap_or(to);
+            fs::create_dir_all(dir).at("create", dir)?;
+            let mut file = File::create(&path).at("create", &path)?;
+            std::io::copy(&mut open_range(archive, *offset, *len)?, &mut file).at("write", &path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the (path, offset, length) of a file in the layout.
+    fn find(&self, name: &str) -> Result<Option<(PathBuf, u64, u64)>> {
+        match self {
+            Self::Directory(dir) => {
+                let path = dir.join(name);
+                match fs::metadata(&path) {
+                    Ok(meta) if meta.is_file() => Ok(Some((path, 0, meta.len()))),
+                    Ok(_) => Ok(None),
+                    Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+                    Err(e) => Err(e).at("stat", path),
+                }
+            }
+            Self::Archive { path, files, links } => {
+                // Docker stores a shared layer once and links to it from the other images.
+                let name = links.get(name).map_or(name, String::as_str);
+                Ok(files.get(name).map(|(offset, len)| (path.clone(), *offset, *len)))
+            }
+        }
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let Some((path, offset, len)) = self.find(name)? else { return Ok(None) };
+        if len > MAX_JSON_BYTES {
+            return Err(invalid(format!(
+                "{name} has {len} bytes, which exceeds the limit of {MAX_JSON_BYTES}"
+            )));
+        }
+        let mut bytes = Vec::new();
+        open_range(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
+        Ok(Some(bytes))
+    }
+
+    fn choose(&self, selector: &Selector) -> Result<Selected> {
+        if let Some(index) = self.read("index.json")? {
+            choose(&index, selector, &|descriptor| self.blob(descriptor))
+        } else if let Some(manifest) = self.read("manifest.json")? {
+            choose_docker(&manifest, selector, &|name| self.file(name))
+        } else {
+            Err(invalid("not an OCI image layout: index.json is missing"))
+        }
+    }
+
+    /// Reads a JSON document from a Docker archive.
+    fn file(&self, name: &str) -> Result<Vec<u8>> {
+        check_path(name)?;
+        self.read(name)?.ok_or_else(|| invalid(format!("{name} is missing")))
+    }
+
+    /// Locates a blob and checks its size. Returns `None` if it is missing.
+    fn locate(&self, descriptor: &Descriptor) -> Result<Option<(Digest, PathBuf, u64, u64)>> {
+        let digest: Digest = descriptor.digest.parse().map_err(invalid)?;
+        match self.find(&format!("blobs/sha256/{}", digest.hex()))? {
+            Some((_, _, len)) if len != descriptor.size => Err(invalid(format!(
+                "blob {:?} has {len} bytes, expected {}",
+                descriptor.digest, descriptor.size
+            ))),
+            found => Ok(found.map(|(path, offset, len)| (digest, path, offset, len))),
+        }
+    }
+
+    /// Reads and verifies an index, manifest or configuration. Returns `None` if it is missing.
+    fn blob(&self, descriptor: &Descriptor) -> Result<Option<Vec<u8>>> {
+        if descriptor.size > MAX_JSON_BYTES {
+            let (size, digest) = (descriptor.size, &descriptor.digest);
+            return Err(invalid(format!(
+                "blob {digest:?} has {size} bytes, which exceeds the limit of {MAX_JSON_BYTES}"
+            )));
+        }
+        let Some((digest, path, offset, len)) = self.locate(descriptor)? else { return Ok(None) };
+        let mut bytes = Vec::new();
+        open_range(&path, offset, len)?.read_to_end(&mut bytes).at("read", &path)?;
+        let found = digest::of_bytes(&bytes);
+        if found == digest {
+            Ok(Some(bytes))
+        } else {
+            Err(invalid(format!("blob {digest} is corrupt: its contents have digest {found}")))
+        }
+    }
+
+    fn layer(&self, layer: &BlobRef) -> Result<LayerFile> {
+        let (name, path, part) = match layer {
+            BlobRef::Blob(descriptor) => {
+                let (digest, media) = (&descriptor.digest, &descriptor.media_type);
+                if media.contains("encrypted") || !media.contains("tar") {
+                    return Err(invalid(format!(
+                        "layer {digest} has unsupported media type {media:?}; expected an unencrypted tar"
+                    )));
+                }
+                let (digest, path, offset, len) =
+                    self.locate(descriptor)?.ok_or_else(|| missing(descriptor))?;
+                let found = digest::of_reader(open_range(&path, offset, len)?).at("read", &path)?.0;
+                if found != digest {
+                    return Err(invalid(format!(
+                        "layer {digest} is corrupt: its contents have digest {found}"
+                    )));
+                }
+                (format!("layer {digest}"), path, (offset, len))
+            }
+            BlobRef::File(name, expected) => {
+                check_path(name)?;
+                let (path, offset, len) =
+                    self.find(name)?.ok_or_else(|| invalid(format!("layer {name} is missing")))?;
+                let broken = |e| invalid(format!("cannot read layer {name}: {e}"));
+                let plain = decompressed(open_range(&path, offset, len)?).map_err(broken)?;
+                let found = digest::of_reader(plain).map_err(broken)?.0;
+                if found.as_str() != expected {
+                    return Err(invalid(format!("layer {name} has digest {found}, expected {expected}")));
+                }
+                (format!("layer {name}"), path, (offset, len))
+            }
+        };
+        Ok(LayerFile { name, path, range: part })
+    }
+}
+
+/// Opens a byte range of a file.
+fn open_range(path: &Path, offset: u64, len: u64) -> Result<std::io::Take<File>> {
+    let mut file = File::open(path).at("open", path)?;
+    file.seek(SeekFrom::Start(offset)).at("read", path)?;
+    Ok(file.take(len))
+}
+
+/// Rejects file names that would escape the layout.
+fn check_path(name: &str) -> Result<()> {
+    if name.is_empty() || name.starts_with('/') || name.split('/').any(|p| p == "..") || name.contains('\0') {
+        return Err(invalid(format!("{name:?} is outside the layout")));
+    }
+    Ok(())
+}
+
+/// Resolves a symlink at `name` with the given `target` to a path within the archive.
+fn resolve_link(name: &str, target: &str) -> String {
+    let mut parts: Vec<&str> = name.split('/').collect();
+    parts.pop();
+    for part in target.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()),
+            _ => parts.push(part),
+        }
+    }
+    parts.join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{Value, json};
+    use std::slice::from_ref;
+
+    const MANIFEST: &str = MANIFEST_TYPES[0];
+    const INDEX: &str = INDEX_TYPES[0];
+
+    /// An in-memory blob store.
+    #[derive(Default)]
+    struct Blobs(std::cell::RefCell<BTreeMap<String, Vec<u8>>>);
+    impl Blobs {
+        fn put(&self, media: &str, value: &Value) -> Value {
+            let bytes = value.to_string().into_bytes();
+            let digest = digest::of_bytes(&bytes).to_string();
+            let descriptor = json!({ "mediaType": media, "digest": digest, "size": bytes.len() });
+            self.0.borrow_mut().insert(digest, bytes);
+            descriptor
+        }
+        /// Adds an image with a single layer.
+        fn image(&self, platform: &str, layer: &str) -> Value {
+            let mut parts = platform.split('/');
+            let mut next = || parts.next().unwrap_or("");
+            let config = self.put(
+                CONFIG_TYPES[0],
+                &json!({ "os": next(), "architecture": next(), "variant": next(), "rootfs": { "diff_ids": [layer] } }),
+            );
+            let layer = json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar+gzip", "digest": layer, "size": 1 });
+            self.put(MANIFEST, &json!({ "schemaVersion": 2, "config": config, "layers": [layer] }))
+        }
+        fn index(&self, manifests: &[Value]) -> Value {
+            self.put(INDEX, &json!({ "schemaVersion": 2, "manifests": manifests }))
+        }
+        fn choose(&self, manifests: &[Value], reference: Option<&str>) -> Result<String, String> {
+            let selector = Selector { architecture: "amd64".into(), reference: reference.map(str::to_owned) };
+            let index = json!({ "schemaVersion": 2, "manifests": manifests }).to_string();
+            let read = |d: &Descriptor| Ok(self.0.borrow().get(&d.digest).cloned());
+            match choose(index.as_bytes(), &selector, &read) {
+                Ok(chosen) => match &chosen.layers[..] {
+                    [BlobRef::Blob(d)] => Ok(d.digest.clone()),
+                    other => panic!("{other:?}"),
+                },
+                Err(e) => Err(e.to_string()),
+            }
+        }
+    }
+    fn on(mut descriptor: Value, platform: &str) -> Value {
+        let mut parts = platform.split('/');
+        let mut next = || parts.next().unwrap_or("");
+        descriptor["platform"] = json!({ "os": next(), "architecture": next(), "variant": next() });
+        descriptor
+    }
+    fn tagged(mut descriptor: Value, tag: &str) -> Value {
+        descriptor["annotations"] = json!({ "org.opencontainers.image.ref.name": tag });
+        descriptor
+    }
+
+    #[test]
+    fn host_platform_is_chosen_at_any_position() {
+        let b = Blobs::default();
+        let (amd, arm) = (b.image("linux/amd64", "amd"), b.image("linux/arm64", "arm"));
+        let windows = b.image("windows/amd64", "win");
+        assert_eq!(b.choose(from_ref(&amd), None).unwrap(), "amd");
+        // The index may omit platforms, and may list other platforms first.
+        assert_eq!(b.choose(&[windows.clone(), arm.clone(), amd.clone()], None).unwrap(), "amd");
+        let listed = [
+            on(windows.clone(), "windows/amd64"),
+            on(arm.clone(), "linux/arm64/v8"),
+            on(amd.clone(), "linux/amd64"),
+        ];
+        assert_eq!(b.choose(&listed, None).unwrap(), "amd");
+        let nested = b.index(&[b.index(&listed), on(arm.clone(), "linux/arm64")]);
+        assert_eq!(b.choose(from_ref(&nested), None).unwrap(), "amd");
+        let deep = b.index(&[b.index(&[nested])]);
+        assert!(b.choose(&[deep], None).unwrap_err().contains("nested deeper than 4"));
+        // Architecture aliases and the default variant are accepted.
+        assert_eq!(b.choose(&[b.image("Linux/x86_64/v1", "x")], None).unwrap(), "x");
+        // Two tags for the same image are not ambiguous.
+        assert_eq!(b.choose(&[tagged(amd.clone(), "a"), tagged(amd, "b")], None).unwrap(), "amd");
+    }
+
+    #[test]
+    fn an_ambiguous_choice_is_refused_with_a_list() {
+        let b = Blobs::default();
+        let (one, two) =
+            (tagged(b.image("linux/amd64", "1"), "one"), tagged(b.image("linux/amd64", "2"), "two"));
+        let e = b.choose(&[one.clone(), two.clone()], None).unwrap_err();
+        assert!(e.contains("found 2 images for linux/amd64; set \"ref\""), "{e}");
+        assert!(e.contains("\"one\" (linux/amd64, sha256:") && e.contains("\"two\" ("), "{e}");
+        assert_eq!(b.choose(&[one.clone(), two.clone()], Some("two")).unwrap(), "2");
+        let digest = two["digest"].as_str().unwrap();
+        assert_eq!(b.choose(&[one.clone(), two.clone()], Some(digest)).unwrap(), "2");
+        let e = b.choose(&[one.clone(), two], Some("three")).unwrap_err();
+        assert!(e.contains("image \"three\" not found; available images: \"one\" ("), "{e}");
+        let e = b.choose(&[b.image("linux/arm64", "arm"), b.image("windows/amd64", "w")], None).unwrap_err();
+        assert!(
+            e.contains("no image for linux/amd64; available images: sha256:") && e.contains("windows/amd64"),
+            "{e}"
+        );
+        // The index contradicts the configuration.
+        let lying = on(b.image("linux/arm64", "arm"), "linux/amd64");
+        let e = b.choose(from_ref(&lying), None).unwrap_err();
+        assert!(e.contains("linux/arm64 in the configuration, but linux/amd64 in the index"), "{e}");
+        let e = b.choose(&[on(b.image("linux/amd64", "1"), "linux/arm64")], None).unwrap_err();
+        assert!(e.contains("linux/amd64 in the configuration, but linux/arm64 in the index"), "{e}");
+        assert_eq!(b.choose(&[lying, one], None).unwrap(), "1");
+        assert!(b.choose(&[b.image("", "1")], None).unwrap_err().contains("no platform specified"));
+        assert!(b.choose(&[], None).unwrap_err().contains("available images: none"));
+        // An image without a tag is listed by its digest.
+        let (x, y) = (b.image("linux/amd64", "x"), b.image("linux/amd64", "y"));
+        let e = b.choose(&[x.clone(), y], None).unwrap_err();
+        assert!(e.contains(x["digest"].as_str().unwrap()), "{e}");
+        // A non-default CPU variant can be selected only by digest.
+        let v3 = tagged(b.image("linux/amd64/v3", "3"), "v3");
+        assert!(b.choose(from_ref(&v3), Some("v3")).unwrap_err().contains("linux/amd64/v3"));
+        assert_eq!(b.choose(from_ref(&v3), v3["digest"].as_str()).unwrap(), "3");
+        assert_eq!(b.choose(&[v3, b.image("linux/amd64", "1")], None).unwrap(), "1");
+    }
+
+    #[test]
+    fn attachments_of_images_are_skipped() {
+        let b = Blobs::default();
+        let amd = on(b.image("linux/amd64", "amd"), "linux/amd64");
+        let in_toto = json!({ "mediaType": "application/vnd.in-toto+json", "digest": "x", "size": 1 });
+        let config = b.put(CONFIG_TYPES[0], &json!({ "os": "linux", "architecture": "amd64" }));
+        let attestation = json!({ "config": config, "layers": [in_toto] });
+        let plain = b.put(MANIFEST, &attestation);
+        let unknown = on(plain.clone(), "unknown/unknown");
+        let mut marked = plain.clone();
+        marked["annotations"] = json!({ "vnd.docker.reference.type": "attestation-manifest" });
+        let empty = b.put("application/vnd.oci.empty.v1+json", &json!({}));
+        let layer =
+            json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": "x", "size": 1 });
+        let chart = b.put(MANIFEST, &json!({ "config": empty, "layers": [layer] }));
+        let artifact =
+            b.put(MANIFEST, &json!({ "artifactType": "x/y", "config": config, "layers": [layer] }));
+        let signature = b.put(MANIFEST, &json!({ "subject": amd, "config": config, "layers": [layer] }));
+        let missing = json!({ "mediaType": "application/x-other+json", "digest": "sha256:0", "size": 1 });
+        let others = [plain, unknown, marked, chart, artifact, signature, missing];
+        let all: Vec<Value> = others.iter().cloned().chain([amd]).collect();
+        assert_eq!(b.choose(&all, None).unwrap(), "amd");
+        assert_eq!(b.choose(&[b.index(&all)], None).unwrap(), "amd");
+        assert!(b.choose(&others, None).unwrap_err().contains("available images: none"));
+    }
+
+    #[test]
+    fn other_platforms_may_be_absent() {
+        let b = Blobs::default();
+        let amd = on(b.image("linux/amd64", "amd"), "linux/amd64");
+        let arm = on(
+            json!({ "mediaType": MANIFEST, "digest": "sha256:0", "size": 1, "annotations": null }),
+            "linux/arm64",
+        );
+        let index = b.index(&[arm.clone(), amd]);
+        assert_eq!(b.choose(from_ref(&index), None).unwrap(), "amd");
+        let e = b.choose(&[arm], None).unwrap_err();
+        assert!(
+            e.contains("none; listed in the index but missing from the layout: sha256:0 (linux/arm64)"),
+            "{e}"
+        );
+    }
+
+    #[test]
+    fn a_document_that_is_index_and_manifest_is_refused() {
+        let b = Blobs::default();
+        let amd = b.image("linux/amd64", "amd");
+        let config = b.put(CONFIG_TYPES[0], &json!({ "os": "linux", "architecture": "amd64" }));
+        for two_faced in [
+            b.put(MANIFEST, &json!({ "manifests": [amd], "config": config, "layers": [] })),
+            b.put(INDEX, &json!({ "mediaType": MANIFEST, "manifests": [amd] })),
+            b.put(INDEX, &json!({ "config": config, "layers": [] })),
+        ] {
+            assert!(b.choose(&[two_faced], None).unwrap_err().contains("both an index and a manifest"));
+        }
+        let counts = b.put(
+            CONFIG_TYPES[0],
+            &json!({ "os": "linux", "architecture": "amd64", "rootfs": { "diff_ids": ["a", "b"] } }),
+        );
+        let layer =
+            json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar", "digest": "x", "size": 1 });
+        let manifest = b.put(MANIFEST, &json!({ "config": counts, "layers": [layer] }));
+        assert!(
+            b.choose(&[manifest], None)
+                .unwrap_err()
+                .contains("has 1 layers in its manifest but 2 in its configuration")
+        );
+    }
+
+    #[test]
+    fn archive_links_resolve_within_the_archive() {
+        assert_eq!(resolve_link("abc/layer.tar", "../def/layer.tar"), "def/layer.tar");
+        assert_eq!(resolve_link("abc/layer.tar", "../../../x"), "x");
+        assert!(check_path("../x").is_err() && check_path("/x").is_err() && check_path("a/b").is_ok());
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("saved.tar");
+        let mut archive = tar::Builder::new(File::create(&path).unwrap());
+        let mut put = |kind: tar::EntryType, name: &str, target: &str, data: &[u8]| {
+            let mut header = tar::Header::new_gnu();
+            header.set_entry_type(kind);
+            header.set_size(data.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(0);
+            header.set_uid(0);
+            header.set_gid(0);
+            if target.is_empty() {
+                archive.append_data(&mut header, name, data).unwrap();
+            } else {
+                archive.append_link(&mut header, name, target).unwrap();
+            }
+        };
+        put(tar::EntryType::Regular, "1/layer.tar", "", b"data");
+        put(tar::EntryType::Link, "2/layer.tar", "1/layer.tar", b"");
+        put(tar::EntryType::Symlink, "3/layer.tar", "../1/layer.tar", b"");
+        archive.finish().unwrap();
+        let layout = Layout::open(&path).unwrap();
+        for name in ["1/layer.tar", "2/layer.tar", "3/layer.tar"] {
+            assert_eq!(layout.read(name).unwrap().unwrap(), b"data", "{name}");
+        }
+        // Go encodes empty lists as null.
+        let saved: Vec<DockerManifest> =
+            parse(br#"[{"Config":"c.json","RepoTags":null,"Layers":null}]"#, "").unwrap();
+        assert!(saved[0].layers.is_empty() && saved[0].repo_tags.is_empty());
+    }
+}

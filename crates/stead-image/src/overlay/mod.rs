@@ -1,0 +1,371 @@
+//! Packs an overlay into a squashfs layer, cached by the contents of its inputs.
+//!
+//! An overlay is a directory, a tar archive, or an xcluster-style directory with an executable `tar` script.
+
+pub(crate) mod script;
+pub(crate) mod script_programs;
+
+use crate::{
+    archive::{
+        merge::{Merged, Source},
+        squashfs,
+        tarball::TarPolicy,
+    },
+    digest::Key,
+    error::{ImageError, IoContext, Result},
+    programs, secrets,
+    store::{Scratch, Store, inputs::Inputs},
+    tools,
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::{OsStr, OsString},
+    fs,
+    fs::File,
+    os::unix::fs::{PermissionsExt, symlink},
+    path::{Path, PathBuf},
+    process::Stdio,
+};
+use stead_model::{
+    Artifact, Digest,
+    manifest::{FlatArtifact, Layer},
+    recipe::OverlayOptions,
+};
+use stead_os::Program;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OverlayKind {
+    Directory,
+    Tar,
+    /// A directory with an executable `tar` script.
+    Script,
+}
+
+/// An overlay whose inputs have been resolved and hashed.
+#[derive(Debug, Clone, Serialize)]
+pub struct Observed {
+    /// The last path component, used in messages and in the layer's name.
+    pub name: String,
+    /// The absolute path.
+    pub path: PathBuf,
+    pub kind: OverlayKind,
+    /// The cache key.
+    pub inputs: Digest,
+    /// Digest of the declared inputs. Under this key, the store records which other overlays the script read.
+    #[serde(skip)]
+    pub declared: Digest,
+    /// Directories in which xcluster scripts look up other overlays.
+    #[serde(skip)]
+    pub search: Vec<PathBuf>,
+    /// The programs to provide to the script.
+    #[serde(skip)]
+    pub(crate) programs: Vec<programs::Observed>,
+}
+
+impl Observed {
+    /// Returns whether the script needs the xcluster environment.
+    fn uses_xcluster(&self) -> bool {
+        !self.search.is_empty() || !self.programs.is_empty()
+    }
+}
+
+/// The cached result of packing a layer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LayerParts {
+    /// The squashfs image.
+    pub artifact: Artifact,
+    /// Warnings about the layer's contents.
+    pub warnings: Vec<String>,
+}
+
+/// Resolves an overlay and hashes its inputs.
+pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Observed> {
+    let path = base_dir.join(&options.path);
+    let shown = || path.display().to_string();
+    let meta = match fs::metadata(&path) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            return Err(ImageError::input(shown(), "overlay not found"));
+        }
+        other => other.at("stat", &path)?,
+    };
+    let path = fs::canonicalize(&path).at("resolve", &path)?;
+    let script = path.join("tar");
+    let kind = if meta.is_file() {
+        OverlayKind::Tar
+    } else if !meta.is_dir() {
+        return Err(ImageError::input(shown(), "an overlay must be a directory or a tar file"));
+    } else if fs::metadata(&script).is_ok_and(|m| m.is_file() && m.permissions().mode() & 0o111 != 0) {
+        OverlayKind::Script
+    } else {
+        OverlayKind::Directory
+    };
+    if kind == OverlayKind::Script {
+        script::check(&script)?;
+    }
+    let is_plain = options.environment.is_empty()
+        && options.inputs.is_empty()
+        && options.search.is_empty()
+        && options.programs.is_empty();
+    if kind != OverlayKind::Script && !is_plain {
+        let reason = "\"environment\", \"inputs\", \"search\" and \"programs\" require an executable \"tar\" script, \
+         but this overlay has none";
+        return Err(ImageError::input(shown(), reason));
+    }
+    let mut inputs = Inputs::open(store, &path.to_string_lossy());
+    let mut key = Key::new("overlay-2");
+    key.text(match kind {
+        OverlayKind::Directory => "directory",
+        OverlayKind::Tar => "tar",
+        OverlayKind::Script => "script",
+    });
+    key.number(u64::from(options.keep_owners));
+    key.text(inputs.any(&path, options.keep_owners && kind == OverlayKind::Directory)?.as_str());
+    for (name, value) in &options.environment {
+        if name.is_empty() || name.contains(['=', '\0']) || value.contains('\0') {
+            return Err(ImageError::input(shown(), format!("invalid environment variable {name:?}")));
+        }
+        key.text(name).text(value);
+    }
+    key.number(options.inputs.len() as u64);
+    for input in &options.inputs {
+        let at = base_dir.join(input);
+        if !at.exists() {
+            return Err(ImageError::input(
+                at.display().to_string(),
+                format!("file is missing (it is an input of {})", shown()),
+            ));
+        }
+        key.text(inputs.any(&at, false)?.as_str());
+    }
+    let mut search = Vec::new();
+    for dir in &options.search {
+        let at = base_dir.join(dir);
+        let dir = fs::canonicalize(&at)
+            .map_err(|e| ImageError::input(format!("search {}", at.display()), e.to_string()))?;
+        key.text(&dir.to_string_lossy());
+        search.push(dir);
+    }
+    let programs = script_programs::observe(&options.programs, &shown(), base_dir, &mut inputs)?;
+    if !programs.is_empty() {
+        key.text(programs::tree_key(&options.programs, &programs).as_str());
+    }
+    let declared = key.digest();
+    let mut all = declared.clone();
+    if !search.is_empty() {
+        let found: Vec<String> = store.cached(&declared).unwrap_or_default();
+        let mut key = Key::new("overlay-ovls-1");
+        key.text(declared.as_str());
+        for name in found {
+            let ovl_dir = search.iter().map(|dir| dir.join(&name)).find(|ovl| ovl.is_dir());
+            key.text(&name);
+            if let Some(ovl) = ovl_dir {
+                key.text(inputs.any(&ovl, false)?.as_str());
+            }
+        }
+        all = key.digest();
+    }
+    inputs.save();
+    let name = path.file_name().map_or("overlay".into(), |n| n.to_string_lossy().into_owned());
+    Ok(Observed { name, path, kind, inputs: all, declared, search, programs })
+}
+
+/// Builds the layer for an overlay, or returns it from the cache. Also returns any warnings.
+///
+/// `options.path` and the inputs are relative to `base_dir`. Concurrent calls are safe, even for the same overlay.
+pub fn build_layer(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<(Layer, Vec<String>)> {
+    let _shared = store.lock_shared()?;
+    build_layer_locked(store, options, base_dir).map(|built| (built.layer, built.warnings))
+}
+
+/// An overlay's layer, and whether it came from the cache.
+pub(crate) struct BuiltLayer {
+    pub layer: Layer,
+    pub warnings: Vec<String>,
+    pub cached: bool,
+}
+
+/// Like [`build_layer`], for callers that already hold the store's shared lock.
+pub(crate) fn build_layer_locked(
+    store: &Store,
+    options: &OverlayOptions,
+    base_dir: &Path,
+) -> Result<BuiltLayer> {
+    let observed = observe(store, options, base_dir)?;
+    let built = |parts: LayerParts, cached| BuiltLayer {
+        layer: Layer {
+            name: format!("overlay:{}", observed.name),
+            artifact: FlatArtifact { digest: parts.artifact.digest, size: parts.artifact.size },
+            inputs: observed.inputs.clone(),
+        },
+        warnings: parts.warnings.into_iter().chain(script::not_executable(&observed)).collect(),
+        cached,
+    };
+    if let Some(parts) = store.cached(&observed.inputs) {
+        return Ok(built(parts, true));
+    }
+    let _once = store.lock(observed.inputs.hex())?;
+    if let Some(parts) = store.cached(&observed.inputs) {
+        return Ok(built(parts, true));
+    }
+    let scratch = store.scratch()?;
+    let source = source(store, &observed, options, &scratch)?;
+    let sources = [source];
+    let merged = Merged::new(&sources)?;
+    crate::store::space::check(store.dir(), merged.summary().bytes)?;
+    let parts = pack(store, &scratch, &observed.name, &merged, &sources)?;
+    // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
+    let again = observe(store, options, base_dir)?;
+    if again.declared != observed.declared {
+        return Err(ImageError::Io {
+            operation: "pack",
+            path: observed.path,
+            source: std::io::Error::other("the overlay changed during the build; run the build again"),
+        });
+    }
+    // `again` also covers the other overlays that the script read.
+    store.put_cached(&again.inputs, vec![parts.artifact.digest.clone()], &parts)?;
+    Ok(built(parts, false))
+}
+
+/// Packs merged sources into a squashfs and scans them for private keys.
+pub(crate) fn pack(
+    store: &Store,
+    scratch: &Scratch,
+    name: &str,
+    merged: &Merged,
+    sources: &[Source],
+) -> Result<LayerParts> {
+    let mut warnings = merged.warnings().to_vec();
+    let artifact = squashfs::pack(store, scratch, name, |sink| {
+        merged.write(sources, &mut |entry, data| {
+            secrets::inspect(entry, data, &mut warnings, &mut |entry, data| sink.put(entry, data))
+        })
+    })?;
+    Ok(LayerParts { artifact, warnings })
+}
+
+/// Returns the overlay as a source to merge. For a script overlay, this runs the script.
+pub(crate) fn source(
+    store: &Store,
+    observed: &Observed,
+    options: &OverlayOptions,
+    scratch: &Scratch,
+) -> Result<Source> {
+    let name = observed.path.display().to_string();
+    Ok(match observed.kind {
+        OverlayKind::Directory => {
+            Source::Directory { path: observed.path.clone(), keep_owners: options.keep_owners }
+        }
+        OverlayKind::Tar => {
+            Source::Tar { path: observed.path.clone(), range: None, name, policy: TarPolicy::OVERLAY }
+        }
+        OverlayKind::Script => {
+            let path = run_script(store, observed, options, scratch)?;
+            Source::Tar {
+                path,
+                range: None,
+                name: format!("output of {name}/tar"),
+                policy: TarPolicy::OVERLAY,
+            }
+        }
+    })
+}
+
+/// Runs `./tar -` in the overlay's directory with a clean environment.
+fn run_script(
+    store: &Store,
+    observed: &Observed,
+    options: &OverlayOptions,
+    scratch: &Scratch,
+) -> Result<PathBuf> {
+    let out = scratch.path(&format!("{}.tar", observed.inputs.short()));
+    let home = scratch.path(&format!("{}.home", observed.inputs.short()));
+    fs::create_dir_all(&home).at("create", &home)?;
+    let script = observed.path.join("tar");
+    let stdout = File::create(&out).at("create", &out)?;
+    // Use an empty HOME, because files in the real one would be undeclared inputs.
+    let program =
+        Program::new(&script).arg("-").directory(&observed.path).env("HOME", &home).env("LANG", "C");
+    let mut command = program.command()?;
+    command.env_remove("LC_ALL");
+    let read = scratch.path(&format!("{}.ovls", observed.inputs.short()));
+    if observed.uses_xcluster() {
+        command.envs(xcluster_environment(observed, &home, &read)?);
+        script_programs::provide(
+            store,
+            &options.programs,
+            &observed.programs,
+            &home.join(BIN),
+            &home.join(ARCHIVE),
+        )?;
+    }
+    command.envs(&options.environment);
+    let mut child =
+        command.stdout(stdout).stderr(Stdio::piped()).spawn().map_err(|e| script::start_error(&script, e))?;
+    let stderr = tools::drain_lines(child.stderr.take().expect("piped"), |_| ());
+    let status = child.wait().at("wait for", &script)?;
+    if let Err(e) = tools::check(&program, status, &stderr) {
+        let uses_xcluster = || fs::read_to_string(&script).is_ok_and(|text| text.contains("$XCLUSTER"));
+        let help = match !observed.uses_xcluster() {
+            true if !uses_xcluster() => return Err(e),
+            true => {
+                "scripts that use $XCLUSTER require `search`, the directories that contain other overlays"
+            }
+            false => {
+                "provide a missing program with `programs`, and a missing archive with `programs[].to`; \
+                 for other files, pass a directory in `environment` and list it in `inputs`"
+            }
+        };
+        return Err(ImageError::input(script.display().to_string(), format!("{e}; {help}")));
+    }
+    if fs::metadata(&out).at("stat", &out)?.len() == 0 {
+        return Err(ImageError::input(
+            script.display().to_string(),
+            "the script wrote no tar archive to stdout",
+        ));
+    }
+    if !observed.search.is_empty() {
+        let names = fs::read_to_string(&read).unwrap_or_default();
+        let names: BTreeSet<&str> = names.lines().collect();
+        store.put_cached(&observed.declared, Vec::new(), &names)?;
+    }
+    Ok(out)
+}
+
+/// Directories under the script's HOME for programs and for program archives.
+const BIN: &str = "go/bin";
+const ARCHIVE: &str = "Downloads";
+
+/// Sets up the environment that xcluster scripts expect: an `xcluster` command and empty working directories.
+fn xcluster_environment(
+    observed: &Observed,
+    home: &Path,
+    read: &Path,
+) -> Result<BTreeMap<&'static str, OsString>> {
+    let workspace = home.join("workspace");
+    let (program, temporary) = (home.join("xcluster"), home.join("tmp"));
+    let (bin, archive) = (home.join(BIN), home.join(ARCHIVE));
+    for dir in [&workspace, &temporary, &bin, &archive] {
+        fs::create_dir_all(dir).at("create", dir)?;
+    }
+    symlink(&bin, workspace.join("bin")).at("link", &workspace)?;
+    let path = [bin.as_os_str(), OsStr::new(stead_os::command::PATH)].join(OsStr::new(":"));
+    fs::write(&program, include_str!("../xcluster.sh")).at("write", &program)?;
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).at("write", &program)?;
+    let dirs: Vec<&OsStr> = observed.search.iter().map(|dir| dir.as_os_str()).collect();
+    Ok(BTreeMap::from([
+        ("XCLUSTER", program.into()),
+        ("XCLUSTER_OVLPATH", dirs.join(OsStr::new(":"))),
+        ("XCLUSTER_HOME", workspace.clone().into()),
+        ("XCLUSTER_WORKSPACE", workspace.into()),
+        ("XCLUSTER_TMP", temporary.into()),
+        ("ARCHIVE", archive.into()),
+        ("KUBERNETESD", bin.into()),
+        ("PATH", path),
+        ("GOPATH", home.join("go").into()),
+        ("USER", "root".into()),
+        ("STEAD_OVLS", read.into()),
+    ]))
+}

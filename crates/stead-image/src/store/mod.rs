@@ -1,0 +1,615 @@
+//! The content-addressed image store: blobs by digest, image names, and a cache of build steps.
+//!
+//! ```text
+//! DIR/blobs/sha256/<hex>    artifacts and manifests, read-only
+//! DIR/images/<name>         digest of the image's manifest
+//! DIR/roots/<name>          cache keys of the image's last build, which gc keeps
+//! DIR/cache/<hex>.json      result of a build step, by the hash of its inputs
+//! DIR/stat/<hex>.json       digests of source files, by their stat(2) data
+//! DIR/kernels/              kernel sources and interrupted kernel builds
+//! DIR/tmp/<random>/         scratch directories, each locked by its owner
+//! DIR/lock                  shared by builds, exclusive for gc
+//! DIR/locks/<key>           serializes builds of the same result
+//! ```
+//!
+//! A blob is written under `tmp`, synced and then renamed, so the store never contains a partial blob.
+
+pub mod inputs;
+pub mod space;
+pub mod steps;
+
+use crate::{
+    digest,
+    digest::HashWriter,
+    error::{ImageError, IoContext, Result},
+};
+use rustix::fs::{FlockOperation, flock};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::{
+    collections::BTreeSet,
+    fs,
+    fs::File,
+    io,
+    io::Read,
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    path::{Path, PathBuf},
+};
+use stead_model::{Artifact, Bytes, Digest, ImageName, Manifest, format, format::FormatError};
+use stead_os::mountinfo;
+
+/// Size limit for a manifest, name file or cache entry. A typical manifest lists a few hundred packages.
+const MAX_JSON_BYTES: u64 = 16 << 20;
+/// Age at which a temporary file counts as abandoned. A live writer renames it within milliseconds.
+const STALE_FILE: std::time::Duration = std::time::Duration::from_secs(3600);
+
+/// A handle to an image store.
+#[derive(Debug, Clone)]
+pub struct Store {
+    dir: PathBuf,
+}
+
+/// An image in the output of [`Store::list`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct ImageSummary {
+    pub name: ImageName,
+    /// Digest of the manifest.
+    pub digest: Digest,
+    pub manifest: Manifest,
+    /// Total size of the image's distinct artifacts.
+    pub size: Bytes,
+}
+
+/// The result of a garbage collection.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+pub struct GcReport {
+    /// Number of blobs removed.
+    pub blobs: u64,
+    /// Disk space freed.
+    pub freed: Bytes,
+    /// Number of cache entries removed.
+    pub cache_entries: u64,
+    /// Number of blobs kept.
+    pub kept: u64,
+}
+
+/// The result of [`Store::verify`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct VerifyReport {
+    /// Digest of the manifest.
+    pub digest: Digest,
+    /// Number of artifacts that match their digest.
+    pub good: u64,
+    /// A message for each missing or corrupt artifact.
+    pub bad: Vec<String>,
+}
+
+impl Store {
+    /// The store's subdirectories.
+    pub(crate) const SUBDIRS: [&str; 7] =
+        ["blobs/sha256", "images", "roots", "cache", "stat", "tmp", "locks"];
+
+    /// Opens the store in `dir`, creating it if necessary. Also removes scratch directories left by killed builds.
+    pub fn open(dir: &Path) -> Result<Self> {
+        let dir = std::path::absolute(dir).at("resolve", dir)?;
+        // `locks` is created last, so all subdirectories exist if it does.
+        if !dir.join("locks").is_dir() {
+            for sub in Self::SUBDIRS {
+                let path = dir.join(sub);
+                fs::DirBuilder::new().recursive(true).mode(0o755).create(&path).at("create", &path)?;
+            }
+        }
+        let store = Self { dir };
+        store.sweep()?;
+        Ok(store)
+    }
+
+    /// Returns the blob directory. Each file in it is named by its hexadecimal digest.
+    pub fn blob_dir(&self) -> PathBuf {
+        self.dir.join("blobs/sha256")
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Returns the path of the blob with this digest.
+    pub fn blob(&self, digest: &Digest) -> PathBuf {
+        self.dir.join("blobs/sha256").join(digest.hex())
+    }
+
+    /// Returns the digest and contents of an image's manifest.
+    ///
+    /// # Errors
+    /// Returns [`ImageError::NoImage`] if no image has this name.
+    pub fn manifest(&self, name: &ImageName) -> Result<(Digest, Manifest)> {
+        let path = self.dir.join("images").join(name.as_str());
+        let text = match read_small(&path) {
+            Err(ImageError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                return Err(ImageError::NoImage { name: name.clone() });
+            }
+            other => other?,
+        };
+        let digest: Digest = text.trim().parse().map_err(|reason| ImageError::Corrupt {
+            detail: format!("{}: {reason}; build the image again", path.display()),
+        })?;
+        let manifest = self.manifest_of(&digest)?;
+        Ok((digest, manifest))
+    }
+
+    /// Returns the manifest with this digest. This works even if the image's name now points to a newer build, until
+    /// [`Store::gc`] removes it.
+    pub fn manifest_of(&self, digest: &Digest) -> Result<Manifest> {
+        let json = read_small(&self.blob(digest))?;
+        let corrupt =
+            |reason: &str| ImageError::Corrupt { detail: format!("manifest {} {reason}", digest.short()) };
+        if digest::of_bytes(json.as_bytes()) != *digest {
+            return Err(corrupt("does not match its digest"));
+        }
+        format::decode(&json).map_err(|error| match error {
+            FormatError::Newer(source) => ImageError::Newer { image: digest.clone(), source },
+            FormatError::Invalid { detail, .. } => corrupt(&format!("cannot be parsed: {detail}")),
+        })
+    }
+
+    /// Copies an image from another store, given its manifest digest. Blobs that this store already has are skipped.
+    pub fn import_from(&self, from: &Self, image: &Digest) -> Result<()> {
+        let _shared = self.lock_shared()?;
+        let scratch = self.scratch()?;
+        let copy = |digest: &Digest| match self.blob(digest).exists() {
+            true => Ok(()),
+            false => self.copy_in(&from.blob(digest), &scratch).map(drop),
+        };
+        let manifest = self.manifest_of(image).or_else(|_| from.manifest_of(image))?;
+        artifacts(&manifest).iter().try_for_each(|(_, artifact)| copy(&artifact.digest))?;
+        manifest.boot.iter().try_for_each(|boot| self.make_executable(&boot.stead_node.digest))?;
+        // Copy the manifest last, so that its presence implies that all blobs are present.
+        copy(image)
+    }
+
+    /// Sets the execute bit on a blob. Only `stead-node` is run from the store.
+    pub(crate) fn make_executable(&self, digest: &Digest) -> Result<()> {
+        let path = self.blob(digest);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o555)).at("make executable", &path)
+    }
+
+    /// Points `name` at an image in this store, replacing any previous target.
+    pub fn tag(&self, name: &ImageName, image: &Digest) -> Result<()> {
+        self.manifest_of(image)?;
+        let pointer = format!("{image}\n");
+        let path = self.dir.join("images").join(name.as_str());
+        write_if_changed(&self.dir.join("tmp"), &path, pointer.as_bytes())
+    }
+
+    /// Returns the images that a newer Stead built, each with the error from reading it. [`Store::list`] omits these
+    /// images.
+    pub fn newer_images(&self) -> Result<Vec<(ImageName, ImageError)>> {
+        let newer = |name: ImageName| match self.manifest(&name) {
+            Err(error @ ImageError::Newer { .. }) => Some((name, error)),
+            _ => None,
+        };
+        Ok(self.image_names()?.into_iter().filter_map(newer).collect())
+    }
+
+    /// Returns all images that this release can read, sorted by name.
+    pub fn list(&self) -> Result<Vec<ImageSummary>> {
+        let mut out = Vec::new();
+        for name in self.image_names()? {
+            let (digest, manifest) = match self.manifest(&name) {
+                Err(ImageError::NoImage { .. } | ImageError::Newer { .. }) => continue,
+                other => other?,
+            };
+            let size = artifacts(&manifest)
+                .into_iter()
+                .map(|(_, a)| (a.digest, a.size.0))
+                .collect::<BTreeSet<_>>()
+                .iter()
+                .map(|(_, size)| size)
+                .sum();
+            out.push(ImageSummary { name, digest, manifest, size: Bytes(size) });
+        }
+        Ok(out)
+    }
+
+    fn image_names(&self) -> Result<Vec<ImageName>> {
+        let mut names: Vec<ImageName> =
+            self.entries("images")?.iter().filter_map(|n| n.parse().ok()).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Returns the sorted file names in a subdirectory of the store.
+    fn entries(&self, sub: &str) -> Result<Vec<String>> {
+        let dir = self.dir.join(sub);
+        let mut out = Vec::new();
+        for entry in fs::read_dir(&dir).at("list", &dir)? {
+            if let Ok(name) = entry.at("list", &dir)?.file_name().into_string() {
+                out.push(name);
+            }
+        }
+        out.sort();
+        Ok(out)
+    }
+
+    /// Removes an image's name. Its blobs stay until [`Store::gc`] runs.
+    pub fn remove(&self, name: &ImageName) -> Result<()> {
+        let path = self.dir.join("images").join(name.as_str());
+        match fs::remove_file(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                return Err(ImageError::NoImage { name: name.clone() });
+            }
+            other => other.at("remove", &path)?,
+        }
+        let _ = fs::remove_file(self.dir.join("roots").join(name.as_str()));
+        Ok(())
+    }
+
+    /// Returns whether a build is running, in which case [`Store::gc`] would block.
+    pub fn is_building(&self) -> Result<bool> {
+        let path = self.dir.join("lock");
+        let lock = File::options().create(true).truncate(false).write(true).open(&path).at("open", &path)?;
+        Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_err())
+    }
+
+    /// Removes unreferenced blobs and cache entries, after waiting for running builds to finish.
+    ///
+    /// A blob is kept if it belongs to a named image, to a cache entry of an image's last build, or to `keep`, which
+    /// lists the layers, kernels and manifests that clusters use.
+    ///
+    /// # Errors
+    /// Fails with [`ImageError::Newer`] before removing anything if a newer Stead built one of the images, because its
+    /// blobs cannot be determined.
+    pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
+        let _exclusive = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
+        if let Some((_, error)) = self.newer_images()?.pop() {
+            return Err(error);
+        }
+        let mut blobs = BTreeSet::new();
+        let mut keys = BTreeSet::new();
+        for image in self.list()? {
+            blobs.extend(artifacts(&image.manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+            let roots = self.dir.join("roots").join(image.name.as_str());
+            keys.extend(read_small(&roots).unwrap_or_default().lines().map(str::to_owned));
+            blobs.insert(image.digest.hex().to_owned());
+        }
+        for digest in keep {
+            blobs.insert(digest.hex().to_owned());
+            // A manifest in use keeps its blobs, even if no image name points to it.
+            match self.manifest_of(digest) {
+                Ok(manifest) => {
+                    blobs.extend(artifacts(&manifest).into_iter().map(|(_, a)| a.digest.hex().to_owned()));
+                }
+                Err(error @ ImageError::Newer { .. }) => return Err(error),
+                // The digest refers to a layer or a kernel, not to a manifest.
+                Err(_) => {}
+            }
+        }
+        let mut report = GcReport::default();
+        for name in self.entries("cache")? {
+            let path = self.dir.join("cache").join(&name);
+            let entry: Option<CacheFile> =
+                read_small(&path).ok().and_then(|json| serde_json::from_str(&json).ok());
+            let used = keys.contains(name.trim_end_matches(".json"));
+            match entry {
+                Some(entry) if used => blobs.extend(entry.blobs.iter().map(|d| d.hex().to_owned())),
+                Some(entry)
+                    if !entry.blobs.is_empty() && entry.blobs.iter().all(|d| blobs.contains(d.hex())) => {}
+                _ => {
+                    fs::remove_file(&path).at("remove", &path)?;
+                    report.cache_entries += 1;
+                }
+            }
+        }
+        for name in self.entries("blobs/sha256")? {
+            let path = self.dir.join("blobs/sha256").join(&name);
+            if blobs.contains(&name) {
+                report.kept += 1;
+                continue;
+            }
+            report.freed.0 += fs::symlink_metadata(&path).map_or(0, |m| m.len());
+            fs::remove_file(&path).at("remove", &path)?;
+            report.blobs += 1;
+        }
+        let kernels = self.kernels()?;
+        report.freed.0 += tree_bytes(&kernels);
+        remove_tree(&kernels)?;
+        for dir in ["stat", "locks"] {
+            // Skip `.tmp`: it is locked independently of the store lock, so it may be held right now.
+            for name in self.entries(dir)?.iter().filter(|n| !n.starts_with('.')) {
+                let _ = fs::remove_file(self.dir.join(dir).join(name));
+            }
+        }
+        Ok(report)
+    }
+
+    /// Checks every artifact of an image against its digest.
+    pub fn verify(&self, name: &ImageName) -> Result<VerifyReport> {
+        let (digest, manifest) = self.manifest(name)?;
+        let mut report = VerifyReport { digest, good: 0, bad: Vec::new() };
+        for (label, artifact) in artifacts(&manifest) {
+            match digest::of_file(&self.blob(&artifact.digest)) {
+                Ok((found, _)) if found == artifact.digest => report.good += 1,
+                Ok((found, len)) => report.bad.push(format!(
+                    "{label}: found {len} bytes with digest {found}, expected {} bytes with digest {}",
+                    artifact.size.0, artifact.digest
+                )),
+                Err(ImageError::Io { source, .. }) => {
+                    report.bad.push(format!("{label}: {} {source}", artifact.digest))
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(report)
+    }
+
+    /// Takes the shared store lock, which blocks garbage collection until the returned file is dropped.
+    pub(crate) fn lock_shared(&self) -> Result<File> {
+        self.lock_file(&self.dir.join("lock"), FlockOperation::LockShared)
+    }
+
+    /// Returns the directory for kernel builds, creating it if necessary. It holds only intermediate files, which gc
+    /// removes.
+    pub(crate) fn kernels(&self) -> Result<PathBuf> {
+        let dir = self.dir.join("kernels");
+        fs::create_dir_all(&dir).at("create", &dir)?;
+        Ok(dir)
+    }
+
+    /// Takes the exclusive lock for a cache key, so that concurrent builds produce each result only once.
+    pub(crate) fn lock(&self, key: &str) -> Result<File> {
+        self.lock_file(&self.dir.join("locks").join(key), FlockOperation::LockExclusive)
+    }
+
+    fn lock_file(&self, path: &Path, how: FlockOperation) -> Result<File> {
+        let file = File::options().create(true).truncate(false).write(true).open(path).at("open", path)?;
+        flock(&file, how).at("lock", path)?;
+        Ok(file)
+    }
+
+    /// Creates a scratch directory. It is removed on drop, or by a later [`Store::open`] if this process dies.
+    pub(crate) fn scratch(&self) -> Result<Scratch> {
+        let root = self.dir.join("tmp");
+        // `sweep` takes the same lock. Otherwise it could remove the directory before it is locked.
+        let _guard = self.lock_file(&self.dir.join("locks/.tmp"), FlockOperation::LockExclusive)?;
+        let dir = tempfile::Builder::new()
+            .prefix("w")
+            .permissions(fs::Permissions::from_mode(0o755))
+            .tempdir_in(&root)
+            .at("make a directory in", &root)?
+            .keep();
+        let held = File::open(&dir).at("open", &dir)?;
+        flock(&held, FlockOperation::LockExclusive).at("lock", &dir)?;
+        Ok(Scratch { dir, _held: held })
+    }
+
+    /// Removes scratch directories whose owner has exited.
+    fn sweep(&self) -> Result<()> {
+        let tmp = self.dir.join("tmp");
+        if fs::read_dir(&tmp).at("list", &tmp)?.next().is_none() {
+            return Ok(());
+        }
+        let path = self.dir.join("locks/.tmp");
+        let guard = match File::options().create(true).truncate(false).write(true).open(&path) {
+            // A user with read-only access to the store skips the cleanup.
+            Err(e)
+                if matches!(
+                    e.kind(),
+                    io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem
+                ) =>
+            {
+                return Ok(());
+            }
+            other => other.at("open", &path)?,
+        };
+        if flock(&guard, FlockOperation::NonBlockingLockExclusive).is_err() {
+            return Ok(());
+        }
+        for name in self.entries("tmp")? {
+            let dir = tmp.join(name);
+            let Ok(meta) = fs::symlink_metadata(&dir) else { continue };
+            if !meta.is_dir() {
+                // A recent file may still belong to another process's atomic write.
+                let old = meta.modified().ok().and_then(|t| t.elapsed().ok()).is_some_and(|a| a > STALE_FILE);
+                if old {
+                    let _ = fs::remove_file(&dir);
+                }
+                continue;
+            }
+            let Ok(held) = File::open(&dir) else { continue };
+            if flock(&held, FlockOperation::NonBlockingLockExclusive).is_ok() {
+                remove_tree(&dir)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a finished file from a scratch directory into the store.
+    pub(crate) fn adopt(&self, file: &Path) -> Result<Artifact> {
+        let (digest, size) = digest::of_file(file)?;
+        let target = self.blob(&digest);
+        let handle = File::open(file).at("open", file)?;
+        handle.set_permissions(fs::Permissions::from_mode(0o444)).at("change the mode of", file)?;
+        if fs::symlink_metadata(&target).is_ok_and(|m| m.len() == size) {
+            fs::remove_file(file).at("remove", file)?;
+        } else {
+            handle.sync_all().at("sync", file)?;
+            fs::rename(file, &target).at("move into the store", file)?;
+            let blobs = self.dir.join("blobs/sha256");
+            stead_files::sync_dir(&blobs).at("sync", blobs)?;
+        }
+        Ok(Artifact { digest, size: Bytes(size) })
+    }
+
+    /// Writes `bytes` to the store as a blob.
+    pub(crate) fn put(&self, bytes: &[u8]) -> Result<Artifact> {
+        let digest = digest::of_bytes(bytes);
+        let size = bytes.len() as u64;
+        let target = self.blob(&digest);
+        if !fs::symlink_metadata(&target).is_ok_and(|m| m.len() == size) {
+            write_atomically(&self.dir.join("tmp"), &target, bytes, 0o444)?;
+        }
+        Ok(Artifact { digest, size: Bytes(size) })
+    }
+
+    /// Copies a file into the store.
+    pub(crate) fn copy_in(&self, source: &Path, scratch: &Scratch) -> Result<Artifact> {
+        let mut from = File::open(source).at("open", source)?;
+        let path = scratch.path("copy");
+        let to = File::create(&path).at("create", &path)?;
+        let mut to = HashWriter::new(to);
+        io::copy(&mut from, &mut to).at("copy", source)?;
+        drop(to.finish());
+        self.adopt(&path)
+    }
+
+    /// Returns the cached result of a step, provided that all its blobs still exist.
+    pub(crate) fn cached<T: DeserializeOwned>(&self, key: &Digest) -> Option<T> {
+        let json = read_small(&self.cache_path(key)).ok()?;
+        let entry: CacheFile = serde_json::from_str(&json).ok()?;
+        if !entry.blobs.iter().all(|d| self.blob(d).exists()) {
+            return None;
+        }
+        serde_json::from_value(entry.result).ok()
+    }
+
+    /// Caches the result of a step, along with the blobs that it references.
+    pub(crate) fn put_cached<T: Serialize>(
+        &self,
+        key: &Digest,
+        blobs: Vec<Digest>,
+        result: &T,
+    ) -> Result<()> {
+        let result = serde_json::to_value(result).expect("results are plain data");
+        let json = serde_json::to_vec(&CacheFile { blobs, result }).expect("plain data");
+        write_atomically(&self.dir.join("tmp"), &self.cache_path(key), &json, 0o644)
+    }
+
+    fn cache_path(&self, key: &Digest) -> PathBuf {
+        self.dir.join("cache").join(format!("{}.json", key.hex()))
+    }
+
+    /// Stores a manifest and points the image's name at it. `keys` are the cache entries that gc must keep.
+    pub(crate) fn publish(&self, manifest: &Manifest, keys: &[Digest]) -> Result<Digest> {
+        let json =
+            format::encode(manifest).and_then(|json| serde_json::to_vec_pretty(&json)).expect("plain data");
+        let artifact = self.put(&json)?;
+        let tmp = self.dir.join("tmp");
+        let name = manifest.name.as_str();
+        let roots: String = keys.iter().map(|k| format!("{}\n", k.hex())).collect();
+        write_if_changed(&tmp, &self.dir.join("roots").join(name), roots.as_bytes())?;
+        let pointer = format!("{}\n", artifact.digest);
+        write_if_changed(&tmp, &self.dir.join("images").join(name), pointer.as_bytes())?;
+        Ok(artifact.digest)
+    }
+}
+
+/// A cache entry as stored on disk.
+#[derive(Serialize, Deserialize)]
+struct CacheFile {
+    blobs: Vec<Digest>,
+    result: serde_json::Value,
+}
+
+/// Returns every artifact of a manifest, each with a label for messages.
+pub fn artifacts(manifest: &Manifest) -> Vec<(String, Artifact)> {
+    let mut out: Vec<(String, Artifact)> = manifest
+        .layers
+        .iter()
+        .map(|l| {
+            let artifact = Artifact { digest: l.artifact.digest.clone(), size: l.artifact.size };
+            (format!("layer {}", l.name), artifact)
+        })
+        .collect();
+    if let Some(boot) = &manifest.boot {
+        let parts = [("vmlinux", &boot.vmlinux), ("bzimage", &boot.bzimage), ("initrd", &boot.initrd)];
+        out.extend(parts.into_iter().filter_map(|(w, a)| Some((w.to_owned(), a.clone()?))));
+        out.push(("stead-node".to_owned(), boot.stead_node.clone()));
+    }
+    out.extend(manifest.container.iter().map(|c| ("container".to_owned(), c.archive.clone())));
+    if let Some(instance) = &manifest.instance {
+        out.push(("metadata".to_owned(), instance.metadata.clone()));
+        out.push(("rootfs".to_owned(), instance.rootfs.clone()));
+        out.extend(instance.unified.iter().map(|u| ("unified".to_owned(), u.clone())));
+    }
+    out
+}
+
+/// A temporary directory in the store, removed on drop.
+#[derive(Debug)]
+pub(crate) struct Scratch {
+    dir: PathBuf,
+    _held: File,
+}
+impl Scratch {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+    /// Returns the path of `name` inside the directory.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(name)
+    }
+}
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // If this fails, the next `Store::open` removes the directory.
+        let _ = remove_tree(&self.dir);
+    }
+}
+
+/// Removes a directory tree without crossing into other filesystems. Mounts inside it, such as /proc or /sys from a
+/// killed bootstrap, are unmounted first.
+fn remove_tree(dir: &Path) -> Result<()> {
+    // Without /proc there is no mount table. The device check below then finds any mounts and stops the removal.
+    let mounts = mountinfo::read().unwrap_or_default();
+    let mut below: Vec<PathBuf> = mounts.into_iter().map(|m| m.at).filter(|at| at.starts_with(dir)).collect();
+    // Later mounts cover earlier ones, so unmount them first.
+    below.reverse();
+    below.sort_by_key(|p| std::cmp::Reverse(p.components().count()));
+    for mount in below {
+        rustix::mount::unmount(&mount, rustix::mount::UnmountFlags::DETACH).at("unmount", &mount)?;
+    }
+    let device = fs::symlink_metadata(dir).at("stat", dir)?.dev();
+    ensure_no_mounts(dir, device)?;
+    fs::remove_dir_all(dir).at("remove", dir)
+}
+
+/// Returns the total size of the files under a directory.
+fn tree_bytes(dir: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(meta) if meta.is_dir() => tree_bytes(&entry.path()),
+        meta => meta.map_or(0, |meta| meta.len()),
+    };
+    fs::read_dir(dir).into_iter().flatten().flatten().map(size).sum()
+}
+
+fn ensure_no_mounts(dir: &Path, device: u64) -> Result<()> {
+    for entry in fs::read_dir(dir).at("list", dir)? {
+        let entry = entry.at("list", dir)?;
+        let meta = entry.metadata().at("stat", entry.path())?;
+        if meta.is_dir() {
+            if meta.dev() != device {
+                let source = io::Error::other("another filesystem is mounted there");
+                return Err(ImageError::Io { operation: "remove", path: entry.path(), source });
+            }
+            ensure_no_mounts(&entry.path(), device)?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn read_small(path: &Path) -> Result<String> {
+    let mut text = String::new();
+    let file = File::open(path).at("open", path)?;
+    file.take(MAX_JSON_BYTES).read_to_string(&mut text).at("read", path)?;
+    Ok(text)
+}
+
+fn write_if_changed(tmp: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
+    if fs::read(path).is_ok_and(|old| old == bytes) {
+        return Ok(());
+    }
+    write_atomically(tmp, path, bytes, 0o644)
+}
+
+pub(crate) fn write_atomically(tmp: &Path, path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
+    stead_files::write_via(tmp, path, bytes, mode, stead_files::Durability::Durable).at("write", path)
+}

@@ -1,0 +1,133 @@
+//! A local TCP proxy that represents a remote machine in its cluster's network on this host.
+//!
+//! The proxy is a network namespace that holds the machine's addresses and redirects connections to any port to a
+//! single socket. Each connection is tunnelled to the node through a command run in its instance, so this host only
+//! needs to reach the remote's API.
+
+use super::objects::PROJECT;
+use crate::{
+    MachineError, MachineSpec,
+    links::{LinkKind, link_name, open_netns},
+    netlink,
+    netlink::{Links, VethPeer},
+    netns,
+    network::HostNetworkSpec,
+    relay, sys,
+};
+use ipnet::IpNet;
+use rustix::{net::sockopt, thread::UnshareFlags};
+use std::{
+    fs::File,
+    io,
+    net::SocketAddr,
+    os::fd::{AsFd, OwnedFd},
+};
+use stead_incus::{Client, Exec, requests::exec::Command};
+use stead_model::node::NODE_PROGRAM;
+use stead_os::Program;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
+
+/// The port to which all connections are redirected.
+const PORT: u16 = 1;
+/// The maximum size of one tunnel message, in bytes.
+const CHUNK: usize = 64 << 10;
+
+/// The proxy's network namespace. Dropping it removes the namespace and its links.
+pub(super) struct Proxy(OwnedFd);
+
+impl Proxy {
+    pub(super) fn create(spec: &MachineSpec, network: &HostNetworkSpec) -> Result<Self, MachineError> {
+        let own = netns::on_thread(|| {
+            sys::unshare_thread(UnshareFlags::NEWNET)?;
+            let rules = format!(
+                "table inet stead {{ chain connections {{ type nat hook prerouting priority -100; meta l4proto tcp redirect to :{PORT}; }}; }}"
+            );
+            Program::new("nft").package("nftables").arg(rules).run().map_err(io::Error::other)?;
+            Ok(OwnedFd::from(File::open("/proc/thread-self/ns/net")?))
+        })
+        .map_err(MachineError::start(spec.name.as_str()))?;
+        netlink::with(Some(open_netns(&spec.netns)?.as_fd()), async |links: Links| {
+            for (i, nic) in spec.nics.iter().enumerate() {
+                let peer = VethPeer { name: &nic.name, netns: own.as_fd(), mac: Some(nic.mac) };
+                links
+                    .add_veth(&link_name(LinkKind::Veth, &spec.name, i), Some(&nic.bridge), nic.mtu, peer)
+                    .await?;
+            }
+            Ok(())
+        })?;
+        netlink::with(Some(own.as_fd()), async |links: Links| {
+            for nic in &spec.nics {
+                for address in addresses(spec, network, &nic.bridge) {
+                    links.add_address_to(&nic.name, address).await?;
+                }
+                links.up(&nic.name).await?;
+            }
+            Ok(())
+        })?;
+        Ok(Self(own))
+    }
+
+    /// Accepts connections until the returned listener is dropped. Without a listener they are refused, as if the node
+    /// were off.
+    pub(super) fn listen(&self) -> io::Result<TcpListener> {
+        TcpListener::from_std(netns::inside(self.0.as_fd(), || relay::open(PORT, false))?)
+    }
+}
+
+/// Returns the machine's addresses on a bridge that are reachable from this host.
+fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec<IpNet> {
+    let Some(bridge) = network.bridges.iter().find(|one| one.name == bridge) else { return Vec::new() };
+    let own = bridge.hosts.iter().filter(|host| host.name == spec.name).flat_map(|host| &host.addresses);
+    own.filter_map(|address| {
+        let prefix = bridge.addresses.iter().find(|prefix| prefix.contains(address))?;
+        IpNet::new(*address, prefix.prefix_len()).ok()
+    })
+    .collect()
+}
+
+/// Returns the original destination of a redirected connection.
+pub(super) fn destination(stream: &TcpStream) -> io::Result<SocketAddr> {
+    let address = stream.local_addr()?.ip().to_canonical();
+    let port = match address.is_ipv4() {
+        true => sockopt::ip_original_dst(stream)?.port(),
+        false => sockopt::ipv6_original_dst(stream)?.port(),
+    };
+    Ok(SocketAddr::new(address, port))
+}
+
+/// Tunnels a connection to the address `to` inside the instance.
+pub(super) async fn tunnel(
+    client: Client,
+    instance: String,
+    mut stream: TcpStream,
+    to: SocketAddr,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let command = Command::new([NODE_PROGRAM, "connect", &to.to_string()]);
+    // The server kills the command when its control channel is dropped.
+    let Exec { mut stdin, mut stdout, stderr: _stderr, control: _control, .. } =
+        client.exec(PROJECT, &instance, &command).await.map_err(io::Error::other)?;
+    let (mut from, mut to) = stream.split();
+    let sent = async {
+        let mut buffer = vec![0; CHUNK];
+        while let n @ 1.. = from.read(&mut buffer).await? {
+            stdin.write(buffer[..n].to_vec().into()).await.map_err(io::Error::other)?;
+        }
+        stdin.close().await.map_err(io::Error::other)?;
+        // Keep the connection open for the rest of the response.
+        std::future::pending().await
+    };
+    let received = async {
+        while let Some(bytes) = stdout.next().await.map_err(io::Error::other)? {
+            to.write_all(&bytes).await?;
+        }
+        to.shutdown().await
+    };
+    tokio::select! {
+        broken = sent => broken,
+        ended = received => ended,
+    }
+}

@@ -1,0 +1,319 @@
+//! Captures frames on the host side of a network's links, for pcapng output and for tracing individual packets.
+//!
+//! Callers map links to nodes.
+
+use super::{
+    faults::Wire,
+    pcapng,
+    pcapng::{Frame, SNAP_BYTES},
+};
+use crate::{LinkError, netlink, netlink::Links, netns};
+use rustix::{
+    event::{PollFd, PollFlags, Timespec, poll},
+    io::Errno,
+};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    io::Write,
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    time::{Duration, Instant},
+};
+use stead_model::{Failure, FailureKind, MacAddress};
+use stead_os::{
+    CommandError, Program,
+    packet::{BpfInstruction, PacketSocket},
+};
+
+/// The interval for retrying a missing link, whose machine may restart.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The BPF program of `tcpdump -ddd not ether multicast`. Frames that a bridge floods to hundreds of nodes would
+/// overflow the queue of a [`PacketTracer`].
+const UNICAST_ONLY: [BpfInstruction; 4] = [
+    BpfInstruction { code: 48, jt: 0, jf: 0, k: 0 },
+    BpfInstruction { code: 69, jt: 0, jf: 1, k: 1 },
+    BpfInstruction { code: 6, jt: 0, jf: 0, k: 0 },
+    BpfInstruction { code: 6, jt: 0, jf: 0, k: 256 << 10 },
+];
+/// The length of an Ethernet header.
+const ETHERNET_BYTES: usize = 14;
+
+/// A failure to capture frames.
+#[derive(Debug, thiserror::Error)]
+pub enum CaptureError {
+    /// The network is not running.
+    #[error("cannot open network namespace {netns}")]
+    Namespace {
+        netns: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// tcpdump is missing or rejected the filter.
+    #[error("cannot compile the capture filter")]
+    Filter(#[source] CommandError),
+    #[error("cannot write the capture")]
+    Write(#[source] io::Error),
+}
+
+impl Failure for CaptureError {
+    fn failure_kind(&self) -> FailureKind {
+        match self {
+            // tcpdump rejected the user's filter.
+            Self::Filter(CommandError::Failed { .. }) => FailureKind::BadInput,
+            _ => FailureKind::Failed,
+        }
+    }
+}
+
+/// Compiles a pcap-filter(7) expression to BPF, using tcpdump(8).
+pub fn filter(expression: &[String]) -> Result<Vec<BpfInstruction>, CaptureError> {
+    if expression.iter().all(|word| word.trim().is_empty()) {
+        return Ok(Vec::new());
+    }
+    // Without an interface, tcpdump assumes Ethernet and needs no privileges.
+    let program = Program::new("tcpdump").package("tcpdump").args(["-ddd", "--"]).args(expression);
+    let printed = program.run().map_err(CaptureError::Filter)?;
+    Ok(steps(&printed.text()))
+}
+
+/// Parses the output of `tcpdump -ddd`: an instruction count, then four numbers per instruction.
+fn steps(text: &str) -> Vec<BpfInstruction> {
+    let step = |line: &str| {
+        let mut numbers = line.split_ascii_whitespace().map(str::parse::<u32>);
+        let mut next = || numbers.next()?.ok();
+        let (code, jt, jf, k) = (next()?, next()?, next()?, next()?);
+        Some(BpfInstruction {
+            code: code.try_into().ok()?,
+            jt: jt.try_into().ok()?,
+            jf: jf.try_into().ok()?,
+            k,
+        })
+    };
+    text.lines().skip(1).filter_map(step).collect()
+}
+
+/// Opens a network namespace and returns the index of each of its links, by name.
+fn links(netns: &str) -> Result<(OwnedFd, BTreeMap<String, u32>), CaptureError> {
+    let ns =
+        netns::open(netns).map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
+    let found = netlink::with(Some(ns.as_fd()), async |links: Links| links.list().await)?;
+    Ok((ns, found.into_iter().map(|(name, index, _)| (name, index)).collect()))
+}
+
+/// Writes the frames on `wires` to `out` as pcapng, until `stop` becomes readable or `limit` frames are written.
+/// Returns the number of frames. Blocks.
+///
+/// If a link disappears because its machine restarts, capturing resumes when it returns.
+pub fn capture(
+    netns: &str,
+    wires: &[Wire],
+    filter: &[BpfInstruction],
+    limit: Option<u64>,
+    stop: BorrowedFd<'_>,
+    out: &mut impl Write,
+) -> Result<u64, CaptureError> {
+    links(netns)?;
+    let mut sockets: Vec<Option<PacketSocket>> = wires.iter().map(|_| None).collect();
+    let mut last_retry: Option<Instant> = None;
+    let mut buffer = vec![0; SNAP_BYTES as usize + 8];
+    let mut captured = 0;
+    out.write_all(&pcapng::header(wires.iter().map(|wire| wire.name.as_str())))
+        .map_err(CaptureError::Write)?;
+    out.flush().map_err(CaptureError::Write)?;
+    while limit.is_none_or(|limit| captured < limit) {
+        if sockets.iter().any(Option::is_none) && last_retry.is_none_or(|at| at.elapsed() >= RETRY_INTERVAL) {
+            last_retry = Some(Instant::now());
+            // The network may be temporarily down.
+            if let Ok((ns, indexes)) = links(netns) {
+                for (wire, socket) in wires.iter().zip(&mut sockets) {
+                    let index = indexes.get(&wire.device).filter(|_| socket.is_none());
+                    if let Some(index) = index {
+                        *socket = netns::inside(ns.as_fd(), || PacketSocket::open(*index, filter)).ok();
+                    }
+                }
+            }
+        }
+        let mut watched = vec![PollFd::from_borrowed_fd(stop, PollFlags::IN)];
+        watched.extend(sockets.iter().flatten().map(|socket| PollFd::new(socket, PollFlags::IN)));
+        let pause = Timespec { tv_sec: 0, tv_nsec: i64::from(RETRY_INTERVAL.subsec_nanos()) };
+        match poll(&mut watched, Some(&pause)) {
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(e) => return Err(CaptureError::Write(e.into())),
+        }
+        if !watched[0].revents().is_empty() {
+            break;
+        }
+        let ready: Vec<bool> = watched[1..].iter().map(|fd| !fd.revents().is_empty()).collect();
+        drop(watched);
+        let open_sockets = sockets.iter_mut().enumerate().filter(|(_, socket)| socket.is_some());
+        for ((wire, socket), _) in open_sockets.zip(ready).filter(|(_, is_ready)| *is_ready) {
+            let received = match socket {
+                Some(open) => open.receive(&mut buffer),
+                None => continue,
+            };
+            let Ok(packet) = received else {
+                // The link was deleted.
+                *socket = None;
+                continue;
+            };
+            let frame = Frame {
+                wire: wire as u32,
+                at: packet.at,
+                is_sent: !packet.is_outgoing,
+                bytes: packet.bytes,
+                length: packet.length as u32,
+            };
+            out.write_all(&frame.block()).and_then(|()| out.flush()).map_err(CaptureError::Write)?;
+            captured += 1;
+        }
+    }
+    Ok(captured)
+}
+
+/// One observation of a marked packet on a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sighting {
+    /// The interface name in the cluster's network namespace.
+    pub device: String,
+    /// `true` if the node sent the packet, `false` if it received it.
+    pub is_sent: bool,
+    /// The frame's destination MAC address.
+    pub to: MacAddress,
+    /// Whether this is an ICMP error that quotes the marked packet.
+    pub is_icmp: bool,
+    /// The capture time, since the Unix epoch.
+    pub at: Duration,
+    /// The sequence number that follows the mark.
+    pub number: u32,
+}
+
+/// Watches all links of a network for packets that contain a mark.
+#[derive(Debug)]
+pub struct PacketTracer {
+    socket: PacketSocket,
+    names: BTreeMap<u32, String>,
+    mark: Vec<u8>,
+}
+
+impl PacketTracer {
+    /// Starts watching the running network in `netns`. Blocks.
+    pub fn new(netns: &str, mark: &str) -> Result<Self, CaptureError> {
+        let (ns, links) = links(netns)?;
+        let socket = netns::inside(ns.as_fd(), || PacketSocket::open(0, &UNICAST_ONLY))
+            .map_err(|source| CaptureError::Namespace { netns: netns.to_owned(), source })?;
+        let names = links.into_iter().map(|(name, index)| (index, name)).collect();
+        Ok(Self { socket, names, mark: mark.as_bytes().to_vec() })
+    }
+
+    /// Collects marked packets until none has arrived for `quiet`. Blocks.
+    pub fn gather(&self, quiet: Duration) -> Vec<Sighting> {
+        let mut buffer = vec![0; 64 << 10];
+        let mut seen = Vec::new();
+        let mut last = Instant::now();
+        while let Some(left) = quiet.checked_sub(last.elapsed()).filter(|left| !left.is_zero()) {
+            let mut watched = [PollFd::new(&self.socket, PollFlags::IN)];
+            let left = Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
+            if poll(&mut watched, Some(&left)) != Ok(1) {
+                continue;
+            }
+            let Ok(packet) = self.socket.receive(&mut buffer) else { continue };
+            let Some(device) = self.names.get(&packet.link) else { continue };
+            if let Some((to, is_icmp, number)) = marked(packet.bytes, &self.mark) {
+                last = Instant::now();
+                seen.push(Sighting {
+                    device: device.clone(),
+                    is_sent: !packet.is_outgoing,
+                    to,
+                    is_icmp,
+                    at: packet.at,
+                    number,
+                });
+            }
+        }
+        seen
+    }
+}
+
+/// If a frame contains the mark, returns its destination, whether it is ICMP, and the number after the mark.
+fn marked(frame: &[u8], mark: &[u8]) -> Option<(MacAddress, bool, u32)> {
+    let at = frame.windows(mark.len()).position(|window| window == mark)?;
+    let digits = frame[at + mark.len()..].iter().take_while(|byte| byte.is_ascii_digit());
+    let number = digits.fold(0_u32, |n, byte| n.saturating_mul(10).saturating_add(u32::from(byte - b'0')));
+    let to = MacAddress(*frame.first_chunk()?);
+    // Skip any VLAN tags between the addresses and the EtherType.
+    let mut packet = ETHERNET_BYTES;
+    while matches!(frame.get(packet - 2..packet)?, [0x81, 0x00] | [0x88, 0xa8]) {
+        packet += 4;
+    }
+    let is_icmp = match frame.get(packet - 2..packet)? {
+        [0x08, 0x00] => *frame.get(packet + 9)? == 1,
+        [0x86, 0xdd] => *frame.get(packet + 6)? == 58,
+        _ => return None,
+    };
+    Some((to, is_icmp, number))
+}
+
+/// Returns the bytes received and sent by each link of a running network, by name. Blocks.
+pub fn counters(netns: &str) -> Result<BTreeMap<String, (u64, u64)>, CaptureError> {
+    let failed = |source| CaptureError::Namespace { netns: netns.to_owned(), source };
+    let ns = netns::open(netns).map_err(failed)?;
+    let text =
+        netns::inside(ns.as_fd(), || fs::read_to_string("/proc/thread-self/net/dev")).map_err(failed)?;
+    Ok(parse_net_dev(&text))
+}
+
+/// Parses `/proc/net/dev`, where each line has a name, a colon, eight receive counters and eight transmit counters.
+fn parse_net_dev(text: &str) -> BTreeMap<String, (u64, u64)> {
+    let line = |line: &str| {
+        let (name, numbers) = line.split_once(':')?;
+        let mut numbers = numbers.split_ascii_whitespace();
+        let received = numbers.next()?.parse().ok()?;
+        Some((name.trim().to_owned(), (received, numbers.nth(7)?.parse().ok()?)))
+    };
+    text.lines().filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn tcpdump_filter_output_is_parsed() {
+        let text = "4\n40 0 0 12\n21 0 1 2048\n6 0 0 262144\n6 0 0 0\n";
+        let read = steps(text);
+        assert_eq!(read.len(), 4);
+        assert_eq!(read[1], BpfInstruction { code: 21, jt: 0, jf: 1, k: 2048 });
+        assert!(filter(&[]).unwrap().is_empty());
+    }
+
+    #[test]
+    fn marked_packets_are_found_with_and_without_vlan_tags() {
+        let mut frame = [&[2, 0, 0, 0, 0, 9][..], &[2, 0, 0, 0, 0, 1], &[0x08, 0x00], &[0; 40]].concat();
+        frame[14 + 9] = 17;
+        frame.extend(b"stead-7:12.rest");
+        let to = MacAddress([2, 0, 0, 0, 0, 9]);
+        assert_eq!(marked(&frame, b"stead-7:"), Some((to, false, 12)));
+        assert_eq!(marked(&frame, b"stead-8:"), None);
+        frame.splice(12..12, [0x81, 0x00, 0, 10]);
+        frame[18 + 9] = 1;
+        assert_eq!(marked(&frame, b"stead-7:"), Some((to, true, 12)));
+    }
+
+    #[test]
+    fn proc_net_dev_is_parsed() {
+        let text = "Inter-|   Receive  |  Transmit\n face |bytes    packets errs|bytes\n\
+                    v5d414: 1234 5 0 0 0 0 0 0 987 6 0 0 0 0 0 0\n    lo:       0 0 0 0 0 0 0 0 1 0 0 0 0 0 0 0\n";
+        let read = parse_net_dev(text);
+        assert_eq!((read["v5d414"], read["lo"], read.len()), ((1234, 987), (0, 1), 2));
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_frames_do_not_panic(frame in proptest::collection::vec(any::<u8>(), 0..80)) {
+            let _ = marked(&frame, b"a");
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! The inventory of known machines, and the rules for handing each machine its node spec exactly once.
+//!
+//! MAC addresses are not secret, and neither is anything sent with the kernel over plain HTTP. Tickets and specs are
+//! therefore single-use: a second claim is rejected and reported to the operator. A machine stores its spec on its data
+//! disk and does not need to ask again.
+//!
+//! The only side effect is the file that records delivered specs. Time and randomness are passed in as arguments.
+
+use crate::ServeError;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+use stead_files::Durability;
+use stead_image::boot_media::{join_arguments, spec_arguments};
+use stead_model::{
+    Digest, MacAddress,
+    format::{Format, Stored},
+    metal::{Claim, check, cmdline::InstallState},
+    text::MAX_TEXT_BYTES,
+};
+
+/// How long a ticket is valid. A slow machine needs minutes to load an image.
+const TICKET_LIFETIME: Duration = Duration::from_secs(1800);
+
+/// A machine and the node it boots as.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Machine {
+    /// MAC address of the boot interface.
+    pub mac: MacAddress,
+    pub node: String,
+    /// The node spec as JSON. It contains private keys.
+    pub spec: String,
+    /// Machine-specific kernel arguments.
+    pub arguments: String,
+}
+
+impl std::fmt::Debug for Machine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Machine").field("mac", &self.mac).field("node", &self.node).finish_non_exhaustive()
+    }
+}
+
+impl Machine {
+    fn digest(&self) -> Digest {
+        digest(&self.spec)
+    }
+}
+
+fn digest(text: &str) -> Digest {
+    Digest::from_bytes(&Sha256::digest(text).into())
+}
+
+/// The persistent record of the digest of the last spec delivered to each machine.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Delivered {
+    given: BTreeMap<MacAddress, Digest>,
+}
+
+impl Stored for Delivered {
+    const FORMAT: Format = Format::new("record of delivered specs");
+}
+
+/// An issued ticket. Only the token's hash is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Issued {
+    token: [u8; 32],
+    until: Instant,
+}
+
+/// A granted claim. The client may repeat it, because the response can be lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Granted {
+    /// Hash of the client's secret, which is only ever sent over TLS.
+    secret: [u8; 32],
+    until: Instant,
+}
+
+/// Why a claim was rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Refusal {
+    #[error("unknown machine")]
+    UnknownMachine,
+    /// The token is wrong, already used, or expired.
+    #[error("the ticket is invalid or has already been used; reboot the machine")]
+    InvalidTicket,
+    #[error(
+        "this spec has already been delivered, but the machine did not find it on its data disk; check \
+         that disk. If the disk was replaced, run `stead serve --again MAC` to deliver the spec again and \
+         let the machine format a blank disk"
+    )]
+    AlreadyDelivered,
+}
+
+/// The known machines, their tickets, and the specs delivered so far.
+#[derive(Debug)]
+pub struct Inventory {
+    machines: BTreeMap<MacAddress, Machine>,
+    tickets: BTreeMap<MacAddress, Issued>,
+    granted: BTreeMap<MacAddress, Granted>,
+    delivered: Delivered,
+    /// Machines that [`Inventory::commit`] resets to new.
+    reissue: BTreeSet<MacAddress>,
+    file: PathBuf,
+    /// Whether specs may be delivered repeatedly.
+    is_open: bool,
+}
+
+impl Inventory {
+    /// Loads the inventory. `file` records the delivered specs. Machines in `reissue` may claim theirs once more, and
+    /// with `is_open` every machine may claim repeatedly.
+    ///
+    /// # Errors
+    /// Fails if two machines share a MAC address or the file is damaged.
+    pub fn open(
+        machines: Vec<Machine>,
+        file: &Path,
+        reissue: &[MacAddress],
+        is_open: bool,
+    ) -> Result<Self, ServeError> {
+        let read = |source| ServeError::File { what: "read", path: file.to_owned(), source };
+        let given: Delivered = stead_files::read_json(file).map_err(read)?.unwrap_or_default();
+        let mut known = BTreeMap::new();
+        for machine in machines {
+            let mac = machine.mac;
+            if known.insert(mac, machine).is_some() {
+                return Err(ServeError::DuplicateMac(mac));
+            }
+        }
+        for mac in reissue {
+            if !known.contains_key(mac) {
+                return Err(ServeError::Input(format!("no machine has the MAC address {mac}")));
+            }
+        }
+        Ok(Self {
+            machines: known,
+            tickets: BTreeMap::new(),
+            granted: BTreeMap::new(),
+            delivered: given,
+            reissue: reissue.iter().copied().collect(),
+            file: file.to_owned(),
+            is_open,
+        })
+    }
+
+    /// Resets the machines in `reissue` to new and saves the record. Call this once the server is ready.
+    pub fn commit(&mut self) -> Result<(), ServeError> {
+        let reissue = std::mem::take(&mut self.reissue);
+        self.delivered.given.retain(|mac, _| !reissue.contains(mac));
+        self.save()
+    }
+
+    /// Returns a machine's kernel arguments: whether it was provisioned before, its own arguments, then the common
+    /// ones.
+    pub fn arguments(&self, machine: &Machine, common: &str) -> String {
+        let history = if self.delivered.given.contains_key(&machine.mac) {
+            InstallState::Existing
+        } else {
+            InstallState::New
+        };
+        join_arguments(&[&history.argument(), &machine.arguments, common])
+    }
+
+    fn save(&self) -> Result<(), ServeError> {
+        let write = |source| ServeError::File { what: "write", path: self.file.clone(), source };
+        stead_files::write_json(&self.file, &self.delivered, Durability::Durable).map_err(write)
+    }
+
+    pub fn machine(&self, mac: MacAddress) -> Option<&Machine> {
+        self.machines.get(&mac)
+    }
+
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.machines.values()
+    }
+
+    /// Replaces a machine's spec. The machine may claim the new spec once.
+    pub fn change(&mut self, mac: MacAddress, spec: String) {
+        if let Some(machine) = self.machines.get_mut(&mac) {
+            machine.spec = spec;
+        }
+    }
+
+    /// Issues a ticket with this token, invalidating the machine's previous ticket.
+    pub fn issue(&mut self, mac: MacAddress, token: &str, now: Instant) {
+        let issued = Issued { token: hash(token), until: now + TICKET_LIFETIME };
+        self.tickets.insert(mac, issued);
+    }
+
+    /// Returns the digest of the spec that a ticket grants, or `None` if the ticket is not valid.
+    pub fn ticket(&self, mac: MacAddress, token: &str, now: Instant) -> Option<Digest> {
+        let issued = self.tickets.get(&mac)?;
+        (issued.token == hash(token) && now < issued.until).then(|| self.machine(mac).map(Machine::digest))?
+    }
+
+    /// Delivers a spec. The delivery is recorded on disk before the spec is returned. Repeating the last granted claim
+    /// with the same `secret` succeeds again.
+    ///
+    /// # Errors
+    /// The inner error is a [`Refusal`]. The outer error means that the record could not be written.
+    pub fn claim(
+        &mut self,
+        claim: &Claim,
+        secret: Option<&str>,
+        now: Instant,
+    ) -> Result<Result<Machine, Refusal>, ServeError> {
+        let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::UnknownMachine)) };
+        let secret = secret.map(hash);
+        // A claim can only be repeated for the spec that was recorded as delivered.
+        if self.granted.get(&claim.mac).is_some_and(|last| Some(last.secret) == secret && now < last.until)
+            && self.delivered.given.get(&claim.mac) == Some(&machine.digest())
+        {
+            return Ok(Ok(machine));
+        }
+        let Some(wanted) = self.ticket(claim.mac, &claim.token, now) else {
+            return Ok(Err(Refusal::InvalidTicket));
+        };
+        if self.delivered.given.get(&claim.mac) == Some(&wanted) && !self.is_open {
+            self.tickets.remove(&claim.mac);
+            return Ok(Err(Refusal::AlreadyDelivered));
+        }
+        let before = self.delivered.given.clone();
+        self.delivered.given.insert(claim.mac, wanted);
+        // If saving fails, the spec is not sent, so undo the in-memory change.
+        self.save().inspect_err(|_| self.delivered.given = before)?;
+        self.tickets.remove(&claim.mac);
+        self.granted
+            .extend(secret.map(|secret| (claim.mac, Granted { secret, until: now + TICKET_LIFETIME })));
+        Ok(Ok(machine))
+    }
+}
+
+fn hash(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// Reads a directory of node specs. Each file is named after a MAC address, as in `52:54:00:12:34:56.json` or
+/// `52-54-00-12-34-56.json`.
+pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
+    let failed = |path: &Path| {
+        let path = path.to_owned();
+        move |source: std::io::Error| ServeError::Input(format!("{}: {source}", path.display()))
+    };
+    let mut machines = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed(dir))? {
+        let path = entry.map_err(failed(dir))?.path();
+        if path.extension().is_none_or(|end| end != "json") {
+            continue;
+        }
+        let name = path.file_stem().unwrap_or_default().to_string_lossy().replace('-', ":");
+        let mac: MacAddress = name.parse().map_err(|_| {
+            ServeError::Input(format!(
+                "{}: the file must be named after the machine's MAC address, such as 52-54-00-00-00-01.json",
+                path.display()
+            ))
+        })?;
+        let spec = stead_files::input::read_text(&path, MAX_TEXT_BYTES as u64)
+            .map_err(|e| ServeError::Input(format!("{}: {e}", path.display())))?;
+        let node = check::spec_from_json(&path.display().to_string(), &spec)
+            .map_err(|e| ServeError::Input(e.to_string()))?
+            .name
+            .to_string();
+        machines.push(Machine { mac, node, spec, arguments: spec_arguments(&path)? });
+    }
+    machines.sort_by_key(|machine| machine.mac);
+    Ok(machines)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAC: MacAddress = MacAddress([0x52, 0x54, 0, 0, 0, 1]);
+
+    fn machine(spec: &str) -> Machine {
+        Machine { mac: MAC, node: "n1".into(), spec: spec.into(), arguments: "own".into() }
+    }
+
+    fn claim(token: &str) -> Claim {
+        Claim { mac: MAC, token: token.into() }
+    }
+
+    #[test]
+    fn spec_is_delivered_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("given.json");
+        let now = Instant::now();
+        let open =
+            |reissue: &[MacAddress]| Inventory::open(vec![machine("one")], &file, reissue, false).unwrap();
+        let mut inventory = open(&[]);
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        inventory.issue(MAC, "a", now);
+        assert_eq!(inventory.ticket(MAC, "a", now), Some(digest("one")));
+        assert_eq!(inventory.claim(&claim("b"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
+        // The ticket is used up, and a new ticket does not help, even after a restart.
+        assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
+        for mut inventory in [inventory, open(&[])] {
+            inventory.issue(MAC, "c", now);
+            assert_eq!(inventory.claim(&claim("c"), None, now).unwrap(), Err(Refusal::AlreadyDelivered));
+        }
+        // The operator can allow another delivery, and a changed spec can be claimed again.
+        let mut inventory = open(&[MAC]);
+        inventory.commit().unwrap();
+        inventory.issue(MAC, "d", now);
+        assert!(inventory.claim(&claim("d"), None, now).unwrap().is_ok());
+        inventory.change(MAC, "two".into());
+        inventory.issue(MAC, "e", now);
+        assert_eq!(inventory.claim(&claim("e"), None, now).unwrap(), Ok(machine("two")));
+    }
+
+    #[test]
+    fn a_spec_that_did_not_arrive_can_be_claimed_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let (state, now) = (dir.path().join("state"), Instant::now());
+        let mut inventory =
+            Inventory::open(vec![machine("one")], &state.join("given.json"), &[], false).unwrap();
+        inventory.issue(MAC, "a", now);
+        assert!(inventory.claim(&claim("a"), Some("secret"), now).is_err(), "its directory is missing");
+        fs::create_dir(&state).unwrap();
+        for _ in 0..2 {
+            assert_eq!(inventory.claim(&claim("a"), Some("secret"), now).unwrap(), Ok(machine("one")));
+        }
+        // An eavesdropper knows the ticket but not the secret.
+        for secret in [None, Some("guess")] {
+            assert_eq!(inventory.claim(&claim("a"), secret, now).unwrap(), Err(Refusal::InvalidTicket));
+        }
+        assert_eq!(
+            inventory.claim(&claim("a"), Some("secret"), now + TICKET_LIFETIME).unwrap(),
+            Err(Refusal::InvalidTicket)
+        );
+    }
+
+    #[test]
+    fn kernel_arguments_say_whether_the_machine_is_new() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
+        let open = |reissue: &[MacAddress]| {
+            Inventory::open(vec![machine("one")], &dir.path().join("g"), reissue, true).unwrap()
+        };
+        let arguments = |inventory: &Inventory| inventory.arguments(&machine("one"), "all");
+        let mut inventory = open(&[]);
+        assert_eq!(arguments(&inventory), "stead.state=new own all");
+        inventory.issue(MAC, "a", now);
+        inventory.claim(&claim("a"), None, now).unwrap().unwrap();
+        // Nothing changes unless the server starts and commits.
+        drop(open(&[MAC]));
+        assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
+        open(&[MAC]).commit().unwrap();
+        assert_eq!(arguments(&open(&[])), "stead.state=new own all");
+    }
+
+    #[test]
+    fn ticket_expires() {
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
+        let mut inventory = Inventory::open(vec![machine("one")], &dir.path().join("g"), &[], true).unwrap();
+        inventory.issue(MAC, "a", now);
+        assert_eq!(inventory.ticket(MAC, "a", now + TICKET_LIFETIME), None);
+        assert_eq!(
+            inventory.claim(&claim("a"), None, now + TICKET_LIFETIME).unwrap(),
+            Err(Refusal::InvalidTicket)
+        );
+        // An open inventory delivers the spec every time.
+        for token in ["b", "c"] {
+            inventory.issue(MAC, token, now);
+            assert!(inventory.claim(&claim(token), None, now).unwrap().is_ok());
+        }
+    }
+
+    #[test]
+    fn the_file_has_no_secret() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("given.json");
+        let now = Instant::now();
+        let mut inventory = Inventory::open(vec![machine("KEY")], &file, &[], false).unwrap();
+        inventory.issue(MAC, "TOKEN", now);
+        inventory.claim(&claim("TOKEN"), None, now).unwrap().unwrap();
+        let text = fs::read_to_string(&file).unwrap() + &format!("{inventory:?}");
+        assert!(!text.contains("TOKEN") && !text.contains("KEY"), "{text}");
+    }
+
+    #[test]
+    fn spec_files_are_named_after_mac_addresses() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
+        write("52-54-00-00-00-01.json", r#"{"schema":1,"cluster":"c","name":"n1"}"#);
+        write("README", "");
+        assert_eq!(read_spec_dir(dir.path()).unwrap()[0].node, "n1");
+        assert!(
+            Inventory::open([machine("a"), machine("b")].into(), &dir.path().join("g"), &[], true).is_err()
+        );
+        write("node2.json", r#"{"schema":1,"cluster":"c","name":"n2"}"#);
+        assert!(read_spec_dir(dir.path()).unwrap_err().to_string().contains("MAC address, such as"));
+    }
+}

@@ -1,0 +1,524 @@
+//! The netboot HTTP server. One port serves public files over plain HTTP and node specs over TLS.
+//!
+//! This module handles connections and routing. The [`Inventory`] decides which machine may receive what.
+
+use crate::{Event, EventSink, Inventory, ServeError, dhcp, tftp};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody, combinators::UnsyncBoxBody};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::{Frame, Incoming},
+    header,
+    header::HeaderValue,
+    server::conn::http1,
+    service::service_fn,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustix::rand::{GetRandomFlags, getrandom};
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::unix::fs::FileExt,
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+use stead_agent::{pki::ClusterCa, tls};
+use stead_image::boot_media::{BootImage, initrd_part, join_arguments, pxe, pxe::Chunk};
+use stead_model::{
+    ClusterName, MacAddress, NodeName,
+    metal::{Claim, Ticket, cmdline},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+
+/// Maximum concurrent connections, sized for a whole rack booting at once.
+const MAX_CONNECTIONS: usize = 512;
+/// Maximum connections per client address. Firmware opens one or two.
+const MAX_CONNECTIONS_PER_PEER: usize = 32;
+/// How long a client may stop accepting data before it is disconnected, in milliseconds.
+const STALLED_MS: u32 = 60_000;
+/// Timeout for the TLS handshake and for reading request headers.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Delay after a failed `accept`, for example when file descriptors run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_CLAIM_BYTES: usize = 4096;
+/// Chunk size for streaming an image.
+const CHUNK_BYTES: usize = 256 << 10;
+/// The first byte of a TLS connection: the handshake record type.
+const TLS: u8 = 0x16;
+/// How often an unknown machine retries, in seconds.
+const RETRY_SECONDS: u32 = 10;
+
+/// Configuration of the netboot server.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub listen: SocketAddr,
+    /// Kernel arguments for all machines.
+    pub arguments: String,
+    /// Whether unknown machines are ignored instead of being asked to retry.
+    pub is_strict: bool,
+    /// Whether to serve iPXE over TFTP.
+    pub tftp: bool,
+    /// The interface to run proxyDHCP on.
+    pub proxy_dhcp: Option<String>,
+}
+
+impl Settings {
+    /// Returns the proxyDHCP interface and the address to announce on it.
+    fn proxy(&self) -> Result<Option<(String, Ipv4Addr)>, ServeError> {
+        let Some(interface) = &self.proxy_dhcp else { return Ok(None) };
+        // The kernel treats an empty name as all interfaces, and truncates a long name.
+        if !(1..=15).contains(&interface.len()) {
+            return Err(ServeError::Input(format!(
+                "--proxy-dhcp: {interface:?} is not a valid interface name"
+            )));
+        }
+        match self.listen.ip() {
+            IpAddr::V4(server) if !server.is_unspecified() => Ok(Some((interface.clone(), server))),
+            _ => Err(ServeError::Input(
+                "--proxy-dhcp requires --listen with this host's IPv4 address on that interface".to_owned(),
+            )),
+        }
+    }
+}
+
+/// A piece of a response body that is shared by all machines.
+#[derive(Debug, Clone)]
+enum Part {
+    Bytes(Bytes),
+    File(Arc<File>, u64),
+}
+
+impl Part {
+    fn from_piece(piece: Chunk) -> Self {
+        match piece {
+            Chunk::Bytes(bytes) => Self::Bytes(bytes.into()),
+            Chunk::File(file, size) => Self::File(Arc::new(file), size),
+        }
+    }
+    fn size(&self) -> u64 {
+        match self {
+            Self::Bytes(bytes) => bytes.len() as u64,
+            Self::File(_, size) => *size,
+        }
+    }
+}
+
+/// The netboot server.
+pub struct Server {
+    shared: Arc<Shared>,
+    listen: IpAddr,
+    listener: TcpListener,
+    acceptor: TlsAcceptor,
+    tftp: Option<tftp::Files>,
+    /// The proxyDHCP interface and the address to announce on it.
+    proxy: Option<(String, Ipv4Addr)>,
+}
+
+struct Shared {
+    inventory: Arc<Mutex<Inventory>>,
+    kernel: Part,
+    initrd: Vec<Part>,
+    ca_pem: String,
+    port: u16,
+    arguments: String,
+    is_strict: bool,
+    emit: EventSink,
+}
+
+/// Locks the inventory, ignoring poisoning.
+fn lock(inventory: &Mutex<Inventory>) -> MutexGuard<'_, Inventory> {
+    inventory.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Server {
+    /// Binds the HTTP port and opens the image's files. They stay open, so the image may be removed from the store
+    /// afterwards.
+    pub async fn bind(
+        settings: Settings,
+        image: &BootImage,
+        inventory: Arc<Mutex<Inventory>>,
+        emit: EventSink,
+    ) -> Result<Self, ServeError> {
+        for machine in lock(&inventory).machines() {
+            let arguments = join_arguments(&[&machine.arguments, &settings.arguments]);
+            cmdline::check(&arguments)
+                .map_err(|e| ServeError::Input(format!("node {}: {e}", machine.node)))?;
+        }
+        let proxy = settings.proxy()?;
+        let tftp = settings.tftp.then(|| tftp::files(tftp::IPXE_DIR.as_ref())).transpose()?;
+        let address = settings.listen;
+        let listen = |source| ServeError::Listen { what: "TCP", address, source };
+        let listener = TcpListener::bind(address).await.map_err(listen)?;
+        let port = listener.local_addr().map_err(listen)?.port();
+        // Create a temporary CA that only signs this server's certificate.
+        let now = SystemTime::now().into();
+        let name = |e: stead_model::names::NameError| ServeError::Input(e.to_string());
+        let ca = ClusterCa::create(&ClusterName::new("serve").map_err(name)?, now)?;
+        let identity = ca.issue_node(&NodeName::new(Ticket::SERVER).map_err(name)?, &[], now)?;
+        let kernel = image.file("kernel")?;
+        let open = |source| ServeError::File { what: "open", path: kernel.to_owned(), source };
+        let file = File::open(kernel).map_err(open)?;
+        let size = file.metadata().map_err(open)?.len();
+        let shared = Shared {
+            inventory,
+            kernel: Part::File(Arc::new(file), size),
+            initrd: pxe::initrd(image)?.into_iter().map(Part::from_piece).collect(),
+            ca_pem: ca.certificate_pem().to_owned(),
+            port,
+            arguments: settings.arguments.clone(),
+            is_strict: settings.is_strict,
+            emit,
+        };
+        let acceptor = TlsAcceptor::from(tls::anonymous_server_config(&identity)?);
+        Ok(Self { shared: Arc::new(shared), listen: address.ip(), listener, acceptor, tftp, proxy })
+    }
+
+    pub fn port(&self) -> u16 {
+        self.shared.port
+    }
+
+    /// Serves until the future is dropped. Fails if the TFTP or DHCP port cannot be bound.
+    pub async fn run(self) -> Result<(), ServeError> {
+        let Self { shared, listen, listener, acceptor, tftp, proxy } = self;
+        let web = async {
+            accept(&listener, &acceptor, &shared).await;
+            Ok::<(), ServeError>(())
+        };
+        let tftp = async {
+            let Some(files) = tftp else { return std::future::pending().await };
+            tftp::serve(listen, files).await
+        };
+        let dhcp = async {
+            let Some((interface, server)) = proxy else { return std::future::pending().await };
+            let script = format!("http://{server}:{}/boot.ipxe", shared.port);
+            let is_known = |mac| !shared.is_strict || lock(&shared.inventory).machine(mac).is_some();
+            dhcp::serve(&interface, dhcp::Offer { server, script }, is_known, &shared.emit).await
+        };
+        tokio::try_join!(web, tftp, dhcp).map(drop)
+    }
+}
+
+async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Shared>) {
+    // Each connection holds a clone of its address's `Arc`, so the strong count is the number of connections.
+    let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
+    loop {
+        let Ok((stream, from)) = listener.accept().await else {
+            tokio::time::sleep(ACCEPT_BACKOFF).await;
+            continue;
+        };
+        open.retain(|_, count| Arc::strong_count(count) > 1);
+        let all: usize = open.values().map(|count| Arc::strong_count(count) - 1).sum();
+        let permit = Arc::clone(open.entry(from.ip()).or_default());
+        if all >= MAX_CONNECTIONS || Arc::strong_count(&permit) - 1 > MAX_CONNECTIONS_PER_PEER {
+            continue;
+        }
+        let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
+        let (acceptor, shared) = (acceptor.clone(), Arc::clone(shared));
+        tokio::spawn(async move {
+            connection(stream, from.ip(), &acceptor, shared).await;
+            drop(permit);
+        });
+    }
+}
+
+async fn connection(stream: TcpStream, from: IpAddr, acceptor: &TlsAcceptor, shared: Arc<Shared>) {
+    let mut first = [0];
+    if !matches!(timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await, Ok(Ok(1))) {
+        return;
+    }
+    let Ok(own) = stream.local_addr() else { return };
+    let caller = Peer { from, local: own, is_tls: first[0] == TLS };
+    if caller.is_tls {
+        if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, acceptor.accept(stream)).await {
+            serve_http(stream, caller, shared).await;
+        }
+    } else {
+        serve_http(stream, caller, shared).await;
+    }
+}
+
+/// The client of a connection.
+#[derive(Debug, Clone, Copy)]
+struct Peer {
+    from: IpAddr,
+    /// The local address that the client connected to.
+    local: SocketAddr,
+    is_tls: bool,
+}
+
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Peer, shared: Arc<Shared>) {
+    let service = service_fn(move |request| {
+        let shared = Arc::clone(&shared);
+        async move { io::Result::Ok(shared.handle(request, caller).await) }
+    });
+    let _ = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), service)
+        .await;
+}
+
+/// A request path that the server recognises.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Route {
+    /// `/boot.ipxe`: the entry script for all machines.
+    Entry,
+    /// `/machine/MAC`: one machine's script.
+    Machine(MacAddress),
+    /// `/kernel`
+    Kernel,
+    /// `/initrd/MAC/TOKEN`: the image and the machine's ticket.
+    Initrd(MacAddress, String),
+    /// `/claim`
+    Claim,
+}
+
+impl Route {
+    /// Parses a method and path. Returns `None` for unknown routes.
+    pub fn parse(method: &str, path: &str) -> Option<Self> {
+        // iPXE writes MAC addresses in paths with hyphens.
+        let mac = |text: &str| text.replace('-', ":").parse().ok();
+        let parts: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
+        match (method, &parts[..]) {
+            ("POST", ["claim"]) => Some(Self::Claim),
+            ("GET" | "HEAD", ["boot.ipxe"]) => Some(Self::Entry),
+            ("GET" | "HEAD", ["machine", address]) => Some(Self::Machine(mac(address)?)),
+            ("GET" | "HEAD", ["kernel"]) => Some(Self::Kernel),
+            ("GET" | "HEAD", ["initrd", address, token]) => {
+                Some(Self::Initrd(mac(address)?, (*token).to_owned()))
+            }
+            _ => None,
+        }
+    }
+}
+
+type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+impl Shared {
+    async fn handle(&self, request: Request<Incoming>, caller: Peer) -> Response<Body> {
+        let refused = |status| text(status, String::new());
+        let route = Route::parse(request.method().as_str(), request.uri().path());
+        match route {
+            // Specs contain keys, so claims are only accepted over TLS.
+            Some(Route::Claim) if caller.is_tls => self.claim(request, caller).await,
+            Some(Route::Entry) => text(StatusCode::OK, ENTRY_SCRIPT.to_owned()),
+            Some(Route::Machine(mac)) => self.script(mac),
+            Some(Route::Kernel) => send(vec![self.kernel.clone()], request.method()),
+            Some(Route::Initrd(mac, token)) => {
+                let server =
+                    SocketAddr::new(requested_host(&request).unwrap_or(caller.local.ip()), self.port);
+                match self.ticket(mac, &token, server) {
+                    Some(ticket) => {
+                        let mut parts = self.initrd.clone();
+                        parts.push(Part::Bytes(ticket.into()));
+                        send(parts, request.method())
+                    }
+                    None => refused(StatusCode::NOT_FOUND),
+                }
+            }
+            _ => refused(StatusCode::NOT_FOUND),
+        }
+    }
+
+    fn script(&self, mac: MacAddress) -> Response<Body> {
+        let mut inventory = lock(&self.inventory);
+        let known = inventory
+            .machine(mac)
+            .map(|machine| (machine.node.clone(), inventory.arguments(machine, &self.arguments)));
+        let Some((node, arguments)) = known else {
+            drop(inventory);
+            (self.emit)(Event::UnknownMachine { mac });
+            return match self.is_strict {
+                true => text(StatusCode::NOT_FOUND, String::new()),
+                false => text(StatusCode::OK, retry_script(mac)),
+            };
+        };
+        let Ok(token) = token() else { return text(StatusCode::INTERNAL_SERVER_ERROR, String::new()) };
+        inventory.issue(mac, &token, Instant::now());
+        drop(inventory);
+        (self.emit)(Event::Booting { mac, node });
+        let address = mac.to_string().replace(':', "-");
+        text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
+    }
+
+    /// Builds the cpio archive with a machine's ticket, which is appended to its initrd.
+    fn ticket(&self, mac: MacAddress, token: &str, server: SocketAddr) -> Option<Vec<u8>> {
+        let inventory = lock(&self.inventory);
+        let spec = inventory.ticket(mac, token, Instant::now())?;
+        let node = inventory.machine(mac)?.node.clone();
+        drop(inventory);
+        let time_s = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_secs();
+        let ticket =
+            Ticket { server, ca_pem: self.ca_pem.clone(), time_s, mac, spec, token: token.to_owned() };
+        (self.emit)(Event::Loading { mac, node });
+        Some(initrd_part(vec![(
+            Ticket::FILE.to_owned(),
+            stead_model::format::encode(&ticket).ok()?.to_string().into_bytes(),
+        )]))
+    }
+
+    async fn claim(&self, request: Request<Incoming>, caller: Peer) -> Response<Body> {
+        let secret = request
+            .headers()
+            .get(Ticket::RETRY_HEADER)
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_owned);
+        let bytes =
+            match timeout(HEADER_TIMEOUT, Limited::new(request.into_body(), MAX_CLAIM_BYTES).collect()).await
+            {
+                Ok(Ok(collected)) => collected.to_bytes(),
+                Ok(Err(e)) if e.is::<LengthLimitError>() => {
+                    return text(StatusCode::PAYLOAD_TOO_LARGE, String::new());
+                }
+                _ => return text(StatusCode::REQUEST_TIMEOUT, String::new()),
+            };
+        let Ok(claim) = serde_json::from_slice::<Claim>(&bytes) else {
+            return text(StatusCode::BAD_REQUEST, String::new());
+        };
+        let (mac, from) = (claim.mac, caller.from);
+        let given = lock(&self.inventory).claim(&claim, secret.as_deref(), Instant::now());
+        match given {
+            Ok(Ok(machine)) => {
+                (self.emit)(Event::Claimed { mac, node: machine.node, to: from });
+                text(StatusCode::OK, machine.spec)
+            }
+            Ok(Err(refusal)) => {
+                (self.emit)(Event::Refused { mac, from, reason: refusal.to_string() });
+                text(StatusCode::FORBIDDEN, refusal.to_string())
+            }
+            Err(e) => {
+                (self.emit)(Event::Refused { mac, from, reason: stead_os::chain(&e) });
+                text(StatusCode::INTERNAL_SERVER_ERROR, "the server cannot record the delivery".to_owned())
+            }
+        }
+    }
+}
+
+/// Returns the address in the request's Host header. It can differ from the local address behind NAT or port
+/// forwarding.
+fn requested_host(request: &Request<Incoming>) -> Option<IpAddr> {
+    let host = request.headers().get(header::HOST)?.to_str().ok()?;
+    host.parse::<SocketAddr>().map(|address| address.ip()).or_else(|_| host.parse()).ok()
+}
+
+/// The entry script, which chains to the machine's own script.
+const ENTRY_SCRIPT: &str = "#!ipxe\nchain --replace /machine/${mac:hexhyp}\n";
+
+/// Returns the script for an unknown machine, which retries until the machine is added.
+fn retry_script(mac: MacAddress) -> String {
+    format!(
+        "#!ipxe\necho stead: unknown machine {mac}, waiting\nsleep {RETRY_SECONDS}\nchain --replace /machine/{}\n",
+        mac.to_string().replace(':', "-")
+    )
+}
+
+/// Returns 32 random bytes as hex.
+fn token() -> io::Result<String> {
+    let mut bytes = [0; 32];
+    getrandom(&mut bytes, GetRandomFlags::empty())?;
+    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+fn text(status: StatusCode, text: String) -> Response<Body> {
+    let mut response = Response::new(Full::from(text).map_err(|never| match never {}).boxed_unsync());
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    response
+}
+
+/// Streams the parts in order, with a Content-Length so that the client can detect truncation.
+fn send(parts: Vec<Part>, method: &Method) -> Response<Body> {
+    let size: u64 = parts.iter().map(Part::size).sum();
+    let body = if method == Method::HEAD {
+        Full::default().map_err(|never| match never {}).boxed_unsync()
+    } else {
+        let (pieces, receiver) = mpsc::channel(2);
+        // Disk reads can block, so use a thread. It exits when the connection closes.
+        tokio::task::spawn_blocking(move || read(&parts, &pieces));
+        StreamBody::new(Pieces(receiver)).boxed_unsync()
+    };
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(size));
+    response
+}
+
+type Sent = io::Result<Frame<Bytes>>;
+
+fn read(parts: &[Part], pieces: &mpsc::Sender<Sent>) {
+    let send = |piece: io::Result<Bytes>| pieces.blocking_send(piece.map(Frame::data)).is_ok();
+    for part in parts {
+        match part {
+            Part::Bytes(bytes) => {
+                if !send(Ok(bytes.clone())) {
+                    return;
+                }
+            }
+            Part::File(file, size) => {
+                let mut at = 0;
+                while at < *size {
+                    let length = CHUNK_BYTES.min(usize::try_from(size - at).unwrap_or(CHUNK_BYTES));
+                    let mut piece = vec![0; length];
+                    let done = file.read_exact_at(&mut piece, at).map(|()| piece.into());
+                    let failed = done.is_err();
+                    if !send(done) || failed {
+                        return;
+                    }
+                    at += length as u64;
+                }
+            }
+        }
+    }
+}
+
+/// Adapts the reader thread's channel to a `Stream`.
+struct Pieces(mpsc::Receiver<Sent>);
+
+impl futures_util::Stream for Pieces {
+    type Item = Sent;
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Sent>> {
+        self.0.poll_recv(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn routes_match_the_scripts() {
+        let mac = MacAddress([0x52, 0x54, 0, 0, 0, 1]);
+        for (method, path, route) in [
+            ("GET", "/boot.ipxe", Some(Route::Entry)),
+            ("GET", "/machine/52-54-00-00-00-01", Some(Route::Machine(mac))),
+            ("HEAD", "/kernel", Some(Route::Kernel)),
+            ("GET", "/initrd/52-54-00-00-00-01/ab", Some(Route::Initrd(mac, "ab".into()))),
+            ("POST", "/claim", Some(Route::Claim)),
+            ("GET", "/claim", None),
+            ("GET", "/machine/x", None),
+            ("GET", "/../etc/passwd", None),
+            ("GET", "kernel", None),
+        ] {
+            assert_eq!(Route::parse(method, path), route, "{method} {path}");
+        }
+        // The path in the generated script must be a valid route.
+        let script = pxe::script("/kernel", "/initrd/52-54-00-00-00-01/ab", "");
+        let initrd = script.lines().find_map(|line| line.strip_prefix("initrd --name initrd ")).unwrap();
+        assert!(Route::parse("GET", initrd).is_some());
+    }
+
+    #[test]
+    fn tokens_differ() {
+        let (a, b) = (token().unwrap(), token().unwrap());
+        assert!(a.len() == 64 && a != b);
+    }
+}

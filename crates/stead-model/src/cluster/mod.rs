@@ -1,0 +1,921 @@
+//! The cluster file, which describes a cluster's nodes, networks and engine.
+
+mod check;
+mod kubernetes;
+pub mod lab;
+mod limits;
+mod resolve;
+pub mod topology;
+
+pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
+pub use lab::{BondMode, FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
+pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
+
+use crate::{
+    names::{ClusterName, ImageName, MacAddress, NodeName, RemoteName},
+    preseed,
+    pressure::Pressure,
+    recipe::{OverlaySource, Scalar, Service},
+    sizes::{Bytes, Memory},
+    text,
+    text::SpecError,
+};
+use ipnet::{Ipv4Net, Ipv6Net};
+use schemars::JsonSchema;
+use serde::{
+    Deserialize, Deserializer, Serialize,
+    de::{Error, MapAccess as _, Unexpected},
+};
+use serde_untagged::UntaggedEnumVisitor;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::{IpAddr, SocketAddr},
+};
+
+/// Maximum number of nodes in a cluster. A Linux bridge has at most 1023 ports (`BR_MAX_PORTS`).
+pub const MAX_NODES: u32 = 1000;
+
+/// The software that manages workloads on the nodes.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineKind {
+    /// Run no engine.
+    #[default]
+    None,
+    /// Run an Incus cluster.
+    Incus,
+    /// Run an LXD cluster.
+    Lxd,
+    /// Run a Kubernetes cluster.
+    Kubernetes,
+}
+
+impl EngineKind {
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
+}
+impl fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::None => "none",
+            Self::Incus => "incus",
+            Self::Lxd => "lxd",
+            Self::Kubernetes => "kubernetes",
+        })
+    }
+}
+
+/// The technology that runs a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Hash)]
+#[serde(rename_all = "lowercase")]
+pub enum Backend {
+    /// Linux namespaces that share the host's kernel.
+    Namespace,
+    /// A QEMU virtual machine, using KVM if it is available.
+    Qemu,
+    /// A Firecracker microVM. Requires KVM.
+    Firecracker,
+    /// A system container on a remote Incus or LXD cluster that trusts this host.
+    Incus,
+}
+impl Backend {
+    /// Returns whether machines boot the image's own kernel instead of sharing the host's.
+    pub fn has_kernel(self) -> bool {
+        match self {
+            Self::Namespace | Self::Incus => false,
+            Self::Qemu | Self::Firecracker => true,
+        }
+    }
+
+    /// Returns whether the backend's rate limits support a one-time burst.
+    pub fn supports_bursts(self) -> bool {
+        self == Self::Firecracker
+    }
+
+    /// Returns the backend's name for error messages, if images from the first release cannot run on it.
+    pub fn later_feature(self) -> Option<&'static str> {
+        match self {
+            Self::Namespace | Self::Qemu => None,
+            Self::Firecracker => Some("the firecracker backend"),
+            Self::Incus => Some("the incus backend"),
+        }
+    }
+
+    /// Returns whether machines run on the remote cluster given by [`MachineDefaults::remote`].
+    pub fn is_remote(self) -> bool {
+        self == Self::Incus
+    }
+}
+impl fmt::Display for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// A backend name, or `auto`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema, Default, Hash)]
+#[serde(rename_all = "lowercase")]
+pub enum BackendChoice {
+    /// Use the best backend that works on this host. Run `stead doctor` to see which one is chosen and why.
+    #[default]
+    Auto,
+    /// Use a specific backend.
+    #[serde(untagged)]
+    Fixed(Backend),
+}
+impl BackendChoice {
+    /// Returns the chosen backend, or the `auto` argument if the choice is automatic.
+    pub fn or(self, auto: Backend) -> Backend {
+        match self {
+            Self::Auto => auto,
+            Self::Fixed(backend) => backend,
+        }
+    }
+}
+impl From<Backend> for BackendChoice {
+    fn from(backend: Backend) -> Self {
+        Self::Fixed(backend)
+    }
+}
+impl fmt::Display for BackendChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+/// Implemented manually, because the error for a derived untagged variant would not list the valid names.
+impl<'de> Deserialize<'de> for BackendChoice {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        let name = String::deserialize(d)?;
+        if name.eq_ignore_ascii_case("auto") {
+            return Ok(Self::Auto);
+        }
+        let named: Result<_, serde::de::value::Error> = text::variant(&name);
+        named.map(Self::Fixed).map_err(|e| Error::custom(format_args!("{e}, or `auto`")))
+    }
+}
+
+/// A cluster file, which describes a cluster's nodes, networks and engine.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSpec {
+    /// The name of the cluster. It is also used as the DNS domain.
+    pub name: ClusterName,
+    /// The name of the image that the nodes boot. It must exist in the local image store.
+    pub image: ImageName,
+    /// The nodes: a count (named node1, node2, …), a count per role, or a list of nodes.
+    pub nodes: Nodes,
+    /// Settings for each node role, keyed by role name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub roles: BTreeMap<NodeName, Role>,
+    /// The scheme for naming and numbering nodes.
+    #[serde(default, skip_serializing_if = "Naming::is_plain")]
+    pub naming: Naming,
+    /// The default backend and resources for every node.
+    #[serde(default)]
+    pub machine: MachineDefaults,
+    /// The cluster's networks. Defaults to one private network named `lan`. The agents, the engine and instances use
+    /// the first network.
+    #[serde(default)]
+    pub networks: Vec<Network>,
+    /// Point-to-point links between pairs of nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub links: Vec<LinkRule>,
+    /// Address templates for networks and links that have no prefix, such as `192.168.{net}.{index}/24`. At most one
+    /// per address family.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<String>,
+    /// Network faults to inject. Their times are relative to the moment the cluster is up.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub faults: Vec<FaultRule>,
+    /// The engine to run. Defaults to the image's engine.
+    #[serde(default)]
+    pub engine: Option<Engine>,
+    /// Kubernetes options. Valid only if the engine is `kubernetes`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kubernetes: Option<Kubernetes>,
+    /// Overlays to apply on top of the image at boot, in order.
+    #[serde(default)]
+    pub overlays: Vec<OverlaySource>,
+    /// Kernel parameters (sysctls) to set on every node.
+    #[serde(default)]
+    pub sysctl: BTreeMap<String, Scalar>,
+    /// Services to run on every node, in addition to the image's services.
+    #[serde(default)]
+    pub services: Vec<Service>,
+    /// Node ports to forward from this host, such as `127.0.0.1:8443:node1:8443`. Use `any` as the node name to forward
+    /// to any reachable node.
+    #[serde(default)]
+    pub publish: Vec<Publish>,
+}
+
+/// A node count, a count per role, or a list of nodes.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum Nodes {
+    /// The number of nodes. They are named node1 to nodeN.
+    Count(u32),
+    /// The number of nodes in each role.
+    Roles(RoleCounts),
+    /// A list of named nodes, each with its own settings.
+    List(Vec<NodeEntry>),
+}
+
+/// Describes the accepted forms of [`Nodes`] in error messages.
+const NODES: &str = "a node count, a count per role, or a list of nodes";
+
+impl<'de> Deserialize<'de> for Nodes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        UntaggedEnumVisitor::new()
+            .expecting(NODES)
+            .u32(|n| Ok(Self::Count(n)))
+            .string(|text| {
+                text.parse().map(Self::Count).map_err(|_| Error::invalid_type(Unexpected::Str(text), &NODES))
+            })
+            .seq(|list| list.deserialize().map(Self::List))
+            .map(|mut roles| {
+                let mut counts = Vec::new();
+                while let Some(count) = roles.next_entry::<NodeName, u32>()? {
+                    counts.push(count);
+                }
+                Ok(Self::Roles(RoleCounts(counts)))
+            })
+            .deserialize(deserializer)
+    }
+}
+
+/// A node with its own settings.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct NodeEntry {
+    /// The node's name.
+    pub name: NodeName,
+    /// The node's role. Defaults to `node`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<NodeName>,
+    /// Overrides individual keys of the cluster's `machine` section.
+    #[serde(default)]
+    pub machine: MachineDefaults,
+    /// Overlays for this node, in addition to the cluster's overlays.
+    #[serde(default)]
+    pub overlays: Vec<OverlaySource>,
+    /// Static IP addresses on the first network. They replace the automatically assigned ones.
+    #[serde(default)]
+    pub addresses: Vec<IpAddr>,
+    /// The MAC address on the first network. Set this to identify a bare-metal machine for `stead serve`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<MacAddress>,
+    /// Static routes for this node. They override role routes and computed routes to the same destination.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routes: Vec<RouteRule>,
+}
+
+/// A machine's backend and resources. All keys are optional.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
+#[serde(deny_unknown_fields)]
+pub struct MachineDefaults {
+    /// The backend that runs the machine, or `auto`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<BackendChoice>,
+    /// The number of CPUs. Defaults to 2 for QEMU. With the namespace backend, this is a CPU time limit and defaults to
+    /// unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpus: Option<u32>,
+    /// The memory size, or a percentage of the host's memory. Defaults to 2GiB for QEMU and to unlimited for the
+    /// namespace backend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory: Option<Memory>,
+    /// Disks to attach. Each is a sparse file that is created blank by the first `stead up` and deleted by `stead
+    /// down`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disks: Option<Vec<Disk>>,
+    /// Whether to store changes to the root filesystem on the `data` disk instead of in memory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub persistent_root: Option<bool>,
+    /// Whether to restore machines from a boot snapshot instead of booting the kernel. The snapshot is created on first
+    /// use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fork: Option<bool>,
+    /// Additional kernel command-line arguments. Valid only for backends that boot their own kernel.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel_arguments: Option<Vec<String>>,
+    /// The remote cluster to run on, as named with `stead fleet trust`. Requires `backend: incus`, and must be the same
+    /// for all nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remote: Option<RemoteName>,
+    /// Whether to use privileged containers, in which root is also root on the host. Requires `backend: incus`.
+    /// Kubernetes needs this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub privileged: Option<bool>,
+}
+
+/// What a disk is used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskRole {
+    /// An ext4 filesystem for the engine's state, which then survives reboots. With `persistent_root`, it also stores
+    /// changes to the root filesystem.
+    Data,
+    /// The engine's btrfs storage pool.
+    Storage,
+    /// A disk for your own use. It is attached with its name as the serial number, and left unused unless the image has
+    /// a rule for it.
+    #[default]
+    Other,
+}
+
+/// The first two bytes of generated MAC addresses.
+const GENERATED_MAC_PREFIX: [u8; 2] = [0x02, 0xad];
+
+/// The serial number that identifies the data disk to a node.
+pub const DATA_SERIAL: &str = "data";
+
+/// A disk attached to a machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Disk {
+    /// The disk's name: up to 20 letters, digits and '-'. It is also the serial number, unless the role is `data`.
+    pub name: String,
+    /// The disk size, such as `10GiB`.
+    pub size: Bytes,
+    /// What the disk is used for.
+    #[serde(default)]
+    pub role: DiskRole,
+}
+
+impl Disk {
+    /// Returns the serial number that the node uses to find the disk.
+    pub fn serial(&self) -> &str {
+        if self.role == DiskRole::Data { DATA_SERIAL } else { &self.name }
+    }
+    /// Returns whether the disk stores the engine's state.
+    pub fn stores_state(&self) -> bool {
+        self.serial() == DATA_SERIAL
+    }
+}
+
+/// A network. It is a bridge in the cluster's network namespace, or a VLAN or bond if `over` is set.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Network {
+    /// The network's name, at most 10 characters long.
+    pub name: String,
+    /// The IPv4 prefix, from /8 to /28. The host uses the first address. Omit it to disable IPv4. The default network
+    /// uses 10.88.0.0/24.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub ipv4: Option<Ipv4Net>,
+    /// The IPv6 prefix. It must be a /64, or may be longer if DHCP is off. Omit it to disable IPv6. The default network
+    /// uses fd88::/64.
+    #[serde(default)]
+    #[schemars(with = "Option<String>")]
+    pub ipv6: Option<Ipv6Net>,
+    /// The MTU in bytes, at least 1280. Defaults to 1500.
+    #[serde(default)]
+    pub mtu: Option<u16>,
+    /// Whether the host provides NAT for outgoing connections. Defaults to false.
+    #[serde(default)]
+    pub nat: bool,
+    /// Whether dnsmasq serves DHCP and router advertisements in addition to DNS. Defaults to true.
+    #[serde(default = "default_true")]
+    pub dhcp: bool,
+    /// The nodes and roles attached to this network. Defaults to all nodes.
+    #[serde(default)]
+    pub nodes: Option<Vec<NodeName>>,
+    /// The host's address number within the prefix. Defaults to 1. With 0, the host has no address and serves neither
+    /// DNS nor DHCP on this network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<u32>,
+    /// For a VLAN, the parent network. For a bond, the networks to aggregate. No bridge is created if this is set.
+    #[serde(default, deserialize_with = "lab::one_or_more", skip_serializing_if = "Vec::is_empty")]
+    #[schemars(schema_with = "lab::one_or_more_schema")]
+    pub over: Vec<String>,
+    /// The VLAN ID on the parent network, from 1 to 4094.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vlan: Option<u16>,
+    /// The bonding mode. Defaults to `active-backup`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bond: Option<BondMode>,
+}
+
+fn default_true() -> bool {
+    true
+}
+
+/// The cluster's engine: a name, or a mapping with `kind` and options.
+#[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
+#[serde(untagged)]
+pub enum Engine {
+    /// The engine's name, with default options.
+    Kind(EngineKind),
+    /// The engine with options.
+    Full(EngineOptions),
+}
+
+impl<'de> Deserialize<'de> for Engine {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        UntaggedEnumVisitor::new()
+            .expecting("an engine name, or a mapping with `kind` and options")
+            .string(|kind| text::variant(kind).map(Self::Kind))
+            .map(|options| options.deserialize().map(Self::Full))
+            .deserialize(deserializer)
+    }
+}
+
+/// An engine and its options.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EngineOptions {
+    /// The engine to run.
+    pub kind: EngineKind,
+    /// An Incus or LXD preseed (`config`, `networks`, `storage_pools`, `profiles`) to deep-merge into the generated
+    /// one. Numbers and booleans are passed as strings.
+    #[serde(default, deserialize_with = "preseed::deserialize")]
+    pub preseed: serde_json::Value,
+    /// How nodes respond to memory pressure. Disabled by default; use `{}` to enable it with default settings. Incus
+    /// and LXD only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pressure: Option<Pressure>,
+}
+
+impl Engine {
+    /// Returns the memory pressure policy, if one is configured.
+    pub fn pressure(&self) -> Option<Pressure> {
+        match self {
+            Self::Kind(_) => None,
+            Self::Full(options) => options.pressure,
+        }
+    }
+}
+
+/// A forwarded port, written as `HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT`. An IPv6 host address goes in brackets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Publish {
+    /// The address to listen on. Port 0 selects any free port.
+    pub listen: SocketAddr,
+    /// The target node, or [`Publish::ANY`].
+    pub node: NodeName,
+    /// The target port on the node.
+    pub port: u16,
+}
+
+impl Publish {
+    /// The placeholder for any reachable node. A node that is actually named `any` takes precedence.
+    pub const ANY: &str = "any";
+
+    /// Returns whether the target is [`Publish::ANY`].
+    pub fn is_any(&self) -> bool {
+        self.node.as_str() == Self::ANY
+    }
+
+    /// Returns the nodes that this port can be forwarded to.
+    pub fn targets<'a>(&self, nodes: &'a [ResolvedNode]) -> Vec<&'a ResolvedNode> {
+        match nodes.iter().find(|node| node.name == self.node) {
+            Some(named) => vec![named],
+            None if self.is_any() => nodes.iter().collect(),
+            None => Vec::new(),
+        }
+    }
+}
+
+impl std::str::FromStr for Publish {
+    type Err = String;
+    fn from_str(s: &str) -> Result<Self, String> {
+        let bad = |reason: &str| {
+            format!(
+                "invalid port forward {:?}: {reason}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
+                s.chars().take(120).collect::<String>()
+            )
+        };
+        let mut parts = s.rsplitn(3, ':');
+        let (port, node, listen) = match (parts.next(), parts.next(), parts.next()) {
+            (Some(p), Some(n), Some(l)) => (p, n, l),
+            _ => return Err(bad("too few parts")),
+        };
+        Ok(Self {
+            listen: listen.parse().map_err(|_| bad("invalid host address or port"))?,
+            node: node.parse().map_err(|e| bad(&format!("{e}")))?,
+            port: port.parse().ok().filter(|p| *p != 0).ok_or_else(|| bad("invalid node port"))?,
+        })
+    }
+}
+impl fmt::Display for Publish {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.listen, self.node, self.port)
+    }
+}
+impl Serialize for Publish {
+    fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        s.collect_str(self)
+    }
+}
+impl<'de> Deserialize<'de> for Publish {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        String::deserialize(d)?.parse().map_err(Error::custom)
+    }
+}
+impl JsonSchema for Publish {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Publish".into()
+    }
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({ "type": "string",
+            "description": "A port forward, as HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT. Use `any` as the node to forward to \
+             any reachable node." })
+    }
+}
+
+impl ClusterSpec {
+    /// Parses and validates a cluster file. Errors include the file name, line and key.
+    pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
+        let mut spec: Self = text::from_yaml(file, yaml)?;
+        if let Some(Engine::Full(options)) = &mut spec.engine
+            && !options.preseed.is_null()
+        {
+            options.preseed = preseed::parse_raw(file, yaml)?;
+        }
+        limits::check_lists(&spec).map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
+        let links = spec.links.len();
+        lab::normalize(&mut spec).and_then(|()| spec.check()).map_err(|(key, reason)| {
+            // Links were appended to `networks`, so map errors in those networks back to `links`.
+            let first = spec.networks.len().saturating_sub(links);
+            let of_link = (0..links).find_map(|at| {
+                Some(format!("links[{at}]{}", key.strip_prefix(&format!("networks[{}]", first + at))?))
+            });
+            SpecError::for_key(file, yaml, &of_link.unwrap_or(key), reason)
+        })?;
+        Ok(spec)
+    }
+
+    /// Validates the rules that the types cannot express. The error is a key path and a message.
+    pub fn check(&self) -> Result<(), (String, String)> {
+        let fail = |key: &str, reason: String| Err((key.to_owned(), reason));
+        match &self.nodes {
+            Nodes::Count(n) if *n == 0 || *n > MAX_NODES => {
+                return fail("nodes", format!("{n} is not between 1 and {MAX_NODES}"));
+            }
+            Nodes::Roles(RoleCounts(counts)) => {
+                let sum: u64 = counts.iter().map(|(_, count)| u64::from(*count)).sum();
+                if sum == 0 || sum > u64::from(MAX_NODES) {
+                    return fail(
+                        "nodes",
+                        format!("the total of {sum} nodes is not between 1 and {MAX_NODES}"),
+                    );
+                }
+            }
+            Nodes::List(l) if l.is_empty() || l.len() > MAX_NODES as usize => {
+                return fail(
+                    "nodes",
+                    format!("the list has {} nodes, but must have between 1 and {MAX_NODES}", l.len()),
+                );
+            }
+            _ => {}
+        }
+        limits::check_lists(self)?;
+        limits::check_totals(self)?;
+        let names = self.node_names();
+        let known: BTreeSet<NodeName> =
+            self.names_and_roles().into_iter().flat_map(|(name, role)| [name, role]).collect();
+        let mut seen = BTreeSet::new();
+        if let Some(twice) = names.iter().find(|n| !seen.insert(*n)) {
+            return fail("nodes", format!("{twice} is listed twice"));
+        }
+        let mut nets = BTreeSet::new();
+        for (i, n) in self.networks.iter().enumerate() {
+            let of = |key: &str| format!("networks[{i}].{key}");
+            let ok = !n.name.is_empty()
+                && n.name.len() <= lab::MAX_NETWORK_NAME
+                && n.name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
+            if !ok {
+                return fail(
+                    "networks",
+                    format!("network name {:?} must be 1 to 10 characters of a-z, 0-9 and '-'", n.name),
+                );
+            }
+            if !nets.insert(&n.name) {
+                return fail("networks", format!("network {} is listed twice", n.name));
+            }
+            // A /30 is enough if the host has no address on the network.
+            let longest = if n.host == Some(0) { 30 } else { 28 };
+            if n.ipv4.is_some_and(|p| p.prefix_len() > longest || p.prefix_len() < 8) {
+                return fail(
+                    &of("ipv4"),
+                    format!("the prefix length of network {} must be 8 to {longest}", n.name),
+                );
+            }
+            let longest = if n.dhcp { 64 } else { 126 };
+            if n.ipv6.is_some_and(|p| !(64..=longest).contains(&p.prefix_len())) {
+                let lengths = if n.dhcp { "64 (up to 126 with `dhcp: false`)" } else { "64 to 126" };
+                return fail(
+                    &of("ipv6"),
+                    format!("the prefix length of network {} must be {lengths}", n.name),
+                );
+            }
+            if n.mtu.is_some_and(|m| m < 1280) {
+                return fail(&of("mtu"), format!("the MTU of network {} must be at least 1280", n.name));
+            }
+            let is_known = |x: &NodeName| known.contains(x) || self.has_role(x);
+            if let Some(unknown) = n.nodes.iter().flatten().find(|x| !is_known(x)) {
+                return fail(
+                    &of("nodes"),
+                    format!(
+                        "network {} lists {unknown}, which is not a node or role of this cluster",
+                        n.name
+                    ),
+                );
+            }
+            // Networks that list their nodes are checked per node in `check`.
+            if let Some(v4) = n.ipv4.filter(|_| n.nodes.is_none())
+                && u64::from(names.len() as u32) + 10 > (1u64 << (32 - v4.prefix_len()))
+            {
+                return fail(
+                    &of("ipv4"),
+                    format!("network {} ({v4}) is too small for {} nodes", n.name, names.len()),
+                );
+            }
+        }
+        if self.networks.first().is_some_and(|n| n.ipv4.is_none() && n.ipv6.is_none()) {
+            return fail(
+                "networks",
+                "the first network must have `ipv4` or `ipv6`, because Stead connects to the nodes over it"
+                    .to_owned(),
+            );
+        }
+        if self.networks.first().is_some_and(|n| n.nodes.is_some()) {
+            return fail(
+                "networks",
+                "the first network cannot have `nodes`, because every node is attached to it".to_owned(),
+            );
+        }
+        if let Some(p) = self.publish.iter().find(|p| !p.is_any() && !names.contains(&p.node)) {
+            return fail("publish", format!("{} is not a node of this cluster", p.node));
+        }
+        for node in self.resolve() {
+            let mut disks = BTreeSet::new();
+            for d in &node.disks {
+                if d.name.is_empty()
+                    || d.name.len() > 20
+                    || !d.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-')
+                {
+                    return fail(
+                        "disks",
+                        format!("disk name {:?} must be 1 to 20 letters, digits and '-'", d.name),
+                    );
+                }
+                if d.name.starts_with("layer") || d.name == "spec" || !disks.insert(&d.name) {
+                    return fail("disks", format!("disk name {:?} is reserved or used twice", d.name));
+                }
+                if d.size < Bytes::mib(128) || d.size > Bytes(1 << 46) {
+                    return fail(
+                        "disks",
+                        format!("disk {}: size {} is not between 128MiB and 64TiB", d.name, d.size),
+                    );
+                }
+            }
+            for role in [DiskRole::Data, DiskRole::Storage] {
+                if node.disks.iter().filter(|d| d.role == role).count() > 1 {
+                    return fail(
+                        "disks",
+                        format!("{} has more than one disk with role {role:?}", node.name).to_lowercase(),
+                    );
+                }
+            }
+            let is_taken = |d: &&Disk| {
+                d.role == DiskRole::Storage || node.disks.iter().filter(|d| d.stores_state()).count() > 1
+            };
+            if let Some(d) = node.disks.iter().filter(|d| d.name == DATA_SERIAL).find(is_taken) {
+                return fail(
+                    "disks",
+                    format!("disk name {} is reserved for the disk with `role: data`", d.name),
+                );
+            }
+            if node.persistent_root && !node.disks.iter().any(|d| d.role == DiskRole::Data) {
+                return fail(
+                    "persistent_root",
+                    format!("{} needs a disk with `role: data` to store its root filesystem", node.name),
+                );
+            }
+        }
+        check::check(self)
+    }
+
+    /// Returns the engine, if the file specifies one.
+    pub fn engine_kind(&self) -> Option<EngineKind> {
+        self.engine.as_ref().map(|e| match e {
+            Engine::Kind(k) => *k,
+            Engine::Full(o) => o.kind,
+        })
+    }
+
+    /// Returns the user's preseed, or null if there is none.
+    pub fn preseed(&self) -> serde_json::Value {
+        match &self.engine {
+            Some(Engine::Full(o)) => o.preseed.clone(),
+            _ => serde_json::Value::Null,
+        }
+    }
+
+    /// Returns the memory pressure policy, if one is configured.
+    pub fn pressure(&self) -> Option<Pressure> {
+        self.engine.as_ref()?.pressure()
+    }
+
+    /// Removes all IPv6 prefixes and addresses, for a host without IPv6. Returns whether there were any.
+    ///
+    /// # Errors
+    /// Returns the name of a network that has only IPv6.
+    pub fn remove_ipv6(&mut self) -> Result<bool, String> {
+        let mut had = false;
+        for network in self.networks.iter_mut().filter(|n| n.ipv6.is_some()) {
+            if network.ipv4.is_none() {
+                return Err(network.name.clone());
+            }
+            network.ipv6 = None;
+            had = true;
+        }
+        if let Nodes::List(nodes) = &mut self.nodes {
+            nodes.iter_mut().for_each(|node| node.addresses.retain(IpAddr::is_ipv4));
+        }
+        Ok(had)
+    }
+
+    /// Returns the key path and file path of every file that the cluster file references. File paths are relative to
+    /// the cluster file.
+    pub fn files(&self) -> Vec<(String, String)> {
+        let mut files = Vec::new();
+        let mut overlays = |key: &str, all: &[OverlaySource]| {
+            for (i, options) in all.iter().map(OverlaySource::options).enumerate() {
+                files.push((format!("{key}[{i}]"), options.path));
+                files.extend(options.inputs.into_iter().map(|input| (format!("{key}[{i}].inputs"), input)));
+                files.extend(options.search.into_iter().map(|dir| (format!("{key}[{i}].search"), dir)));
+            }
+        };
+        overlays("overlays", &self.overlays);
+        for (name, role) in &self.roles {
+            overlays(&format!("roles.{name}.overlays"), &role.overlays);
+        }
+        if let Nodes::List(nodes) = &self.nodes {
+            for (i, node) in nodes.iter().enumerate() {
+                overlays(&format!("nodes[{i}].overlays"), &node.overlays);
+            }
+        }
+        for (key, paths) in self.kubernetes.iter().flat_map(Kubernetes::manifests_by_key) {
+            files.extend(paths.iter().enumerate().map(|(i, path)| (format!("{key}[{i}]"), path.clone())));
+        }
+        files
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn removing_ipv6_keeps_ipv4() {
+        let mut c = ClusterSpec::from_yaml(
+            "c.yaml",
+            "name: demo\nimage: x\nnodes:\n- name: a\n- name: b\n  addresses: [10.88.0.9, 'fd88::9']\n",
+        )
+        .unwrap();
+        assert_eq!(c.remove_ipv6(), Ok(true));
+        let addresses: Vec<String> =
+            c.resolve().iter().flat_map(|n| &n.nics[0].addresses).map(ToString::to_string).collect();
+        assert_eq!(addresses, ["10.88.0.2/24", "10.88.0.9/24"]);
+        assert_eq!(c.remove_ipv6(), Ok(false));
+        let mut only = ClusterSpec::from_yaml(
+            "c.yaml",
+            "name: demo\nimage: x\nnodes: 1\nnetworks: [{name: six, ipv6: 'fd88::/64'}]\n",
+        )
+        .unwrap();
+        assert_eq!(only.remove_ipv6(), Err("six".to_owned()));
+    }
+
+    #[test]
+    fn resolves_a_count() {
+        let c = ClusterSpec::from_yaml(
+            "c",
+            "name: demo\nimage: incus-node\nnodes: 3\npublish: ['[::1]:0:node2:8443', '127.0.0.1:80:any:80']\n",
+        )
+        .unwrap();
+        let nodes = c.resolve();
+        assert_eq!(nodes[2].name.as_str(), "node3");
+        assert_eq!(nodes[2].nics[0].addresses[0].to_string(), "10.88.0.4/24");
+        assert_eq!(nodes[2].nics[0].addresses[1].to_string(), "fd88::4/64");
+        assert_eq!(nodes[2].nics[0].mac.to_string(), "02:ad:00:00:00:04");
+        assert_eq!(c.publish[0].to_string(), "[::1]:0:node2:8443");
+        assert_eq!(c.publish.iter().map(Publish::is_any).collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn bare_metal_node_keeps_its_mac_address() {
+        let read = |macs: [&str; 2]| {
+            let nodes = macs.map(|mac| format!("- {{name: n{}, mac: '{mac}'}}\n", &mac[16..])).concat();
+            ClusterSpec::from_yaml("c.yaml", &format!("name: demo\nimage: x\nnodes:\n{nodes}"))
+        };
+        let spec = read(["52:54:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap();
+        assert_eq!(spec.resolve()[1].nics[0].mac.to_string(), "52:54:00:00:00:0b");
+        assert_eq!(spec.resolve()[1].nics[0].addresses[0].to_string(), "10.88.0.3/24");
+        let twice = "name: demo\nimage: x\nnodes:\n- {name: a, mac: '52:54:00:00:00:0a'}\n- {name: b, mac: '52:54:00:00:00:0a'}\n";
+        let error = ClusterSpec::from_yaml("c.yaml", twice).unwrap_err().to_string();
+        assert!(error.contains("is already used by a"), "{error}");
+        let group = read(["01:54:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
+        assert!(group.contains("multicast"), "{group}");
+        let computed = read(["02:ad:00:00:00:0a", "52:54:00:00:00:0b"]).unwrap_err().to_string();
+        assert!(computed.contains("virtual machines"), "{computed}");
+    }
+
+    #[test]
+    fn rejects_invalid_cluster_files() {
+        let err = |t: &str| {
+            ClusterSpec::from_yaml("c.yaml", &format!("name: demo\nimage: x\n{t}")).unwrap_err().to_string()
+        };
+        assert_eq!(err("nodes: 0"), "c.yaml:3: nodes: 0 is not between 1 and 1000");
+        assert!(err("nodes: [{name: a}, {name: a}]").contains("a is listed twice"));
+        // Errors inside an untagged enum have the same format as other errors.
+        insta::assert_snapshot!(err("nodes:\n  - name: a\n    disk: []"), @r#"c.yaml:5:5: unknown key "disk", expected one of name, role, machine, overlays, addresses, mac, routes"#);
+        insta::assert_snapshot!(err("nodes:\n  - {name: a, machine: {memmory: 1GiB}}"), @r#"c.yaml:4:25: unknown key "memmory", expected one of backend, cpus, memory, disks, persistent_root, fork, kernel_arguments, remote, privileged; did you mean "memory"?"#);
+        insta::assert_snapshot!(err("nodes: many"), @r#"c.yaml:3:1: invalid type: string "many", expected a node count, a count per role, or a list of nodes"#);
+        insta::assert_snapshot!(err("nodes: -1"), @"c.yaml:3:1: invalid type: integer `-1`, expected a node count, a count per role, or a list of nodes");
+        insta::assert_snapshot!(err("engine: docker"), @r#"c.yaml:3:1: unknown variant "docker", expected one of none, incus, lxd, kubernetes"#);
+        insta::assert_snapshot!(err("nodes: 1\nmachine: {backend: quemu}"), @r#"c.yaml:4:20: unknown variant "quemu", expected one of "namespace", "qemu", "firecracker", "incus", or "auto"; did you mean "qemu"?"#);
+        insta::assert_snapshot!(err("engine: {kind: incus, pressed: {}}"), @r#"c.yaml:3:23: unknown key "pressed", expected one of kind, preseed, pressure; did you mean "preseed"?"#);
+        insta::assert_snapshot!(err("overlays: [{paht: x}]"), @r#"c.yaml:3:13: unknown key "paht", expected one of path, environment, inputs, search, programs, keep_owners; did you mean "path"?"#);
+        assert!(err("nodes: 1\npublish: ['127.0.0.1:1:b:2']").contains("b is not a node"));
+        assert!(
+            err("nodes: 40\nnetworks: [{name: lan, ipv4: 10.0.0.0/28}]").contains("too small for 40 nodes")
+        );
+        let link =
+            err("nodes: 2\naddresses: ['10.1.{net}.{index}/24']\nlinks: [{between: [node1, node2], mtu: 1}]");
+        assert!(link.starts_with("c.yaml:5: links[0].mtu: "), "{link}");
+        for (rest, reason) in [
+            ("machine: {backend: incus}", "requires `remote`"),
+            ("machine: {remote: home}", "every node must use `backend: incus`"),
+            ("machine: {privileged: true}", "requires `backend: incus`"),
+            (
+                "machine: {backend: incus, remote: a}\nroles: {node: {machine: {remote: b}}}",
+                "the same remote",
+            ),
+            (
+                "machine: {backend: incus, remote: a}\nroles: {node: {machine: {backend: qemu}}}",
+                "every node must use",
+            ),
+            (
+                "machine: {backend: incus, remote: a, disks: [{name: p, size: 1GiB, role: storage}]}",
+                "storage pool",
+            ),
+            (
+                "machine: {backend: incus, remote: a}\nfaults: [{link: 'node1:lan', down: true}]",
+                "faults cannot be injected",
+            ),
+        ] {
+            let message = err(&format!("nodes: {{node: 1}}\n{rest}"));
+            assert!(message.contains(reason), "{message}");
+        }
+        assert!(err("nodes: 1\nmachine: {persistent_root: true}").contains("needs a disk with `role: data`"));
+        for disks in [
+            "{name: data, size: 1GiB, role: storage}",
+            "{name: data, size: 1GiB}, {name: state, size: 1GiB, role: data}",
+        ] {
+            let message = err(&format!("nodes: 1\nmachine: {{disks: [{disks}]}}"));
+            assert!(
+                message.contains("disk name data is reserved for the disk with `role: data`"),
+                "{message}"
+            );
+        }
+        assert_eq!(
+            err("nodes: 1\nnetworks:\n- {name: a, ipv4: 10.0.0.0/24}\n- name: b\n  mtu: 1\n"),
+            "c.yaml:7: networks[1].mtu: the MTU of network b must be at least 1280"
+        );
+        assert!(err("nodes: 4294967296").starts_with("c.yaml:3"));
+        assert!(err("nodes: 1\nmachine: {memry: 1GiB}").contains("did you mean \"memory\"?"));
+    }
+
+    #[test]
+    fn backend_choice_round_trips() {
+        let choice = |s: &str| serde_json::from_str::<BackendChoice>(s).unwrap();
+        for (text, choice, auto) in [
+            ("\"auto\"", choice("\"auto\""), Backend::Namespace),
+            ("\"qemu\"", choice("\"qemu\""), Backend::Qemu),
+        ] {
+            assert_eq!(serde_json::to_string(&choice).unwrap(), text);
+            assert_eq!(format!("\"{choice}\""), text);
+            assert_eq!(choice.or(Backend::Namespace), auto);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn parsing_never_panics(s in "(?s).{0,200}") { let _ = ClusterSpec::from_yaml("x", &s); }
+        #[test]
+        fn addresses_are_unique(n in 1u32..=1000) {
+            let c = ClusterSpec::from_yaml("c", &format!("name: demo\nimage: x\nnodes: {n}\n"))
+                .unwrap();
+            let all: BTreeSet<_> = c.resolve().iter().map(|n| (n.nics[0].mac, n.nics[0].addresses[0])).collect();
+            prop_assert_eq!(all.len(), n as usize);
+        }
+    }
+}

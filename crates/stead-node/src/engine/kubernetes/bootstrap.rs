@@ -1,0 +1,474 @@
+//! Makes a node a cluster member: by forming a new cluster, by joining with a token, or by resuming after a reboot.
+
+use super::{
+    API_TIMEOUT, FAST_POLL_INTERVAL, Member, POLL_INTERVAL, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT,
+    api_balancer, components, credentials,
+    error::KubernetesError,
+    etcd, etcd_client, etcd_repair, host_setup,
+    join_token::JoinToken,
+    kubeadm, local_api_server,
+    membership::{Membership, Phase},
+    now, paths, pki, pod_network,
+};
+use crate::{chain, init::services::Supervisor, sys::blocking::blocking};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+use stead_model::{
+    agent::{EngineState, EngineStatus, EventKind, Token},
+    node::EngineRole,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+/// Attempts to add or remove the firewall rule that blocks API clients.
+const NFT_ATTEMPTS: u32 = 5;
+/// How long a member's Node may be missing before it registers again. A node that is being removed stops sooner than
+/// this.
+const REREGISTER_DELAY: Duration = Duration::from_secs(20);
+
+impl Member {
+    /// Bootstraps and monitors the node until it stops.
+    pub(super) async fn run(self: Arc<Self>, services: Supervisor) {
+        let _ = self.services.set(services);
+        let directory = self.directory.clone();
+        for warning in blocking(move || host_setup::prepare(&directory)).await {
+            self.handle.warn(warning);
+        }
+        let work = async {
+            if let Err(e) = self.start_runtime().await {
+                self.handle.warn(chain(&e));
+            }
+            self.bootstrap().await;
+            let (mut health, mut registered) = (etcd_repair::Health::default(), Instant::now());
+            loop {
+                if let Ok(settled) = self.forming.try_lock() {
+                    if let Err(e) = self.check_etcd(&mut health) {
+                        drop(settled);
+                        self.handle.warn(format!("kubernetes: {}", chain(&e)));
+                        self.stop_all().await;
+                        self.bootstrap().await;
+                        continue;
+                    }
+                    self.refresh().await;
+                    if !self.is_deleted() {
+                        registered = Instant::now();
+                    } else if registered.elapsed() > REREGISTER_DELAY {
+                        self.register_again().await;
+                        registered = Instant::now();
+                    }
+                }
+                let is_forming =
+                    matches!(self.cached_status().state, EngineState::Forming | EngineState::Serving);
+                sleep(if is_forming { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            _ = self.handle.stop_requested() => self.hand_over().await,
+        }
+    }
+
+    /// Restarts the kubelet so that it registers again after its Node was deleted.
+    async fn register_again(self: &Arc<Self>) {
+        self.handle.event(EventKind::Engine, "kubernetes: the Node object was deleted; registering again");
+        self.restart_kubelet().await;
+        // Restore the annotation and labels that the kubelet does not set.
+        let me = Arc::clone(self);
+        self.spawn_task(async move {
+            me.advertise_when_ready().await;
+            if me.spec.control_plane {
+                me.label_node().await;
+            }
+        });
+    }
+
+    /// Starts what every node runs, even before it joins: containerd, the image import and the API load balancer.
+    pub(super) async fn start_runtime(self: &Arc<Self>) -> Result<(), KubernetesError> {
+        let context = self.context(true);
+        let mut files = vec![context.runtime_file()];
+        files.extend(context.registry_host_files(self.operator_ca().unwrap_or_default()));
+        self.write_files(files).await?;
+        self.add_services(vec![context.runtime()]);
+        tokio::spawn(Arc::clone(self).import_images());
+        let port = components::LOCAL_API_PORT;
+        let listener = api_balancer::listen(port).await;
+        let path = || PathBuf::from(format!("port {port}"));
+        let listener = listener.map_err(|source| KubernetesError::File { path: path(), source })?;
+        tokio::spawn(api_balancer::serve(listener, self.control_planes.subscribe()));
+        Ok(())
+    }
+
+    /// Resumes the existing membership, forms a new cluster, or waits for a join token. Retries until it succeeds.
+    pub(super) async fn bootstrap(self: &Arc<Self>) {
+        loop {
+            let _forming = self.forming.lock().await;
+            let attempt = async {
+                let membership = self.load_membership().await?;
+                match (membership.phase, self.role) {
+                    (Phase::Member, _) => self.resume(membership).await,
+                    (Phase::Restoring, _) => self.finish_restore(membership).await,
+                    (_, EngineRole::Init) => self.form_cluster().await,
+                    (Phase::Forming, _) => {
+                        self.discard_state().await?;
+                        self.wait_for_token("waiting for a join token");
+                        Ok(())
+                    }
+                    (Phase::Fresh, _) => {
+                        self.wait_for_token("waiting for a join token");
+                        Ok(())
+                    }
+                }
+            };
+            let Err(e) = attempt.await else { return };
+            self.set(EngineState::Failed, Some(chain(&e)));
+            self.handle.event(EventKind::Engine, format!("kubernetes: {}", chain(&e)));
+            self.stop_all().await;
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    pub(super) fn wait_for_token(&self, reason: &str) {
+        self.set(EngineState::Waiting, Some(reason.to_owned()));
+    }
+
+    /// Forms a new cluster with this control plane.
+    pub(super) async fn form_cluster(self: &Arc<Self>) -> Result<(), KubernetesError> {
+        self.set(EngineState::Forming, Some("forming a new cluster".into()));
+        if self.load_membership().await?.phase == Phase::Fresh
+            && Path::new(paths::ETCD).join("member").exists()
+        {
+            return Err(KubernetesError::Occupied { directory: paths::ETCD.into() });
+        }
+        self.discard_state().await?;
+        let membership = Membership {
+            phase: Phase::Forming,
+            control_plane: true,
+            single_control_plane: true,
+            ..Membership::default()
+        };
+        self.save_membership(membership.clone()).await?;
+        let mut random = [0; 32];
+        // A request this small is never short; see getrandom(2).
+        let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
+        filled.map_err(|e| KubernetesError::File { path: "/dev/urandom".into(), source: e.into() })?;
+        let keys = pki::ClusterKeys::create(random, now())?;
+        let context = self.context(true);
+        let members = context.etcd_member();
+        self.start_control_plane(&keys, &members, None, true).await?;
+        self.save_membership(Membership { phase: Phase::Member, ..membership }).await?;
+        self.handle.event(EventKind::Engine, "kubernetes: formed a new cluster");
+        self.start_node().await
+    }
+
+    /// Starts the components of an existing member.
+    pub(super) async fn resume(self: &Arc<Self>, membership: Membership) -> Result<(), KubernetesError> {
+        let part = |control_plane| if control_plane { "control plane" } else { "worker" };
+        if membership.control_plane != self.spec.control_plane {
+            return Err(KubernetesError::RoleChanged {
+                current: part(membership.control_plane),
+                requested: part(self.spec.control_plane),
+            });
+        }
+        self.set(EngineState::Starting, Some("resuming as a cluster member".into()));
+        if membership.control_plane {
+            let keys = blocking(credentials::keys).await?;
+            self.control_planes.send_replace(api_targets(true, &membership.control_planes));
+            let members = self.context(membership.single_control_plane).etcd_member();
+            // Without its data, etcd would form a new cluster.
+            let started = match !membership.replacing && etcd_repair::has_database() {
+                true => {
+                    self.start_control_plane(&keys, &members, None, membership.single_control_plane).await
+                }
+                false => Err(KubernetesError::EtcdFailed { reason: "its data directory is empty".into() }),
+            };
+            match started {
+                Err(KubernetesError::EtcdFailed { .. }) if !membership.single_control_plane => {
+                    self.resync_etcd(keys, membership).await?;
+                }
+                started => started?,
+            }
+        } else {
+            self.control_planes.send_replace(membership.control_planes);
+            let expired = blocking(|| match fs::read_to_string(credentials::current("kubelet-client")) {
+                Ok(pem) => pki::is_expired(&pem, now()),
+                Err(_) => true,
+            });
+            if expired.await {
+                self.discard_state().await?;
+                self.wait_for_token(
+                    "the node's certificates expired while it was off; waiting for a join token",
+                );
+                return Ok(());
+            }
+        }
+        self.write_files(pod_network::previous_cni_file(&self.context(true)).into_iter().collect()).await?;
+        self.start_node().await
+    }
+
+    /// Starts a control plane and returns once its API server is ready. `joins` is the join token if other control
+    /// planes exist.
+    pub(super) async fn start_control_plane(
+        self: &Arc<Self>,
+        keys: &pki::ClusterKeys,
+        members: &str,
+        joins: Option<&JoinToken>,
+        single_control_plane: bool,
+    ) -> Result<(), KubernetesError> {
+        let context = self.context(single_control_plane);
+        let joining = joins.is_some();
+        let files = credentials::control_plane(keys, &context, self.operator_ca(), now())?;
+        let mut files = self.adapt_files(files, single_control_plane);
+        files.extend(credentials::node(
+            &credentials::identity(keys, &self.node, &self.spec.addresses, now())?,
+            &self.node,
+        ));
+        files.extend(context.api_files());
+        self.write_files(files).await?;
+        self.record_ca(&keys.ca.certificate);
+        self.add_services(vec![context.etcd(members, joining)]);
+        if let Some((ticket, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {
+            self.promote(ticket, &own.learner).await?;
+            // This member now votes, so its data must be kept: a two-member etcd would lose quorum without it.
+            let control_planes = ticket.control_planes.clone();
+            let membership = Membership {
+                phase: Phase::Member,
+                control_plane: true,
+                control_planes,
+                ..Membership::default()
+            };
+            self.save_membership(membership).await?;
+        }
+        // Send clients to the other control planes until this one is ready.
+        if !single_control_plane {
+            self.block_api_clients(true).await;
+        }
+        self.start_api(&context, single_control_plane).await?;
+        let api = self.admin()?;
+        let deadline = Instant::now() + API_TIMEOUT;
+        let mut health = etcd_repair::Health::default();
+        let restarts = || self.handle.service(components::API_SERVER).map_or(0, |s| s.restarts);
+        let before = restarts();
+        while let Err(e) = api.get("/readyz").await {
+            self.check_etcd(&mut health)?;
+            if restarts().saturating_sub(before) >= etcd_repair::MAX_RESTARTS {
+                let (cluster, node) = (self.handle.spec().cluster.clone(), self.node.clone());
+                return Err(KubernetesError::CrashLoop { service: components::API_SERVER, cluster, node });
+            }
+            let reason = chain(&e);
+            if Instant::now() > deadline {
+                let what = "the API server to become ready";
+                return Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason: Some(reason) });
+            }
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+        // Unblock even a single control plane, since the rule may remain from when there were more.
+        self.block_api_clients(false).await;
+        self.control_planes.send_modify(|all| *all = api_targets(true, all));
+        self.start_controllers(&context);
+        if self.role == EngineRole::Init {
+            let me = Arc::clone(self);
+            self.spawn_task(async move { me.apply_manifests_with_retry().await });
+        }
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.run_csr_approver(api).await });
+        Ok(())
+    }
+
+    /// Blocks or unblocks remote connections to this node's API server. A server that has just started denies all
+    /// requests, which clients treat as final, whereas a refused connection makes them try another control plane.
+    async fn block_api_clients(&self, refuse: bool) {
+        // Retry, so that a briefly overloaded host does not leave clients locked out.
+        for _ in 0..NFT_ATTEMPTS {
+            match pod_network::block_api_clients(refuse, self.handle.reaper()).await {
+                Ok(()) => return,
+                Err(e) => self.handle.warn(format!("kubernetes: {}", chain(&e))),
+            }
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Promotes the new etcd learner, retrying until it has caught up.
+    pub(super) async fn promote(&self, join: &JoinToken, learner: &str) -> Result<(), KubernetesError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let mut reason = None;
+        loop {
+            for control_plane in &join.control_planes {
+                match etcd::promote(&etcd_client(*control_plane), learner).await {
+                    Ok(()) => return Ok(()),
+                    Err(e) => reason = Some(chain(&e)),
+                }
+            }
+            if Instant::now() > deadline {
+                let what = "the new etcd member to catch up";
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason });
+            }
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Starts the kubelet, kube-proxy, the registry if this node hosts it, and the node's controllers.
+    pub(super) async fn start_node(self: &Arc<Self>) -> Result<(), KubernetesError> {
+        let context = self.context(true);
+        if let Some((service, files)) =
+            self.handle.spec().agent.as_ref().and_then(|identity| context.registry(identity))
+        {
+            self.write_files(files).await?;
+            self.add_services(vec![service]);
+        }
+        self.write_files(vec![context.proxy_file()]).await?;
+        let _ = self.imported.subscribe().wait_for(|done| *done).await;
+        self.add_services(context.proxy().into_iter().collect());
+        self.start_node_controllers();
+        if self.spec.control_plane {
+            let me = Arc::clone(self);
+            self.spawn_task(async move { me.label_node().await });
+        }
+        self.start_kubelet(&context).await
+    }
+
+    /// Starts the controllers that run on every member.
+    pub(super) fn start_node_controllers(self: &Arc<Self>) {
+        let viewer = self.viewer.clone();
+        let (nodes, seen) = watch::channel(Vec::new());
+        let api = viewer.clone();
+        self.spawn_task(async move {
+            api.list_and_watch("/api/v1/nodes", "", |items| drop(nodes.send(items.all.clone()))).await
+        });
+        if self.spec.control_plane {
+            let (me, lists) = (Arc::clone(self), seen.clone());
+            self.spawn_task(async move { me.spread_dns(lists).await });
+        }
+        let me = Arc::clone(self);
+        let (api, lists) = (viewer.clone(), seen.clone());
+        self.spawn_task(async move { me.run_load_balancer(api, lists).await });
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.advertise_when_ready().await });
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.sync_pod_network(seen).await });
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.track_control_planes(viewer).await });
+        let me = Arc::clone(self);
+        self.spawn_task(async move { me.renew_certificates().await });
+    }
+
+    pub(super) async fn join_with_token(
+        self: &Arc<Self>,
+        token: &Token,
+    ) -> Result<EngineStatus, KubernetesError> {
+        let _forming = self.forming.lock().await;
+        if self.load_membership().await?.phase != Phase::Member {
+            let join = JoinToken::decode(token, &self.node, self.spec.control_plane)?;
+            if let Err(e) = self.join_with(&join).await {
+                self.stop_all().await;
+                if self.load_membership().await?.phase == Phase::Member {
+                    // The node already votes in etcd, so keep its state and restart it as a member.
+                    let me = Arc::clone(self);
+                    tokio::spawn(async move { me.bootstrap().await });
+                    return Err(e);
+                }
+                self.discard_state().await?;
+                self.handle.event(EventKind::Engine, format!("kubernetes: join failed: {}", chain(&e)));
+                self.wait_for_token(&format!("the last join failed: {}", chain(&e)));
+                return Err(e);
+            }
+            self.handle.event(EventKind::Engine, "kubernetes: joined the cluster");
+        }
+        self.await_ready().await?;
+        Ok(self.cached_status())
+    }
+
+    pub(super) async fn join_with(self: &Arc<Self>, join: &JoinToken) -> Result<(), KubernetesError> {
+        self.set(EngineState::Forming, Some("joining".into()));
+        let is_control_plane = self.spec.control_plane;
+        let membership = Membership {
+            phase: Phase::Forming,
+            control_plane: is_control_plane,
+            control_planes: join.control_planes.clone(),
+            ..Membership::default()
+        };
+        self.save_membership(membership.clone()).await?;
+        self.control_planes.send_replace(join.control_planes.clone());
+        match &join.control_plane {
+            Some(own) => self.start_control_plane(&own.keys, &own.members, Some(join), false).await?,
+            None => {
+                self.record_ca(&join.identity.ca);
+                self.write_files(credentials::node(&join.identity, &self.node)).await?;
+            }
+        }
+        self.start_node().await?;
+        self.await_ready().await?;
+        self.save_membership(Membership { phase: Phase::Member, ..membership }).await
+    }
+
+    pub(super) async fn await_ready(&self) -> Result<(), KubernetesError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            self.refresh().await;
+            let seen = self.cached_status();
+            if matches!(seen.state, EngineState::Online | EngineState::Evacuated) {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                let what = "the node to become ready";
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason: seen.detail });
+            }
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stops the controllers and every component except containerd.
+    pub(super) async fn stop_all(&self) {
+        for task in self.tasks.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+            task.abort();
+        }
+        if let Some(services) = self.services.get() {
+            let names: Vec<&str> =
+                components::ALL.into_iter().filter(|n| *n != components::RUNTIME).collect();
+            services.stop_some(&names, std::time::Instant::now() + STOP_TIMEOUT).await;
+        }
+        self.stop_static_pods().await;
+    }
+
+    /// Deletes the certificates, configuration and database of an unused membership. Pod directories are kept, because
+    /// they may contain mounts.
+    pub(super) async fn discard_state(&self) -> Result<(), KubernetesError> {
+        let emptied = blocking(|| {
+            for dir in [paths::ETC, paths::ETCD, paths::KUBELET_PKI] {
+                clear_dir(Path::new(dir)).map_err(|e| (PathBuf::from(dir), e))?;
+            }
+            kubeadm::remove_kubelet_config()
+        });
+        emptied.await?;
+        self.save_membership(Membership::default()).await
+    }
+}
+
+/// Deletes a directory's contents.
+pub(super) fn clear_dir(dir: &Path) -> std::io::Result<()> {
+    let entries = match fs::read_dir(dir) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the API load balancer's targets, with the local API server first if `own` is set.
+pub(super) fn api_targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
+    let rest = others.iter().filter(|o| !o.ip().is_loopback()).copied();
+    own.then(local_api_server).into_iter().chain(rest).collect()
+}

@@ -1,0 +1,360 @@
+//! A layer 2 load balancer for Services.
+//!
+//! Each Service of type LoadBalancer gets an address from a pool. One node holds each address, and another takes over
+//! if it fails. Every node computes the same [`plan`] from the same watched lists, so no coordination is needed. Only
+//! [`announce`] has side effects.
+
+use ipnet::IpNet;
+use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto, sendto, socket_with, sockopt};
+use serde_json::{Value, json};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket},
+};
+use stead_model::{NodeName, names::MacAddress};
+
+/// Node annotation that reports whether the node can forward Service traffic. A Node becomes Ready before that, and
+/// nodes that Stead does not manage never get it.
+pub const SERVES: &str = "stead/serves";
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+/// The discard port (RFC 863).
+const DISCARD: u16 = 9;
+
+/// The load balancer work for one node.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct LoadBalancerPlan {
+    /// The addresses that this node holds.
+    pub own: BTreeSet<IpAddr>,
+    /// Status patches that assign addresses, by API path. Empty except on the leading control plane.
+    pub assignments: Vec<(String, Value)>,
+}
+
+/// The address ranges that Services may use.
+#[derive(Debug, Clone, Default)]
+pub struct Ranges {
+    /// The pool for Services of type LoadBalancer.
+    pub pool: Vec<IpNet>,
+    /// The cluster network's prefixes. External IPs outside them must be routed by other means.
+    pub network: Vec<IpNet>,
+    /// Addresses of other machines on that network, which Services must not take.
+    pub machines: BTreeSet<IpAddr>,
+}
+
+/// Computes this node's plan. The EndpointSlices in `slices` are only needed if a Service [is local](is_local).
+pub fn plan(
+    services: &[Value],
+    nodes: &[Value],
+    slices: &[Value],
+    own: &NodeName,
+    ranges: &Ranges,
+) -> LoadBalancerPlan {
+    let Ranges { pool, network, machines } = ranges;
+    // Otherwise any user who can create a Service could hijack the address of a node or the host.
+    let of_nodes = nodes.iter().flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
+    let machines: BTreeSet<IpAddr> =
+        of_nodes.filter_map(|a| parsed(&a["address"])).chain(machines.iter().copied()).collect();
+    // A cordoned node is about to stop, so move its addresses away if another node can take them.
+    let cordoned = |n: &Value| n["spec"]["unschedulable"] == true;
+    let serves = |n: &&Value| is_ready(n) && n["metadata"]["annotations"][SERVES] == "true";
+    let mut ready: Vec<&str> =
+        nodes.iter().filter(serves).filter(|n| !cordoned(n)).filter_map(name).collect();
+    if ready.is_empty() {
+        ready = nodes.iter().filter(serves).filter_map(name).collect();
+    }
+    let assigns = is_leader(nodes, own);
+    let mut taken: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for (i, service) in services.iter().enumerate().filter(|(_, s)| is_managed(s)) {
+        taken.extend(ingress(service).into_iter().filter(|a| is_in(pool, a)).map(|a| (a, i)));
+    }
+    let mut plan = LoadBalancerPlan::default();
+    // Each address with its preferred nodes. An empty set means any node.
+    let mut addresses: BTreeMap<IpAddr, BTreeSet<&str>> = BTreeMap::new();
+    for (i, service) in services.iter().enumerate() {
+        let preferred = if is_local(service) { nodes_with_pods(service, slices) } else { BTreeSet::new() };
+        let external = service["spec"]["externalIPs"].as_array().into_iter().flatten();
+        let external = external.filter_map(parsed).filter(|a| is_in(network, a) && !machines.contains(a));
+        addresses.extend(external.map(|a| (a, preferred.clone())));
+        if !is_managed(service) {
+            continue;
+        }
+        let has = ingress(service);
+        let mut desired: Vec<IpAddr> = has.iter().copied().filter(|a| taken.get(a) == Some(&i)).collect();
+        for family in service["spec"]["ipFamilies"].as_array().into_iter().flatten() {
+            let v4 = family == "IPv4";
+            if desired.iter().any(|a| a.is_ipv4() == v4) {
+                continue;
+            }
+            let requested = parsed(&service["spec"]["loadBalancerIP"]).filter(|a| is_in(pool, a));
+            let ranges = pool.iter().filter(|range| range.addr().is_ipv4() == v4);
+            let free = requested.into_iter().chain(ranges.flat_map(IpNet::hosts));
+            if let Some(address) = free.into_iter().find(|a| a.is_ipv4() == v4 && !taken.contains_key(a)) {
+                taken.insert(address, i);
+                desired.push(address);
+            }
+        }
+        addresses.extend(desired.iter().filter(|a| has.contains(a)).map(|a| (*a, preferred.clone())));
+        if assigns && desired != has {
+            let text = |key: &str| service["metadata"][key].as_str().unwrap_or_default().to_owned();
+            let path = format!("/api/v1/namespaces/{}/services/{}/status", text("namespace"), text("name"));
+            let ingress: Vec<Value> = desired.iter().map(|a| json!({ "ip": a })).collect();
+            plan.assignments.push((path, json!({ "status": { "loadBalancer": { "ingress": ingress } } })));
+        }
+    }
+    let if_owned = |(address, preferred): (IpAddr, BTreeSet<&str>)| {
+        let mut eligible: Vec<&str> = ready.iter().copied().filter(|n| preferred.contains(n)).collect();
+        if eligible.is_empty() {
+            eligible.clone_from(&ready);
+        }
+        (owner(&eligible, &address) == Some(own.as_str())).then_some(address)
+    };
+    plan.own = addresses.into_iter().filter_map(if_owned).collect();
+    plan
+}
+
+/// Returns whether a Service preserves client addresses, in which case only nodes with one of its pods forward traffic.
+pub fn is_local(service: &Value) -> bool {
+    service["spec"]["externalTrafficPolicy"] == "Local"
+}
+
+/// Returns the nodes that have a ready pod of a Service.
+fn nodes_with_pods<'a>(service: &Value, slices: &'a [Value]) -> BTreeSet<&'a str> {
+    let (own, namespace) = (&service["metadata"]["name"], &service["metadata"]["namespace"]);
+    let slices = slices.iter().filter(|s| {
+        s["metadata"]["labels"]["kubernetes.io/service-name"] == *own
+            && s["metadata"]["namespace"] == *namespace
+    });
+    let endpoints = slices.flat_map(|s| s["endpoints"].as_array().into_iter().flatten());
+    endpoints.filter(|e| e["conditions"]["ready"] != false).filter_map(|e| e["nodeName"].as_str()).collect()
+}
+
+fn name(node: &Value) -> Option<&str> {
+    node["metadata"]["name"].as_str()
+}
+
+/// Returns whether this node performs cluster-wide tasks, as the first ready control plane by name.
+pub fn is_leader(nodes: &[Value], own: &NodeName) -> bool {
+    let eligible =
+        nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
+    eligible.filter_map(name).min() == Some(own.as_str())
+}
+
+/// Returns whether a Node or pod has the Ready condition.
+pub fn is_ready(resource: &Value) -> bool {
+    let conditions = resource["status"]["conditions"].as_array();
+    conditions.is_some_and(|all| all.iter().any(|c| c["type"] == "Ready" && c["status"] == "True"))
+}
+
+/// Returns whether a Service is a LoadBalancer without a `loadBalancerClass`.
+fn is_managed(service: &Value) -> bool {
+    service["spec"]["type"] == "LoadBalancer" && service["spec"]["loadBalancerClass"].is_null()
+}
+
+fn parsed(address: &Value) -> Option<IpAddr> {
+    address.as_str()?.parse().ok()
+}
+
+fn ingress(service: &Value) -> Vec<IpAddr> {
+    let all = service["status"]["loadBalancer"]["ingress"].as_array();
+    all.into_iter().flatten().filter_map(|i| parsed(&i["ip"])).collect()
+}
+
+fn is_in(ranges: &[IpNet], address: &IpAddr) -> bool {
+    ranges.iter().any(|range| range.contains(address))
+}
+
+/// Picks an address's node by rendezvous hashing, so that a node failure only moves that node's addresses.
+fn owner<'a>(ready: &[&'a str], address: &IpAddr) -> Option<&'a str> {
+    ready.iter().copied().max_by_key(|node| (rank(node, address), *node))
+}
+
+/// Hashes the address and node name with FNV-1a.
+fn rank(node: &str, address: &IpAddr) -> u64 {
+    let text = format!("{address} {node}");
+    text.bytes()
+        .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
+/// Updates the neighbours' ARP or NDP caches after an address has moved to this node. If this fails, they recover
+/// within half a minute. Blocks on I/O.
+///
+/// For IPv4, `unused` is an unassigned address on the same network. Sending to it makes the kernel broadcast an ARP
+/// request from `address`.
+pub fn announce(address: IpAddr, unused: Option<IpAddr>, mac: MacAddress, link: u32) -> io::Result<()> {
+    match address {
+        IpAddr::V4(_) => {
+            let socket = UdpSocket::bind(SocketAddr::new(address, 0))?;
+            if let Some(unused) = unused {
+                socket.send_to(&[], SocketAddr::new(unused, DISCARD))?;
+            }
+        }
+        IpAddr::V6(address) => {
+            let socket = socket_with(
+                AddressFamily::INET6,
+                SocketType::RAW,
+                rustix::net::SocketFlags::CLOEXEC,
+                Some(ipproto::ICMPV6),
+            )?;
+            sockopt::set_ipv6_multicast_hops(&socket, 255)?;
+            rustix::net::bind(&socket, &SocketAddrV6::new(address, 0, 0, 0))?;
+            let all_nodes = SocketAddrV6::new(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1), 0, 0, link);
+            sendto(&socket, &advertisement(address, mac), SendFlags::empty(), &all_nodes)?;
+        }
+    }
+    Ok(())
+}
+
+/// Builds an unsolicited neighbour advertisement with the override flag (RFC 4861, section 4.4). The kernel adds the
+/// checksum.
+fn advertisement(address: Ipv6Addr, mac: MacAddress) -> Vec<u8> {
+    let mut message = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
+    message.extend(address.octets());
+    message.extend([2, 1]);
+    message.extend(mac.0);
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(name: &str, ready: &str, control_plane: bool) -> Value {
+        let labels = if control_plane { json!({ CONTROL_PLANE: "" }) } else { json!({}) };
+        json!({
+            "metadata": { "name": name, "labels": labels, "annotations": { SERVES: "true" } },
+            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+        })
+    }
+    fn service(name: &str, families: &[&str], has: &[&str]) -> Value {
+        let ingress: Vec<Value> = has.iter().map(|ip| json!({ "ip": ip })).collect();
+        json!({
+            "metadata": { "namespace": "default", "name": name },
+            "spec": { "type": "LoadBalancer", "ipFamilies": families },
+            "status": { "loadBalancer": { "ingress": ingress } },
+        })
+    }
+    fn plan_for(services: &[Value], nodes: &[Value], own: &str) -> LoadBalancerPlan {
+        plan_with_slices(services, nodes, &[], own)
+    }
+    fn plan_with_slices(
+        services: &[Value],
+        nodes: &[Value],
+        slices: &[Value],
+        own: &str,
+    ) -> LoadBalancerPlan {
+        let ranges = Ranges {
+            pool: ["10.88.0.240/29", "fd88::f000/124"].map(|p| p.parse().unwrap()).into(),
+            network: ["10.88.0.0/24", "fd88::/64"].map(|p| p.parse().unwrap()).into(),
+            machines: ["10.88.0.1".parse().unwrap()].into(),
+        };
+        plan(services, nodes, slices, &NodeName::new(own).unwrap(), &ranges)
+    }
+
+    #[test]
+    fn services_cannot_take_machine_addresses() {
+        let mut nodes = [node("node1", "True", true)];
+        nodes[0]["status"]["addresses"] = json!([{ "type": "InternalIP", "address": "10.88.0.2" }]);
+        let services = [json!({ "spec": { "externalIPs": ["10.88.0.1", "10.88.0.2", "10.88.0.100"] } })];
+        assert_eq!(plan_for(&services, &nodes, "node1").own, ["10.88.0.100".parse().unwrap()].into());
+    }
+
+    #[test]
+    fn local_service_is_held_by_a_node_with_its_pods() {
+        let nodes: Vec<Value> = (1..=3).map(|n| node(&format!("node{n}"), "True", n == 1)).collect();
+        let services: Vec<Value> = (0..4)
+            .map(|n| {
+                let mut one = service(&format!("s{n}"), &["IPv4"], &[&format!("10.88.0.{}", 241 + n)]);
+                one["spec"]["externalTrafficPolicy"] = "Local".into();
+                one
+            })
+            .collect();
+        let slice = |name: &str, node: &str, ready: bool| {
+            json!({
+                "metadata": { "namespace": "default", "labels": { "kubernetes.io/service-name": name } },
+                "endpoints": [{ "nodeName": node, "conditions": { "ready": ready } }],
+            })
+        };
+        let slices: Vec<Value> = (0..4)
+            .flat_map(|n| [slice(&format!("s{n}"), "node2", true), slice(&format!("s{n}"), "node1", false)])
+            .collect();
+        assert_eq!(plan_with_slices(&services, &nodes, &slices, "node2").own.len(), 4);
+        // If the Service has no pods, any node may hold the address.
+        let all = ["node1", "node2", "node3"].map(|n| plan_with_slices(&services, &nodes, &[], n).own.len());
+        assert_eq!(all.iter().sum::<usize>(), 4);
+    }
+
+    #[test]
+    fn cordoned_node_gives_up_its_addresses() {
+        let services = [service("a", &["IPv4"], &["10.88.0.241"])];
+        let mut nodes = [node("node1", "True", true), node("node2", "True", false)];
+        let holder = |nodes: &[Value]| {
+            let holds = |name: &str| !plan_for(&services, nodes, name).own.is_empty();
+            ["node1", "node2"].iter().position(|name| holds(name)).unwrap()
+        };
+        let first = holder(&nodes);
+        nodes[first]["spec"] = json!({ "unschedulable": true });
+        assert_eq!(holder(&nodes), 1 - first);
+        nodes[1 - first]["spec"] = json!({ "unschedulable": true });
+        assert_eq!(holder(&nodes), first, "if all nodes are cordoned, one must still hold the address");
+    }
+
+    #[test]
+    fn node_holds_no_address_until_it_can_forward() {
+        let services = [service("a", &["IPv4"], &["10.88.0.241"]), service("b", &["IPv4"], &["10.88.0.242"])];
+        let mut nodes = [node("node1", "True", true), node("node2", "True", false)];
+        for late in [json!("false"), Value::Null] {
+            nodes[1]["metadata"]["annotations"][SERVES] = late;
+            assert_eq!(plan_for(&services, &nodes, "node1").own.len(), 2);
+            assert!(plan_for(&services, &nodes, "node2").own.is_empty());
+        }
+    }
+
+    #[test]
+    fn each_service_gets_its_own_addresses_and_keeps_them() {
+        let nodes = [node("node1", "True", true), node("node2", "True", false)];
+        let mut services = vec![
+            service("a", &["IPv4", "IPv6"], &[]),
+            service("b", &["IPv4"], &["10.88.0.241"]),
+            service("c", &["IPv4"], &[]),
+        ];
+        let plan = plan_for(&services, &nodes, "node1");
+        let given: Vec<String> =
+            plan.assignments.iter().map(|(path, change)| format!("{path} {change}")).collect();
+        let status = |s: &str, ips: &str| {
+            format!(
+                "/api/v1/namespaces/default/services/{s}/status {{\"status\":{{\"loadBalancer\":{{\"ingress\":[{ips}]}}}}}}"
+            )
+        };
+        assert_eq!(
+            given,
+            [
+                status("a", r#"{"ip":"10.88.0.242"},{"ip":"fd88::f000"}"#),
+                status("c", r#"{"ip":"10.88.0.243"}"#),
+            ]
+        );
+        assert!(plan_for(&services, &nodes, "node2").assignments.is_empty(), "a worker assigns no addresses");
+        // If two Services have the same address, the later one keeps it and the other gets a new one.
+        services[2] = service("c", &["IPv4"], &["10.88.0.241"]);
+        assert_eq!(plan_for(&services, &nodes, "node1").assignments.len(), 2);
+    }
+
+    #[test]
+    fn each_address_is_held_by_one_ready_node() {
+        let mut nodes: Vec<Value> = (1..=3).map(|n| node(&format!("node{n}"), "True", n == 1)).collect();
+        let names = ["node1", "node2", "node3"];
+        let all: Vec<String> = (0..8).map(|n| format!("10.88.0.{}", 240 + n)).collect();
+        let mut services: Vec<Value> = all.iter().map(|a| service(a, &["IPv4"], &[a])).collect();
+        services.push(json!({ "spec": { "externalIPs": ["10.88.0.100", "192.0.2.1"] } }));
+        let owned = |nodes: &[Value]| names.map(|n| plan_for(&services, nodes, n).own);
+        let before = owned(&nodes);
+        assert_eq!(before.iter().map(BTreeSet::len).sum::<usize>(), 9, "{before:?}");
+        nodes[1] = node("node2", "Unknown", false);
+        let after = owned(&nodes);
+        assert!(after[1].is_empty());
+        assert!(
+            after[0].is_superset(&before[0]) && after[2].is_superset(&before[2]),
+            "the other nodes keep their addresses"
+        );
+        assert_eq!(after.iter().map(BTreeSet::len).sum::<usize>(), 9);
+    }
+}

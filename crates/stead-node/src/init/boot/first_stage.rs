@@ -1,0 +1,496 @@
+//! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
+
+use super::{BootPlan, Device, Facts, SELF_PATH, apply::apply, fork, metal, plan};
+use crate::{
+    handle::print_console,
+    init::{
+        data_disk, disks, modules,
+        modules::Module,
+        state::{BootState, MetalState, Mode, Upper},
+    },
+    sys::{cgroups::Layout, mounts, mounts::mount_filesystem},
+};
+use rustix::{
+    fs::{FileType, major, minor, stat},
+    system::{RebootCommand, reboot},
+};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+use stead_model::{
+    cluster::DATA_SERIAL,
+    metal::{ImageLocation, Partition},
+    node::{NamespaceBoot, NodeSpec, RootUpper, VmBoot},
+    text,
+};
+
+/// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
+/// or on a slow host.
+const DRIVES_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Maximum size of a file on the spec drive, in bytes. Protects against a corrupt drive.
+const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;
+
+const SYS_BLOCK: &str = "/sys/block";
+const VIRTIO_DEVICES: &str = "/sys/bus/virtio/devices";
+
+/// Runs the first stage as the initrd's `/init`. If the root cannot be assembled, the returned state holds the reason.
+///
+/// The second stage continues in the same process, because an exec would cost an emulated machine half a second of
+/// binary translation.
+pub fn vm() -> BootState {
+    let mut state = BootState::new(Mode::Vm);
+    for (source, target, filesystem) in
+        [("proc", "/proc", "proc"), ("sysfs", "/sys", "sysfs"), ("devtmpfs", "/dev", "devtmpfs")]
+    {
+        let _ = fs::create_dir_all(target);
+        let _ = mount_filesystem(source, Path::new(target), filesystem, &[], "");
+    }
+    // Some VMMs request shutdown with Ctrl-Alt-Del, which would otherwise reset the machine immediately.
+    let _ = reboot(RebootCommand::CadOff);
+    open_console();
+    quiet_kernel();
+    state.event("init began");
+    let (now, later) = modules::split(modules::listed(), Path::new(VIRTIO_DEVICES));
+    modules::load(&now).into_iter().for_each(|error| state.warn(error));
+    state.event("modules loaded");
+    state.deferred_modules = later.into_iter().map(Module::opened).collect();
+    if let Err(reason) = vm_root(&mut state) {
+        enter_rescue(&mut state, Path::new("/stead"), reason);
+    }
+    state
+}
+
+/// Attaches stdio to the console. The initrd has no /dev/console when the kernel starts init, so output would be lost.
+fn open_console() {
+    if let Ok(console) = fs::OpenOptions::new().read(true).write(true).open("/dev/console") {
+        let _ = rustix::stdio::dup2_stdin(&console);
+        let _ = rustix::stdio::dup2_stdout(&console);
+        let _ = rustix::stdio::dup2_stderr(&console);
+    }
+}
+
+/// Limits the kernel console to warnings and errors. Each line costs a millisecond on an emulated serial console.
+fn quiet_kernel() {
+    let _ = fs::write("/proc/sys/kernel/printk", "4 4 1 4");
+}
+
+fn read_line(path: &str) -> String {
+    fs::read_to_string(path).map(|t| t.trim().to_owned()).unwrap_or_default()
+}
+
+fn vm_root(state: &mut BootState) -> Result<(), String> {
+    let command_line = read_line("/proc/cmdline");
+    if let Some(carrier) = ImageLocation::from_cmdline(&command_line) {
+        return metal_root(state, &carrier?, &command_line);
+    }
+    let sys_block = Path::new(SYS_BLOCK);
+    let spec_drive = wait_for(&[VmBoot::SPEC_SERIAL.to_owned()], sys_block)?.remove(0);
+    let template = VmBoot::template(&command_line);
+    if let Some(layers) = template {
+        state.load_deferred_modules();
+        if layers > 0 {
+            mount_vm_root(state, layers, Upper::Tmpfs(None))?;
+        }
+        fork::wait(&spec_drive, sys_block).map_err(|e| format!("cannot read the fork's node spec: {e}"))?;
+        state.restart_timeline();
+    }
+    let (spec, layers) = read_vm_spec(state, &spec_drive)?;
+    let upper = match spec.root {
+        // The template has already mounted the root.
+        RootUpper::Tmpfs if template.is_some_and(|layers| layers > 0) => return Ok(()),
+        RootUpper::Tmpfs => Upper::Tmpfs(None),
+        RootUpper::Disk(serial) => {
+            // The driver for the data disk's filesystem is one of the deferred modules.
+            state.load_deferred_modules();
+            Upper::Disk(wait_for(&[serial], sys_block)?.remove(0))
+        }
+    };
+    mount_vm_root(state, layers, upper)
+}
+
+/// Reads the node spec and the number of layers from the spec drive.
+fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u32), String> {
+    let (node, boot) = read_spec_drive(spec_drive)?;
+    let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text).map_err(|e| e.to_string()));
+    if let Some(Ok(VmBoot { fork: Some(fork), .. })) = &boot {
+        fork::reset_clock_and_rng(fork)
+            .map_err(|e| format!("cannot set the fork's clock and random seed: {e}"))?;
+        state.macs.clone_from(&fork.macs);
+    }
+    // The kernel generates the boot ID on first read, so a template must not read it.
+    state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
+    // The spec holds the agent's certificates, so from here on a node in rescue mode can serve the API.
+    let spec = read_spec(&node)?;
+    state.spec = Some(spec.clone());
+    let boot = boot.ok_or("the spec drive has no boot.json")??;
+    if boot.layers == 0 {
+        return Err("boot.json lists no layers".into());
+    }
+    Ok((spec, boot.layers))
+}
+
+fn mount_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), String> {
+    let limit = super::MAX_LAYERS + 1;
+    let serials: Vec<String> = (0..layers).take(limit).map(VmBoot::layer_serial).collect();
+    let layers = wait_for(&serials, Path::new(SYS_BLOCK))?;
+    state.event("drives found");
+    mount_root_from_devices(state, layers, disks_by_serial(), upper)
+}
+
+/// Returns the attached disks by serial, excluding the layer and spec drives.
+fn disks_by_serial() -> BTreeMap<String, Device> {
+    disks::serials(Path::new(SYS_BLOCK))
+        .into_iter()
+        .filter(|(serial, _)| !disks::is_machine_drive(serial))
+        .filter_map(|(serial, path)| Some((serial, device_at(&path)?)))
+        .collect()
+}
+
+/// Mounts the root of a machine that runs its own kernel.
+fn mount_root_from_devices(
+    state: &mut BootState,
+    layers: Vec<PathBuf>,
+    disks: BTreeMap<String, Device>,
+    upper: Upper,
+) -> Result<(), String> {
+    let facts = Facts {
+        mode: Mode::Vm,
+        layers,
+        staging: staging("/stead"),
+        upper: upper.clone(),
+        cgroups: Layout::unified(),
+        disks,
+        volumes: BTreeMap::new(),
+        devices: Vec::new(),
+        console: None,
+    };
+    mount_root(state, &facts)?;
+    state.upper = Some(upper);
+    Ok(())
+}
+
+/// Mounts the root of a bare-metal machine. If there is no spec yet, the second stage fetches it.
+fn metal_root(state: &mut BootState, carrier: &ImageLocation, command_line: &str) -> Result<(), String> {
+    // The deferred modules include the loop driver and disk filesystems.
+    state.load_deferred_modules();
+    state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
+    let (mut machine, mut warnings) = (MetalState::default(), Vec::new());
+    let found = metal::find(carrier, command_line, &mut machine, &mut |warning| warnings.push(warning));
+    warnings.into_iter().for_each(|warning| state.warn(warning));
+    // Record this even if no image was found, so that the node can fall back to the other slot.
+    state.metal = Some(machine.clone());
+    let found = found?;
+    state.event("image found");
+    let spec = found.spec.as_deref().map(read_spec).transpose()?;
+    state.spec.clone_from(&spec);
+    let is_from_disk = matches!(carrier, ImageLocation::Disk { .. });
+    // A persistent root needs the data disk now. Otherwise the second stage selects it.
+    if let Some(spec) = spec.as_ref().filter(|spec| !is_from_disk && spec.root != RootUpper::Tmpfs) {
+        machine.data = data_disk::select_for_root(spec)?;
+        state.metal = Some(machine.clone());
+    }
+    let mut disks = disks_by_serial();
+    if !is_from_disk {
+        disks.remove(DATA_SERIAL);
+    }
+    if let Some(data) = machine.data.as_deref().and_then(device_at) {
+        disks.insert(DATA_SERIAL.to_owned(), data);
+    }
+    let upper = match spec.map(|spec| spec.root) {
+        Some(RootUpper::Disk(serial)) => {
+            let disk = disks.get(&serial).map(|disk| Path::new("/dev").join(&disk.name));
+            Upper::Disk(disk.ok_or_else(|| format!("no disk with serial {serial} found"))?)
+        }
+        Some(RootUpper::Tmpfs) => Upper::Tmpfs(None),
+        None if machine.ticket.is_some() => Upper::Tmpfs(None),
+        None => {
+            return Err(format!(
+                "this machine has no node spec: build its disk or boot medium with --spec, write a tar \
+                 archive containing node.json to partition {}, or boot it from `stead serve`",
+                Partition::Spec.label()
+            ));
+        }
+    };
+    mount_root_from_devices(state, found.layers.clone(), disks, upper)
+}
+
+/// Returns the directory in which the root is assembled, creating it if necessary.
+fn staging(path: &str) -> PathBuf {
+    let _ = fs::create_dir_all(path);
+    path.into()
+}
+
+fn mount_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
+    let plan: BootPlan = plan(facts).map_err(|e| crate::chain(&e))?;
+    let mut warnings = Vec::new();
+    let result = apply(&plan, |w| warnings.push(w));
+    for warning in warnings {
+        state.warn(warning);
+    }
+    result.map_err(|e| crate::chain(&e))?;
+    state.event("root mounted");
+    Ok(())
+}
+
+/// Switches to an in-memory root that contains only this binary, so that the node can still report why it failed.
+/// `directory` is used for staging.
+fn enter_rescue(state: &mut BootState, directory: &Path, reason: String) {
+    print_console(format_args!("rescue: {reason}"));
+    state.rescue = Some(reason);
+    let _ = fs::create_dir_all(directory);
+    let facts = Facts {
+        mode: state.mode,
+        layers: Vec::new(),
+        staging: directory.to_owned(),
+        upper: Upper::Tmpfs(None),
+        cgroups: Layout::default(),
+        disks: BTreeMap::new(),
+        volumes: BTreeMap::new(),
+        devices: Vec::new(),
+        console: None,
+    };
+    if let Err(e) = mount_root(state, &facts) {
+        state.warn(format!("cannot mount the rescue root: {e}"));
+    }
+}
+
+/// Re-executes this binary in the new root. Returns only if that fails.
+fn exec_second_stage(mut state: BootState) -> BootState {
+    if let Err(e) = close_inherited().and_then(|()| state.save()) {
+        state.warn(format!("cannot pass the boot state to the second stage: {e}"));
+        return state;
+    }
+    let error = Command::new(SELF_PATH).arg("run").env_clear().exec();
+    state.warn(format!("cannot start {SELF_PATH}: {error}"));
+    state.rescue.get_or_insert_with(|| format!("cannot start {SELF_PATH}: {error}"));
+    state
+}
+
+/// Marks inherited file descriptors close-on-exec, because they could give access to the host's filesystem.
+fn close_inherited() -> io::Result<()> {
+    let open: Vec<i32> = fs::read_dir("/proc/self/fd")?
+        .flatten()
+        .filter_map(|e| e.file_name().to_str()?.parse().ok())
+        .filter(|fd| *fd > 2)
+        .collect();
+    for fd in open {
+        // SAFETY: the descriptor is borrowed only to set a flag. If it is already closed, like the one used to list the
+        // directory, the call fails with EBADF and has no effect.
+        #[allow(unsafe_code)]
+        let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
+        let _ = rustix::io::fcntl_setfd(fd, rustix::io::FdFlags::CLOEXEC);
+    }
+    Ok(())
+}
+
+/// Waits for the drives with the given serials and returns their devices in the same order.
+fn wait_for(serials: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String> {
+    let deadline = Instant::now() + DRIVES_TIMEOUT;
+    loop {
+        let present = disks::serials(sys_block);
+        let find = |serial: &String| {
+            present.iter().find(|(s, d)| s == serial && d.exists()).map(|(_, device)| device.clone())
+        };
+        let found: Vec<Option<PathBuf>> = serials.iter().map(find).collect();
+        if found.iter().all(Option::is_some) {
+            return Ok(found.into_iter().flatten().collect());
+        }
+        if Instant::now() > deadline {
+            let missing: Vec<&str> =
+                serials.iter().zip(&found).filter(|(_, f)| f.is_none()).map(|(w, _)| w.as_str()).collect();
+            let seen: Vec<&str> = present.iter().map(|(s, _)| s.as_str()).collect();
+            return Err(format!(
+                "no drive with serial {} after {} s; drives: {}",
+                missing.join(", "),
+                DRIVES_TIMEOUT.as_secs(),
+                if seen.is_empty() { "none".to_owned() } else { seen.join(", ") }
+            ));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Reads `node.json` and `boot.json` from the tar archive on the spec drive.
+fn read_spec_drive(device: &Path) -> Result<(String, Option<String>), String> {
+    let file =
+        fs::File::open(device).map_err(|e| format!("cannot open spec drive {}: {e}", device.display()))?;
+    read_spec_tar(io::BufReader::new(file))
+}
+
+/// Reads `node.json` and, if present, `boot.json` from a tar archive.
+pub fn read_spec_tar(tar: impl io::Read) -> Result<(String, Option<String>), String> {
+    use io::Read;
+    let bad = |e: io::Error| format!("cannot read the spec drive: {e}");
+    let (mut node, mut boot) = (None, None);
+    for entry in tar::Archive::new(tar).entries().map_err(bad)? {
+        let entry = entry.map_err(bad)?;
+        let path = entry.path().map_err(bad)?.into_owned();
+        let slot = match path.strip_prefix("./").unwrap_or(&path).to_str() {
+            Some("node.json") => &mut node,
+            Some(VmBoot::FILE) => &mut boot,
+            _ => continue,
+        };
+        let mut text = String::new();
+        entry.take(MAX_SPEC_BYTES).read_to_string(&mut text).map_err(bad)?;
+        *slot = Some(text);
+    }
+    Ok((node.ok_or("the spec drive has no node.json")?, boot))
+}
+
+fn read_spec(text: &str) -> Result<NodeSpec, String> {
+    NodeSpec::from_json("node.json", text).map_err(|e| e.to_string())
+}
+
+/// Runs the first stage as PID 1 of a namespace machine. `file` contains a [`NamespaceBoot`]. Returns only if the
+/// second stage could not be executed.
+pub fn namespace(file: &Path) -> BootState {
+    let mut state = BootState::new(Mode::Namespace);
+    state.boot_id = read_line("/proc/sys/kernel/random/uuid");
+    state.event("init began");
+    let mut staging = PathBuf::from("/tmp");
+    if let Err(reason) = namespace_root(&mut state, file, &mut staging) {
+        enter_rescue(&mut state, &staging, reason);
+    }
+    exec_second_stage(state)
+}
+
+/// Mounts the root of a namespace machine. Updates `staging` once a better directory for a rescue root is known.
+fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> Result<(), String> {
+    let text = fs::read_to_string(file).map_err(|e| format!("cannot read {}: {e}", file.display()))?;
+    let boot: NamespaceBoot =
+        text::from_json(&file.display().to_string(), &text).map_err(|e| e.to_string())?;
+    let spec_dir =
+        fs::canonicalize(&boot.spec_dir).map_err(|e| format!("{}: {e}", boot.spec_dir.display()))?;
+    // The spec directory exists, and its contents are not needed after the spec is read.
+    staging.clone_from(&spec_dir);
+    let path = spec_dir.join("node.json");
+    let text = fs::read_to_string(&path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
+    let spec = read_spec(&text)?;
+    state.spec = Some(spec.clone());
+    state.neighbours.clone_from(&boot.neighbours);
+    if boot.layers.is_empty() {
+        return Err(format!("{} lists no layers", file.display()));
+    }
+    for layer in &boot.layers {
+        if !layer.is_dir() {
+            return Err(format!("layer {} is not a directory", layer.display()));
+        }
+    }
+    let upper = match &spec.root {
+        RootUpper::Tmpfs => Upper::Tmpfs(boot.root_limit.map(|b| b.0)),
+        RootUpper::Disk(serial) => match boot.disks.get(serial) {
+            Some(device) => Upper::Disk(device.clone()),
+            None => return Err(format!("no disk with serial {serial} found")),
+        },
+    };
+    let (volumes, disks): (BTreeMap<_, _>, _) = boot.disks.into_iter().partition(|(_, path)| path.is_dir());
+    let mut attached = BTreeMap::new();
+    for (serial, path) in &disks {
+        let device =
+            device_at(path).ok_or_else(|| format!("disk {serial}: {} is not a device", path.display()))?;
+        attached.insert(serial.clone(), device);
+    }
+    let facts = Facts {
+        mode: Mode::Namespace,
+        layers: boot.layers,
+        staging: spec_dir,
+        upper: upper.clone(),
+        cgroups: Layout::of_host(&mounts::current()),
+        disks: attached,
+        volumes,
+        devices: OPTIONAL_DEVICES
+            .iter()
+            .filter_map(|name| device_at(&Path::new("/dev").join(name)))
+            .collect(),
+        console: console(),
+    };
+    mount_root(state, &facts)?;
+    state.upper = Some(upper);
+    Ok(())
+}
+
+/// Devices passed through to a namespace node if the host has them. Engines need them for VM instances and file-backed
+/// pools.
+const OPTIONAL_DEVICES: [&str; 6] =
+    ["kvm", "vhost-net", "vhost-vsock", "loop-control", "btrfs-control", "vsock"];
+
+/// Describes the device node at `path`, with its name relative to /dev.
+fn device_at(path: &Path) -> Option<Device> {
+    let path = fs::canonicalize(path).ok()?;
+    let found = stat(&path).ok()?;
+    let kind = FileType::from_raw_mode(found.st_mode);
+    if kind != FileType::BlockDevice && kind != FileType::CharacterDevice {
+        return None;
+    }
+    let name = path.strip_prefix("/dev").unwrap_or(Path::new(path.file_name()?));
+    Some(Device {
+        name: name.to_str()?.to_owned(),
+        block: kind == FileType::BlockDevice,
+        major: major(found.st_rdev),
+        minor: minor(found.st_rdev),
+        mode: found.st_mode & 0o777,
+    })
+}
+
+/// Returns the path of the terminal on stdout, if it is visible in this mount namespace.
+fn console() -> Option<PathBuf> {
+    if !rustix::termios::isatty(io::stdout()) {
+        return None;
+    }
+    let path = fs::read_link("/proc/self/fd/1").ok()?;
+    let (opened, at_path) = (rustix::fs::fstat(io::stdout()).ok()?, stat(&path).ok()?);
+    (opened.st_rdev == at_path.st_rdev && opened.st_ino == at_path.st_ino).then_some(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tar_of(files: &[(&str, &str)]) -> Vec<u8> {
+        let mut builder = tar::Builder::new(Vec::new());
+        for (name, text) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o600);
+            builder.append_data(&mut header, name, text.as_bytes()).unwrap();
+        }
+        builder.into_inner().unwrap()
+    }
+
+    #[test]
+    fn the_spec_drive_is_read_with_trailing_data() {
+        let mut drive = tar_of(&[("boot.json", r#"{"layers":2}"#), ("./node.json", "{}"), ("x", "y")]);
+        // A drive is longer than the tar on it.
+        drive.resize(drive.len() + 1_000_000, 0);
+        let (node, boot) = read_spec_tar(io::Cursor::new(drive)).unwrap();
+        assert_eq!(node, "{}");
+        assert_eq!(
+            text::from_json::<VmBoot>(VmBoot::FILE, &boot.unwrap()).unwrap(),
+            VmBoot { layers: 2, fork: None }
+        );
+    }
+
+    #[test]
+    fn drive_without_spec_is_rejected() {
+        assert!(read_spec_tar(io::Cursor::new(tar_of(&[("a", "b")]))).unwrap_err().contains("no node.json"));
+        assert!(read_spec_tar(io::Cursor::new(vec![0xff; 4096])).is_err());
+    }
+
+    #[test]
+    fn device_at_describes_only_device_nodes() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(wait_for(&[], dir.path()).unwrap().is_empty());
+        assert_eq!(
+            device_at(Path::new("/dev/null")).unwrap(),
+            Device { name: "null".into(), block: false, major: 1, minor: 3, mode: 0o666 }
+        );
+        assert_eq!(device_at(dir.path()), None);
+    }
+}

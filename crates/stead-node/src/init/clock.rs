@@ -1,0 +1,108 @@
+//! Corrects the system clock after a VM was paused, saved, or on a suspended host.
+//!
+//! The guest kernel does not notice a pause, so its clock would stay behind. The RTC follows the host's clock, which
+//! reveals the gap. Other time adjustments, such as those of an NTP service, are left untouched.
+
+use crate::handle::Handle;
+use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
+use std::{
+    fs,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+use stead_model::agent::EventKind;
+
+/// The RTC's time, in seconds since the Unix epoch.
+const RTC_PATH: &str = "/sys/class/rtc/rtc0/since_epoch";
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Smallest gap that counts as a pause, in seconds. Both clocks are read in whole seconds, so a gap of one is noise.
+const MIN_PAUSE_S: i64 = 2;
+/// Shorter pauses accumulate over this many seconds. Over longer periods the clocks may drift apart naturally.
+const WINDOW_S: i64 = 600;
+
+/// A simultaneous reading of both clocks, in seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Sample {
+    rtc: i64,
+    /// `CLOCK_BOOTTIME`, which cannot be set and includes suspends that the guest kernel itself performs.
+    boottime: i64,
+}
+
+impl Sample {
+    fn now() -> Option<Self> {
+        let rtc = fs::read_to_string(RTC_PATH).ok()?.trim().parse().ok()?;
+        Some(Self { rtc, boottime: clock_gettime(ClockId::Boottime).tv_sec })
+    }
+
+    /// Returns how many seconds the machine was paused since `before`, if it was.
+    fn paused_since(self, before: Self) -> Option<i64> {
+        let missed = (self.rtc - before.rtc) - (self.boottime - before.boottime);
+        (missed >= MIN_PAUSE_S).then_some(missed)
+    }
+
+    /// Returns the baseline for the next comparison when no pause was detected.
+    fn next_baseline(self, before: Self) -> Self {
+        let is_fresh = self.boottime - before.boottime < WINDOW_S && self.rtc >= before.rtc;
+        if is_fresh { before } else { self }
+    }
+}
+
+/// The current baseline. `None` if there is no RTC or [`monitor`] is not running.
+static LAST: Mutex<Option<Sample>> = Mutex::new(None);
+
+/// Advances the system clock after each pause. Returns immediately if there is no RTC.
+pub async fn monitor(handle: Handle) {
+    *last() = Sample::now();
+    while last().is_some() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        check(&handle);
+    }
+}
+
+/// Checks for a pause immediately, so that the first connection after a resume sees the correct time.
+pub fn check(handle: &Handle) {
+    let mut last = last();
+    let Some(before) = *last else { return };
+    let now = Sample::now();
+    let Some(missed) = now.and_then(|sample| sample.paused_since(before)) else {
+        *last = now.map(|sample| sample.next_baseline(before));
+        return;
+    };
+    *last = now;
+    let now = clock_gettime(ClockId::Realtime);
+    let corrected = Timespec { tv_sec: now.tv_sec + missed, ..now };
+    match clock_settime(ClockId::Realtime, corrected) {
+        Ok(()) => {
+            handle.event(
+                EventKind::Clock,
+                format!("advanced the clock by {missed} s after the machine was paused"),
+            );
+        }
+        Err(e) => handle.warn(format!("the clock is {missed} s behind and cannot be set: {e}")),
+    }
+}
+
+fn last() -> MutexGuard<'static, Option<Sample>> {
+    LAST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_pause_counts_as_missed_time() {
+        let sample = |rtc, boottime| Sample { rtc, boottime };
+        let first = sample(1_000_000, 50);
+        assert_eq!(sample(1_000_005, 55).paused_since(first), None);
+        assert_eq!(sample(1_000_006, 55).paused_since(first), None);
+        assert_eq!(sample(1_003_605, 55).paused_since(first), Some(3600));
+        // The RTC was set back.
+        assert_eq!(sample(900_000, 55).paused_since(first), None);
+        // Short pauses accumulate within the window.
+        assert_eq!(sample(1_000_006, 55).next_baseline(first), first);
+        assert_eq!(sample(1_000_012, 60).paused_since(first), Some(2));
+        assert_eq!(sample(1_000_700, 750).next_baseline(first), sample(1_000_700, 750));
+        assert_eq!(sample(900_000, 55).next_baseline(first), sample(900_000, 55));
+    }
+}

@@ -1,0 +1,98 @@
+//! Detects devices on bare metal and loads their drivers. VMs load a fixed list of modules instead.
+//!
+//! [`Loader`] loads disk drivers from the initrd. [`load_drivers`] loads all others from the root filesystem, with the
+//! image's `modprobe`.
+
+use crate::{
+    init::{modules, modules::Module},
+    sys::{command, reaper::Reaper},
+};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
+use stead_model::drivers::Drivers;
+use stead_os::Program;
+
+/// The sysfs directory that lists buses and their devices.
+pub const BUSES: &str = "/sys/bus";
+/// Generous, because network cards may load firmware.
+const MODPROBE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the modalias of every device that the kernel has detected.
+pub fn modaliases(buses: &Path) -> Vec<String> {
+    let all = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let names = all(buses).flat_map(|bus| all(&bus.join("devices")).collect::<Vec<_>>());
+    let names = names.filter_map(|device| fs::read_to_string(device.join("modalias")).ok());
+    let names: BTreeSet<String> =
+        names.map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
+    names.into_iter().collect()
+}
+
+/// Loads drivers from the initrd. Call it repeatedly, because one driver can reveal devices that need another.
+#[derive(Debug, Default)]
+pub struct Loader {
+    drivers: Drivers,
+    tried: BTreeSet<String>,
+}
+
+impl Loader {
+    /// Creates a loader from the initrd's driver list.
+    pub fn new() -> Self {
+        let list = fs::read_to_string(Path::new("/").join(Drivers::FILE)).unwrap_or_default();
+        Self { drivers: Drivers::parse(&list), tried: BTreeSet::new() }
+    }
+
+    /// Loads the drivers for the present devices that have not been tried yet. Returns the errors.
+    pub fn load(&mut self) -> Vec<String> {
+        let devices = modaliases(Path::new(BUSES));
+        let files: Vec<String> = self.drivers.files_for(&devices).into_iter().map(str::to_owned).collect();
+        self.load_files(&files)
+    }
+
+    /// Loads a module by name, if the initrd has it.
+    pub fn load_named(&mut self, module: &str) -> Vec<String> {
+        let files = self.drivers.files_of(module).to_vec();
+        self.load_files(&files)
+    }
+
+    fn load_files(&mut self, files: &[String]) -> Vec<String> {
+        let new: Vec<Module> =
+            files.iter().filter(|file| self.tried.insert((*file).clone())).map(Module::new).collect();
+        modules::load(&new)
+    }
+}
+
+/// Loads drivers for all present devices from the root filesystem.
+pub async fn load_drivers(reaper: &Reaper) {
+    let devices = modaliases(Path::new(BUSES));
+    if devices.is_empty() {
+        return;
+    }
+    // Ignore the result: modprobe fails for devices that have no driver at all.
+    let program = Program::new("modprobe").args(["-a", "-b", "-q", "--"]).args(devices);
+    let _ = command::run(&program, MODPROBE_TIMEOUT, reaper).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn devices_are_found_on_all_buses() {
+        let dir = tempfile::tempdir().unwrap();
+        for (device, name) in
+            [("pci/devices/0", "pci:v1\n"), ("scsi/devices/1", "scsi:t-0x00\n"), ("pci/devices/2", "")]
+        {
+            fs::create_dir_all(dir.path().join(device)).unwrap();
+            fs::write(dir.path().join(device).join("modalias"), name).unwrap();
+        }
+        fs::create_dir_all(dir.path().join("cpu/devices/3")).unwrap();
+        assert_eq!(modaliases(dir.path()), ["pci:v1", "scsi:t-0x00"]);
+    }
+
+    #[test]
+    fn a_driver_is_tried_once() {
+        let mut loader = Loader::default();
+        loader.drivers.add("a", vec!["/nowhere/a.ko".into()]);
+        assert_eq!(loader.load_named("a").len(), 1);
+        assert!(loader.load_named("a").is_empty() && loader.load_named("b").is_empty());
+    }
+}

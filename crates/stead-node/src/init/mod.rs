@@ -1,0 +1,17 @@
+//! The init system: boot, disks, network, services and power. It does not depend on the engines or the agent API.
+
+pub mod boot;
+pub(crate) mod clock;
+pub(crate) mod data_disk;
+pub mod disks;
+pub(crate) mod hardware;
+pub(crate) mod identity;
+pub(crate) mod instance_sysctls;
+pub mod modules;
+pub(crate) mod netboot;
+pub mod network;
+pub mod power;
+pub mod rescue;
+pub mod services;
+pub mod slots;
+pub mod state;

@@ -1,0 +1,212 @@
+//! Handles shutdown signals and the power button, and performs the final steps of a shutdown or reboot.
+
+use crate::{
+    handle::{Handle, Stop, print_console},
+    init::state::Mode,
+    sys::{blocking::blocking, mounts},
+};
+use rustix::{
+    mount::{MountFlags, UnmountFlags, mount_remount, unmount},
+    process::{Pid, Signal, getpid, kill_process},
+    system::{RebootCommand, reboot},
+};
+use std::{
+    fs,
+    io::Read,
+    path::Path,
+    time::{Duration, Instant},
+};
+use stead_model::agent::EventKind;
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Time for services to stop after a signal or the power button. It is shorter than the supervisors' kill timeout, so
+/// that disks get unmounted.
+pub const DEADLINE: Duration = Duration::from_secs(25);
+/// Grace period after SIGTERM for processes that belong to no service.
+const STRAGGLER_GRACE: Duration = Duration::from_millis(500);
+/// Grace period for pod processes that handle SIGTERM, such as a database.
+const POD_GRACE: Duration = Duration::from_secs(10);
+
+/// Turns signals into stop requests. SIGTERM and SIGPWR power off. SIGINT, which the kernel sends for Ctrl-Alt-Del,
+/// reboots.
+pub fn listen(handle: &Handle) {
+    let handlers = [
+        (SignalKind::terminate(), Stop::Shutdown(DEADLINE)),
+        (SignalKind::from_raw(Signal::POWER.as_raw()), Stop::Shutdown(DEADLINE)),
+        (SignalKind::interrupt(), Stop::Reboot(DEADLINE)),
+    ];
+    for (kind, stop) in handlers {
+        match signal(kind) {
+            Ok(mut signals) => {
+                let handle = handle.clone();
+                tokio::spawn(async move {
+                    if signals.recv().await.is_some() {
+                        handle.request_stop(stop);
+                    }
+                });
+            }
+            Err(e) => {
+                handle.warn(format!("cannot install a handler for signal {}: {e}", kind.as_raw_value()))
+            }
+        }
+    }
+}
+
+/// Size of `struct input_event` on a 64-bit kernel: a 16-byte timestamp, type, code and value (linux/input.h).
+const EVENT_BYTES: usize = 24;
+/// Type, code and value of a power button press: EV_KEY, KEY_POWER, 1 (linux/input-event-codes.h).
+const KEY_POWER: (u16, u16, i32) = (1, 116, 1);
+
+fn is_power_button(event: &[u8; EVENT_BYTES]) -> bool {
+    let kind = u16::from_ne_bytes([event[16], event[17]]);
+    let code = u16::from_ne_bytes([event[18], event[19]]);
+    let value = i32::from_ne_bytes([event[20], event[21], event[22], event[23]]);
+    (kind, code, value) == KEY_POWER
+}
+
+/// Turns the power button into a stop request. Call this after its driver is loaded. All input devices are watched,
+/// since only a button sends the event.
+pub fn watch_buttons(handle: &Handle) {
+    for entry in fs::read_dir("/dev/input").into_iter().flatten().flatten() {
+        if !entry.file_name().to_string_lossy().starts_with("event") {
+            continue;
+        }
+        let Ok(file) = fs::File::open(entry.path()) else { continue };
+        let _ = rustix::io::ioctl_fionbio(&file, true);
+        // SAFETY: a `File` keeps the same descriptor until it is dropped, and the `AsyncFd` owns it.
+        #[allow(unsafe_code)]
+        let Ok(device) = (unsafe { tokio::io::unix::AsyncFd::register(file) }) else { continue };
+        let handle = handle.clone();
+        tokio::spawn(async move {
+            let mut event = [0u8; EVENT_BYTES];
+            while let Ok(mut guard) = device.readable().await {
+                match guard.try_io(|d| d.get_ref().read(&mut event)) {
+                    Ok(Ok(EVENT_BYTES)) if is_power_button(&event) => {
+                        handle.event(EventKind::Stop, "power button");
+                        return handle.request_stop(Stop::Shutdown(DEADLINE));
+                    }
+                    Ok(Ok(EVENT_BYTES)) | Err(_) => {}
+                    Ok(_) => return,
+                }
+            }
+        });
+    }
+}
+
+/// Kills the remaining processes, syncs and unmounts disks, and powers off or reboots. Returns only if reboot(2) fails.
+///
+/// In a PID namespace the kernel kills init with SIGHUP for a reboot or SIGINT for a power-off, which the machine's
+/// supervisor interprets.
+pub async fn halt(stop: Stop, mode: Mode) {
+    kill_stragglers().await;
+    // This can take long on a slow disk, so keep the agent responsive.
+    blocking(move || {
+        rustix::fs::sync();
+        unmount_all(mode);
+    })
+    .await;
+    let command = match stop {
+        Stop::Shutdown(_) => RebootCommand::PowerOff,
+        Stop::Reboot(_) => RebootCommand::Restart,
+    };
+    if getpid() != Pid::INIT {
+        // This only happens in tests, where reboot(2) would take down the test host.
+        return;
+    }
+    let error = reboot(command);
+    print_console(format_args!("reboot: {error:?}"));
+}
+
+/// Returns all processes except this one and kernel threads.
+fn other_processes() -> Vec<Pid> {
+    let me = getpid();
+    fs::read_dir("/proc")
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|e| e.file_name().to_str()?.parse().ok().and_then(Pid::from_raw))
+        .filter(|pid| *pid != me)
+        // Kernel threads and zombies have an empty command line.
+        .filter(|pid| {
+            fs::read(format!("/proc/{}/cmdline", pid.as_raw_nonzero())).is_ok_and(|c| !c.is_empty())
+        })
+        .collect()
+}
+
+async fn kill_stragglers() {
+    if getpid() != Pid::INIT {
+        return;
+    }
+    for sig in [Signal::TERM, Signal::KILL] {
+        for pid in other_processes() {
+            let _ = kill_process(pid, sig);
+        }
+        let start = Instant::now();
+        loop {
+            let left = other_processes();
+            let finishes =
+                || sig == Signal::TERM && start.elapsed() < POD_GRACE && left.iter().any(needs_pod_grace);
+            if left.is_empty() || start.elapsed() > STRAGGLER_GRACE && !finishes() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+}
+
+/// Returns whether a process belongs to a pod and handles SIGTERM.
+fn needs_pod_grace(pid: &Pid) -> bool {
+    let read =
+        |name: &str| fs::read_to_string(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
+    read("cgroup").contains("/kubepods") && handles_term(&read("status"))
+}
+
+/// Returns whether the `SigCgt` mask in `/proc/PID/status` includes SIGTERM; see proc_pid_status(5).
+fn handles_term(status: &str) -> bool {
+    let caught = status.lines().find_map(|l| l.strip_prefix("SigCgt:"));
+    let mask = caught.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & 1 << (Signal::TERM.as_raw() - 1) != 0
+}
+
+/// Unmounts disk filesystems in reverse order and remounts the root read-only.
+fn unmount_all(mode: Mode) {
+    if getpid() != Pid::INIT {
+        return;
+    }
+    for mount in mounts::current().iter().rev() {
+        if ["ext4", "xfs", "btrfs"].contains(&mount.filesystem.as_str()) && mount.at != Path::new("/") {
+            let _ = unmount(&mount.at, UnmountFlags::empty());
+        }
+    }
+    let _ = mount_remount("/", MountFlags::RDONLY, c"");
+    if mode == Mode::Vm {
+        // The filesystem under the overlay has no path, so use SysRq to remount everything read-only.
+        let _ = fs::write("/proc/sysrq-trigger", "u");
+    }
+    rustix::fs::sync();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sigterm_handler_is_detected() {
+        // The masks of a shell with `trap … TERM`, and of `sleep`.
+        assert!(handles_term("Name:\tsh\nSigIgn:\t0000000000000000\nSigCgt:\t0000000000014002\n"));
+        assert!(!handles_term("SigCgt:\t0000000000000000\n") && !handles_term(""));
+    }
+
+    #[test]
+    fn the_power_button_is_distinguished_from_other_events() {
+        let mut event = [0u8; EVENT_BYTES];
+        event[16..18].copy_from_slice(&1u16.to_ne_bytes());
+        event[18..20].copy_from_slice(&116u16.to_ne_bytes());
+        event[20..24].copy_from_slice(&1i32.to_ne_bytes());
+        assert!(is_power_button(&event));
+        event[20] = 0;
+        assert!(!is_power_button(&event), "releasing the button is ignored");
+        event[18] = 30;
+        assert!(!is_power_button(&event));
+    }
+}

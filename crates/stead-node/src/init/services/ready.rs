@@ -1,0 +1,44 @@
+//! Readiness checks for services.
+
+use crate::sys::{
+    command::{base_command, wait_with_timeout},
+    reaper::Reaper,
+};
+use std::{
+    net::{Ipv4Addr, Ipv6Addr},
+    path::Path,
+    time::Duration,
+};
+use stead_model::recipe::Readiness;
+use tokio::net::{TcpStream, UnixStream};
+
+/// Short, because a check takes microseconds and all dependents are waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Longer, because each check starts a process.
+const COMMAND_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A check command that runs longer is killed and counts as not ready.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Resolves once the service is ready. The caller drops the future if the service exits.
+pub async fn wait(readiness: &Readiness, reaper: &Reaper) {
+    while !is_ready(readiness, reaper).await {
+        let pause =
+            if matches!(readiness, Readiness::Command(_)) { COMMAND_POLL_INTERVAL } else { POLL_INTERVAL };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+async fn is_ready(readiness: &Readiness, reaper: &Reaper) -> bool {
+    match readiness {
+        Readiness::UnixSocket(path) => UnixStream::connect(path).await.is_ok(),
+        Readiness::TcpPort(port) => {
+            TcpStream::connect((Ipv4Addr::LOCALHOST, *port)).await.is_ok()
+                || TcpStream::connect((Ipv6Addr::LOCALHOST, *port)).await.is_ok()
+        }
+        Readiness::Path(path) => Path::new(path).exists(),
+        Readiness::Command(command) => match reaper.spawn(&mut base_command(command, &Default::default())) {
+            Ok(running) => wait_with_timeout(running, COMMAND_TIMEOUT).await.is_some_and(|e| e.success()),
+            Err(_) => false,
+        },
+    }
+}

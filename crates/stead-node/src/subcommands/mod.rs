@@ -1,0 +1,4 @@
+//! Subcommands of the node binary that run as ordinary processes rather than as PID 1.
+
+pub mod connect;
+pub mod program;

@@ -1,0 +1,197 @@
+//! Runs a machine's main program with a given user, working directory and stdio, like a container runtime.
+//!
+//! `stead-node as USER DIR -- PROGRAM…` executes the program. `stead-node main …` runs it on the serial console and
+//! powers the machine off when it exits. Both are started through `/proc/1/exe`, so the image needs no Stead files.
+
+use rustix::{
+    fs::{fchown, fstat, makedev},
+    process::{Pid, Signal, ioctl_tiocsctty, kill_process, setsid},
+    stdio::{dup2_stderr, dup2_stdin, dup2_stdout, stderr, stdin, stdout},
+    thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid},
+};
+use std::{
+    fs,
+    fs::File,
+    io,
+    io::Write,
+    os::{fd::AsFd, unix::process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+};
+
+/// The serial console of a VM.
+const CONSOLE: &str = "/dev/ttyS0";
+/// The stdout of init.
+const LOG: &str = "/proc/1/fd/1";
+/// Root's home directory, which is the default `HOME` on a node.
+const ROOT_HOME: &str = "/root";
+
+/// The credentials to run with.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct User {
+    uid: u32,
+    gid: u32,
+    /// Supplementary groups.
+    groups: Vec<u32>,
+    home: PathBuf,
+}
+
+impl User {
+    /// Resolves `NAME` or `UID`, optionally followed by `:GROUP`. An empty string means root. As in container runtimes,
+    /// an unlisted user gets group 0, and an explicit group disables supplementary groups.
+    fn find(wanted: &str, passwd: &str, group: &str) -> Result<Self, String> {
+        let (name, own_group) = match wanted.split_once(':') {
+            Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
+            None => (wanted, None),
+        };
+        let name = if name.is_empty() { "0" } else { name };
+        let fields = |line: &'_ str| line.split(':').map(str::to_owned).collect::<Vec<_>>();
+        let number = |text: Option<&String>| text.and_then(|text| text.parse::<u32>().ok());
+        let listed = passwd.lines().map(fields).find(|user| {
+            user.first().is_some_and(|listed| listed == name)
+                || (number(user.get(2)).is_some() && number(user.get(2)) == name.parse().ok())
+        });
+        let uid = match &listed {
+            Some(user) => {
+                number(user.get(2)).ok_or_else(|| format!("user {name} has no valid UID in /etc/passwd"))?
+            }
+            None => name.parse().map_err(|_| format!("user {name} not found in the image"))?,
+        };
+        let mut gid = listed.as_ref().and_then(|user| number(user.get(3))).unwrap_or(0);
+        let mut groups = Vec::new();
+        if let Some(wanted) = own_group {
+            let listed =
+                group.lines().map(fields).find(|group| group.first().is_some_and(|name| name == wanted));
+            gid = match (listed, wanted.parse()) {
+                (Some(group), _) => number(group.get(2)).ok_or("/etc/group contains an invalid GID")?,
+                (None, Ok(gid)) => gid,
+                (None, Err(_)) => return Err(format!("group {wanted} not found in the image")),
+            };
+        } else if let Some(user) = listed.as_ref().and_then(|user| user.first()) {
+            let member =
+                |group: &Vec<String>| group.get(3).is_some_and(|all| all.split(',').any(|m| m == user));
+            groups =
+                group.lines().map(fields).filter(member).filter_map(|group| number(group.get(2))).collect();
+        }
+        let home = listed.as_ref().and_then(|user| user.get(5)).filter(|home| home.starts_with('/'));
+        Ok(Self { uid, gid, groups, home: home.map_or_else(|| "/".into(), PathBuf::from) })
+    }
+}
+
+/// Executes the program. Returns only on failure: 127 if it is not found, 126 otherwise.
+pub fn exec_as(user: &str, directory: &str, command: &[&str]) -> ExitCode {
+    let fail = |reason: String| {
+        eprintln!("stead: {reason}");
+        ExitCode::from(126)
+    };
+    let [program, arguments @ ..] = command else { return fail("no program specified".to_owned()) };
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let user = match User::find(user, &read("/etc/passwd"), &read("/etc/group")) {
+        Ok(user) => user,
+        Err(reason) => return fail(reason),
+    };
+    // Container runtimes also create a missing working directory.
+    let entered = fs::create_dir_all(directory).and_then(|()| std::env::set_current_dir(directory));
+    if let Err(e) = entered {
+        return fail(format!("cannot change directory to {directory}: {e}"));
+    }
+    let (uid, gid) = (Uid::from_raw(user.uid), Gid::from_raw(user.gid));
+    // Let the user reopen its streams, as `/dev/stdout` for example. The null device is already world-writable.
+    for stream in [stdin().as_fd(), stdout().as_fd(), stderr().as_fd()] {
+        let is_null = fstat(stream).is_ok_and(|stat| stat.st_rdev == makedev(1, 3));
+        if user.uid != 0 && !is_null {
+            let _ = fchown(stream, Some(uid), None);
+        }
+    }
+    let groups: Vec<Gid> = user.groups.iter().copied().map(Gid::from_raw).collect();
+    let switched = set_thread_groups(&groups)
+        .and_then(|()| set_thread_res_gid(gid, gid, gid))
+        .and_then(|()| set_thread_res_uid(uid, uid, uid));
+    if let Err(e) = switched {
+        return fail(format!("cannot switch to user {}: {e}", user.uid));
+    }
+    let mut command = Command::new(program);
+    command.args(arguments);
+    if user.uid != 0 {
+        // Drop the values inherited from the root environment.
+        for name in ["USER", "LOGNAME"] {
+            if std::env::var_os(name).is_some_and(|value| value == "root") {
+                command.env_remove(name);
+            }
+        }
+    }
+    if std::env::var_os("HOME").is_none_or(|home| home == ROOT_HOME) {
+        command.env("HOME", &user.home);
+    }
+    let error = command.exec();
+    eprintln!("stead: cannot run {program}: {error}");
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 })
+}
+
+/// Runs the program on the console and powers the machine off when it exits.
+pub fn run_main(args: &[&str]) -> ExitCode {
+    let exit = Command::new("/proc/self/exe").arg("console").args(args).status();
+    let code = match &exit {
+        Ok(status) => {
+            print_console(&format!("the main program exited: {status}"));
+            status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
+        }
+        Err(e) => {
+            print_console(&format!("cannot start the main program: {e}"));
+            1
+        }
+    };
+    match kill_process(Pid::INIT, Signal::TERM) {
+        Ok(()) => ExitCode::from(code),
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+fn print_console(what: &str) {
+    let (place, end) = if has_console() { (CONSOLE, "\r\n") } else { (LOG, "\n") };
+    let console = File::options().append(true).open(place);
+    let _ = console.and_then(|mut console| console.write_all(format!("stead-node: {what}{end}").as_bytes()));
+}
+
+/// Returns whether a serial console exists. A namespace machine has none.
+fn has_console() -> bool {
+    Path::new(CONSOLE).exists()
+}
+
+/// Makes the serial console the controlling terminal and stdio. Without one, output goes to init's stdout.
+pub fn take_console() -> io::Result<()> {
+    setsid()?;
+    if !has_console() {
+        let log = File::options().append(true).open(LOG)?;
+        dup2_stdin(File::open("/dev/null")?)?;
+        dup2_stdout(&log)?;
+        return Ok(dup2_stderr(&log)?);
+    }
+    let console = File::options().read(true).write(true).open(Path::new(CONSOLE))?;
+    dup2_stdin(&console)?;
+    dup2_stdout(&console)?;
+    dup2_stderr(&console)?;
+    Ok(ioctl_tiocsctty(stdin())?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_are_resolved_like_container_runtimes() {
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34:web:/var/www:/bin/sh\nbroken\n";
+        let group = "root:x:0:\nwww:x:34:\nextra:x:40:web,other\nmore:x:41:other\n";
+        let find = |wanted| User::find(wanted, passwd, group);
+        let user = |uid, gid, groups: &[u32], home: &str| {
+            Ok(User { uid, gid, groups: groups.to_vec(), home: home.into() })
+        };
+        assert_eq!(find(""), user(0, 0, &[], "/root"));
+        assert_eq!(find("web"), user(33, 34, &[40], "/var/www"));
+        assert_eq!(find("33"), find("web"));
+        assert_eq!(find("web:extra"), user(33, 40, &[], "/var/www"));
+        assert_eq!(find("1000"), user(1000, 0, &[], "/"));
+        assert_eq!(find("1000:7"), user(1000, 7, &[], "/"));
+        assert!(find("nobody").is_err() && find("web:none").is_err() && find("-1").is_err());
+    }
+}

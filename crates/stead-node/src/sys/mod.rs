@@ -1,0 +1,11 @@
+//! Helpers for processes, files, mounts, cgroups and sysctls that all parts of the node share.
+
+pub(crate) mod async_fd;
+pub mod blocking;
+pub mod cgroups;
+pub mod command;
+pub mod files;
+pub mod log;
+pub mod mounts;
+pub mod reaper;
+pub mod sysctl;

@@ -1,0 +1,126 @@
+//! Sets sysctls without letting a namespace node change its host.
+//!
+//! In a namespace node, a host-wide sysctl is shadowed: a private copy is mounted over its file in `/proc/sys`.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+/// Returns the file of a sysctl such as `net.ipv4.ip_forward`. As in sysctl(8), a name with slashes keeps its dots:
+/// `net/ipv4/conf/eth0.5/forwarding`.
+pub fn path(key: &str) -> PathBuf {
+    let relative = if key.contains('/') { key.to_owned() } else { key.replace('.', "/") };
+    PathBuf::from("/proc/sys").join(relative)
+}
+
+/// Returns whether a sysctl is namespaced, so that a namespace node can set it without affecting the host.
+pub fn is_namespaced(key: &str) -> bool {
+    let key = key.replace('/', ".");
+    key.starts_with("net.")
+        || key.starts_with("fs.mqueue.")
+        || ["kernel.shm", "kernel.msg", "kernel.sem"].iter().any(|p| key.starts_with(p))
+        || key == "kernel.hostname"
+        || key == "kernel.domainname"
+}
+
+/// Directory of the shadow copies in a namespace node.
+pub const SHADOWS: &str = "/run/stead/sysctl";
+
+/// Bind-mounts `copy` over `path`, filled with `value` or else the current contents. Does nothing if `path` does not
+/// exist.
+pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
+    let now = match fs::read(path) {
+        Ok(now) => now,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // Some sysctls are write-only.
+        Err(_) => Vec::new(),
+    };
+    if let Some(dir) = copy.parent() {
+        fs::create_dir_all(dir)?;
+    }
+    let new = !copy.try_exists()?;
+    let content = value.map_or(now, |value| format!("{}\n", value.trim_end()).into_bytes());
+    fs::write(copy, content)?;
+    if new { Ok(rustix::mount::mount_bind(copy, path)?) } else { Ok(()) }
+}
+
+/// Sets a sysctl. In a namespace node, a host-wide sysctl is only shadowed.
+///
+/// # Errors
+/// Fails if the sysctl is missing or rejects the value, or if it is host-wide and the host's value is not sufficient.
+pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
+    let path = path(key);
+    let failed = |e: io::Error| format!("sysctl {key} cannot be set to {value}: {e}");
+    if !in_namespace || is_namespaced(key) {
+        match fs::write(&path, value) {
+            // Some `net.*` sysctls can only be set in the host's network namespace.
+            Err(e) if in_namespace && e.kind() == io::ErrorKind::PermissionDenied => {}
+            done => return done.map_err(failed),
+        }
+    }
+    if !path.exists() {
+        return Err(failed(io::ErrorKind::NotFound.into()));
+    }
+    let host_value = fs::read_to_string(&path).unwrap_or_default();
+    let below = path.strip_prefix("/proc/sys").unwrap_or(&path);
+    shadow(&path, &Path::new(SHADOWS).join(below), Some(value)).map_err(failed)?;
+    match satisfies(key, &host_value, value) {
+        true => Ok(()),
+        false => Err(format!(
+            "sysctl {key} stays {} instead of {value}: it is host-wide and must be set on the host",
+            normalize(&host_value)
+        )),
+    }
+}
+
+/// Returns whether the host's value is equal to the desired one, or is a higher limit.
+fn satisfies(key: &str, host_value: &str, desired: &str) -> bool {
+    let (host_value, desired) = (normalize(host_value), normalize(desired));
+    let number = |text: &str| text.parse::<u64>().ok();
+    let is_limit = key.contains("max");
+    host_value == desired
+        || is_limit && number(&host_value).zip(number(&desired)).is_some_and(|(has, wants)| has >= wants)
+}
+
+/// Normalises whitespace, because the kernel separates values with tabs.
+fn normalize(value: &str) -> String {
+    value.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_become_paths() {
+        assert_eq!(path("vm.max_map_count").to_str(), Some("/proc/sys/vm/max_map_count"));
+        assert_eq!(
+            path("net/ipv4/conf/eth0.5/forwarding").to_str(),
+            Some("/proc/sys/net/ipv4/conf/eth0.5/forwarding")
+        );
+    }
+
+    #[test]
+    fn higher_host_limit_is_sufficient() {
+        assert!(satisfies("vm.max_map_count", "1048576\n", "262144"));
+        assert!(!satisfies("vm.max_map_count", "65530\n", "262144"));
+        assert!(!satisfies("vm.swappiness", "60\n", "10"));
+        assert!(satisfies("kernel.printk", "4\t4\t1\t7\n", "4 4 1 7"));
+        assert!(!satisfies("fs.inotify.max_user_watches", "", "1"));
+    }
+
+    #[test]
+    fn only_namespaced_sysctls_are_set_directly() {
+        for mine in
+            ["net.ipv4.ip_forward", "net/ipv6/conf/all/forwarding", "kernel.shmmax", "fs.mqueue.msg_max"]
+        {
+            assert!(is_namespaced(mine), "{mine}");
+        }
+        for host_value in
+            ["vm.max_map_count", "kernel.panic", "fs.inotify.max_user_instances", "kernel.pid_max"]
+        {
+            assert!(!is_namespaced(host_value), "{host_value}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Recomputes fair shares and the imbalance from the definitions in docs/placement.md, without sharing code with the
+//! planner.
+
+use super::cluster::World;
+use crate::{
+    model::problem::Resource,
+    snapshot::{MemberState, Schedulable},
+};
+use std::collections::{BTreeMap, HashMap};
+
+/// The fair shares of all members.
+pub struct Even {
+    /// For each participating member: the mean utilisation of its balancing set, and its fair share of each resource.
+    shares: Vec<Option<(u128, Vec<Option<u128>>)>>,
+}
+
+/// Utilisation is expressed in parts per million.
+pub const MILLION: u128 = 1_000_000;
+
+/// An amount of load for each resource.
+type Loads = Vec<u128>;
+
+impl Even {
+    /// Computes the fair shares from the initial placement.
+    pub fn new(world: &World<'_>) -> Self {
+        let (count, width) = (world.members.len(), world.resources.len());
+        let receives = |m: &usize| {
+            let member = world.members[*m];
+            member.state == MemberState::Online
+                && member.schedulable != Schedulable::Manual
+                && !world.drained(*m)
+                && member.roles.is_disjoint(&world.policy.avoid_roles)
+        };
+        let receiving: Vec<usize> = (0..count).filter(receives).collect();
+        // An instance with only one possible member counts as fixed load there. Otherwise, all its possible members
+        // join one balancing set.
+        let mut set_of: Vec<usize> = (0..count).collect();
+        let mut held: Vec<Loads> = vec![vec![0; width]; count];
+        let mut free: Vec<(usize, usize)> = Vec::new();
+        let mut kinds: Vec<(Vec<usize>, bool)> = Vec::new();
+        let mut known = HashMap::new();
+        let mut held_on = Vec::new();
+        for (i, start) in world.start.iter().enumerate() {
+            // Instances with the same requirements have the same eligible members, so compute those once.
+            let w = &world.instances[i].workload;
+            let pools: Vec<_> = w.disk_mib.keys().collect();
+            let alike =
+                (w.kind, &w.architecture, &w.cluster_group, world.roles(i), pools, &w.networks, &w.barred);
+            let kind = *known.entry(alike).or_insert_with(|| {
+                kinds.push((receiving.iter().copied().filter(|m| world.enters(i, *m)).collect(), false));
+                kinds.len() - 1
+            });
+            let (places, joined) = &mut kinds[kind];
+            let elsewhere = places.len() > usize::from(places.binary_search(start).is_ok());
+            match places.as_slice() {
+                _ if !elsewhere || !world.movable(i) => held_on.push((i, *start)),
+                [only] if world.must_leave(i) => held_on.push((i, *only)),
+                [first, others @ ..] => {
+                    free.push((i, *first));
+                    if !std::mem::replace(joined, true) {
+                        for other in others {
+                            let (a, b) = (set_of[*first], set_of[*other]);
+                            if a != b {
+                                set_of.iter_mut().filter(|of| **of == b).for_each(|of| *of = a);
+                            }
+                        }
+                    }
+                }
+                [] => {}
+            }
+        }
+        let mut members: BTreeMap<usize, (Vec<usize>, Loads)> = BTreeMap::new();
+        for m in &receiving {
+            members.entry(set_of[*m]).or_insert_with(|| (Vec::new(), vec![0; width])).0.push(*m);
+        }
+        for (n, (i, m)) in held_on.iter().chain(&free).enumerate() {
+            let mut total = members.get_mut(&set_of[*m]);
+            for r in 0..width {
+                let demand = u128::from(world.demand(*i, r));
+                total.iter_mut().for_each(|(_, total)| total[r] += demand);
+                held[*m][r] += if n < held_on.len() { demand } else { 0 };
+            }
+        }
+        let mut shares = vec![None; count];
+        for (members, total) in members.values() {
+            let columns: Vec<(u128, Vec<Option<u128>>)> =
+                (0..width).map(|r| column(world, r, members, &held, total[r])).collect();
+            let scale = columns.iter().map(|(scale, _)| *scale).max().unwrap_or(0);
+            for (n, m) in members.iter().enumerate() {
+                shares[*m] = Some((scale, columns.iter().map(|(_, column)| column[n]).collect()));
+            }
+        }
+        Self { shares }
+    }
+
+    /// Returns the imbalance of one member in parts per million.
+    pub fn member_ppm(&self, world: &World<'_>, m: usize) -> u64 {
+        let Some((scale, row)) = self.shares[m].as_ref().filter(|(scale, _)| *scale > 0) else {
+            return MILLION as u64;
+        };
+        let excess = row.iter().enumerate().filter_map(|(r, share)| {
+            let share = (*share)?;
+            let level = u128::from(world.promised(m, r)) * MILLION / u128::from(world.usable(m, r)?);
+            Some(u128::from(weight(world, r)) * level.saturating_sub(share) / 100)
+        });
+        let most = excess.max().unwrap_or(0);
+        u64::try_from(MILLION + most * MILLION / scale).unwrap_or(u64::MAX)
+    }
+}
+
+fn weight(world: &World<'_>, r: usize) -> u32 {
+    let w = world.policy.weight_percent;
+    match world.resources[r] {
+        Resource::Memory => w.memory,
+        Resource::Cpu => w.cpu,
+        Resource::Disk(_) => w.disk,
+    }
+}
+
+/// Returns the weighted mean utilisation of one resource in one balancing set, and each member's fair share of it.
+fn column(
+    world: &World<'_>,
+    r: usize,
+    members: &[usize],
+    held: &[Loads],
+    total: u128,
+) -> (u128, Vec<Option<u128>>) {
+    let counted: Vec<Option<(u128, u128)>> = members
+        .iter()
+        .map(|m| {
+            let usable = world.usable(*m, r).filter(|usable| *usable > 0)?;
+            Some((u128::from(usable), held[*m][r]))
+        })
+        .collect();
+    let capacity: u128 = counted.iter().flatten().map(|(usable, _)| usable).sum();
+    if capacity == 0 {
+        return (0, vec![None; members.len()]);
+    }
+    let rows: Vec<(u128, u128)> = counted.iter().flatten().copied().collect();
+    let level = water_level(&rows, total);
+    let share =
+        counted.into_iter().map(|c| c.map(|(usable, fixed)| level.max(fixed * MILLION / usable))).collect();
+    (u128::from(weight(world, r)) * (total * MILLION / capacity) / 100, share)
+}
+
+/// Computes the water-filling level: the lowest integer utilisation at which the members hold `total`, given that none
+/// can go below its fixed load. Each round drops the members whose fixed load is above the current level.
+fn water_level(rows: &[(u128, u128)], total: u128) -> u128 {
+    let mut under: Vec<(u128, u128)> = rows.to_vec();
+    let mut rest = total;
+    loop {
+        let capacity: u128 = under.iter().map(|(usable, _)| usable).sum();
+        if capacity == 0 {
+            // All load is fixed, so there is nothing to distribute.
+            return 0;
+        }
+        let level = (rest * MILLION).div_ceil(capacity);
+        let (stay, out): (Vec<_>, Vec<_>) =
+            under.iter().copied().partition(|(usable, fixed)| fixed * MILLION <= level * usable);
+        if out.is_empty() {
+            let holds = |level: u128| {
+                rows.iter().map(|(usable, fixed)| (level * usable).max(fixed * MILLION)).sum::<u128>()
+                    >= total * MILLION
+            };
+            if holds(0) {
+                return 0;
+            }
+            // Rounding up may have crossed another member's fixed load, so step down to the lowest level that still
+            // holds the total.
+            return (0..=level).rev().take_while(|level| holds(*level)).last().unwrap_or(level);
+        }
+        rest -= out.iter().map(|(_, fixed)| fixed).sum::<u128>();
+        under = stay;
+    }
+}

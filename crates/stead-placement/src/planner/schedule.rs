@@ -1,0 +1,150 @@
+//! Orders the moves to a goal placement so that each one is valid once the earlier ones have finished.
+//!
+//! If two members are too full to swap instances directly, one instance takes a detour through a third member. This
+//! module also shortens an existing sequence of moves and computes the dependencies between moves.
+
+use crate::{
+    model::state::{State, Step},
+    planner::repair::is_misplaced,
+};
+use std::collections::BinaryHeap;
+
+/// A move's priority. Misplaced instances go first, then instances on overloaded members, then those on the most loaded
+/// members. Ties go to the lowest index.
+type Priority = (bool, bool, i64, std::cmp::Reverse<u32>);
+
+/// Returns a valid sequence of moves from the initial placement in `state` to `goal`, or `None` if none was found.
+pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
+    let p = state.p;
+    let pending: Vec<u32> =
+        (0..goal.len() as u32).filter(|i| state.at[*i as usize] != goal[*i as usize]).collect();
+    let mut left = pending.len();
+    let urgency = |state: &State<'_>, i: u32| -> Priority {
+        let from = state.at[i as usize] as usize;
+        let base = from * p.width();
+        let overloaded = (0..p.width()).any(|r| state.used[base + r] > p.usable[base + r]);
+        let fullness = crate::model::state::key(state.over[from].max(-1.0));
+        (is_misplaced(state, i as usize), overloaded, fullness, std::cmp::Reverse(i))
+    };
+    let mut ready: BinaryHeap<(Priority, u32)> = pending.iter().map(|i| (urgency(state, *i), *i)).collect();
+    // The instances that are waiting for capacity on each member.
+    let mut waiting: Vec<Vec<u32>> = vec![Vec::new(); p.members.len()];
+    let mut detours = pending.len();
+    while left > 0 {
+        let mover = match ready.pop() {
+            Some((_, i)) if state.can_go(i, goal[i as usize]) => Some((i, goal[i as usize])),
+            Some((_, i)) => {
+                waiting[goal[i as usize] as usize].push(i);
+                None
+            }
+            None if detours == 0 => return None,
+            None => {
+                detours -= 1;
+                Some(detour(state, goal, waiting.iter().flatten().copied())?)
+            }
+        };
+        if let Some((i, to)) = mover {
+            let from = state.at[i as usize];
+            state.go(i, to);
+            left -= usize::from(to == goal[i as usize]);
+            for w in std::mem::take(&mut waiting[from as usize]) {
+                ready.push((urgency(state, w), w));
+            }
+        }
+    }
+    Some(std::mem::take(&mut state.journal))
+}
+
+/// Breaks a deadlock. Returns the cheapest waiting instance that blocks another one, and a third member that can hold
+/// it temporarily.
+fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -> Option<(u32, u32)> {
+    let p = state.p;
+    let mut cheapest: Vec<u32> = waiting.collect();
+    cheapest.sort_by_key(|i| (p.cost[*i as usize], *i));
+    let wanted: std::collections::BTreeSet<u32> = cheapest.iter().map(|i| goal[*i as usize]).collect();
+    cheapest.into_iter().filter(|i| wanted.contains(&state.at[*i as usize])).find_map(|i| {
+        let class = &p.classes[p.class[i as usize] as usize];
+        let third = class
+            .enter
+            .iter()
+            .map(|m| m as u32)
+            // Prefer a member that no other instance is waiting for.
+            .filter(|m| *m != goal[i as usize] && state.can_go(i, *m))
+            .min_by_key(|m| (wanted.contains(m), crate::model::state::key(state.over[*m as usize]), *m))?;
+        Some((i, third))
+    })
+}
+
+/// Maximum number of moves to simulate while shortening a plan, which takes a few tens of milliseconds.
+const MAX_SIMULATED_MOVES: usize = 300_000;
+
+/// Shortens a sequence of moves by sending an instance that moves several times directly to its final member, where
+/// possible. `state` must hold the initial placement and is left unchanged.
+pub fn shorten(state: &mut State<'_>, mut steps: Vec<Step>) -> Vec<Step> {
+    let mut tried = 0;
+    loop {
+        let mut count = std::collections::BTreeMap::<u32, usize>::new();
+        steps.iter().for_each(|(i, ..)| *count.entry(*i).or_default() += 1);
+        let mut often: Vec<u32> = count.into_iter().filter(|(_, n)| *n > 1).map(|(i, _)| i).collect();
+        often.sort_by_key(|i| (std::cmp::Reverse(state.p.cost[*i as usize]), *i));
+        let shorter = often.into_iter().flat_map(|i| [(i, true), (i, false)]).find_map(|(i, late)| {
+            tried += steps.len();
+            let candidate = merge_moves(&steps, i, late);
+            (tried <= MAX_SIMULATED_MOVES && is_possible(state, &candidate)).then_some(candidate)
+        });
+        match shorter {
+            Some(shorter) => steps = shorter,
+            None => return steps,
+        }
+    }
+}
+
+/// Merges all moves of instance `i` into one, placed at its last move if `late` is set and at its first otherwise.
+fn merge_moves(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
+    let of_it = || steps.iter().enumerate().filter(|(_, (j, ..))| *j == i);
+    let (Some((first, (_, from, _))), Some((last, (_, _, to)))) = (of_it().next(), of_it().next_back())
+    else {
+        return steps.to_vec();
+    };
+    let stays = if late { last } else { first };
+    let one = |(n, step): (usize, &Step)| match step.0 == i {
+        false => Some(*step),
+        true => (n == stays && from != to).then_some((i, *from, *to)),
+    };
+    steps.iter().enumerate().filter_map(one).collect()
+}
+
+fn is_possible(state: &mut State<'_>, steps: &[Step]) -> bool {
+    let begin = state.journal.len();
+    let possible = steps.iter().all(|(i, _, to)| {
+        let can = state.can_go(*i, *to);
+        if can {
+            state.go(*i, *to);
+        }
+        can
+    });
+    state.back_to(begin);
+    possible
+}
+
+/// Returns the earlier moves that each move must wait for: the moves off its target member, which free capacity there,
+/// and the previous move of the same instance.
+pub fn dependencies(steps: &[Step]) -> Vec<Vec<usize>> {
+    let mut out_of: std::collections::HashMap<u32, Vec<usize>> = std::collections::HashMap::new();
+    let mut last: std::collections::HashMap<u32, usize> = std::collections::HashMap::new();
+    steps
+        .iter()
+        .enumerate()
+        .map(|(n, (i, from, to))| {
+            let mut after = out_of.get(to).cloned().unwrap_or_default();
+            if let Some(before) = last.insert(*i, n)
+                && !after.contains(&before)
+            {
+                after.push(before);
+                after.sort_unstable();
+            }
+            out_of.entry(*from).or_default().push(n);
+            after
+        })
+        .collect()
+}

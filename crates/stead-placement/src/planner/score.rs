@@ -1,0 +1,71 @@
+//! Scores placements so that they can be compared, following the priorities in docs/placement.md.
+
+use crate::{
+    model::{
+        problem::Pairs,
+        state::{State, key},
+    },
+    planner::violations::breaches,
+};
+
+/// If the peak excess cannot be lowered, members with an excess up to this value are left alone. Relieving them would
+/// not be worth the cost of a move.
+pub const BEARABLE: f64 = 0.5;
+
+/// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
+const RESOLUTION: i64 = 100_000;
+
+/// The quality of a placement. Lower values are better.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Standing {
+    /// The number of violations, their total amount, and the number of pairs that violate group modes.
+    rules: (usize, u64, Pairs),
+    /// Two descending lists: the peak excess of each balancing set (raised to at least the tolerance), and all excesses
+    /// above the acceptable level.
+    balance: (Vec<i64>, Vec<i64>),
+    /// The imbalance that the plan reports.
+    imbalance_ppm: u64,
+}
+
+impl Standing {
+    pub fn of(state: &State<'_>) -> Self {
+        let left = breaches(state);
+        let policy = state.p.policy;
+        let goal = key(f64::from(policy.tolerance_percent) / 100.0);
+        // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
+        let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(key(BEARABLE)) };
+        let descending = |mut all: Vec<i64>| {
+            all.sort_unstable_by(|a, b| b.cmp(a));
+            all
+        };
+        let peaks = state.by_over.iter().filter_map(|members| members.last());
+        let crowded = state.by_over.iter().flat_map(|members| {
+            members.iter().rev().map(|(over, _)| *over).take_while(|over| *over > acceptable)
+        });
+        let imbalance = |m: usize| state.levels.imbalance_ppm(state.p, m, state.used_of(m));
+        Self {
+            rules: (left.len(), left.iter().map(|a| a.amount(state)).sum(), state.all_violating_pairs()),
+            balance: (
+                descending(peaks.map(|(over, _)| (*over).max(goal) / RESOLUTION).collect()),
+                descending(crowded.map(|over| over / RESOLUTION).collect()),
+            ),
+            imbalance_ppm: (0..state.p.members.len()).map(imbalance).max().unwrap_or(0),
+        }
+    }
+
+    /// Returns true if this placement is strictly better than `than` and is a valid successor to it.
+    pub fn is_better(&self, than: &Self) -> bool {
+        (&self.rules, &self.balance) < (&than.rules, &than.balance) && self.may_follow(than)
+    }
+
+    /// Returns true if this placement is at least as good as `other`.
+    pub fn is_as_good(&self, other: &Self) -> bool {
+        (&self.rules, &self.balance) <= (&other.rules, &other.balance)
+    }
+
+    /// Returns true if a plan that starts at `begin` may end here. Unless violations or groups change, the imbalance
+    /// must not increase at all.
+    pub fn may_follow(&self, begin: &Self) -> bool {
+        self.rules != begin.rules || self.imbalance_ppm <= begin.imbalance_ppm
+    }
+}

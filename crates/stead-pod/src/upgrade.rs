@@ -1,0 +1,108 @@
+//! Detects that an upgraded engine is waiting for its peers to be upgraded.
+//!
+//! The engine does not serve requests until all members have its version, and Kubernetes upgrades the next pod only
+//! once this one is ready. To break that deadlock, this module asks peers on the old version to read the versions from
+//! the cluster database.
+
+use crate::{health::NodeHealth, membership::Member};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use stead_agent::{Client, Event};
+use stead_model::{
+    EngineKind, NodeName,
+    agent::{EngineState, ExecRequest},
+    node::AGENT_PORT,
+};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+/// Each query runs a process on other nodes.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// A query hangs if the database has no quorum.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of peers to query, lowest names first, because pod 0 is upgraded last.
+const MAX_PEERS_QUERIED: usize = 3;
+/// Prefix that marks member names in the query's tabular output.
+const MARK: &str = "older:";
+
+/// Keeps [`NodeHealth::awaits_peer_upgrade`] up to date until the engine is online.
+pub(crate) async fn watch(
+    Member { own, peers, kubernetes, log, .. }: Member<'_>,
+    health: &watch::Sender<NodeHealth>,
+) {
+    let mut seen = health.subscribe();
+    let is_up = |health: &NodeHealth| {
+        health
+            .engine
+            .as_ref()
+            .is_some_and(|it| matches!(it.state, EngineState::Online | EngineState::Evacuated))
+    };
+    let poll = async {
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let Some(engine) = health.borrow().engine.clone() else { continue };
+            if !matches!(engine.state, EngineState::Offline | EngineState::Failed) {
+                continue;
+            }
+            let peers = peers.borrow().clone();
+            // Query concurrently, because peers that are also waiting never respond.
+            let clients =
+                peers.iter().map(|(peer, address)| own.for_node(peer, SocketAddr::new(*address, AGENT_PORT)));
+            let mut answers: FuturesUnordered<_> = clients
+                .flatten()
+                .take(MAX_PEERS_QUERIED)
+                .map(|peer| older_members(peer, own.node(), engine.kind))
+                .collect();
+            let first = async {
+                while let Some(older) = answers.next().await {
+                    if !older.is_empty() {
+                        return Some(older);
+                    }
+                }
+                None
+            };
+            let found = timeout(QUERY_TIMEOUT, first).await;
+            drop(answers);
+            if let Ok(Some(older)) = found {
+                let text = format!(
+                    "{} was upgraded and is waiting for {} to be upgraded",
+                    engine.kind,
+                    older.join(", ")
+                );
+                kubernetes.inspect(|kubernetes| kubernetes.publish_event("NewVersion", &text, false));
+                log(text);
+                health.send_modify(|health| health.awaits_peer_upgrade = true);
+                // Stop polling: quorum is lost for a while as the peers are upgraded.
+                std::future::pending::<()>().await;
+            }
+        }
+    };
+    tokio::select! {
+        () = poll => {}
+        _ = seen.wait_for(is_up) => {}
+    }
+    health.send_modify(|health| health.awaits_peer_upgrade = false);
+}
+
+/// Asks `peer` which members have an older version than `own`. Returns an empty list on failure.
+async fn older_members(peer: Client, own: &NodeName, kind: EngineKind) -> Vec<String> {
+    let sql = format!(
+        "SELECT '{MARK}' || other.name AS member FROM nodes AS other, nodes AS own WHERE own.name='{own}' \
+         AND (other.schema, other.api_extensions) < (own.schema, own.api_extensions)"
+    );
+    let program = kind.facts().map_or(&[][..], |facts| facts.sql);
+    let command = program.iter().chain(&[sql.as_str()]).map(|word| (*word).to_owned()).collect();
+    let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
+    let Ok(session) = peer.exec(&request).await else { return Vec::new() };
+    let (_input, mut events) = session.split();
+    let mut printed = Vec::new();
+    while let Ok(Some(event)) = events.next().await {
+        if let Event::Stdout(bytes) = event {
+            printed.extend_from_slice(&bytes);
+        }
+    }
+    let printed = String::from_utf8_lossy(&printed);
+    printed.split_whitespace().filter_map(|word| word.strip_prefix(MARK)).map(str::to_owned).collect()
+}

@@ -1,0 +1,366 @@
+//! `stead exec`, and the code it shares with `stead shell`: runs a command on a node and forwards its streams, signals
+//! and exit code.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Result, ResultExt},
+    output::Stream,
+};
+use clap::Args;
+use futures_util::{StreamExt as _, stream};
+use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use std::{
+    io,
+    io::{Write, stdin, stdout},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+use stead_agent::{Client, Event, ExecInput};
+use stead_cluster::{Record, access::remote};
+use stead_model::{
+    ClusterName, NodeName,
+    agent::{ExecRequest, TerminalSize},
+};
+use tokio::{
+    io::AsyncReadExt,
+    signal::unix::{SignalKind, signal},
+    sync::mpsc,
+    time::sleep,
+};
+
+/// 128 + SIGPIPE: the reader of our stdout has exited.
+const BROKEN_PIPE: i32 = 141;
+/// The connection closed without an exit code.
+const NO_EXIT_CODE: i32 = 255;
+/// Maximum number of nodes that `--all` runs on concurrently.
+const MAX_CONCURRENT: usize = 50;
+
+/// Run a command on a node and return its exit code
+///
+/// With `--all`, output lines are prefixed with the node name, and the first failing node sets the exit code.
+///
+/// Examples:
+///   stead exec demo node1 -- incus list
+///   stead exec demo --all -- uname -r
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+#[command(override_usage = "stead exec [OPTIONS] <CLUSTER> <NODE|--all> [--] <COMMAND>...")]
+pub struct Exec {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Node name.
+    // With `--all`, this is the first word of the command.
+    node: String,
+    /// Run the command on all nodes in parallel, without stdin.
+    #[arg(long, conflicts_with = "tty")]
+    all: bool,
+    #[command(flatten)]
+    how: ExecOptions,
+    /// The command and its arguments.
+    #[arg(required_unless_present = "all", trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+/// A command and its options.
+#[derive(Debug, Args)]
+pub struct Command {
+    #[command(flatten)]
+    how: ExecOptions,
+    /// The command and its arguments.
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
+}
+
+/// Options for running a command.
+#[derive(Debug, Args)]
+pub struct ExecOptions {
+    /// Allocate a terminal (the default if stdin and stdout are terminals).
+    #[arg(long, short, overrides_with = "no_tty")]
+    tty: bool,
+    /// Do not allocate a terminal.
+    #[arg(long, short = 'T', overrides_with = "tty")]
+    no_tty: bool,
+    /// Set an environment variable; can be repeated.
+    #[arg(long = "env", short = 'e', value_name = "NAME=VALUE", value_parser = super::parse_key_value)]
+    environment: Vec<(String, String)>,
+    /// Working directory on the node.
+    #[arg(long, value_name = "DIR")]
+    cwd: Option<String>,
+}
+
+/// Runs a command on a node and returns its stdout, ignoring its exit code.
+pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>> {
+    let command = command.iter().map(|word| (*word).to_owned()).collect();
+    let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
+    let (_input, mut output) = agent.exec(&request).await?.split();
+    let mut text = Vec::new();
+    while let Some(event) = output.next().await? {
+        match event {
+            Event::Stdout(bytes) => text.extend_from_slice(&bytes),
+            Event::Stderr(_) => {}
+            Event::Exit(_) => break,
+        }
+    }
+    Ok(text)
+}
+
+impl Run for Exec {
+    fn run(self, app: &App) -> Result<Exit> {
+        if self.all {
+            let command = [vec![self.node], self.command].concat();
+            let request = ExecRequest { tty: None, ..self.how.request(app, command) };
+            return app.block_on(on_all(app, &self.cluster, &request));
+        }
+        let agent = remote::connect(&app.host, &self.cluster, &self.node)?;
+        run_to_exit(app, &agent, &self.how.request(app, self.command))
+    }
+}
+
+impl Command {
+    /// Converts the arguments into an agent request.
+    pub fn request(self, app: &App) -> ExecRequest {
+        self.how.request(app, self.command)
+    }
+}
+
+impl ExecOptions {
+    /// Builds the agent request for a command with these options.
+    fn request(self, app: &App, command: Vec<String>) -> ExecRequest {
+        let tty = self.tty || (!self.no_tty && is_interactive(app));
+        ExecRequest {
+            command,
+            environment: self.environment.into_iter().collect(),
+            cwd: self.cwd,
+            tty: tty.then(terminal_size),
+        }
+    }
+}
+
+/// Runs a command on every node of a cluster.
+async fn on_all(app: &App, cluster: &ClusterName, request: &ExecRequest) -> Result<Exit> {
+    stead_os::process_state::raise_open_file_limit();
+    let nodes = Record::require(&app.host.layout(cluster))?.spec.node_names();
+    let width = nodes.iter().map(|node| node.as_str().len()).max().unwrap_or(0);
+    let runs = nodes.iter().map(|node| async move {
+        let ended = on_one(app, cluster, node, width, request).await;
+        ended.unwrap_or_else(|e| {
+            app.output.print_err(format_args!("{node:width$}  error: {}", e.message()));
+            NO_EXIT_CODE
+        })
+    });
+    let codes: Vec<i32> = stream::iter(runs).buffered(MAX_CONCURRENT).collect().await;
+    let failed = codes.into_iter().find(|code| *code != 0).unwrap_or(0);
+    Ok(Exit((failed & 0xff) as u8))
+}
+
+/// Runs a command on one node and prints its output with each line prefixed.
+async fn on_one(
+    app: &App,
+    cluster: &ClusterName,
+    node: &NodeName,
+    width: usize,
+    request: &ExecRequest,
+) -> Result<i32> {
+    let agent = remote::connect(&app.host, cluster, node.as_str())?;
+    let (mut input, mut events) = agent.exec(request).await?.split();
+    // This fails harmlessly if the command has already exited.
+    let _ = input.close_stdin().await;
+    let mut partial = [Vec::new(), Vec::new()];
+    let print = |to: &mut Stream, line: &[u8]| {
+        let line = [format!("{node:width$}  ").as_bytes(), line, b"\n"].concat();
+        to.write_all(&line).and_then(|()| to.flush())
+    };
+    let mut streams = [app.output.out(), app.output.err()];
+    let code = loop {
+        let (which, bytes) = match events.next().await? {
+            Some(Event::Stdout(bytes)) => (0, bytes),
+            Some(Event::Stderr(bytes)) => (1, bytes),
+            Some(Event::Exit(exit)) => {
+                if let Some(reason) = exit.error {
+                    app.output.print_err(format_args!("{node:width$}  {reason}"));
+                }
+                break exit.code;
+            }
+            None => break NO_EXIT_CODE,
+        };
+        partial[which].extend_from_slice(&bytes);
+        while let Some(end) = partial[which].iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = partial[which].drain(..=end).collect();
+            print(&mut streams[which], &line[..end])?;
+        }
+    };
+    for (stream, rest) in streams.iter_mut().zip(partial).filter(|(_, rest)| !rest.is_empty()) {
+        print(stream, &rest)?;
+    }
+    Ok(code)
+}
+
+/// Builds the request for an interactive command, with a terminal if this process has one.
+pub fn interactive_request(app: &App, command: Vec<String>) -> ExecRequest {
+    let terminal_type = app.context.terminal_type.clone();
+    ExecRequest {
+        command,
+        environment: terminal_type.map(|t| ("TERM".to_owned(), t)).into_iter().collect(),
+        cwd: None,
+        tty: is_interactive(app).then(terminal_size),
+    }
+}
+
+/// Returns whether both stdin and stdout are terminals.
+pub fn is_interactive(app: &App) -> bool {
+    app.context.terminals.stdin && app.context.terminals.stdout
+}
+
+/// Returns the terminal's size, or 80x24 if it is unknown.
+pub fn terminal_size() -> TerminalSize {
+    tcgetwinsize(stdout()).map_or(TerminalSize { rows: 24, columns: 80 }, |w| TerminalSize {
+        rows: w.ws_row,
+        columns: w.ws_col,
+    })
+}
+
+/// Runs a command on a node and returns its exit code.
+pub fn run_to_exit(app: &App, agent: &Client, request: &ExecRequest) -> Result<Exit> {
+    let code = app.block_on_detached(session(app, agent, request))?;
+    // Keep the low 8 bits, as wait(2) does.
+    Ok(Exit((code & 0xff) as u8))
+}
+
+/// Puts the terminal in raw mode, and restores it on drop.
+pub struct RawMode(Termios);
+
+impl RawMode {
+    pub fn enter() -> Result<Self> {
+        let before =
+            tcgetattr(stdin()).map_err(io::Error::from).context("cannot read the terminal settings")?;
+        let mut raw = before.clone();
+        raw.make_raw();
+        tcsetattr(stdin(), OptionalActions::Now, &raw)
+            .map_err(io::Error::from)
+            .context("cannot put the terminal in raw mode")?;
+        Ok(Self(before))
+    }
+}
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        let _ = tcsetattr(stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+/// After this many signals, exit without waiting for the remote command.
+const MAX_SIGNALS: u32 = 3;
+/// How long to wait for the command to exit after SIGTERM or SIGHUP. It does not apply to SIGINT, which the command may
+/// handle without exiting.
+const GRACE: Duration = Duration::from_secs(30);
+const INTERRUPT: u8 = 2;
+/// Signals that are forwarded to a command without a terminal.
+const FORWARDED: [(SignalKind, u8); 3] =
+    [(SignalKind::interrupt(), INTERRUPT), (SignalKind::terminate(), 15), (SignalKind::hangup(), 1)];
+
+async fn session(app: &App, agent: &Client, request: &ExecRequest) -> Result<i32> {
+    let tty = request.tty.is_some();
+    let session = agent.exec(request).await?;
+    let (input, mut events) = session.split();
+    let _raw = if tty && app.context.terminals.stdin { Some(RawMode::enter()?) } else { None };
+    let (give_up, mut given_up) = mpsc::channel(1);
+    let forwarder = tokio::spawn(forward_input(input, tty, give_up));
+    let write = |mut to: Stream, bytes: &[u8]| to.write_all(bytes).and_then(|()| to.flush());
+    let code = loop {
+        let event = tokio::select! {
+            event = events.next() => event,
+            Some(signal) = given_up.recv() => break 128 + i32::from(signal),
+        };
+        match event.context("lost the connection to the node")? {
+            Some(Event::Stdout(bytes)) => {
+                // Dropping the session kills the remote command.
+                match write(app.output.out(), &bytes) {
+                    Ok(()) => {}
+                    Err(e) if e.kind() == io::ErrorKind::BrokenPipe => break BROKEN_PIPE,
+                    Err(e) => return Err(e).context("cannot write the command's output"),
+                }
+            }
+            Some(Event::Stderr(bytes)) => {
+                let _ = write(app.output.err(), &bytes);
+            }
+            Some(Event::Exit(exit)) => {
+                if let Some(reason) = exit.error {
+                    app.output.print_err(format_args!("stead: {reason}"));
+                }
+                break exit.code;
+            }
+            None => break NO_EXIT_CODE,
+        }
+    };
+    forwarder.abort();
+    Ok(code)
+}
+
+enum Input {
+    Data(Vec<u8>),
+    End,
+    Resize,
+    Signal(u8),
+}
+
+/// Forwards stdin, terminal resizes and signals to the remote command.
+async fn forward_input(mut input: ExecInput, tty: bool, give_up: mpsc::Sender<u8>) {
+    let (sender, mut inputs) = mpsc::channel::<Input>(4);
+    let typed = sender.clone();
+    tokio::spawn(async move {
+        let mut stdin = tokio::io::stdin();
+        let mut buffer = vec![0; 32 << 10];
+        loop {
+            let message = match stdin.read(&mut buffer).await {
+                Ok(n) if n > 0 => Input::Data(buffer[..n].to_vec()),
+                _ => Input::End,
+            };
+            let end = matches!(message, Input::End);
+            if typed.send(message).await.is_err() || end {
+                break;
+            }
+        }
+    });
+    if tty && let Ok(mut resized) = signal(SignalKind::window_change()) {
+        let sender = sender.clone();
+        tokio::spawn(async move {
+            while resized.recv().await.is_some() && sender.send(Input::Resize).await.is_ok() {}
+        });
+    }
+    let times = Arc::new(AtomicU32::new(0));
+    for (kind, number) in FORWARDED {
+        if let Ok(mut signals) = signal(kind) {
+            let (sender, give_up, times) = (sender.clone(), give_up.clone(), Arc::clone(&times));
+            tokio::spawn(async move {
+                while signals.recv().await.is_some() {
+                    // Do not block: the signal must be counted even if the node has stopped reading.
+                    let _ = sender.try_send(Input::Signal(number));
+                    let is_last = times.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_SIGNALS;
+                    // An interactive shell ignores SIGTERM and SIGHUP, but the sender wants this session to end.
+                    if is_last || tty && number != INTERRUPT {
+                        let _ = give_up.send(number).await;
+                    } else if number != INTERRUPT {
+                        let late = give_up.clone();
+                        tokio::spawn(async move {
+                            sleep(GRACE).await;
+                            let _ = late.send(number).await;
+                        });
+                    }
+                }
+            });
+        }
+    }
+    while let Some(message) = inputs.recv().await {
+        let sent = match message {
+            Input::Data(bytes) => input.stdin(bytes).await,
+            Input::End => input.close_stdin().await,
+            Input::Resize => input.resize(terminal_size()).await,
+            Input::Signal(number) => input.signal(number).await,
+        };
+        if sent.is_err() {
+            return;
+        }
+    }
+}

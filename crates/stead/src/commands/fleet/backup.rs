@@ -1,0 +1,64 @@
+//! `stead fleet backup`.
+
+use super::{Target, new_backup};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+    output,
+};
+use clap::{Args, ValueHint};
+use std::path::{Path, PathBuf};
+use stead_fleet::database::backup::{Manifest, back_up};
+use stead_placement::snapshot::MemberName;
+
+/// Back up a cluster's database and its members' keys to this host.
+///
+/// Every archive is verified after it is downloaded. Instances and images are not included. The backup is readable only
+/// by you, because its keys allow joining the cluster as a member.
+///
+/// Example: stead fleet backup --remote lab --shell 'ssh root@{member}'
+#[derive(Debug, Args)]
+pub struct Backup {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    /// Directory to create for the backup [default: a new one in the state directory]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    to: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Backup {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let client = self.target.client(app).await?;
+            let listed = self.target.with_quorum(app, client.members()).await?;
+            let members: Vec<MemberName> = listed.into_iter().map(|m| MemberName(m.server_name)).collect();
+            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+            let dir = match &self.to {
+                Some(dir) => app.context.absolute(dir),
+                None => new_backup(app, &self.target),
+            };
+            let manifest = back_up(shell.as_ref(), &members, &dir, true).await?;
+            match self.json {
+                true => app.output.json(&serde_json::json!({ "folder": dir, "manifest": manifest }))?,
+                false => app.output.print(table(&manifest, &dir))?,
+            }
+            Ok(Exit::SUCCESS)
+        })
+    }
+}
+
+/// Renders the contents of a backup.
+pub fn table(manifest: &Manifest, dir: &Path) -> String {
+    let row = |(member, kept): (&MemberName, &stead_fleet::database::backup::MemberArchive)| {
+        let position = kept.position.map_or_else(|| "none".to_owned(), |position| position.to_string());
+        vec![member.to_string(), position, output::size(kept.bytes)]
+    };
+    let rows: Vec<Vec<String>> = manifest.members.iter().map(row).collect();
+    format!("{}\nsaved in {}\n", output::table(&["MEMBER", "LAST RAFT ENTRY", "SIZE"], &rows), dir.display())
+}

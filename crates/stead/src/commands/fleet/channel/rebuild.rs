@@ -1,0 +1,106 @@
+//! `stead fleet channel rebuild`.
+
+use super::ChannelArgs;
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    fleet_work::with_lock,
+};
+use clap::Args;
+use std::time::Duration;
+use stead_fleet::channel::{
+    ChannelName,
+    rebuild::{Event, Plan, Timing},
+    short,
+};
+
+/// Rebuild instances from their channel's current image, one at a time.
+///
+/// Only instances with user.stead.rebuild=true are rebuilt, because a rebuild erases the root disk. Settings, addresses
+/// and attached volumes are kept. The image is tested first, and a copy of each instance is kept until it is running
+/// again, with an address if it had one. If an instance fails, it is rolled back to its old image and the command
+/// stops. Rerun an interrupted command to resume it.
+///
+/// Example: stead fleet channel rebuild alpine/stable --remote lab
+#[derive(Debug, Args)]
+pub struct Rebuild {
+    /// The channel to rebuild from.
+    channel: ChannelName,
+    /// The instances to rebuild [default: all outdated instances that follow the channel]
+    #[arg(value_name = "INSTANCE")]
+    instances: Vec<String>,
+    /// Time allowed for an instance to shut down. An instance that takes longer is not rebuilt.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    stop_timeout: u32,
+    /// Time for which a rebuilt instance must keep running before the next one is rebuilt.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3)]
+    settle: u32,
+    /// Take over the cluster lock from a command that exited without releasing it.
+    #[arg(long)]
+    take_over: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    place: ChannelArgs,
+}
+
+impl Run for Rebuild {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let client = self.place.client(app).await?;
+            let channels = self.place.channels(&client).await?;
+            if self.dry_run {
+                let plan = channels.plan_rebuild(&self.channel, &self.instances).await?;
+                match self.place.json {
+                    true => app.output.json(&plan)?,
+                    false => app.output.print(text(&plan))?,
+                }
+                return Ok(Exit::SUCCESS);
+            }
+            let timing = Timing {
+                stop_timeout: Duration::from_secs(self.stop_timeout.into()),
+                settle: Duration::from_secs(self.settle.into()),
+            };
+            let (plan, left) = with_lock(app, &client, "rebuild", self.take_over, async |stop| {
+                let plan = channels.plan_rebuild(&self.channel, &self.instances).await?;
+                let emit = |event| {
+                    app.output.print_err(match event {
+                        Event::Started(instance) => format!("rebuilding {instance}"),
+                        Event::Restoring(instance) => format!("restoring {instance} from its copy"),
+                        Event::Done(instance) => format!("{instance} now has image {}", short(&plan.image)),
+                    });
+                };
+                let left = channels.rebuild(&plan, timing, stop, &emit).await?;
+                Ok((plan, left))
+            })
+            .await?;
+            let done = &plan.instances[..plan.instances.len() - left.len()];
+            let skipped = &plan.skipped;
+            if self.place.json {
+                let all = serde_json::json!({ "done": done, "left": left, "staying": skipped });
+                app.output.json(&all)?;
+            } else {
+                let skipped = skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
+                let end = format!("{} rebuilt, {} remaining\n", done.len(), left.len());
+                app.output.print(skipped.chain([end]).collect::<String>())?;
+            }
+            Ok(Exit::success_if(left.is_empty()))
+        })
+    }
+}
+
+fn text(plan: &Plan) -> String {
+    let image = short(&plan.image);
+    let rebuilt = plan
+        .instances
+        .iter()
+        .map(|id| format!("{id}: rebuild from {image}, which deletes the contents of its root disk\n"));
+    let skipped = plan.skipped.iter().map(|(id, reason)| format!("{id} is skipped: {reason}\n"));
+    let text: String = rebuilt.chain(skipped).collect();
+    if text.is_empty() {
+        format!("every instance of {} already has image {image}\n", plan.channel)
+    } else {
+        text
+    }
+}

@@ -1,0 +1,114 @@
+//! `stead fleet evacuate`.
+
+use super::rebalance::{note_cleanup, result};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    fleet_work::{MoveArgs, clock, print_events},
+    output,
+};
+use clap::Args;
+use stead_fleet::maintenance::{
+    evacuation,
+    evacuation::{Evacuation, Report},
+};
+use stead_model::text::one_line;
+use stead_placement::snapshot::MemberName;
+
+/// Move all instances off a member for maintenance.
+///
+/// The placement policy chooses the targets, and an instance is stopped only if it can start on its target. The member
+/// is then marked as evacuated and receives no instances until `stead fleet restore` moves them back. Rerun an
+/// interrupted command to resume it.
+///
+/// Example: stead fleet evacuate node2 --remote lab
+#[derive(Debug, Args)]
+pub struct Evacuate {
+    /// The member to evacuate.
+    member: String,
+    #[command(flatten)]
+    moving: MoveArgs,
+    /// Stop instances that cannot be moved. They are started again when the member is restored.
+    #[arg(long)]
+    stop: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Evacuate {
+    fn run(self, app: &App) -> Result<Exit> {
+        let member = MemberName(self.member);
+        app.block_on(async {
+            let session = self.moving.connect(app).await?;
+            if self.dry_run {
+                let on_wait = |message| app.output.print_err(message);
+                let planned = evacuation::plan_evacuation(session.request(), &member, &clock, &on_wait).await?;
+                note_cleanup(app, &session.client).await?;
+                match self.json {
+                    true => app.output.json(&planned)?,
+                    false => app.output.print(table(&planned))?,
+                }
+                return Ok(Exit::success_if(planned.blockers(self.stop).is_empty()));
+            }
+            let report = session
+                .with_lock(app, "evacuate", async |stop| {
+                    let emit = print_events(app);
+                    Ok(evacuation::evacuate(session.request(), &member, self.stop, &clock, stop, &emit).await?)
+                })
+                .await?;
+            let restore = format!("stead fleet restore {member}{}", self.moving.target.flags());
+            let end = match report.is_done {
+                true => format!("{member} is evacuated; run `{restore}` to move its instances back\n"),
+                false => format!("{member} is not fully evacuated; rerun the command to retry, or run `{restore}` to undo it\n"),
+            };
+            print_report(app, &report, &end, self.json)
+        })
+    }
+}
+
+/// Renders an evacuation plan.
+pub fn table(planned: &Evacuation) -> String {
+    let mut text = String::new();
+    if !planned.moves.is_empty() {
+        let rows: Vec<Vec<String>> = planned
+            .moves
+            .iter()
+            .map(|m| vec![m.instance.to_string(), m.from.to_string(), m.to.to_string(), super::copies(m)])
+            .collect();
+        text += &output::table(&["INSTANCE", "FROM", "TO", "COPIES"], &rows);
+    }
+    for remaining in &planned.remaining {
+        text += &format!("{}\n", one_line(remaining));
+    }
+    if text.is_empty() { format!("{} has no instances\n", planned.member) } else { text }
+}
+
+/// Prints the result of an evacuation or a restore, followed by `end`.
+pub fn print_report(app: &App, report: &Report, end: &str, json: bool) -> Result<Exit> {
+    let stopped = &report.summary.pending_restarts;
+    if json {
+        let moves: Vec<_> = report.summary.moves.iter().map(result).collect();
+        let remaining: Vec<_> = report
+            .remaining
+            .iter()
+            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
+            .collect();
+        let stopped: Vec<_> =
+            stopped.iter().map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason })).collect();
+        let done = report.is_done;
+        app.output.json(
+            &serde_json::json!({ "done": done, "moves": moves, "staying": remaining, "owed": stopped }),
+        )?;
+    } else {
+        let remaining = report.remaining.iter().map(|(_, text)| format!("{}\n", one_line(text)));
+        let stopped = stopped.iter().map(|(id, reason)| {
+            format!("{} was running and is now stopped: {}\n", one_line(id), one_line(reason))
+        });
+        app.output.print(remaining.chain(stopped).chain([end.to_owned()]).collect::<String>())?;
+    }
+    Ok(Exit::success_if(report.is_done && stopped.is_empty()))
+}

@@ -1,0 +1,164 @@
+//! `stead fleet health`.
+
+use super::{Target, directory};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+    output,
+};
+use clap::Args;
+use jiff::Zoned;
+use std::time::Duration;
+use stead_fleet::{
+    health::{Health as Found, Level, MemberHealth, ProbeOptions, evaluate, format_date, metrics, probe},
+    shell::{NoShell, Shell},
+};
+use stead_incus::Client;
+
+const UNKNOWN: &str = "unknown";
+
+/// Check the health of a cluster and each of its members.
+///
+/// Members are contacted directly, so this also works without a quorum. The exit code follows the Nagios convention: 0
+/// healthy, 1 warning, 2 critical, 3 unknown.
+///
+/// Example: stead fleet health --remote lab --metrics >/var/lib/node_exporter/lab.prom
+#[derive(Debug, Args)]
+pub struct Health {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// Print metrics in the Prometheus text format.
+    #[arg(long, conflicts_with = "json")]
+    metrics: bool,
+    /// Check again at this interval and print each change, until Ctrl-C.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "5", conflicts_with = "metrics",
+          value_parser = clap::value_parser!(u64).range(1..))]
+    watch: Option<u64>,
+}
+
+impl Run for Health {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let mut last: Option<Found> = None;
+            loop {
+                let health = current_health(app, &self.target, &self.shell).await?;
+                if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
+                    self.show(app, &health)?;
+                }
+                let Some(pause_s) = self.watch else { return Ok(Exit(health.level.exit_code())) };
+                last = Some(health);
+                tokio::time::sleep(Duration::from_secs(pause_s)).await;
+            }
+        })
+    }
+}
+
+impl Health {
+    fn show(&self, app: &App, health: &Found) -> Result<()> {
+        match (self.json, self.metrics, self.watch) {
+            (true, _, None) => app.output.json(health),
+            // One JSON object per line.
+            (true, _, Some(_)) => app.output.print(serde_json::to_string(health)? + "\n"),
+            (_, true, _) => app.output.print(metrics::text(health)),
+            (_, _, None) => app.output.print(table(health)),
+            (_, _, Some(_)) => {
+                app.output.print(format!("{}\n{}\n", Zoned::now().strftime("%F %T"), table(health)))
+            }
+        }
+    }
+}
+
+/// Evaluates a cluster's current health. An unreachable cluster is a result, not an error.
+pub async fn current_health(app: &App, target: &Target, shell: &ShellArgument) -> Result<Found> {
+    let client = match target.any_client(app).await {
+        Ok(client) => Some(client),
+        Err(e) if e.is_bad_input() => return Err(e),
+        Err(_) => None,
+    };
+    let health = check_once(app, target, shell, client.as_ref()).await?;
+    let quorum = health.quorum;
+    if quorum.holds != Some(false) || quorum.answering < quorum.needed {
+        return Ok(health);
+    }
+    // A majority responds but the database does not. That may be an election or an overloaded host, so check once more.
+    let client = target.any_client(app).await.ok();
+    check_once(app, target, shell, client.as_ref()).await
+}
+
+async fn check_once(
+    app: &App,
+    target: &Target,
+    shell: &ShellArgument,
+    client: Option<&Client>,
+) -> Result<Found> {
+    let member_shell: Box<dyn Shell> = match client {
+        Some(client) => shell.resolve(app, target.cluster.as_ref(), client).await?,
+        None => Box::new(NoShell),
+    };
+    let known = target.known_members(app, client).await?;
+    let options = ProbeOptions {
+        client,
+        contact_members: &|known| target.contact_members(app, known),
+        cache_dir: &directory(app),
+        shell: member_shell.as_ref(),
+    };
+    Ok(evaluate(&probe(options, known).await))
+}
+
+/// Returns whether anything other than heartbeat ages and clock offsets has changed.
+fn has_changed(before: &Found, now: &Found) -> bool {
+    let timeless = |health: &Found| {
+        let mut health = health.clone();
+        for m in &mut health.members {
+            (m.heartbeat_age_ms, m.clock_ahead_s) = (None, None);
+        }
+        health
+    };
+    timeless(before) != timeless(now)
+}
+
+fn table(health: &Found) -> String {
+    let rows: Vec<Vec<String>> = health.members.iter().map(row).collect();
+    let head =
+        ["MEMBER", "API", "STATE", "DATABASE", "HEARTBEAT", "CLOCK", "CERTIFICATE", "VERSION", "KERNEL"];
+    let mut text = match rows.is_empty() {
+        true => String::new(),
+        false => output::table(&head, &rows) + "\n",
+    };
+    let q = health.quorum;
+    if let Some(holds) = q.holds {
+        text += &format!("{} of {} voters available, {} required; ", q.answering, q.voters, q.needed);
+        text += &match holds {
+            true => format!("failure tolerance {}\n", q.may_lose),
+            false => "the cluster's database is not responding\n".to_owned(),
+        };
+    }
+    for problem in &health.problems {
+        text += &format!("{problem}\n");
+    }
+    if health.level == Level::Healthy {
+        text += "healthy\n";
+    }
+    text
+}
+
+fn row(m: &MemberHealth) -> Vec<String> {
+    let shown = |value: Option<String>| value.unwrap_or_else(|| UNKNOWN.to_owned());
+    vec![
+        m.name.clone(),
+        shown(m.api.map(|api| api.to_string())),
+        shown(m.state.clone()),
+        shown(m.role.map(|role| role.to_string())),
+        shown(m.heartbeat_age_ms.map(|ms| format!("{} s ago", ms / 1000))),
+        shown(m.clock_ahead_s.map(|s| if s == 0 { "0 s".to_owned() } else { format!("{s:+} s") })),
+        shown(m.certificate_expires.map(|at| format!("until {}", format_date(at)))),
+        shown(m.version.clone()),
+        shown(m.kernel.clone()),
+    ]
+}

@@ -1,0 +1,156 @@
+//! `stead fleet plan`, and the rendering of plans.
+
+use super::{PolicyFile, Target, copies, directory, ratio};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+    output,
+};
+use clap::{Args, ValueHint};
+use jiff::Timestamp;
+use std::path::PathBuf;
+use stead_fleet::{
+    facts::GatherOptions,
+    observe::snapshot::Rejections,
+    plan,
+    plan::{ObserveOptions, goal::Goal},
+    rebalance::journal::Journal,
+};
+use stead_incus::Client;
+use stead_model::text::one_line;
+use stead_placement::{Plan as Planned, Policy, Snapshot, plan::Move};
+
+/// Show which instances a rebalance would move, and why.
+#[derive(Debug, Args)]
+pub struct Plan {
+    #[command(flatten)]
+    how: PlanArgs,
+    /// Plan offline from the output of `stead fleet snapshot`. Use `-` for standard input.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["Target", "shell"])]
+    snapshot: Option<PathBuf>,
+}
+
+/// The inputs and output format of a plan.
+#[derive(Debug, Args)]
+pub struct PlanArgs {
+    #[command(flatten)]
+    pub target: Target,
+    #[command(flatten)]
+    pub shell: ShellArgument,
+    #[command(flatten)]
+    policy: PolicyFile,
+    /// Plan at most N moves.
+    #[arg(long, value_name = "N")]
+    max_moves: Option<usize>,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+impl PlanArgs {
+    /// Reads the policy and applies the command-line overrides.
+    pub fn policy(&self, app: &App) -> Result<Policy> {
+        let mut policy = self.policy.read(app)?;
+        policy.max_moves = self.max_moves.or(policy.max_moves);
+        Ok(policy)
+    }
+
+    /// Observes the cluster and computes a plan.
+    pub async fn compute(
+        &self,
+        app: &App,
+        client: &Client,
+        policy: &Policy,
+        on_wait: &dyn Fn(String),
+    ) -> Result<plan::ClusterPlan> {
+        let shell = self.shell.resolve(app, self.target.cluster.as_ref(), client).await?;
+        let journals = directory(app);
+        let rejections = recorded_rejections(app, client).await?;
+        let gather = GatherOptions { cache_dir: Some(&journals), on_wait };
+        let options = ObserveOptions { gather, shell: shell.as_ref(), rejections: &rejections };
+        self.target.with_quorum(app, plan::for_cluster(client, policy, &Goal::Balance, options)).await
+    }
+}
+
+impl Run for Plan {
+    fn run(self, app: &App) -> Result<Exit> {
+        let Self { how, snapshot } = self;
+        let policy = how.policy(app)?;
+        if let Some(file) = snapshot {
+            let (name, text) = crate::input::read_text_within(app, &file, crate::input::MAX_LARGE_BYTES)?;
+            let plan = plan::for_snapshot(&Snapshot::from_json(&name, &text)?, &policy)?;
+            if !plan.moves.is_empty() {
+                app.output.print_err(
+                    "this plan is offline: it cannot check that the members still accept these instances, \
+                     or measure sizes that the snapshot lacks",
+                );
+            }
+            return show(app, &plan, how.json);
+        }
+        app.block_on(async {
+            let client = how.target.client(app).await?;
+            show(
+                app,
+                &how.compute(app, &client, &policy, &|message| app.output.print_err(message)).await?.plan,
+                how.json,
+            )
+        })
+    }
+}
+
+/// Reads the rejections that earlier runs recorded in the journal.
+pub async fn recorded_rejections(app: &App, client: &Client) -> Result<Rejections> {
+    let fingerprint = client.server_info().await?.environment.certificate_fingerprint.clone();
+    let now_s = Timestamp::now().as_second().try_into().unwrap_or(0);
+    Ok(Journal::peek(&directory(app), &fingerprint)?.active_rejections(now_s))
+}
+
+pub fn show(app: &App, plan: &Planned, json: bool) -> Result<Exit> {
+    match json {
+        true => app.output.json(plan)?,
+        false => app.output.print(table(plan))?,
+    }
+    Ok(Exit::SUCCESS)
+}
+
+/// Renders a plan's moves as a table, followed by its refusals and findings.
+fn table(plan: &Planned) -> String {
+    let mut text = String::new();
+    if !plan.moves.is_empty() {
+        let rows: Vec<Vec<String>> = plan.moves.iter().map(row).collect();
+        text += &output::table(&["INSTANCE", "FROM", "TO", "COPIES", "IMBALANCE", "WHY"], &rows);
+        text.push('\n');
+    }
+    let report = &plan.report;
+    for refusal in &report.refusals {
+        text += &format!("{}\n", one_line(refusal));
+    }
+    for finding in &report.findings {
+        text += &format!("{}\n", one_line(finding));
+    }
+    let i = report.imbalance;
+    text += &match plan.moves.len() {
+        0 => format!("nothing to move; imbalance {}\n", ratio(i.before_ppm)),
+        n => format!(
+            "{n} {}; imbalance {} -> {} (lower bound {})\n",
+            if n == 1 { "move" } else { "moves" },
+            ratio(i.before_ppm),
+            ratio(i.after_ppm),
+            ratio(i.bound_ppm)
+        ),
+    };
+    text
+}
+
+fn row(m: &Move) -> Vec<String> {
+    let reasons: Vec<String> = m.reasons.iter().map(ToString::to_string).collect();
+    vec![
+        m.instance.to_string(),
+        m.from.to_string(),
+        m.to.to_string(),
+        copies(m),
+        format!("{} -> {}", ratio(m.imbalance_before_ppm), ratio(m.imbalance_after_ppm)),
+        reasons.join(", "),
+    ]
+}

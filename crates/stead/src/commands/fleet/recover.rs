@@ -1,0 +1,149 @@
+//! `stead fleet recover`.
+
+use super::{Target, health_now, new_backup};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    member_shell::ShellArgument,
+};
+use clap::Args;
+use std::{collections::BTreeSet, fs, time::Duration};
+use stead_cluster::lost;
+use stead_fleet::{
+    database::backup::back_up,
+    recovery::{Observed, Plan, inventory::Disposition, observe, read_inventory, recover},
+    shell::Shell,
+};
+use stead_incus::types::Instance;
+use stead_model::NodeName;
+use stead_placement::snapshot::MemberName;
+
+/// Recover a cluster that has permanently lost its quorum.
+///
+/// Without --lost, show which members are reachable. With --lost, print the recovery plan, and with --yes, run it. The
+/// cluster restarts from the surviving member with the newest database, the other survivors rejoin, and the lost
+/// members are removed.
+///
+/// Instances on surviving members keep running, except with the LXD snap, which shuts them down. Instances on lost
+/// members are moved if their disks are on shared storage; otherwise their records are deleted. The plan lists each of
+/// them. Never start a lost member again: lost members could form a quorum of the old cluster.
+///
+/// Example: stead fleet recover --remote lab --shell 'ssh root@{member}' --lost node2 --lost node3
+#[derive(Debug, Args)]
+pub struct Recover {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    /// A member that is permanently gone. May be repeated.
+    #[arg(long, value_name = "NAME")]
+    lost: Vec<String>,
+    /// Run the recovery instead of printing its plan.
+    #[arg(long, requires = "lost")]
+    yes: bool,
+    /// Time allowed for the cluster to become available again.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    patience: u64,
+}
+
+impl Run for Recover {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(run(app, self))
+    }
+}
+
+async fn run(app: &App, args: Recover) -> Result<Exit> {
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let health = health_now(app, &args.target, &args.shell).await?;
+    let shell = member_shell(app, &args, &hostname).await?;
+    let observed = observe(shell.as_ref(), &health, &hostname).await;
+    if args.lost.is_empty() {
+        app.output.print(situation(&observed))?;
+        return Ok(Exit::success_if(observed.has_quorum));
+    }
+    let lost: BTreeSet<MemberName> = args.lost.into_iter().map(MemberName).collect();
+    let survivors = observed.survivors(&lost)?;
+    let dir = new_backup(app, &args.target);
+    let copies = back_up(shell.as_ref(), &survivors, &dir, false).await?;
+    let inventory = read_inventory(shell.as_ref(), &observed, &copies, &dir).await;
+    if !args.yes {
+        // A dry run needs the backup only to read the databases.
+        let _ = fs::remove_dir_all(&dir);
+    }
+    let plan = Plan::new(&observed, &lost, &copies, inventory?.as_ref())?;
+    if !args.yes {
+        app.output.print(format!(
+            "{plan}nothing was changed; pass --yes to take a backup and run these commands\n"
+        ))?;
+        return Ok(Exit::SUCCESS);
+    }
+    app.output.print_err(format_args!("backup saved in {}", dir.display()));
+    plan.consequences().iter().for_each(|line| app.output.print_err(line));
+    if let Some(cluster) = &args.target.cluster {
+        let nodes: Vec<NodeName> = lost.iter().filter_map(|m| NodeName::new(&m.0).ok()).collect();
+        for disks in lost::quarantine_disks(&app.host.layout(cluster), &nodes).await? {
+            app.output.print_err(format_args!(
+                "the lost node's disks are kept in {} until the cluster is taken down",
+                disks.display()
+            ));
+        }
+    }
+    recover(shell.as_ref(), &plan, &dir, Duration::from_secs(args.patience), &|step| {
+        app.output.print_err(step)
+    })
+    .await?;
+    let moved =
+        || plan.items.iter().flatten().filter(|item| matches!(item.disposition, Disposition::Moved(_)));
+    let mut stopped = stopped(app, &args.target, &survivors).await;
+    stopped.retain(|i| !moved().any(|item| item.project == i.project && item.name == i.name));
+    let stopped: String =
+        stopped.iter().map(|i| format!("{} was running and is now stopped\n", i.name)).collect();
+    let moved: String = moved().map(|item| format!("{item}\n")).collect();
+    app.output.print(format!(
+        "{moved}{stopped}the cluster is available again with {}; new members can now join\n",
+        survivors.iter().map(|m| m.0.as_str()).collect::<Vec<_>>().join(", ")
+    ))?;
+    Ok(Exit::success_if(stopped.is_empty()))
+}
+
+/// Returns a shell for the members, even if the engine does not respond.
+async fn member_shell(app: &App, args: &Recover, hostname: &str) -> Result<Box<dyn Shell>> {
+    let cluster = args.target.cluster.as_ref();
+    if cluster.is_none()
+        && let Ok(client) = args.target.client(app).await
+        && let Ok(shell) = args.shell.resolve(app, cluster, &client).await
+    {
+        return Ok(shell);
+    }
+    args.shell.resolve_offline(app, cluster, hostname)
+}
+
+/// Describes which members are reachable and what to do next.
+fn situation(observed: &Observed) -> String {
+    let mut text = String::new();
+    for (member, daemon) in &observed.daemons {
+        text += &match daemon {
+            Ok(_) => format!("{member} is reachable\n"),
+            Err(reason) => format!("{member}: {reason}\n"),
+        };
+    }
+    text += match observed.has_quorum {
+        true => "the cluster has a quorum; use --lost NAME to remove a member that is permanently gone\n",
+        false => {
+            "the cluster has no quorum; start the unreachable members to recover without data loss, or \
+             name those that are permanently gone with --lost\n"
+        }
+    };
+    text
+}
+
+/// Returns the instances on `members` that were running and are now stopped. Empty if the cluster is unreachable from
+/// this host.
+async fn stopped(app: &App, target: &Target, members: &[MemberName]) -> Vec<Instance> {
+    let Ok(client) = target.client(app).await else { return Vec::new() };
+    let instances = client.instances().await.unwrap_or_default();
+    let was_running =
+        |i: &Instance| i.config.get(Instance::LAST_POWER).is_some_and(|power| power == "RUNNING");
+    let on_survivor = |i: &Instance| members.iter().any(|m| m.0 == i.location);
+    instances.into_iter().filter(|i| on_survivor(i) && was_running(i) && i.status != "Running").collect()
+}

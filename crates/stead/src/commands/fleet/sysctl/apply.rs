@@ -1,0 +1,62 @@
+//! `stead fleet sysctl apply`.
+
+use super::{SysctlArgs, text};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use stead_fleet::{
+    sysctl,
+    sysctl::{
+        MemberResult,
+        plan::{State, Step},
+    },
+};
+
+/// Apply the required kernel parameters and modules persistently, and revert those that are no longer required.
+///
+/// A value is lowered only if an instance requires an exact one. Only values that `apply` set are reverted. Members in
+/// namespaces or containers share their host's kernel, which is never changed; the commands to run on that host are
+/// printed instead.
+///
+/// Example: stead fleet sysctl apply --remote lab --shell 'ssh root@{member}'
+#[derive(Debug, Args)]
+pub struct Apply {
+    #[command(flatten)]
+    members: SysctlArgs,
+}
+
+impl Run for Apply {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let (client, shell, plan) = self.members.plan(app).await?;
+            let emit = |result| line(result).into_iter().for_each(|line| app.output.print_err(line));
+            let after = sysctl::apply(&client, shell.as_ref(), &plan, &emit).await?;
+            if self.members.json {
+                app.output.json(&after)?;
+            } else {
+                let text = text(&after, |item| item.state != State::Met);
+                app.output.print(if text.is_empty() {
+                    "all members meet the kernel requirements\n"
+                } else {
+                    &text
+                })?;
+            }
+            Ok(Exit::success_if(after.is_satisfied()))
+        })
+    }
+}
+
+/// Describes the changes on a member, one per line.
+fn line((member, done): MemberResult) -> Vec<String> {
+    let step = |step: Step| match step {
+        Step::Set(key, value) => Some(format!("{member}: set {key} to {value}")),
+        Step::Load(name) => Some(format!("{member}: loaded module {name}")),
+        Step::Write(..) => None,
+    };
+    match done {
+        Ok(steps) => steps.into_iter().filter_map(step).collect(),
+        Err(reason) => vec![format!("{member}: {reason}")],
+    }
+}

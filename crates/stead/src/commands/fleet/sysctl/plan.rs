@@ -1,0 +1,33 @@
+//! `stead fleet sysctl plan`.
+
+use super::{SysctlArgs, text};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use stead_fleet::sysctl::plan::State;
+
+/// Show what `apply` would change.
+///
+/// Example: stead fleet sysctl plan --remote lab --shell 'ssh root@{member}'
+#[derive(Debug, Args)]
+pub struct Plan {
+    #[command(flatten)]
+    members: SysctlArgs,
+}
+
+impl Run for Plan {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let (_, _, plan) = self.members.plan(app).await?;
+            if self.members.json {
+                app.output.json(&plan)?;
+                return Ok(Exit::SUCCESS);
+            }
+            let text = text(&plan, |item| item.state != State::Met);
+            app.output.print(if text.is_empty() { "nothing to change\n" } else { &text })?;
+            Ok(Exit::SUCCESS)
+        })
+    }
+}

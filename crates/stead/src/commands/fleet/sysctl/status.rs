@@ -1,0 +1,38 @@
+//! `stead fleet sysctl status`.
+
+use super::{SysctlArgs, text};
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+
+/// Show the instances' kernel requirements and whether each member meets them.
+///
+/// The exit code is 1 if a requirement is not met, or will not be after the next reboot.
+///
+/// Example: stead fleet sysctl status --remote lab --shell 'ssh root@{member}'
+#[derive(Debug, Args)]
+pub struct Status {
+    #[command(flatten)]
+    members: SysctlArgs,
+}
+
+impl Run for Status {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(async {
+            let (_, _, plan) = self.members.plan(app).await?;
+            if self.members.json {
+                app.output.json(&plan)?;
+            } else {
+                let text = text(&plan, |_| true);
+                app.output.print(if text.is_empty() {
+                    "no instance has kernel requirements\n"
+                } else {
+                    &text
+                })?;
+            }
+            Ok(Exit::success_if(plan.is_satisfied()))
+        })
+    }
+}

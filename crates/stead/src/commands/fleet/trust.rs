@@ -1,0 +1,93 @@
+//! `stead fleet trust`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result, ResultExt},
+};
+use clap::{Args, ValueHint};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+use stead_fleet::remote;
+use stead_model::RemoteName;
+
+/// A token has a few hundred bytes, or a few thousand if it lists many addresses.
+const MAX_TOKEN_BYTES: u64 = 64 << 10;
+
+/// Add a cluster as a remote, using a one-time trust token.
+///
+/// Create the token on a member with `incus config trust add NAME` or `lxc config trust add --name NAME`. It is read
+/// from a file or from stdin.
+///
+/// Example: ssh node1 incus config trust add stead | stead fleet trust lab
+#[derive(Debug, Args)]
+pub struct Trust {
+    /// The name for the remote, as used with `--remote`.
+    name: RemoteName,
+    /// The file that contains the token [default: standard input]
+    #[arg(long, value_name = "FILE", default_value = "-", hide_default_value = true, value_hint = ValueHint::FilePath)]
+    token: PathBuf,
+    /// A member's address, if those in the token are unreachable from this host. May be repeated.
+    #[arg(long, value_name = "HOST[:PORT]")]
+    address: Vec<String>,
+}
+
+impl Run for Trust {
+    fn run(self, app: &App) -> Result<Exit> {
+        let remotes = super::remotes(app);
+        remotes.check_unused(&self.name)?;
+        let token = token(app, &self.token)?;
+        let (remote, projects) =
+            app.block_on(async { Ok(remote::trust(&token, &self.address, SystemTime::now()).await?) })?;
+        remotes.put(&self.name, &remote)?;
+        app.block_on(async {
+            for address in &remote.addresses {
+                if let Err(e) = remote.check_route(address).await {
+                    app.output.print_err(format!(
+                        "warning: member address {address} is not used for failover: {e}"
+                    ));
+                }
+            }
+            Ok(())
+        })?;
+        let name = &self.name;
+        match projects {
+            None => {
+                app.output
+                    .print(format!("{name} trusts this host; next: `stead fleet plan --remote {name}`\n"))?;
+            }
+            Some(projects) => {
+                app.output.print(format!(
+                    "{name} trusts this host, but only for {}\n",
+                    remote::describe_projects(&projects)
+                ))?;
+                app.output.print_err(format!(
+                    "warning: a restricted token is enough only for `stead fleet health`; for other \
+                     commands, run `stead fleet forget {name}` and use an unrestricted token"
+                ));
+            }
+        }
+        Ok(Exit::SUCCESS)
+    }
+}
+
+/// Reads the token from the last non-empty line, because the engines print a heading before it.
+fn token(app: &App, file: &Path) -> Result<String> {
+    let stdin = file == Path::new("-");
+    let what = match stdin {
+        true => "cannot read the token from standard input".to_owned(),
+        false => format!("cannot read the token from {}", file.display()),
+    };
+    let mut text = String::new();
+    if stdin && app.context.terminals.stdin {
+        // Read only one line, so that the user does not have to send EOF.
+        app.output.prompt("token: ");
+        io::stdin().read_line(&mut text).input_context(&what)?;
+    } else {
+        text = crate::input::read_text_within(app, file, MAX_TOKEN_BYTES)?.1;
+    }
+    let last = text.lines().map(str::trim).rfind(|l| !l.is_empty());
+    Ok(last.ok_or_else(|| Error::bad_input(format!("{what}: it is empty")))?.to_owned())
+}

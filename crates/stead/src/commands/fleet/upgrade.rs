@@ -1,0 +1,235 @@
+//! `stead fleet upgrade`.
+
+use super::{directory, rebalance::text};
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result},
+    fleet_work::{MoveArgs, Session, clock},
+    fleet_world::{Hosts, check_image},
+};
+use clap::{ArgGroup, Args};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+use stead_fleet::{
+    lock::LockError,
+    rebalance::{OutsideWindow, Request, window::Window},
+    upgrade,
+    upgrade::{
+        Event, Report, UpgradeOptions,
+        host::{apply::Context, progress::member_in_downtime},
+    },
+};
+use stead_incus::Endpoint;
+use stead_model::ImageName;
+use stead_placement::snapshot::MemberName;
+
+/// Retry interval while resuming an upgrade whose current member is down.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Upgrade or reboot a cluster's hosts one at a time while its instances run on the other members.
+///
+/// Before each member, the cluster must be healthy, keep its quorum without that member, and have capacity for its
+/// instances. The member is then evacuated, upgraded, and restored once it is healthy and has rejoined the database.
+/// Any failure stops the upgrade before the next member. Rerun a failed or interrupted command to resume it. Ctrl-C
+/// stops after the current member.
+///
+/// Example: stead fleet upgrade --remote lab --shell 'ssh root@{member}' --run 'apt-get update && apt-get -y dist-upgrade' --reboot
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["run", "image", "reboot"]))]
+pub struct Upgrade {
+    #[command(flatten)]
+    moving: MoveArgs,
+    /// A member to upgrade. May be repeated [default: all]
+    #[arg(long, value_name = "NAME")]
+    member: Vec<String>,
+    /// A shell command to run on each member. It must be idempotent, because it is repeated after an interruption.
+    #[arg(long, value_name = "COMMAND")]
+    run: Option<String>,
+    /// Boot each member from this Stead image. Requires --cluster.
+    #[arg(long, value_name = "NAME", requires = "cluster")]
+    image: Option<ImageName>,
+    /// Reboot each member.
+    #[arg(long)]
+    reboot: bool,
+    /// Skip members that already run their newest installed kernel.
+    #[arg(long)]
+    only_needed: bool,
+    /// A shell command to run on this host before each member, with {member} replaced by its name. A failure stops the
+    /// upgrade.
+    #[arg(long, value_name = "COMMAND")]
+    before: Option<String>,
+    /// Like --before, but runs after each member.
+    #[arg(long, value_name = "COMMAND")]
+    after: Option<String>,
+    /// Time to pause between members.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    pause: u64,
+    /// Stop instances that cannot be moved. They are started again when their member is restored.
+    #[arg(long)]
+    stop: bool,
+    /// Start on a member only in this maintenance window, in this host's time zone. May be repeated. Outside a window,
+    /// the command waits.
+    #[arg(long, value_name = "HH:MM-HH:MM")]
+    window: Vec<Window>,
+    /// Exit instead of waiting when no window is open.
+    #[arg(long, requires = "window")]
+    no_wait: bool,
+    /// Time allowed for a member to become healthy again.
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    patience: u64,
+    /// Discard an unfinished upgrade and start again with the first member.
+    #[arg(long)]
+    anew: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Upgrade {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(upgrade(app, self))
+    }
+}
+
+async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
+    // Check the image now, because it is booted only after the evacuation and after --run, which cannot be undone.
+    if let Some(image) = &args.image {
+        check_image(app, &args.moving.target, image)?;
+    }
+    let options = UpgradeOptions {
+        members: args.member.iter().cloned().map(MemberName).collect(),
+        before: args.before.clone(),
+        run: args.run.clone(),
+        image: args.image.as_ref().map(ToString::to_string),
+        reboot: args.reboot,
+        after: args.after.clone(),
+        pause_s: args.pause,
+        only_needed: args.only_needed,
+        stop_unmovable: args.stop,
+    };
+    // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
+    let away = member_in_downtime(&directory(app), &options).filter(|_| !args.anew && !args.dry_run);
+    let (began, mut last_message) = (Instant::now(), String::new());
+    loop {
+        let has_lock = Cell::new(false);
+        let error = match attempt(app, &args, &options, &has_lock).await {
+            Ok(exit) => return Ok(exit),
+            Err(error) => error,
+        };
+        let is_taken = matches!(error.source_as(), Some(LockError::Held(_) | LockError::HeldLocally(_)));
+        let is_final = has_lock.get() || is_taken || error.is_bad_input();
+        let Some(member) = away.clone().filter(|_| !is_final && began.elapsed().as_secs() < args.patience)
+        else {
+            return Err(error);
+        };
+        if last_message != error.message() {
+            last_message = error.message();
+            app.output.print_err(line(Event::Waiting(member, last_message.clone())));
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: &Cell<bool>) -> Result<Exit> {
+    let session = args.moving.connect(app).await?;
+    let hosts = Hosts {
+        app,
+        target: &args.moving.target,
+        argument: &args.moving.shell,
+        shell: session.shell.as_ref(),
+    };
+    check_prerequisites(&session, &hosts, options).await?;
+    let request = Request {
+        windows: &args.window,
+        outside_window: if args.no_wait { OutsideWindow::Exit } else { OutsideWindow::Wait },
+        ..session.request()
+    };
+    let emit = |event| app.output.print_err(line(event));
+    let timeout = Duration::from_secs(args.patience);
+    let context = Context { world: &hosts, request, timeout, clock: &clock, emit: &emit };
+    if args.dry_run {
+        let plan = upgrade::host::apply::plan(context, options).await?;
+        match args.json {
+            true => app.output.json(&plan)?,
+            false => app.output.print(plan.to_string())?,
+        }
+        return Ok(Exit::success_if(plan.obstacles.is_empty()));
+    }
+    let report = session
+        .with_lock(app, "upgrade", async |stop| {
+            has_lock.set(true);
+            Ok(upgrade::upgrade(context, options, args.anew, stop).await?)
+        })
+        .await?;
+    print_report(app, &report, args.json)
+}
+
+/// Checks that every affected member has shell access and keeps its state across a reboot, and that this host is not
+/// among those to reboot.
+async fn check_prerequisites(session: &Session, hosts: &Hosts<'_>, options: &UpgradeOptions) -> Result<()> {
+    let concerns = |member: &str| options.members.is_empty() || options.members.iter().any(|m| m.0 == member);
+    let members = session.client.members().await?;
+    let names = members.iter().map(|m| m.server_name.as_str()).filter(|m| concerns(m));
+    if let Endpoint::Unix(_) = session.client.endpoint() {
+        let own = session.client.server_info().await?.environment.server_name.clone();
+        if options.reboot && concerns(&own) {
+            return Err(Error::bad_input_hint(
+                format!("this host is the member {own}, and rebooting it would kill the upgrade"),
+                "run the command from another host with --remote, or select the other members with --member",
+            ));
+        }
+    }
+    for member in names {
+        if !session.shell.reaches(member) {
+            return Err(Error::bad_input_hint(
+                format!("no shell access to {member}"),
+                "provide shell access, for example with --shell 'ssh root@{member}'",
+            ));
+        }
+        if options.reboot || options.image.is_some() {
+            hosts.must_keep_state(member).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Formats an event as one line.
+fn line(event: Event) -> String {
+    match event {
+        Event::Resumed(member) => format!("resuming the upgrade at {member}"),
+        Event::StepStarted(member, step) => format!("{member}: {step}"),
+        Event::Moves(event) => text(event),
+        Event::Waiting(member, reason) => format!("waiting for {member}: {reason}"),
+        Event::Done(member) => format!("{member}: done"),
+        Event::Pausing(seconds) => format!("pausing for {seconds} s"),
+    }
+}
+
+fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
+    if json {
+        let not_returned: Vec<_> = report
+            .not_returned
+            .iter()
+            .map(|(id, reason)| serde_json::json!({ "instance": id, "why": reason }))
+            .collect();
+        app.output.json(
+            &serde_json::json!({ "done": report.done, "left": report.remaining, "staying": not_returned }),
+        )?;
+    } else {
+        let not_returned: String =
+            report.not_returned.iter().map(|(_, reason)| format!("{reason}\n")).collect();
+        let left = report.remaining.len();
+        app.output.print(format!("{not_returned}{} upgraded, {left} remaining\n", report.done.len()))?;
+        if left > 0 {
+            app.output.print_err(
+                "rerun the command to continue with the remaining members, or pass --restart to start over",
+            );
+        }
+    }
+    Ok(Exit::success_if(report.remaining.is_empty() && report.not_returned.is_empty()))
+}

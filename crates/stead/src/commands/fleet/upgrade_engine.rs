@@ -1,0 +1,209 @@
+//! `stead fleet upgrade-engine`.
+
+use super::{Target, directory, new_backup};
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result},
+    fleet_work::with_lock,
+    fleet_world::{Hosts, check_image},
+    member_shell::ShellArgument,
+};
+use clap::{ArgGroup, Args};
+use std::{cell::Cell, time::Duration};
+use stead_fleet::{
+    lock::LockError,
+    upgrade::{
+        engine,
+        engine::{
+            Context, Event, Report, UpgradeOptions,
+            plan::{InstallMethod, join_names},
+            progress,
+        },
+    },
+};
+use stead_incus::Client;
+use stead_model::ImageName;
+
+/// A cluster that takes longer than this to list its members counts as blocked.
+const API_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Upgrade Incus or LXD to a new version on all members of a cluster.
+///
+/// Upgraded members wait until all members have the new version, and the API is unavailable during that time. The
+/// command therefore requires a healthy cluster, backs up its database, and prepares the new version on all members
+/// (--stage). One member is upgraded first. Once it has started, the others follow in parallel. The total API downtime
+/// is reported at the end. Rerun a failed or interrupted command to resume it.
+///
+/// Example: stead fleet upgrade-engine --remote lab --shell 'ssh root@{member}' --stage 'apt-get update && apt-get -y
+/// --download-only install incus' --run 'apt-get -y install incus'
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("how").required(true).args(["run", "image"]))]
+pub struct UpgradeEngine {
+    #[command(flatten)]
+    target: Target,
+    #[command(flatten)]
+    shell: ShellArgument,
+    /// A shell command that installs the new version on a member and restarts the engine. It must be idempotent,
+    /// because it is repeated after an interruption.
+    #[arg(long, value_name = "COMMAND")]
+    run: Option<String>,
+    /// Boot each member from this Stead image. Requires --cluster.
+    #[arg(long, value_name = "NAME", requires = "cluster")]
+    image: Option<ImageName>,
+    /// A shell command to run on all members first to prepare the new version, such as a download.
+    #[arg(long, value_name = "COMMAND", requires = "run")]
+    stage: Option<String>,
+    /// Time allowed for the members to become healthy again.
+    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
+    patience: u64,
+    /// Continue without members that have not come back after this time. They stay in the cluster and rejoin once they
+    /// have the new version.
+    #[arg(long, value_name = "SECONDS")]
+    give_up_after: Option<u64>,
+    /// Discard an unfinished upgrade and start over.
+    #[arg(long)]
+    anew: bool,
+    /// Take over the cluster lock from a command that exited without releasing it.
+    #[arg(long)]
+    take_over: bool,
+    /// Print the plan without changing anything.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for UpgradeEngine {
+    fn run(self, app: &App) -> Result<Exit> {
+        app.block_on(upgrade(app, self))
+    }
+}
+
+async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
+    let options = upgrade_options(app, &args)?;
+    let label = args.target.label();
+    let progress = directory(app).join(format!("{label}.version"));
+    // While members wait for each other the API is blocked, and only an unfinished upgrade can be resumed.
+    let client = match args.target.client(app).await {
+        Ok(client) => is_responding(&client).await.then_some(client),
+        Err(e) if e.is_bad_input() => return Err(e),
+        Err(_) => None,
+    };
+    let is_begun = progress::is_in_progress(&progress) && !args.anew;
+    let cluster = args.target.cluster.as_ref();
+    let shell = match &client {
+        Some(client) => args.shell.resolve(app, cluster, client).await?,
+        None if is_begun => {
+            args.shell.resolve_offline(app, cluster, &rustix::system::uname().nodename().to_string_lossy())?
+        }
+        None => {
+            return Err(Error::failed_hint(
+                "the cluster is not responding",
+                "run `stead fleet health` to find the cause",
+            ));
+        }
+    };
+    let hosts = Hosts { app, target: &args.target, argument: &args.shell, shell: shell.as_ref() };
+    // Skip this check when resuming: the first run has done it, and some members may be down now.
+    if let Some(client) = client.as_ref().filter(|_| args.image.is_some() && !is_begun) {
+        for member in client.members().await? {
+            hosts.must_keep_state(&member.server_name).await?;
+        }
+    }
+    let backup_dir = new_backup(app, &args.target);
+    let emit = |event| app.output.print_err(line(event));
+    let context = Context {
+        world: &hosts,
+        shell: shell.as_ref(),
+        backup_dir: &backup_dir,
+        progress: &progress,
+        timeout: Duration::from_secs(args.patience),
+        give_up_after: args.give_up_after.map(Duration::from_secs),
+        emit: &emit,
+    };
+    if args.dry_run {
+        let plan = engine::apply::plan(context, &options).await?;
+        match args.json {
+            true => app.output.json(&plan)?,
+            false => app.output.print(plan.to_string())?,
+        }
+        return Ok(Exit::success_if(plan.obstacles.is_empty()));
+    }
+    let upgraded = async || Ok::<_, Error>(engine::upgrade(context, &options, args.anew).await?);
+    if let Some(client) = &client {
+        let has_lock = Cell::new(false);
+        let locked = with_lock(app, client, "upgrade-engine", args.take_over, async |_| {
+            has_lock.set(true);
+            upgraded().await
+        });
+        match locked.await {
+            // A member was upgraded by accident and is waiting for the others.
+            Err(e) if !has_lock.get() && e.source_as().is_some_and(LockError::is_unwritable) => {
+                app.output.print_err(
+                    "continuing without the cluster lock, which cannot be acquired while a member is starting",
+                );
+            }
+            report => return print_report(app, &report?, args.json),
+        }
+    }
+    let report = upgraded().await?;
+    // Release the lock that the interrupted run left, now that the cluster responds again.
+    let client = args.target.client(app).await?;
+    with_lock(app, &client, "upgrade-engine", args.take_over, async |_| Ok(())).await?;
+    print_report(app, &report, args.json)
+}
+
+async fn is_responding(client: &Client) -> bool {
+    matches!(tokio::time::timeout(API_TIMEOUT, client.members()).await, Ok(Ok(_)))
+}
+
+/// Builds the upgrade options, and checks that an image contains the cluster's engine.
+fn upgrade_options(app: &App, args: &UpgradeEngine) -> Result<UpgradeOptions> {
+    let (method, version) = match (&args.run, &args.image) {
+        (_, Some(image)) => {
+            (InstallMethod::Image { name: image.to_string() }, check_image(app, &args.target, image)?)
+        }
+        (line, None) => (InstallMethod::Command { line: line.clone().unwrap_or_default() }, None),
+    };
+    Ok(UpgradeOptions { stage: args.stage.clone(), method, version })
+}
+
+/// Formats an event as one line.
+fn line(event: Event) -> String {
+    match event {
+        Event::Resumed => "resuming the upgrade".to_owned(),
+        Event::StepStarted(step) => step.to_string(),
+        Event::PartialFailure(reason) => format!("failed: {reason}"),
+        Event::Waiting(reason) => format!("waiting: {reason}"),
+        Event::GivingUp(members) => {
+            format!(
+                "continuing without {}; the other members will notice within a minute",
+                join_names(&members)
+            )
+        }
+    }
+}
+
+fn print_report(app: &App, report: &Report, json: bool) -> Result<Exit> {
+    let Report { from, to, blocked_ms, is_complete_measurement: saw_all, remaining: left, backup } = report;
+    if json {
+        app.output.json(&serde_json::json!({
+            "from": from, "to": to, "blocked_ms": blocked_ms, "saw_all": saw_all, "left": left, "backup": backup,
+        }))?;
+        return Ok(Exit::success_if(left.is_empty()));
+    }
+    let at_least = if *saw_all { "" } else { "at least " };
+    let seconds = *blocked_ms as f64 / 1000.0;
+    let mut text =
+        format!("upgraded from {from} to {to}; the API was unavailable for {at_least}{seconds:.1} s\n");
+    if !left.is_empty() {
+        text += &format!(
+            "{} did not come back and must be upgraded to {to} to rejoin the cluster\n",
+            join_names(left)
+        );
+    }
+    app.output.print(text)?;
+    app.output.print_err(format_args!("the backup from before the upgrade is in {}", backup.display()));
+    Ok(Exit::success_if(left.is_empty()))
+}

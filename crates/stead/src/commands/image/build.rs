@@ -1,0 +1,116 @@
+//! `stead image build`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    input::read_text,
+    output,
+};
+use clap::{Args, ValueHint};
+use indicatif::{ProgressBar, ProgressStyle};
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+use stead_image::{BuildPlan, BuildRequest, PlanStep, Progress};
+use stead_model::text::one_line;
+
+/// Build an image from a recipe. Unchanged steps are taken from the cache.
+#[derive(Debug, Args)]
+pub struct Build {
+    /// Path to the recipe, or `-` for stdin.
+    #[arg(value_hint = ValueHint::FilePath)]
+    recipe: PathBuf,
+    /// Path to the stead-node binary [default: `stead-node` next to this executable]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    stead_node: Option<PathBuf>,
+    /// Rebuild the base and the kernel even if they are cached, to pick up newer packages.
+    #[arg(long)]
+    refresh: bool,
+    /// Also write a unified tarball (instance images only).
+    #[arg(long)]
+    unified: bool,
+    /// Print the build plan without building.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Build {
+    fn run(self, app: &App) -> Result<Exit> {
+        let started = Instant::now();
+        let stead_node = match &self.stead_node {
+            Some(path) => app.context.absolute(path),
+            None => app.host.exe.with_file_name("stead-node"),
+        };
+        let mut request = BuildRequest::new(app.context.absolute(&self.recipe), stead_node);
+        if self.recipe.as_os_str() == "-" {
+            request.recipe_text = Some(read_text(app, &self.recipe)?.1);
+        }
+        request.refresh = self.refresh;
+        request.unified = self.unified;
+        let store = app.host.store()?;
+        if self.dry_run {
+            let plan = stead_image::plan(&store, &request)?;
+            plan.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
+            match self.json {
+                true => app.output.json(&plan)?,
+                false => app.output.print(describe_plan(&plan))?,
+            }
+            return Ok(Exit::SUCCESS);
+        }
+        let outcome = with_spinner(app, |progress| stead_image::build(&store, &request, progress))?;
+        outcome.warnings.iter().for_each(|text| app.output.print_err(format!("warning: {text}")));
+        if self.json {
+            app.output.json(&outcome)?;
+            return Ok(Exit::SUCCESS);
+        }
+        let seconds = started.elapsed().as_secs_f64();
+        let (name, digest) = (&outcome.manifest.name, outcome.digest.short());
+        app.output.print(match outcome.reused {
+            true => format!("image {name}: up to date, {digest} ({seconds:.1} s)\n"),
+            false => {
+                format!(
+                    "image {name}: {digest}, built in {seconds:.1} s\n{}",
+                    super::describe(&outcome.manifest)
+                )
+            }
+        })?;
+        Ok(Exit::SUCCESS)
+    }
+}
+
+/// Runs a build and shows its progress as a spinner if stderr is a terminal.
+pub fn with_spinner<T>(app: &App, build: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
+    let live = app.context.terminals.stderr;
+    let bar = if live { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
+    if let Ok(style) = ProgressStyle::with_template("{spinner} {wide_msg} {elapsed}") {
+        bar.set_style(style);
+    }
+    bar.enable_steady_tick(Duration::from_millis(100));
+    let built = build(&mut |progress| match progress {
+        Progress::Started { step, what } => bar.set_message(one_line(format_args!("{step}: {what}"))),
+        Progress::Note { step, text } => bar.set_message(one_line(format_args!("{step}: {text}"))),
+        Progress::Warning { .. } | Progress::Done(_) => {}
+    });
+    bar.finish_and_clear();
+    built
+}
+
+fn describe_plan(plan: &BuildPlan) -> String {
+    format!("image {}:\n{}", plan.name, steps_table(&plan.steps))
+}
+
+/// Formats the steps of a plan as a table.
+pub fn steps_table(steps: &[PlanStep]) -> String {
+    let rows: Vec<Vec<String>> = steps
+        .iter()
+        .map(|s| {
+            let what = if s.cached { "cached" } else { "build" };
+            vec![format!("  {}", s.name), what.to_owned(), s.what.clone()]
+        })
+        .collect();
+    output::table(&["  STEP", "", "WHAT"], &rows)
+}

@@ -1,0 +1,125 @@
+//! `stead image disk`, and the options that it shares with `iso` and `pxe`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    output,
+};
+use clap::{Args, ValueHint};
+use std::path::PathBuf;
+use stead_image::{
+    boot_media,
+    boot_media::{BootImage, disk},
+};
+use stead_model::{
+    Bytes, ImageName,
+    metal::{Partition, cmdline},
+};
+
+/// Write a bootable disk image for a bare-metal machine (BIOS and UEFI).
+///
+/// Attach it to a VM, or copy it to a disk with `dd bs=4M conv=fsync of=/dev/…`, which overwrites that disk. On first
+/// boot the node uses the remaining space for data, provided that it is blank. Install later images with `stead reboot
+/// --image`.
+#[derive(Debug, Args)]
+pub struct Disk {
+    #[command(flatten)]
+    common: Common,
+    /// Size of each of the two A/B slots [default: twice the image size, at least 512MiB]
+    #[arg(long, value_name = "SIZE")]
+    slot_size: Option<Bytes>,
+    /// Use signed boot loaders for machines with Secure Boot.
+    #[arg(long)]
+    secure_boot: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Options shared by all boot media commands.
+#[derive(Debug, Args)]
+pub struct Common {
+    /// Name of the image. It must include a kernel.
+    pub name: ImageName,
+    /// File or directory to create; existing paths are never overwritten [default: derived from the image name]
+    #[arg(short, long, value_name = "PATH", value_hint = ValueHint::AnyPath)]
+    output: Option<PathBuf>,
+    /// Node spec to embed (`node.json`). It contains private keys, which anyone with the output can read. Kernel
+    /// arguments in a `node.cmdline` file next to it are added.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    spec: Option<PathBuf>,
+    /// Kernel command-line arguments, such as the console.
+    #[arg(long, value_name = "WORDS", default_value = boot_media::CONSOLES, allow_hyphen_values = true)]
+    cmdline: String,
+}
+
+impl Common {
+    /// Returns the output path as the user typed it, and as an absolute path.
+    pub fn output(&self, app: &App, extension: &str) -> (PathBuf, PathBuf) {
+        let typed = self.output.clone().unwrap_or_else(|| format!("{}{extension}", self.name).into());
+        let absolute = app.context.absolute(&typed);
+        (typed, absolute)
+    }
+
+    /// Returns the node spec as a tar, if `--spec` was given.
+    pub fn spec(&self, app: &App) -> Result<Option<Vec<u8>>> {
+        let Some(path) = &self.spec else { return Ok(None) };
+        let (spec, tar) = boot_media::spec_tar(&app.context.absolute(path))?;
+        if spec.agent.is_none() {
+            app.output.print_err(
+                "the node spec has no agent configuration, so Stead cannot connect to the node; `stead \
+                 serve` generates specs that have one",
+            );
+        }
+        Ok(Some(tar))
+    }
+
+    /// Returns the kernel arguments from the file next to the spec, followed by `--cmdline`.
+    pub fn arguments(&self, app: &App) -> Result<String> {
+        let from_file = self
+            .spec
+            .as_ref()
+            .map(|path| boot_media::spec_arguments(&app.context.absolute(path)))
+            .transpose()?;
+        let arguments = boot_media::join_arguments(&[&from_file.unwrap_or_default(), &self.cmdline]);
+        cmdline::check(&arguments)?;
+        Ok(arguments)
+    }
+
+    pub fn image(&self, app: &App) -> Result<BootImage> {
+        Ok(BootImage::load(&app.host.store()?, &self.name, &[])?)
+    }
+}
+
+/// Warns that the image will boot, but the node cannot start without a spec.
+pub fn note_missing_spec(app: &App, or_else: &str) {
+    app.output.print_err(format_args!("the node has no spec yet; pass one with --spec{or_else}"));
+}
+
+impl Run for Disk {
+    fn run(self, app: &App) -> Result<Exit> {
+        let store = app.host.store()?;
+        let (typed, to) = self.common.output(app, ".raw");
+        let options = disk::Options {
+            spec: self.common.spec(app)?,
+            arguments: self.common.arguments(app)?,
+            slot: self.slot_size,
+            secure_boot: self.secure_boot,
+        };
+        let has_spec = options.spec.is_some();
+        let written = disk::write(&store, &self.common.image(app)?, &options, &to)?;
+        if self.json {
+            app.output.json(&written)?;
+            return Ok(Exit::SUCCESS);
+        }
+        let size = output::size(written.layout.size.0);
+        app.output.print(format!("{}: {size}, {}\n", typed.display(), written.image.short()))?;
+        if !has_spec {
+            note_missing_spec(
+                app,
+                &format!(", or write a tar containing node.json to partition {}", Partition::Spec.number()),
+            );
+        }
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,79 @@
+//! `stead image gc`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Result, ResultExt},
+    output,
+};
+use clap::Args;
+use std::collections::BTreeSet;
+use stead_cluster::{
+    Host, Layout, Record,
+    alone::{container, detached::Detached},
+    state::files,
+};
+use stead_image::Store;
+use stead_machine::{MachineSpec, backend};
+use stead_model::Digest;
+
+/// Delete boot snapshots, and image files that no image, cluster or machine uses.
+///
+/// For a non-root user this cleans the user's own store, which holds copies of the images that their machines and
+/// clusters need.
+#[derive(Debug, Args)]
+pub struct Gc {
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Gc {
+    fn run(self, app: &App) -> Result<Exit> {
+        let keep = in_use(&app.host).context("cannot determine which images are in use")?;
+        let store = Store::open(&app.host.user_images())?;
+        if store.is_building()? {
+            app.output.print_err("stead: waiting for running image and kernel builds to finish");
+        }
+        let mut report = store.gc(&keep)?;
+        if app.host.user_dir.join("containers").exists() {
+            let container_report = container::container_store(&app.host)?.gc(&keep)?;
+            report.blobs += container_report.blobs;
+            report.freed.0 += container_report.freed.0;
+            report.cache_entries += container_report.cache_entries;
+            report.kept += container_report.kept;
+        }
+        report.freed.0 += backend::remove_templates(&app.host.templates())?;
+        if self.json {
+            app.output.json(&report)?;
+        } else {
+            let freed = output::size(report.freed.0);
+            let (deleted, kept) = (report.blobs, report.kept);
+            app.output.print(format!("{deleted} files deleted, {freed} freed, {kept} kept\n"))?;
+        }
+        Ok(Exit::SUCCESS)
+    }
+}
+
+/// Returns the blobs that this user's clusters and machines need in order to restart. Other users have their own
+/// copies.
+fn in_use(host: &Host) -> Result<BTreeSet<Digest>> {
+    let mut keep = BTreeSet::new();
+    for machine in Detached::list(host)? {
+        keep.extend(machine.files()?);
+    }
+    for cluster in host.clusters()? {
+        keep.extend(used_by_cluster(&host.layout(&cluster))?);
+    }
+    Ok(keep)
+}
+
+fn used_by_cluster(layout: &Layout) -> Result<Vec<Digest>> {
+    let mut used = Vec::from_iter(Record::load(layout)?.map(|record| record.image));
+    for node in layout.existing_nodes()? {
+        let path = layout.node(&node).join("machine.json");
+        let Some(machine) = files::read_json::<MachineSpec>(&path)? else { continue };
+        let boots = machine.vmlinux.iter().chain(&machine.initrd).chain([&machine.stead_node]);
+        used.extend(machine.layers.iter().chain(boots).filter_map(|path| Digest::from_blob_path(path)));
+    }
+    Ok(used)
+}

@@ -1,0 +1,33 @@
+//! `stead kernel merge`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+
+/// Merge kernel config fragments. If several set an option, the last one wins.
+///
+/// Prints the merged configuration, and reports overridden options on stderr.
+#[derive(Debug, Args)]
+pub struct Merge {
+    /// Configuration or kernel files, image names, or CLUSTER/NODE, in merge order.
+    #[arg(required = true)]
+    parts: Vec<String>,
+}
+
+impl Run for Merge {
+    fn run(self, app: &App) -> Result<Exit> {
+        let mut merged = stead_image::kernel::config::Config::default();
+        for part in &self.parts {
+            for one in merged.merge(super::read_config(app, part)?) {
+                app.output.print_err(format_args!(
+                    "{part}: CONFIG_{} is now {}, was {}",
+                    one.name, one.now, one.before
+                ));
+            }
+        }
+        app.output.print(merged.to_string())?;
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,165 @@
+//! The `stead kernel` commands, one per file, and the code that locates a kernel configuration.
+
+mod build;
+mod check;
+mod config;
+mod diff;
+mod merge;
+
+use crate::{
+    cli::{App, Exit, Run, verb_list},
+    error::{Error, Result, ResultExt},
+    input::read_bytes,
+};
+use clap::{Args, ValueHint};
+use std::{collections::BTreeMap, fs, os::unix::fs::FileTypeExt, path::Path};
+use stead_agent::Event;
+use stead_cluster::access::remote;
+use stead_image::{
+    kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config},
+    tools,
+};
+use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
+
+/// The running kernel's configuration, if it was built with `CONFIG_IKCONFIG_PROC`.
+const PROC_CONFIG: &str = "/proc/config.gz";
+
+/// Build kernels, and inspect or check their configurations.
+///
+/// A configuration can be read from a text file (optionally compressed), a kernel that embeds it, an image, or a
+/// running node (CLUSTER/NODE).
+#[derive(Debug, Args)]
+pub struct Kernel {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+verb_list! {
+    Build(build::Build),
+    Config(config::Config),
+    Check(check::Check),
+    Diff(diff::Diff),
+    Merge(merge::Merge),
+}
+
+impl Run for Kernel {
+    fn run(self, app: &App) -> Result<Exit> {
+        self.verb.run(app)
+    }
+}
+
+/// Options that select a kernel to build from Debian's source.
+#[derive(Debug, Args)]
+struct KernelArgs {
+    /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
+    /// applied first.
+    #[arg(long, value_name = "PART", value_delimiter = ',', default_value = "minimal")]
+    config: Vec<String>,
+    /// Debian suite to take the kernel source from.
+    #[arg(long, default_value = "trixie")]
+    suite: String,
+    /// Debian mirror to use instead of deb.debian.org.
+    #[arg(long, value_name = "URL", value_hint = ValueHint::Url)]
+    mirror: Option<String>,
+    /// Check the mirror for a newer source package.
+    #[arg(long)]
+    refresh: bool,
+}
+
+impl KernelArgs {
+    fn request(&self, app: &App) -> Result<KernelRequest> {
+        let debian = Debian::archive(&self.suite, self.mirror.as_deref());
+        let debian =
+            debian.map_err(|reason| Error::bad_input(format!("invalid --suite or --mirror: {reason}")))?;
+        let part = |part: &String| match part.starts_with('~') {
+            true => app.context.absolute(part.as_ref()).display().to_string(),
+            false => part.clone(),
+        };
+        Ok(KernelRequest {
+            fragments: self.config.iter().map(part).collect(),
+            dir: app.context.directory.clone(),
+            debian,
+            refresh: self.refresh,
+            jobs: None,
+        })
+    }
+}
+
+/// Reads the configuration of the host's kernel.
+fn host_config() -> Result<Config> {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    let installed = boot_config_path(&release);
+    match [PROC_CONFIG, &installed].into_iter().find(|path| Path::new(path).exists()) {
+        Some(path) => Config::read(&fs::read(path).context(path)?).context(path),
+        None => Err(Error::failed_hint(
+            format!(
+                "cannot find this host's kernel configuration: neither {PROC_CONFIG} nor {installed} exists"
+            ),
+            "pass a configuration file, a kernel, an image name or CLUSTER/NODE",
+        )),
+    }
+}
+
+/// Returns the path at which distributions install a kernel's configuration.
+fn boot_config_path(release: &str) -> String {
+    format!("/boot/config-{release}")
+}
+
+/// Reads the configuration that an argument refers to, trying a file, CLUSTER/NODE and an image name in that order.
+fn read_config(app: &App, name: &str) -> Result<Config> {
+    let path = app.context.absolute(name.as_ref());
+    if name == "-" || path.exists() {
+        if path.metadata().is_ok_and(|metadata| metadata.file_type().is_char_device()) {
+            return Err(Error::bad_input(format!("{name} is a device, not a kernel or configuration file")));
+        }
+        return Config::read(&read_bytes(app, name.as_ref(), MAX_FILE_BYTES)?).context(name);
+    }
+    if let Some((cluster, node)) = name.split_once('/')
+        && let Ok(cluster) = cluster.parse::<ClusterName>()
+        && !node.contains('/')
+    {
+        return app.block_on(node_config(app, &cluster, node));
+    }
+    match name.parse::<ImageName>() {
+        Ok(image) => image_config(app, &image),
+        Err(_) => Err(Error::bad_input(format!("file {name} not found"))),
+    }
+}
+
+async fn node_config(app: &App, cluster: &ClusterName, node: &str) -> Result<Config> {
+    let client = remote::connect(&app.host, cluster, node)?;
+    let installed = boot_config_path(&client.status().await?.kernel);
+    for path in [PROC_CONFIG, &installed] {
+        let command = vec!["cat".to_owned(), path.to_owned()];
+        let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
+        let (_input, mut events) = client.exec(&request).await?.split();
+        let mut bytes = Vec::new();
+        while let Some(event) = events.next().await.context("lost the connection to the node")? {
+            match event {
+                Event::Stdout(more) => bytes.extend_from_slice(&more),
+                Event::Exit(exit) if exit.code == 0 => {
+                    return Config::read(&bytes).context(format!("{path} on {cluster}/{node}"));
+                }
+                _ => {}
+            }
+        }
+    }
+    Err(Error::failed(format!("cannot find the kernel configuration on {cluster}/{node}")))
+}
+
+/// Reads the configuration from an image's kernel layer.
+fn image_config(app: &App, image: &ImageName) -> Result<Config> {
+    let store = app.host.store()?;
+    let (_, manifest) = store.manifest(image)?;
+    let release = manifest.boot.as_ref().and_then(|boot| boot.kernel_release.as_ref());
+    let layer = manifest.layers.iter().find(|layer| layer.name == "kernel");
+    let (Some(release), Some(layer)) = (release, layer) else {
+        return Err(Error::bad_input(format!("image {image} does not include a kernel")));
+    };
+    let read = tools::UNSQUASHFS.program().arg("-cat").arg(store.blob(&layer.artifact.digest));
+    let bytes = tools::output(&read.arg(&boot_config_path(release)[1..]))?.stdout;
+    if bytes.is_empty() {
+        return Err(Error::failed(format!("image {image} does not include its kernel's configuration")));
+    }
+    Config::read(&bytes).context(format!("image {image}"))
+}

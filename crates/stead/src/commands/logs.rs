@@ -1,0 +1,66 @@
+//! `stead logs`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use stead_agent::Client;
+use stead_cluster::access::remote;
+use stead_model::ClusterName;
+
+/// Show the log of a node or one of its services.
+///
+/// Each line starts with a timestamp, followed by `+` and the milliseconds since boot.
+#[derive(Debug, Args)]
+pub struct Logs {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Node name.
+    node: String,
+    #[command(flatten)]
+    part: Part,
+}
+
+/// Selects which log lines to show.
+#[derive(Debug, Args)]
+pub struct Part {
+    /// Service name, or `node` for the node's own log.
+    #[arg(default_value = "node")]
+    service: String,
+    /// Keep printing new lines.
+    #[arg(long, short)]
+    follow: bool,
+    /// Show the last N lines.
+    #[arg(long, short = 'n', value_name = "N", default_value_t = 100)]
+    tail: u32,
+}
+
+impl Run for Logs {
+    fn run(self, app: &App) -> Result<Exit> {
+        self.part.show(app, &remote::connect(&app.host, &self.cluster, &self.node)?)
+    }
+}
+
+impl Part {
+    /// Prints the selected log lines.
+    pub fn show(&self, app: &App, agent: &Client) -> Result<Exit> {
+        app.block_on(async {
+            let tail = Some(u64::from(self.tail));
+            let mut chunks = agent.logs(Some(&self.service), tail, self.follow).await?;
+            loop {
+                match chunks.next_chunk().await {
+                    Ok(Some(bytes)) => app.output.print_raw(&bytes)?,
+                    Ok(None) => break,
+                    // With --follow, losing the node is the normal end of the stream.
+                    Err(e) if self.follow && e.is_unreachable() => {
+                        app.output.print_err(format!("node {} has stopped or is rebooting", agent.node()));
+                        break;
+                    }
+                    Err(e) => return Err(e.into()),
+                }
+            }
+            Ok(Exit::SUCCESS)
+        })
+    }
+}

@@ -1,0 +1,28 @@
+//! `stead machine exec`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::exec,
+    error::Result,
+};
+use clap::Args;
+use stead_cluster::alone::detached::Detached;
+use stead_model::NodeName;
+
+/// Run a command in a machine and exit with its exit code.
+///
+/// Example: stead machine exec web -- ps aux
+#[derive(Debug, Args)]
+pub struct Exec {
+    /// Name of the machine.
+    name: NodeName,
+    #[command(flatten)]
+    command: exec::Command,
+}
+
+impl Run for Exec {
+    fn run(self, app: &App) -> Result<Exit> {
+        let agent = Detached::find(&app.host, &self.name)?.agent()?;
+        exec::run_to_exit(app, &agent, &self.command.request(app))
+    }
+}

@@ -1,0 +1,64 @@
+//! `stead machine fork`.
+
+use super::start::wait;
+use crate::{
+    cli::{App, Exit, Run},
+    commands::exec,
+    error::{Error, Result},
+};
+use clap::Args;
+use stead_cluster::alone::{detached::Detached, fork};
+use stead_machine::backend;
+use stead_model::NodeName;
+
+/// Clone a machine, including its root disk, and start the clones.
+///
+/// Each fork gets its own copy of the disk, and its own name, addresses, clock and random seed. Forks are restored from
+/// a boot snapshot of the image instead of booting. They do not inherit the source machine's memory or published ports.
+///
+/// Example: stead machine fork web -n 10
+#[derive(Debug, Args)]
+pub struct Fork {
+    /// Name of the machine to clone.
+    name: NodeName,
+    /// Number of forks to create.
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    count: u16,
+}
+
+impl Run for Fork {
+    fn run(self, app: &App) -> Result<Exit> {
+        let source = Detached::find(&app.host, &self.name)?;
+        let names = fork::unused_names(&app.host, &self.name, usize::from(self.count))?;
+        let facts = backend::observe(&app.host.state_dir);
+        if let Ok(agent) = source.agent() {
+            // Flush recent writes before the disk is copied. Best effort, since the image may not have `sync`.
+            let _ = app.block_on(exec::capture_stdout(&agent, &["sync"]));
+        }
+        let mut created = Vec::new();
+        let mut up = || {
+            for name in &names {
+                let new = source.fork(&app.host, &facts, name)?;
+                created.push(new.clone());
+                new.start(&app.host, &facts)?;
+            }
+            for machine in &created {
+                if !app.block_on(wait(app, machine))? {
+                    return Err(Error::interrupted(format!(
+                        "interrupted; removed the forks of {}",
+                        self.name
+                    )));
+                }
+            }
+            Ok(())
+        };
+        if let Err(e) = up() {
+            for machine in created {
+                machine.remove(true)?;
+            }
+            return Err(e);
+        }
+        names.iter().try_for_each(|name| app.output.print(format!("{name}\n")))?;
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,33 @@
+//! `stead machine import-config`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::read_text,
+    error::Result,
+};
+use clap::{Args, ValueHint};
+use std::path::PathBuf;
+use stead_cluster::{vm_config, vm_config::Imported};
+
+/// Convert a Firecracker configuration file to a machine file.
+///
+/// Prints YAML for `stead machine run --spec` that works with any backend. Paths are copied unchanged, so save the
+/// output in the same directory as the input. Unsupported settings are listed on standard error.
+#[derive(Debug, Args)]
+pub struct ImportConfig {
+    /// A file for `firecracker --config-file`, or `-` for standard input.
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+}
+
+impl Run for ImportConfig {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (name, text) = read_text(app, &self.file)?;
+        let Imported { file, unsupported } = vm_config::import(&name, &text)?;
+        for what in unsupported {
+            app.output.print_err(format_args!("stead: not converted: {what}"));
+        }
+        app.output.print(vm_config::to_yaml(&file)?)?;
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,46 @@
+//! `stead machine inspect`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use serde::Serialize;
+use std::path::Path;
+use stead_cluster::alone::detached::{Detached, Summary};
+use stead_machine::vm::Vm;
+use stead_model::{NodeName, agent::NodeStatus};
+
+/// Show a machine's configuration and status as JSON.
+#[derive(Debug, Args)]
+pub struct Inspect {
+    /// Name of the machine.
+    name: NodeName,
+}
+
+#[derive(Serialize)]
+struct MachineDetails<'a> {
+    #[serde(flatten)]
+    summary: Summary,
+    /// The machine's state directory.
+    directory: &'a Path,
+    /// The VM of the current or most recent run.
+    machine: Option<Vm>,
+    /// The agent's status, if it responds.
+    node: Option<NodeStatus>,
+}
+
+impl Run for Inspect {
+    fn run(self, app: &App) -> Result<Exit> {
+        let machine = Detached::find(&app.host, &self.name)?;
+        let node = match machine.agent() {
+            Ok(agent) => app.block_on(async { Ok(agent.status().await.ok()) })?,
+            Err(_) => None,
+        };
+        let vm = machine.spec()?.map(|spec| spec.vm);
+        let details =
+            MachineDetails { summary: machine.summary()?, directory: machine.dir(), machine: vm, node };
+        app.output.json(&details)?;
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,37 @@
+//! `stead machine logs`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::logs::Part,
+    error::{Error, Result},
+};
+use clap::Args;
+use stead_cluster::{ClusterError, alone::detached::Detached};
+use stead_model::NodeName;
+
+/// Show the logs of a machine's init or of one of its services.
+///
+/// Each line starts with a timestamp, followed by `+` and the milliseconds since boot. For kernel messages, use `stead
+/// machine console`.
+#[derive(Debug, Args)]
+pub struct Logs {
+    /// Name of the machine.
+    name: NodeName,
+    #[command(flatten)]
+    part: Part,
+}
+
+impl Run for Logs {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (machine, name) = (Detached::find(&app.host, &self.name)?, &self.name);
+        let agent = machine.agent().map_err(|e| match e {
+            ClusterError::MachineStopped(_) => Error::failed_hint(
+                e.to_string(),
+                format!("view its last output with `stead machine console {name}`, or start it with `stead machine \
+                 start {name}`"),
+            ),
+            e => e.into(),
+        })?;
+        self.part.show(app, &agent)
+    }
+}

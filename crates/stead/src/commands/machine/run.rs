@@ -1,0 +1,551 @@
+//! `stead machine run`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::{exec, exec::RawMode, image::build::with_spinner, read_text, shell::LOGIN_SHELL},
+    console_socket::ConsoleSocket,
+    error::{Error, Result},
+    output::Stream,
+};
+use clap::{Args, ValueHint, builder::NonEmptyStringValueParser};
+use rustix::{
+    process::{Signal, getpid, kill_process},
+    termios::tcgetwinsize,
+};
+use serde::Serialize;
+use std::{
+    fs::File,
+    io,
+    io::{Read, Write},
+    os::unix::fs::FileTypeExt,
+    path::{Path, PathBuf},
+    thread,
+};
+use stead_cluster::{
+    alone,
+    alone::{
+        MachineParams, ResolvedMachine, TerminalSize, container,
+        container::{BootSource, Program},
+        detached::{Detached, MachineRecord},
+    },
+};
+use stead_machine::{
+    MachineError, Terminal, backend,
+    backend::LaunchPlan,
+    host::HostFacts,
+    passt, supervise,
+    vm::{Vm, VmSpec},
+};
+use stead_model::{
+    Bytes, ImageName, MachineFile, Memory, NodeName,
+    agent::ExecRequest,
+    cluster::{Backend, BackendChoice},
+    machine::{ConsoleRate, Cpus, DiskWord, JailWord, MachineType, NicWord, PublishWord, RngWord},
+    recipe::OciBase,
+};
+use stead_os::{PathContext, chain};
+
+/// Exit code for a guest kernel panic.
+const PANICKED: Exit = Exit(3);
+/// Ctrl-], which stops the machine.
+const ESCAPE: u8 = 0x1d;
+
+/// Run an image, a container image or a kernel as a machine.
+///
+/// By default the serial console is attached to this terminal. Ctrl-] or SIGTERM shuts the machine
+/// down cleanly; a second one kills it. With -d the machine runs in the background and its root
+/// disk persists. VM backends do not need root.
+///
+/// Exit codes: 0 if the machine powered off or was stopped, 1 if it could not be run, 2 for invalid
+/// arguments, 3 if its kernel panicked.
+///
+/// Examples:
+///   stead machine run base
+///   stead machine run alpine.tar -- uname -a
+///   stead machine run -d base --name web --publish 8080:80
+///   stead machine run vmlinux --disk root.img --memory 1GiB --publish 8080:80
+#[derive(Debug, Args)]
+#[command(verbatim_doc_comment)]
+pub struct Start {
+    /// An image name, a container image (an OCI layout directory or tar, or `docker save` output; append `:TAG` if it
+    /// holds several), or a kernel file (vmlinux or bzImage).
+    #[arg(value_name = "IMAGE|CONTAINER|KERNEL", required_unless_present = "spec", value_parser = NonEmptyStringValueParser::new())]
+    what: Option<String>,
+    /// Read settings from a machine file. Command-line options extend or override it.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    spec: Option<PathBuf>,
+    /// Run in the background, and print the machine's name once its services are running.
+    #[arg(long, short, conflicts_with = "console")]
+    detach: bool,
+    /// Name and hostname of the machine [default: generated]
+    #[arg(long)]
+    name: Option<NodeName>,
+    /// Backend: auto, qemu, firecracker or namespace. namespace needs root and starts in under a second, without VM
+    /// isolation
+    #[arg(long, value_parser = backend_choice)]
+    backend: Option<BackendChoice>,
+    /// Number of CPUs, or a percentage of the host's, such as 50% [default: 1]
+    #[arg(long, value_name = "N|P%")]
+    cpus: Option<Cpus>,
+    /// Memory size, or a percentage of the host's (at least 64MiB) [default: 512MiB]
+    #[arg(long, value_name = "SIZE|P%")]
+    memory: Option<Memory>,
+    /// Attach a disk image or block device; may be repeated. The format is raw, or qcow2 if the name ends in .qcow2.
+    ///
+    /// Append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for asynchronous I/O.
+    #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
+    disks: Vec<DiskWord>,
+    /// Persist changes to the image in this root disk file, which is created if missing [default: a managed file with
+    /// -d, otherwise memory]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    keep: Option<PathBuf>,
+    /// Size of a new root disk; the file is sparse [default: 20GiB]
+    #[arg(long, value_name = "SIZE")]
+    keep_size: Option<Bytes>,
+    /// Add a NIC: `user` for internet access, `switch:SOCKET`, the name of a tap device, or `none`; may be repeated
+    /// [default: user]
+    ///
+    /// Append `:mtu=1400` to set the MTU. On Firecracker, `:rx=10MiB/s`, `:tx=10MiB/s`, `:rx-ops=500/s` and
+    /// `:tx-ops=500/s` set rate limits.
+    #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
+    nics: Vec<String>,
+    /// Forward a host port to the machine; may be repeated.
+    #[arg(long, value_name = "[ADDRESS:]PORT:PORT[/udp]")]
+    publish: Vec<PublishWord>,
+    /// Serve this JSON object to the guest at 169.254.169.254; it may contain secrets.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    metadata: Option<PathBuf>,
+    /// Entropy device: `none`, or a rate limit such as 64KiB/s [default: unlimited]
+    #[arg(long, value_name = "none|RATE")]
+    rng: Option<RngWord>,
+    /// Add a balloon device that reclaims this much memory unless the guest needs it.
+    #[arg(long, value_name = "SIZE")]
+    balloon: Option<Bytes>,
+    /// Create a Unix socket that connects to the guest's vsock ports (Firecracker only)
+    #[arg(long, value_name = "SOCKET", value_hint = ValueHint::FilePath)]
+    vsock: Option<PathBuf>,
+    /// QEMU machine type [default: q35 with KVM, pc under emulation]
+    #[arg(long, value_name = "pc|q35")]
+    machine_type: Option<MachineType>,
+    /// Add a display, which `stead machine screenshot` can capture (QEMU only)
+    #[arg(long)]
+    screen: bool,
+    /// Rate limit for console output, such as 1MiB/s; excess output is dropped (Firecracker only)
+    #[arg(long, value_name = "RATE")]
+    console_rate: Option<ConsoleRate>,
+    /// Run the VMM in a chroot jail as a dedicated user, or as the given user (Firecracker only; needs root)
+    #[arg(long, value_name = "UID:GID", num_args = 0..=1, require_equals = true, default_missing_value = "auto")]
+    jail: Option<JailWord>,
+    /// The initrd to boot the kernel with.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    initrd: Option<PathBuf>,
+    /// Kernel command line. Without `root=` or an initrd, the first disk is the root file system.
+    #[arg(long, value_name = "WORDS", allow_hyphen_values = true)]
+    cmdline: Option<String>,
+    /// Append console output to this file instead of printing it, or serve the console on a Unix socket with
+    /// `socket:PATH`.
+    #[arg(long, value_name = "FILE|socket:PATH", value_hint = ValueHint::FilePath)]
+    console: Option<PathBuf>,
+    /// Seconds to wait for a clean shutdown before killing the machine [default: 30]
+    #[arg(long, value_name = "SECONDS")]
+    grace: Option<u32>,
+    /// Restore from a boot snapshot instead of booting. The snapshot is created on first use.
+    #[arg(long)]
+    fork: bool,
+    /// A command to run in the machine, replacing a container's own. Standard streams, signals and the exit code are
+    /// passed through.
+    #[arg(last = true, value_name = "PROGRAM")]
+    command: Vec<String>,
+    /// Print the resolved machine and the commands that would run it as JSON, without starting it.
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Parses the value of `--backend`.
+fn backend_choice(word: &str) -> Result<BackendChoice, String> {
+    serde_json::from_value(word.into()).map_err(|e| e.to_string())
+}
+
+/// The output of `--dry-run`.
+#[derive(Serialize)]
+struct DryRun<'a> {
+    backend: Backend,
+    machine: &'a Vm,
+    #[serde(flatten)]
+    script: LaunchPlan,
+}
+
+impl Run for Start {
+    fn run(self, app: &App) -> Result<Exit> {
+        let console = self.console.clone();
+        let (dry_run, detach) = (self.dry_run, self.detach);
+        let (file, base) = self.file(app)?;
+        let place = alone::TempMachineDir::new(&app.context.temp_dir)?;
+        let name = match &file.name {
+            Some(name) => name.clone(),
+            // Derive the name from the root disk, so that the machine has the same name on each run.
+            None => match file.keep.as_deref().and_then(named_after) {
+                Some(name) => name,
+                None => place.name()?,
+            },
+        };
+        let facts = backend::observe(&app.host.state_dir);
+        let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
+        let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
+        let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
+        let mut origin = with_spinner(app, |progress| BootSource::find(&app.host, &file, &base, progress))?;
+        let leads_by_passt =
+            |port: &PublishWord| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
+        if file.publish.iter().any(leads_by_passt) && !passt::keeps_connections() {
+            app.output.print_err(
+                "warning: this version of passt drops published connections after 80 s; the version in \
+                 Debian 13 fixes this",
+            );
+        }
+        let on_this_kernel =
+            matches!(file.backend, BackendChoice::Fixed(backend) if !backend.has_kernel()) && !dry_run;
+        if on_this_kernel && !detach {
+            // A namespace machine has no serial console, so run a shell through the agent.
+            origin.program.get_or_insert_with(|| Program {
+                command: LOGIN_SHELL.map(str::to_owned).to_vec(),
+                environment: app
+                    .context
+                    .terminal_type
+                    .iter()
+                    .map(|t| ("TERM".to_owned(), t.clone()))
+                    .collect(),
+                directory: "/root".to_owned(),
+                ..Program::default()
+            });
+        }
+        if detach && !dry_run {
+            drop(place);
+            return detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
+        }
+        if let Some(program) = origin.program.take().filter(|_| !dry_run) {
+            if console.is_some() {
+                return Err(Error::bad_input_hint(
+                    "--console cannot be used with a command, whose output goes to standard output",
+                    "redirect the output with `> FILE`, or omit the command",
+                ));
+            }
+            drop(place);
+            let request = MachineRecord { attended: true, ..MachineRecord::new(file, base, origin) };
+            let machine = Detached::create(&app.host, &facts, &name, &request)?;
+            return attended(app, &facts, machine, program);
+        }
+        let wanted = MachineParams {
+            file: &file,
+            base: &base,
+            name: &name,
+            dir: place.path(),
+            image: origin.image.as_ref(),
+            console: alone::Console::Shell(size),
+            agent: None,
+            member: None,
+            serials: None,
+        };
+        let machine = ResolvedMachine::resolve(&app.host, &facts, wanted)?;
+        if dry_run {
+            let VmSpec { backend, vm } = &machine.spec;
+            let script = backend::launch_plan(*backend, vm)?;
+            app.output.json(&DryRun { backend: *backend, machine: vm, script })?;
+            return Ok(Exit::SUCCESS);
+        }
+        machine.check_host(&facts)?;
+        let console = Console::open(app, &machine, console.as_deref())?;
+        if machine.root_disk_has_other_image() {
+            app.output.print_err(
+                "warning: the root disk was created from a different build of the image; files modified on \
+                 it hide their newer versions",
+            );
+        }
+        machine.write()?;
+        match run(app, &machine, &console) {
+            Err(MachineError::Panicked { name }) => {
+                app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
+                Ok(PANICKED)
+            }
+            ended => Ok(ended.map(|()| Exit::SUCCESS)?),
+        }
+    }
+}
+
+/// Creates and starts a background machine, and waits until it is ready.
+fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &MachineRecord) -> Result<Exit> {
+    let machine = Detached::create(&app.host, facts, name, request)?;
+    let started = machine.start(&app.host, facts);
+    if let Err(e) = started {
+        // The machine holds no data yet.
+        machine.remove(true)?;
+        return Err(e.into());
+    }
+    let up = match app.block_on(super::start::wait(app, &machine)) {
+        Err(e) if !machine.has_console_output() => {
+            // The machine never ran, so remove it to free the name.
+            machine.clone().remove(true)?;
+            Err(e.without_hint())
+        }
+        up => up,
+    };
+    match up? {
+        true => {
+            app.output.print(format!("{name}\n"))?;
+            Ok(Exit::SUCCESS)
+        }
+        false => {
+            machine.remove(true)?;
+            Err(Error::interrupted(format!("interrupted; removed machine {name}")))
+        }
+    }
+}
+
+/// Runs `program` in a temporary machine, and removes the machine afterwards.
+fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -> Result<Exit> {
+    let ended = machine.start(&app.host, facts).map_err(Error::from).and_then(|()| {
+        if !app.block_on(super::start::wait(app, &machine)).map_err(Error::without_hint)? {
+            return Err(Error::interrupted("interrupted"));
+        }
+        let request = ExecRequest {
+            command: program.launch_command("as"),
+            environment: program.environment,
+            cwd: None,
+            tty: exec::is_interactive(app).then(exec::terminal_size),
+        };
+        exec::run_to_exit(app, &machine.agent()?, &request)
+    });
+    let has_panicked = ended.is_err() && machine.has_panicked();
+    // Shut down cleanly, because the machine may write to persistent disks.
+    let stopped = machine.stop(has_panicked);
+    let name = machine.name().clone();
+    machine.remove(true)?;
+    stopped?;
+    if has_panicked {
+        app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
+        return Ok(PANICKED);
+    }
+    ended
+}
+
+/// Derives a machine name from a file name.
+fn named_after(file: &Path) -> Option<NodeName> {
+    NodeName::new(file.file_stem()?.to_str()?.to_lowercase()).ok()
+}
+
+impl Start {
+    /// Merges the machine file and the command-line options. Also returns the base directory for relative paths.
+    fn file(self, app: &App) -> Result<(MachineFile, PathBuf)> {
+        let mut base = app.context.directory.clone();
+        let mut file = MachineFile::default();
+        if let Some(path) = &self.spec {
+            let (name, text) = read_text(app, path)?;
+            file = MachineFile::from_yaml(&name, &text)?;
+            if let Some(dir) = app.context.absolute(path).parent().filter(|_| name != "-") {
+                base = dir.to_owned();
+            }
+            if let Some(home) = app.context.tilde(&base) {
+                home.machine(&mut file);
+            }
+        }
+        // Paths on the command line are relative to the current directory, not to the machine file.
+        let here = |path: &Path| app.context.absolute(path);
+        if let Some(what) = self.what {
+            (file.image, file.container, file.kernel) = (None, None, None);
+            if let Some(archive) = archive(app, &what) {
+                file.container = Some(archive);
+            } else if is_image(app, &what) {
+                file.image = what.parse().ok();
+            } else if let Some(container) = container::parse_reference(&what, here) {
+                file.container = Some(container);
+            } else if here(what.as_ref()).exists() {
+                file.kernel = Some(here(what.as_ref()));
+            } else {
+                return Err(Error::bad_input_hint(
+                    format!("image or file {what} not found"),
+                    "list the images with `stead image ls`, or pass the path of a container image or kernel",
+                ));
+            }
+        }
+        let flags = [
+            ("cmdline", "--cmdline", self.cmdline.is_some()),
+            ("keep_size", "--keep-size", self.keep_size.is_some()),
+            ("metadata", "--metadata", self.metadata.is_some()),
+            ("nics", "--nic", !self.nics.is_empty()),
+            ("rng", "--rng", self.rng.is_some()),
+        ];
+        file.backend = self.backend.unwrap_or(file.backend);
+        if !self.command.is_empty() {
+            file.command = self.command;
+        }
+        file.name = self.name.or(file.name);
+        file.cpus = self.cpus.or(file.cpus);
+        file.memory = self.memory.or(file.memory);
+        file.initrd = self.initrd.map(|path| here(&path)).or(file.initrd);
+        file.cmdline = self.cmdline.or(file.cmdline);
+        file.keep = self.keep.map(|path| here(&path)).or(file.keep);
+        file.keep_size = self.keep_size.or(file.keep_size);
+        file.grace = self.grace.or(file.grace);
+        if self.fork {
+            file.fork = Some(true);
+        }
+        file.metadata = self.metadata.map(|path| here(&path)).or(file.metadata);
+        file.rng = self.rng.or(file.rng);
+        file.balloon = self.balloon.or(file.balloon);
+        file.vsock = self.vsock.map(|path| here(&path)).or(file.vsock);
+        file.machine_type = self.machine_type.or(file.machine_type);
+        file.screen |= self.screen;
+        file.console_rate = self.console_rate.or(file.console_rate);
+        file.jail = self.jail.or(file.jail);
+        file.disks.extend(self.disks.into_iter().map(|disk| DiskWord { path: here(&disk.path), ..disk }));
+        file.publish.extend(self.publish);
+        if matches!(&self.nics[..], [only] if only.eq_ignore_ascii_case("none")) {
+            file.nics = Some(Vec::new());
+        } else if !self.nics.is_empty() {
+            let nics: Result<Vec<NicWord>, _> = self.nics.iter().map(|word| word.parse()).collect();
+            let nics = nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?;
+            file.nics = Some(nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect());
+        }
+        // Opening a named pipe would block.
+        let disks = file.disks.iter().map(|disk| &disk.path);
+        for path in
+            disks.chain(&file.kernel).chain(&file.initrd).chain(&file.keep).map(|path| base.join(path))
+        {
+            if path.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
+                return Err(Error::bad_input(format!("{} is a named pipe, not a file", path.display())));
+            }
+        }
+        // Skip this for an invalid file, whose error is reported later and is more important.
+        for unused in file.unused_keys(self.detach).into_iter().filter(|_| file.check().is_ok()) {
+            match flags.iter().find(|(key, _, is_given)| *is_given && *key == unused.key) {
+                Some((_, flag, _)) => {
+                    return Err(Error::bad_input(format!("{flag} has no effect: {}", unused.reason)));
+                }
+                None => app.output.print_err(format_args!("warning: {unused}")),
+            }
+        }
+        Ok((file, base))
+    }
+}
+
+/// Returns the archive of the container image `what`, if the store has one by that name.
+fn archive(app: &App, what: &str) -> Option<OciBase> {
+    let store = app.host.store().ok()?;
+    let (_, manifest) = store.manifest(&what.parse().ok()?).ok()?;
+    let path = store.blob(&manifest.container?.archive.digest);
+    Some(OciBase { path: path.display().to_string(), reference: None })
+}
+
+fn is_image(app: &App, what: &str) -> bool {
+    let Ok(name) = what.parse::<ImageName>() else { return false };
+    app.host.store().is_ok_and(|store| store.manifest(&name).is_ok())
+}
+
+/// Where the serial console of a foreground machine is connected.
+enum Console {
+    /// To this process's standard streams.
+    Stdio,
+    /// Output is appended to a file.
+    File(PathBuf),
+    /// To a Unix socket.
+    Socket(ConsoleSocket),
+}
+
+impl Console {
+    fn open(app: &App, machine: &ResolvedMachine, word: Option<&Path>) -> Result<Self> {
+        let Some(word) = word else { return Ok(Self::Stdio) };
+        if let Some(socket) = word.to_str().and_then(|word| word.strip_prefix("socket:")) {
+            let served = ConsoleSocket::listen(&app.context.absolute(Path::new(socket)));
+            return Ok(Self::Socket(served.map_err(|e| Error::bad_input(chain(&e)))?));
+        }
+        let path = app.context.absolute(word);
+        machine.check_log(&path)?;
+        Ok(Self::File(path))
+    }
+}
+
+/// Runs the machine in the foreground until it exits.
+fn run(app: &App, machine: &ResolvedMachine, console: &Console) -> Result<(), MachineError> {
+    let name = &machine.spec.vm.name;
+    let failed = |source| MachineError::Start { name: name.clone(), source };
+    let terminal = match console {
+        Console::File(path) => {
+            Terminal::new(File::options().append(true).create(true).open(path).at("write", path)?)
+        }
+        Console::Socket(served) => Terminal::new(served.screen()),
+        Console::Stdio => Terminal::new(Screen(app.output.out())),
+    }
+    .map_err(failed)?;
+    let is_interactive = app.context.terminals.stdin && matches!(console, Console::Stdio);
+    match console {
+        Console::Stdio if is_interactive => {
+            app.output.print_err(format_args!("stead: starting machine {name}; press Ctrl-] to stop it"));
+        }
+        Console::File(path) if app.context.terminals.stdin => {
+            app.output.print_err(format_args!(
+                "stead: starting machine {name}, logging its console to {}; press Ctrl-C to stop it",
+                path.display()
+            ));
+        }
+        Console::Socket(served) if app.context.terminals.stdin => {
+            app.output.print_err(format_args!(
+                "stead: starting machine {name}, serving its console at {}; press Ctrl-C to stop it",
+                served.path().display()
+            ));
+        }
+        _ => {}
+    }
+    let raw = if is_interactive { RawMode::enter().ok() } else { None };
+    match console {
+        Console::File(_) => {}
+        Console::Socket(served) => {
+            served.forward_input(terminal.keyboard().map_err(failed)?).map_err(failed)?
+        }
+        Console::Stdio => {
+            let keyboard = terminal.keyboard().map_err(failed)?;
+            // The thread is never joined, because a read from stdin can block forever.
+            thread::Builder::new()
+                .name("keyboard".to_owned())
+                .spawn(move || forward_stdin(keyboard, is_interactive))
+                .map_err(failed)?;
+        }
+    }
+    let ended = supervise::run_foreground(&machine.spec, &terminal);
+    terminal.finish();
+    drop(raw);
+    ended
+}
+
+/// Standard output, wrapped to stop the machine if a write fails.
+struct Screen(Stream);
+
+impl Screen {
+    fn or_stop<T>(result: io::Result<T>) -> io::Result<T> {
+        result.inspect_err(|_| {
+            let _ = kill_process(getpid(), Signal::TERM);
+        })
+    }
+}
+
+impl Write for Screen {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Self::or_stop(self.0.write(bytes))
+    }
+    fn flush(&mut self) -> io::Result<()> {
+        Self::or_stop(self.0.flush())
+    }
+}
+
+/// Copies stdin to the console. On a terminal, Ctrl-] stops the machine.
+fn forward_stdin(mut keyboard: impl Write, is_interactive: bool) {
+    let mut buffer = [0; 4096];
+    while let Ok(n @ 1..) = io::stdin().read(&mut buffer) {
+        let mut typed = &buffer[..n];
+        if let Some(at) = typed.iter().position(|byte| is_interactive && *byte == ESCAPE) {
+            let _ = kill_process(getpid(), Signal::INT);
+            typed = &typed[..at];
+        }
+        if keyboard.write_all(typed).is_err() {
+            return;
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! `stead machine ssh-config`.
+
+use crate::{
+    ansible::{check_ssh_path, ssh_quote},
+    cli::{App, Exit, Run},
+    error::{Error, Result},
+};
+use clap::Args;
+use std::{
+    fmt::Write,
+    fs,
+    path::{Path, PathBuf},
+};
+use stead_cluster::{alone::detached::Detached, state::files};
+use stead_model::NodeName;
+use stead_os::Program;
+
+const SSH_PORT: u16 = 22;
+
+/// Print an ssh configuration for a machine.
+///
+/// With it, ssh, scp, rsync and editors can connect by the machine's name. No published port, password or personal key
+/// is needed, because the agent starts an SSH server for each connection. The image must include openssh-server.
+///
+/// Example: stead machine ssh-config web >> ~/.ssh/config; ssh web
+#[derive(Debug, Args)]
+pub struct SshConfig {
+    /// Name of the machine.
+    name: NodeName,
+}
+
+impl Run for SshConfig {
+    fn run(self, app: &App) -> Result<Exit> {
+        let machine = Detached::find(&app.host, &self.name)?;
+        let summary = machine.summary()?;
+        let mut text = format!("Host {}\n    User root\n", self.name);
+        let published = summary.publish.iter().find(|port| port.port == SSH_PORT && !port.udp);
+        match (machine.agent(), published) {
+            // A published port 22 means that the user runs their own SSH server.
+            (_, Some(port)) => {
+                let _ = writeln!(text, "    HostName {}\n    Port {}", port.listen.ip(), port.listen.port());
+            }
+            (Ok(_), None) => {
+                let key = key(&machine)?;
+                let words: [&Path; 2] = [&app.context.exe, &app.host.state_dir];
+                for path in [words[0], words[1], &key] {
+                    check_ssh_path(path)?;
+                }
+                let ([exe, state_dir], key) = (words.map(for_shell), ssh_quote(&key));
+                // Host key checking adds nothing here, because the agent connection uses mutual TLS.
+                let _ = writeln!(
+                    text,
+                    "    ProxyCommand {exe} --state-dir {state_dir} machine ssh-server {}\n    IdentityFile {key}\n    IdentitiesOnly yes\n    StrictHostKeyChecking no\n    UserKnownHostsFile /dev/null\n    LogLevel ERROR",
+                    self.name
+                );
+            }
+            (Err(e), None) => return Err(e.into()),
+        }
+        app.output.print(text)?;
+        Ok(Exit::SUCCESS)
+    }
+}
+
+/// Quotes a path for a `ProxyCommand`, which ssh passes to a shell.
+fn for_shell(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('%', "%%").replace('\'', r"'\''"))
+}
+
+/// Returns the machine's SSH client key, generating it if needed.
+pub fn key(machine: &Detached) -> Result<PathBuf> {
+    let dir = machine.dir().join("ssh");
+    let key = dir.join("key");
+    if !key.with_extension("pub").exists() {
+        files::private_dir(&dir)?;
+        // Remove a private key whose public key is missing.
+        let _ = fs::remove_file(&key);
+        Program::new("ssh-keygen")
+            .args(["-q", "-t", "ed25519", "-N", "", "-C", "stead", "-f"])
+            .arg(&key)
+            .run()
+            .map_err(|e| Error::failed(format!("cannot generate an SSH key: {}", stead_os::chain(&e))))?;
+    }
+    Ok(key)
+}

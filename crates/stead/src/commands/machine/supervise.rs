@@ -1,0 +1,36 @@
+//! `stead machine supervise`: the background process that supervises one machine.
+
+use crate::{
+    cli::{App, Exit, Run},
+    commands::read_spec,
+    error::Result,
+};
+use clap::Args;
+use std::path::PathBuf;
+use stead_machine::supervise;
+
+/// Supervise a machine until it exits (internal).
+#[derive(Debug, Args)]
+#[command(hide = true)]
+pub struct Supervise {
+    /// Path of the machine spec.
+    file: PathBuf,
+    /// The machine is standalone, not a cluster node.
+    #[arg(long)]
+    alone: bool,
+    /// Stop the machine when the command that started it exits.
+    #[arg(long)]
+    tied: bool,
+}
+
+impl Run for Supervise {
+    fn run(self, app: &App) -> Result<Exit> {
+        stead_os::process_state::reset();
+        stead_os::process_state::raise_open_file_limit();
+        match self.alone {
+            true => supervise::run_standalone(&read_spec(app, &self.file)?, self.tied)?,
+            false => supervise::run(read_spec(app, &self.file)?)?,
+        }
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,25 @@
+//! `stead man`.
+
+use crate::{
+    cli::{App, Cli, Exit, Run},
+    error::{Result, ResultExt},
+};
+use clap::{Args, CommandFactory, ValueHint};
+use std::{fs, path::PathBuf};
+
+/// Generate man pages.
+#[derive(Debug, Args)]
+pub struct Man {
+    /// Output directory.
+    #[arg(value_hint = ValueHint::DirPath)]
+    dir: PathBuf,
+}
+
+impl Run for Man {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (dir, name) = (app.context.absolute(&self.dir), self.dir.display());
+        fs::create_dir_all(&dir).input_context(format!("cannot create directory {name}"))?;
+        clap_mangen::generate_to(Cli::command(), &dir).context(format!("cannot write to {name}"))?;
+        Ok(Exit::SUCCESS)
+    }
+}

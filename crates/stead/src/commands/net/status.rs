@@ -1,0 +1,55 @@
+//! `stead net status`.
+
+use super::faults;
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    output::{size, table},
+};
+use clap::Args;
+use stead_cluster::{lab, lab::Lab};
+use stead_model::ClusterName;
+
+/// Show the traffic and faults on a cluster's links.
+#[derive(Debug, Args)]
+pub struct Status {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Status {
+    fn run(self, app: &App) -> Result<Exit> {
+        let lab = Lab::open(&app.host, &self.cluster)?;
+        lab.require_up()?;
+        let traffic = lab::traffic(&lab)?;
+        let state = lab.faults();
+        let mut rows = Vec::new();
+        let mut list = Vec::new();
+        for wire in lab.wires() {
+            let (sent, got) = traffic.get(&wire.name).copied().unwrap_or_default();
+            let bad = state.wires.iter().find(|bad| bad.wire.device == wire.device);
+            rows.push(vec![
+                wire.name.clone(),
+                wire.bridge.clone(),
+                size(sent),
+                size(got),
+                bad.map_or_else(|| "none".to_owned(), |bad| faults(&bad.faults)),
+                bad.map(|bad| bad.backend.to_string()).unwrap_or_default(),
+            ]);
+            list.push(serde_json::json!({
+                "link": wire.name, "network": wire.bridge, "sent_bytes": sent, "received_bytes": got,
+                "faults": bad.map(|bad| bad.faults), "carried_by": bad.map(|bad| bad.backend)
+            }));
+        }
+        match self.json {
+            true => app.output.json(&list)?,
+            false => {
+                app.output.print(table(&["LINK", "NETWORK", "SENT", "RECEIVED", "FAULTS", ""], &rows))?
+            }
+        }
+        Ok(Exit::SUCCESS)
+    }
+}

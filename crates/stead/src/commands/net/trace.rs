@@ -1,0 +1,65 @@
+//! `stead net trace`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use std::time::Duration;
+use stead_cluster::{lab, lab::TracedPath};
+use stead_model::{ClusterName, faults::parse_time};
+
+/// Trace a packet from one node to another, and show the return path if it differs.
+///
+/// Sends a real packet and follows it across every link. With `--connections`, sends several from different ports and
+/// counts them per path. Exits with 1 if a packet is lost.
+///
+/// Example: stead net trace diamond node1 tester1 --connections 16
+#[derive(Debug, Args)]
+pub struct Trace {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// Source node.
+    from: String,
+    /// Destination: a node, `NODE:NETWORK` or an address.
+    to: String,
+    /// Number of packets to send, each from a different port.
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    connections: u32,
+    /// How long to wait for more packets before counting the missing ones as lost.
+    #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse_time)]
+    wait: u64,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+impl Run for Trace {
+    fn run(self, app: &App) -> Result<Exit> {
+        let wait = Duration::from_micros(self.wait);
+        let paths = app.block_on(async {
+            let paths = lab::trace(&app.host, &self.cluster, &self.from, &self.to, self.connections, wait);
+            Ok(paths.await?)
+        })?;
+        let arrives = !paths.is_empty() && paths.iter().all(|path| path.arrives);
+        if self.json {
+            app.output.json(&paths)?;
+        } else {
+            app.output.print(paths.iter().map(|path| text(path, self.connections)).collect::<String>())?;
+            if paths.is_empty() {
+                app.output.print_err(format_args!("{}: no packet left the node", self.from));
+            }
+        }
+        Ok(Exit::success_if(arrives))
+    }
+}
+
+fn text(path: &TracedPath, connections: u32) -> String {
+    let share = if connections > 1 { format!("{:>4}  ", path.connections) } else { String::new() };
+    let took = format!("{}.{:03} ms", path.took_us / 1000, path.took_us % 1000);
+    let mut text = format!("{share}{}  ({took})\n", path.text());
+    if let Some(back) = path.asymmetric_return() {
+        text += &format!("{}back: {back}\n", " ".repeat(share.len()));
+    }
+    text
+}

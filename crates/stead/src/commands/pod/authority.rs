@@ -1,0 +1,48 @@
+//! `stead pod authority`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::{Args, ValueHint};
+use std::path::PathBuf;
+use stead_model::ClusterName;
+use stead_pod::{ca, kubernetes};
+
+/// Create the certificate authority (CA) for a cluster of pods, if it does not exist.
+///
+/// The CA consists of `tls.crt` and `tls.key`. Mount it into every pod of the cluster, and keep it private otherwise.
+#[derive(Debug, Args)]
+pub struct Authority {
+    /// Directory to store the CA in.
+    #[arg(value_hint = ValueHint::DirPath, required_unless_present = "secret")]
+    folder: Option<PathBuf>,
+    /// Store the CA in this Secret in the current pod's Kubernetes namespace, instead of a directory.
+    #[arg(long, value_name = "NAME", conflicts_with = "folder")]
+    secret: Option<String>,
+    /// Name of the cluster.
+    #[arg(long, default_value = "stead")]
+    cluster: ClusterName,
+}
+
+impl Run for Authority {
+    fn run(self, app: &App) -> Result<Exit> {
+        let (location, is_new) = match (&self.folder, &self.secret) {
+            (Some(folder), _) => {
+                let folder = app.context.absolute(folder);
+                let (_, is_new) = ca::ensure(&folder, &self.cluster)?;
+                (folder.display().to_string(), is_new)
+            }
+            (None, secret) => {
+                let secret = secret.clone().unwrap_or_default();
+                let generate = || ca::generate(&self.cluster);
+                let is_new =
+                    app.block_on(async { Ok(kubernetes::ensure_ca_secret(&secret, generate).await?) })?;
+                (format!("Secret {secret}"), is_new)
+            }
+        };
+        app.output
+            .print_err(format_args!("{location}: {}", if is_new { "created" } else { "already exists" }));
+        Ok(Exit::SUCCESS)
+    }
+}

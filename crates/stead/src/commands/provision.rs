@@ -1,0 +1,254 @@
+//! `stead provision`.
+
+use super::{
+    fleet::{LaunchArgs, PolicyFile, Target, directory, event_text},
+    read_text,
+};
+use crate::{
+    ansible,
+    ansible::Host,
+    cli::{App, Exit, Run},
+    error::{Error, Result},
+    fleet_work::clock,
+    input::{MAX_LARGE_BYTES, read_text_within},
+    member_shell::ShellArgument,
+    ssh_link,
+};
+use clap::{Args, ValueHint};
+use serde_json::json;
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_fleet::provision::{ProvisionOptions, Script, Step, Task};
+use stead_incus::Printed;
+use stead_model::instance::GROUP;
+use stead_placement::snapshot::InstanceId;
+use tokio::sync::watch;
+
+/// Provision an instance: place it, run a bootstrap script once, and configure it with Ansible.
+///
+/// The instance must already exist, for example from Terraform, unless --create is given. Completed steps are skipped,
+/// so a second run repeats only Ansible. Exit codes: 0 on success, 1 if a step failed and retrying may help, 2 if
+/// retrying cannot help.
+///
+/// By default Ansible connects through the engine, so the instance needs Python but no SSH server. With --wait-ssh it
+/// connects over SSH, and verifies the host keys against those read through the engine. Arguments after `--` are passed
+/// to ansible-playbook.
+///
+/// Example: stead provision web1 --remote lab --create debian-12-managed --ansible site.yml
+#[derive(Debug, Args)]
+pub struct Provision {
+    /// Name of the instance.
+    instance: String,
+    #[command(flatten)]
+    target: Target,
+    /// Create the instance from this image if it does not exist. The image may be on the cluster or in the local store.
+    #[arg(long, value_name = "IMAGE")]
+    create: Option<String>,
+    #[command(flatten)]
+    described: LaunchArgs,
+    /// Do not move the instance. By default, an instance that was never provisioned is moved to the best member.
+    #[arg(long)]
+    stay: bool,
+    /// Run this script in the instance, unless it has already run there.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    bootstrap: Option<PathBuf>,
+    /// Run the bootstrap script even if it has already run.
+    #[arg(long, requires = "bootstrap")]
+    again: bool,
+    /// Authorize this SSH key for root: installs FILE.pub in the instance and logs in with FILE. Keys are never
+    /// downloaded.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    ssh_key: Option<PathBuf>,
+    /// Wait until root can log in over SSH, and connect Ansible that way.
+    #[arg(long)]
+    wait_ssh: bool,
+    /// Run this Ansible playbook against the instance.
+    #[arg(long, value_name = "PLAYBOOK", value_hint = ValueHint::FilePath)]
+    ansible: Option<PathBuf>,
+    /// Add the instance to this Ansible group, in addition to its `user.stead.group`; may be repeated.
+    #[arg(long, value_name = "NAME", requires = "ansible")]
+    group: Vec<String>,
+    /// Seconds to wait for the instance to start, and again for its SSH server.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    patience: u32,
+    #[command(flatten)]
+    shell: ShellArgument,
+    #[command(flatten)]
+    policy: PolicyFile,
+    /// Print the steps without running them.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// Arguments for ansible-playbook.
+    #[arg(last = true, value_name = "ARGUMENT", requires = "ansible")]
+    arguments: Vec<String>,
+}
+
+impl Run for Provision {
+    fn run(self, app: &App) -> Result<Exit> {
+        // Validate all inputs before changing anything.
+        let key = self.ssh_key.as_deref().map(|file| Key::read(app, file)).transpose()?;
+        let options = self.options(app, key.as_ref())?;
+        let policy = self.policy.read(app)?;
+        let placement = self.described.into_options()?;
+        let files = options.image.as_deref().and_then(|image| local_image_files(app, image));
+        let id = InstanceId { project: placement.project.clone(), name: self.instance };
+        app.block_on(async {
+            let client = self.target.client(app).await?;
+            let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
+            let task = Task {
+                client: &client,
+                instance: &id,
+                options: &options,
+                launch: &placement,
+                files: files.as_ref(),
+                policy: &policy,
+                shell: shell.as_ref(),
+                journals: &directory(app),
+                by: &crate::fleet_work::operator(app),
+                timeout: Duration::from_secs(self.patience.into()),
+            };
+            if self.dry_run {
+                let steps = self.target.with_quorum(app, task.plan(&|who| app.output.print_err(who))).await?;
+                return show(app, &id, &steps, self.json);
+            }
+            let host = Host::new(app, &ssh_link::InstanceConnection { target: self.target, id: id.clone() })?;
+            let steps = provision(app, &task, &host, key.as_ref(), self.group, &self.arguments).await?;
+            let now = task.fetch().await?;
+            let addresses = now.global_addresses();
+            match self.json {
+                true => app.output.json(&json!({
+                    "instance": id, "member": now.location, "addresses": addresses, "steps": steps,
+                }))?,
+                false => app.output.print(format!("{id} is ready: {}\n", addresses.join(", ")))?,
+            }
+            Ok(Exit::SUCCESS)
+        })
+    }
+}
+
+/// Runs all provisioning steps, and returns them.
+async fn provision(
+    app: &App,
+    task: &Task<'_>,
+    host: &Host,
+    key: Option<&Key>,
+    mut groups: Vec<String>,
+    arguments: &[String],
+) -> Result<Vec<Step>> {
+    let (_stop, stopping) = watch::channel(false);
+    let steps = task.place(&clock, stopping, &|event| app.output.print_err(event_text(event))).await?;
+    task.wait_until_ready().await?;
+    groups.extend(task.fetch().await?.setting(GROUP).map(str::to_owned));
+    let mut connection = host.exec_variables();
+    for step in &steps {
+        match step {
+            Step::Create { .. } | Step::Move { .. } | Step::Start => continue,
+            _ => app.output.print_err(format_args!("{}: {step}", task.instance)),
+        }
+        match (step, &task.options.script, &task.options.key) {
+            (Step::Bootstrap { .. }, Some(script), _) => {
+                task.bootstrap(script, |piece| forward_output(app, &piece)).await?
+            }
+            (Step::Authorise, _, Some(key)) => task.authorize(key).await?,
+            (Step::AwaitSsh, ..) => {
+                connection = host.wait_for_ssh(task, key.map(|key| key.identity.as_path())).await?
+            }
+            (Step::Ansible { playbook }, ..) => host.play(playbook, &groups, &connection, arguments).await?,
+            _ => {}
+        }
+    }
+    Ok(steps)
+}
+
+impl Provision {
+    /// Builds the provisioning options, reading the input files and checking that Ansible is installed.
+    fn options(&self, app: &App, key: Option<&Key>) -> Result<ProvisionOptions> {
+        if let Some(option) = self.described.option_for_new().filter(|_| self.create.is_none()) {
+            return Err(Error::bad_input(format!("{option} describes a new instance and requires --create")));
+        }
+        let script =
+            self.bootstrap.as_deref().map(|file| read_text_within(app, file, MAX_LARGE_BYTES)).transpose()?;
+        if let Some((name, text)) = &script
+            && text.split_once('\n').is_some_and(|(first, _)| first.ends_with('\r'))
+        {
+            return Err(Error::bad_input(format!(
+                "{name} has Windows (CRLF) line endings; convert it with dos2unix"
+            )));
+        }
+        let playbook = self.ansible.as_deref().map(|file| app.context.absolute(file));
+        if let (Some(typed), false) = (&self.ansible, playbook.as_deref().is_none_or(Path::is_file)) {
+            return Err(Error::bad_input(format!("playbook {} not found", typed.display())));
+        }
+        if playbook.is_some() {
+            ansible::find_ansible_playbook()?;
+        }
+        Ok(ProvisionOptions {
+            image: self.create.clone(),
+            no_move: self.stay,
+            script: script.map(|(_, text)| Script::new(text.into_bytes())),
+            rerun: self.again,
+            key: key.map(|key| key.public.clone()),
+            ssh: self.wait_ssh,
+            playbook,
+        })
+    }
+}
+
+/// The SSH key given with `--ssh-key`.
+struct Key {
+    /// The identity file for ssh: a private key, or a public key whose private key is in ssh-agent.
+    identity: PathBuf,
+    /// The public key as one `authorized_keys` line.
+    public: String,
+}
+
+impl Key {
+    fn read(app: &App, file: &Path) -> Result<Self> {
+        let is_public = file.extension().is_some_and(|extension| extension == "pub");
+        let mut public = file.as_os_str().to_owned();
+        public.push(if is_public { "" } else { ".pub" });
+        let (name, text) = read_text(app, Path::new(&public))?;
+        let public = text.trim();
+        if public.lines().count() != 1 || public.split_whitespace().count() < 2 || public.contains("PRIVATE")
+        {
+            return Err(Error::bad_input(format!("{name} is not an SSH public key")));
+        }
+        let identity = app.context.absolute(file);
+        if !identity.is_file() {
+            return Err(Error::bad_input(format!("SSH key {} not found", file.display())));
+        }
+        Ok(Self { identity, public: public.to_owned() })
+    }
+}
+
+/// Returns the metadata and rootfs files of an instance image, if the local store has one by that name.
+fn local_image_files(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
+    let store = app.host.store().ok()?;
+    let instance = store.manifest(&image.parse().ok()?).ok()?.1.instance?;
+    Some((store.blob(&instance.metadata.digest), store.blob(&instance.rootfs.digest)))
+}
+
+/// Copies the script's output to standard error, keeping standard output for the result.
+fn forward_output(app: &App, piece: &Printed) {
+    let (Printed::Stdout(bytes) | Printed::Stderr(bytes)) = piece;
+    let mut err = app.output.err();
+    let _ = err.write_all(bytes).and_then(|()| err.flush());
+}
+
+fn show(app: &App, id: &InstanceId, steps: &[Step], json: bool) -> Result<Exit> {
+    match json {
+        true => app.output.json(&json!({ "instance": id, "steps": steps }))?,
+        false if steps.is_empty() => app.output.print(format!("{id}: nothing to do\n"))?,
+        false => {
+            let lines = steps.iter().enumerate().map(|(n, step)| format!("{}. {step}\n", n + 1));
+            app.output.print(format!("{id}:\n{}", lines.collect::<String>()))?;
+        }
+    }
+    Ok(Exit::SUCCESS)
+}

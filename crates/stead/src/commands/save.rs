@@ -1,0 +1,40 @@
+//! `stead save`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+    output::size,
+};
+use clap::{Args, ValueHint};
+use std::path::PathBuf;
+use stead_cluster::archive;
+use stead_model::ClusterName;
+
+/// Save a stopped cluster, with its disks and images, to one file.
+///
+/// Start it on this or another host with `stead up --from`. The file contains the cluster's private keys, so keep it
+/// secret.
+///
+/// Example: stead down lab --keep-disks && stead save lab lab.stead
+#[derive(Debug, Args)]
+pub struct Save {
+    /// Cluster name.
+    cluster: ClusterName,
+    /// The file to create. It must not exist.
+    #[arg(value_hint = ValueHint::FilePath)]
+    file: PathBuf,
+}
+
+impl Run for Save {
+    fn run(self, app: &App) -> Result<Exit> {
+        let file = app.context.absolute(&self.file);
+        let bytes = app.block_on(async { Ok(archive::pack(&app.host, &self.cluster, &file).await?) })?;
+        app.output.print(format!(
+            "saved cluster {} to {} ({})\n",
+            self.cluster,
+            self.file.display(),
+            size(bytes)
+        ))?;
+        Ok(Exit::SUCCESS)
+    }
+}

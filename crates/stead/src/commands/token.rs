@@ -1,0 +1,27 @@
+//! `stead token`.
+
+use crate::{
+    cli::{App, Exit, Run},
+    error::Result,
+};
+use clap::Args;
+use stead_cluster::access::token;
+use stead_model::ClusterName;
+
+/// Print a `kubeadm join` command that adds another machine to a Kubernetes cluster as a worker.
+///
+/// The machine must be able to reach the cluster's first network, and needs a container runtime, kubelet and kubeadm.
+/// The token is valid for one day.
+#[derive(Debug, Args)]
+pub struct Token {
+    /// Cluster name.
+    cluster: ClusterName,
+}
+
+impl Run for Token {
+    fn run(self, app: &App) -> Result<Exit> {
+        let command = app.block_on(async { Ok(token::join_command(&app.host, &self.cluster).await?) })?;
+        app.output.print(command + "\n")?;
+        Ok(Exit::SUCCESS)
+    }
+}

@@ -1,0 +1,208 @@
+//! `stead up`, and the report that it shares with `stead scale`.
+
+use super::status;
+use crate::{
+    cli::{App, Exit, Run},
+    error::{Error, Result, ResultExt},
+    progress, systemd_unit,
+};
+use clap::{Args, ValueHint};
+use serde::Serialize;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_cluster::{
+    ClusterError, Plan, Record, archive, down,
+    down::DownMode,
+    status::{ClusterStatus, NodeLine},
+    up as cluster,
+    up::{UpReport, UpRequest},
+};
+use stead_machine::{doctor, doctor::Verdict, host};
+use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
+
+/// How often the rollback of an interrupted first `up` is retried, to catch machines that were still starting.
+const ROLLBACK_RETRIES: u32 = 5;
+const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// Create or update a cluster from a cluster file. Safe to rerun.
+#[derive(Debug, Args)]
+pub struct Up {
+    /// The cluster file, or `-` for stdin.
+    #[arg(value_hint = ValueHint::FilePath, required_unless_present_any = ["from", "all"])]
+    file: Option<PathBuf>,
+    /// Start a cluster from a file written by `stead save`. Only use files that you trust.
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath, conflicts_with_all = ["file", "all", "dry_run"])]
+    from: Option<PathBuf>,
+    /// Start all clusters that were running when this host shut down.
+    #[arg(long, conflicts_with_all = ["file", "dry_run", "json"])]
+    all: bool,
+    /// Print a systemd unit that runs `up --all` at boot, and exit.
+    #[arg(long, requires = "all", conflicts_with_all = ["file", "from"])]
+    unit: bool,
+    /// Print the plan without applying it.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The output of `--dry-run --json`.
+#[derive(Debug, Serialize)]
+struct DryRun {
+    #[serde(flatten)]
+    plan: Plan,
+    /// Omitted for clusters without routers, routes, bonds or VLANs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topology: Option<Topology>,
+}
+
+impl Run for Up {
+    fn run(self, app: &App) -> Result<Exit> {
+        if self.unit {
+            app.output.print(systemd_unit::text(app))?;
+            return Ok(Exit::SUCCESS);
+        }
+        if let Some(file) = &self.from {
+            let shown = format!("cannot read {}", file.display());
+            let file = app.context.absolute(file);
+            file.metadata().input_context(shown)?;
+            let request = app.block_on(async { Ok(archive::unpack(&app.host, &file).await?) })?;
+            return app.block_on(up(app, request, self.json));
+        }
+        let Some(file) = &self.file else { return all(app) };
+        let (name, text) = super::read_text(app, file)?;
+        let spec = crate::input::cluster_file(app, &name, &text)?;
+        // Paths in the file are relative to its directory, or to the working directory for stdin.
+        let file = app.context.absolute(file);
+        let base_dir = file.parent().unwrap_or(Path::new("/")).to_owned();
+        if let Some((key, path)) = spec.files().into_iter().find(|(_, path)| !base_dir.join(path).exists()) {
+            let missing = base_dir.join(path);
+            let reason = format!("{} does not exist", missing.display());
+            return Err(SpecError::for_key(&name, &text, &key, reason).into());
+        }
+        let request = UpRequest { spec, base_dir };
+        match self.dry_run {
+            true => app.block_on(dry_run(app, request, self.json)),
+            false => app.block_on(up(app, request, self.json)),
+        }
+    }
+}
+
+/// Returns all clusters except those that were stopped deliberately.
+pub fn autostart_clusters(app: &App) -> Result<Vec<ClusterName>> {
+    let mut wanted = app.host.clusters()?;
+    // Keep damaged clusters, so that `up` reports them.
+    wanted.retain(|name| {
+        !matches!(Record::load(&app.host.layout(name)), Ok(None | Some(Record { stopped: true, .. })))
+    });
+    Ok(wanted)
+}
+
+/// Starts every cluster that was not stopped deliberately, continuing after failures.
+fn all(app: &App) -> Result<Exit> {
+    let mut failed = None;
+    let clusters = autostart_clusters(app)?;
+    if clusters.is_empty() {
+        app.output.print_err("no clusters to start");
+    }
+    for cluster in clusters {
+        let done = Record::require(&app.host.layout(&cluster)).map_err(Error::from).and_then(|record| {
+            let Record { spec, base_dir, .. } = record;
+            app.block_on(up(app, UpRequest { spec, base_dir }, false))
+        });
+        if let Err(e) = done {
+            app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
+            failed = Some(e);
+        }
+    }
+    failed.map_or(Ok(Exit::SUCCESS), Err)
+}
+
+async fn dry_run(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
+    let topology = Topology::from_spec(&request.spec).ok().filter(|topology| !topology.is_plain());
+    let (events, display) = progress::start(app);
+    let plan = cluster::dry_run(&app.host, request, &events).await;
+    display.end(events).await;
+    let plan = plan?;
+    match (json, topology) {
+        (true, topology) => app.output.json(&DryRun { plan, topology })?,
+        (false, topology) => {
+            let text = topology.map(|topology| topology.to_string()).unwrap_or_default();
+            app.output.print(text + &plan.to_string())?;
+        }
+    }
+    Ok(Exit::SUCCESS)
+}
+
+async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
+    let host = &app.host;
+    let cluster = request.spec.name.clone();
+    // Disks may exist without a record, and an interruption must not delete them.
+    let layout = host.layout(&cluster);
+    let is_new = Record::load(&layout).is_ok_and(|r| r.is_none()) && layout.existing_nodes()?.is_empty();
+    let (events, display) = progress::start(app);
+    let result = tokio::select! {
+        result = cluster::up(host, request, &events) => Some(result),
+        interrupted = progress::interrupted() => { interrupted?; None }
+    };
+    display.end(events).await;
+    match result {
+        Some(result) => finish(app, &cluster, &result?, json).await,
+        None if is_new => {
+            app.output.print_err("\ninterrupted; removing the partially created cluster");
+            let (events, display) = progress::start(app);
+            let mut result = down::down(host, &cluster, DownMode::Delete, &events).await;
+            for _ in 0..ROLLBACK_RETRIES {
+                if matches!(result, Ok(()) | Err(ClusterError::NoCluster(_))) {
+                    break;
+                }
+                // A machine that was starting when `up` was interrupted may have come up since.
+                tokio::time::sleep(ROLLBACK_RETRY_DELAY).await;
+                result = down::down(host, &cluster, DownMode::Delete, &events).await;
+            }
+            display.end(events).await;
+            match result {
+                Ok(()) | Err(ClusterError::NoCluster(_)) => Ok(Exit(FailureKind::Interrupted.exit_code())),
+                Err(e) => Err(e.into()),
+            }
+        }
+        None => Err(Error::interrupted(format!(
+            "interrupted; cluster {cluster} already existed and was left as it is; run `stead up` to resume"
+        ))),
+    }
+}
+
+/// Warns if the host kernel's limits allow only a few containers. Applies to new clusters whose instances share that
+/// kernel.
+fn warn_of_few_containers(app: &App, status: &ClusterStatus) {
+    let check = doctor::containers(host::containers());
+    let holds_containers = |node: &NodeLine| {
+        // Kubernetes pods are exempt: they run no init system, which is what uses up these limits.
+        matches!(node.backend, BackendChoice::Fixed(backend) if !backend.has_kernel())
+            && node.engine.kind.facts().is_some_and(|engine| !engine.control_planes)
+    };
+    if check.ok != Verdict::Ok && status.instances.is_empty() && status.nodes.iter().any(holds_containers) {
+        app.output.print_err(format_args!("note: {} -> {}", check.detail, check.fix.unwrap_or_default()));
+    }
+}
+
+/// Prints the result of `up`.
+pub async fn finish(app: &App, cluster: &ClusterName, report: &UpReport, json: bool) -> Result<Exit> {
+    if json {
+        app.output.json(report)?;
+        return Ok(Exit::SUCCESS);
+    }
+    let seconds = report.seconds;
+    if report.plan.is_empty() && report.later.is_empty() {
+        app.output.print(format!("cluster {cluster}: nothing to do ({seconds:.1} s)\n"))?;
+        return Ok(Exit::SUCCESS);
+    }
+    let status = stead_cluster::status::status_with_agents(&app.host, cluster, report.agents.clone()).await?;
+    app.output.print(status::render(&status, false))?;
+    app.output.print(format!("\ncluster {cluster} is up ({seconds:.1} s)\n"))?;
+    warn_of_few_containers(app, &status);
+    Ok(Exit::SUCCESS)
+}

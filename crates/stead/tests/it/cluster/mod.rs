@@ -1,0 +1,5 @@
+//! End-to-end tests of `up`, `scale` and `down` on real namespace nodes.
+
+pub mod engines;
+pub mod interruption;
+pub mod lifecycle;

@@ -1,0 +1,234 @@
+//! Upgrade tests: this build operates and then upgrades a running Incus cluster created by each release.
+
+mod build;
+
+use crate::common::{World, decode_output, eventually};
+use build::Release;
+use serde_json::Value;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+use stead_testkit::{parts::Parts, released, skip::require_programs, stead_test};
+
+const CONTENT: &str = "written before the upgrade\n";
+
+#[stead_test(engine, long)]
+fn a_cluster_with_data_disks_is_upgraded() {
+    let yaml = "image: incus-node\nnodes: 2\noverlays: [overlay]\n\
+                machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
+                networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}, {name: back, ipv4: 10.89.0.0/24, nat: false, dhcp: false}]\n";
+    for_each_release("data", yaml, |cluster, parts| {
+        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
+        parts.run(&cluster.part("commands work"), || cluster.commands());
+        parts.run(&cluster.part("scale with the old image"), || cluster.scale());
+        parts.run(&cluster.part("reboot"), || cluster.reboot());
+        parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
+    });
+}
+
+#[stead_test(engine, long)]
+fn a_stopped_cluster_starts_with_its_old_image() {
+    let yaml = "image: incus-node\nnodes: 2\n\
+                machine: {backend: namespace, disks: [{name: data, size: 4GiB, role: data}]}\n\
+                networks: [{name: lan, ipv4: 10.88.0.0/24, nat: false}]\n";
+    for_each_release("stopped", yaml, |cluster, parts| {
+        parts.run(&cluster.part("up after down --keep-disks"), || {
+            cluster.old(&["down", &cluster.name, "--keep-disks"]);
+            cluster.world.ok(&["up", &cluster.file]);
+            cluster.assert_healthy();
+        });
+    });
+}
+
+#[stead_test(engine, long)]
+fn the_demo_cluster_is_upgraded() {
+    let demo = include_str!("../../../../../examples/demo.yaml").replace("\nname: demo\n", "\n");
+    for_each_release("demo", &demo, |cluster, parts| {
+        parts.run(&cluster.part("commands work"), || cluster.commands());
+        parts.run(&cluster.part("an unchanged file restarts nothing"), || cluster.unchanged_up());
+        parts.run(&cluster.part("rolling up"), || cluster.rolling_up());
+    });
+}
+
+/// For each release, starts a cluster from `yaml` (which has no `name`) and runs `check` on it.
+fn for_each_release(shape: &str, yaml: &str, check: impl Fn(&OldCluster, &mut Parts)) {
+    require_programs(&["incus"]);
+    let mut parts = Parts::new();
+    for commit in released::commits() {
+        let world = World::new(&["incus-node", "debian-12"]);
+        let release = Release::get(&commit);
+        let cluster = OldCluster::start(world, release, format!("rel-{shape}-{commit}"), yaml);
+        check(&cluster, &mut parts);
+        if parts.any_failed() {
+            cluster.world.dump_diagnostics(&cluster.name);
+        }
+        cluster.world.down(&cluster.name);
+    }
+    parts.end();
+}
+
+/// A cluster started by an earlier release, with the instance `c1` on `node2`.
+struct OldCluster {
+    world: World,
+    release: Release,
+    /// The store with this build's images.
+    new_images: PathBuf,
+    name: String,
+    file: String,
+}
+
+impl OldCluster {
+    fn start(world: World, release: Release, name: String, yaml: &str) -> Self {
+        let shown: Value =
+            serde_json::from_str(&world.ok(&["image", "show", "debian-12", "--json"])).unwrap();
+        let path = |key: &str| fs::canonicalize(shown["paths"][key].as_str().unwrap()).unwrap();
+        let (metadata, rootfs) = (path("metadata"), path("rootfs"));
+
+        // The test replaces an image, so it needs its own store.
+        let store = world.state.join("images");
+        let new_images = fs::read_link(&store).unwrap();
+        fs::remove_file(&store).unwrap();
+        copy_image(&release.images(), &store);
+        fs::create_dir_all(world.state.join("overlay/etc")).unwrap();
+        fs::write(world.state.join("overlay/etc/motd"), "from the overlay\n").unwrap();
+        let file = world.file(&name, &format!("name: {name}\n{yaml}"));
+        let cluster = Self { world, release, new_images, name, file };
+
+        cluster.old(&["up", &cluster.file]);
+        let export = cluster.old(&["env", &cluster.name]);
+        let config = export.trim().strip_prefix("export INCUS_CONF=").unwrap().trim_matches('\'');
+        let incus = |args: &[&str]| succeed(Command::new("incus").args(args).env("INCUS_CONF", config));
+        incus(&[
+            "image",
+            "import",
+            metadata.to_str().unwrap(),
+            rootfs.to_str().unwrap(),
+            "--alias",
+            "debian",
+        ]);
+        incus(&["launch", "debian", "c1", "--target", "node2"]);
+        incus(&["exec", "c1", "--", "sh", "-c", "printf %s \"$0\" >/root/file && sync", CONTENT]);
+        eventually("the instance has a lease", || cluster.leases().contains(" c1 "));
+        cluster
+    }
+
+    fn part(&self, what: &str) -> String {
+        format!("{}: {what}", self.name)
+    }
+
+    /// Runs the release's `stead` and asserts that it succeeds.
+    #[track_caller]
+    fn old(&self, args: &[&str]) -> String {
+        succeed(Command::new(self.release.stead()).arg("--state-dir").arg(&self.world.state).args(args))
+    }
+
+    fn network_file(&self, name: &str) -> String {
+        let path = self.world.state.join("clusters").join(&self.name).join("network").join(name);
+        fs::read_to_string(path).unwrap_or_default()
+    }
+
+    fn leases(&self) -> String {
+        self.network_file("leases")
+    }
+
+    fn boot_ids(&self) -> Vec<String> {
+        let status = self.world.status(&self.name);
+        let nodes = status["nodes"].as_array().unwrap().iter();
+        nodes.map(|node| node["agent"]["boot_id"].as_str().unwrap().to_owned()).collect()
+    }
+
+    /// Asserts that all members are online, and that the instance is running and has its file.
+    #[track_caller]
+    fn assert_healthy(&self) {
+        eventually("all members are online and the instance is running", || {
+            let status = self.world.status(&self.name);
+            status["nodes"].as_array().unwrap().iter().all(|node| node["engine"]["state"] == "online")
+                && status["instances"][0]["state"] == "Running"
+        });
+        // The engine rejects commands until it has started all its instances.
+        let client = |args: &[&str]| self.world.client(&self.name, args).unwrap();
+        eventually("the engine runs commands", || client(&["exec", "c1", "--", "true"]).code == 0);
+        let read = client(&["exec", "c1", "--", "cat", "/root/file"]);
+        assert_eq!(read.stdout, CONTENT, "{}", read.stderr);
+    }
+
+    fn commands(&self) {
+        let (world, name) = (&self.world, self.name.as_str());
+        self.assert_healthy();
+        assert_eq!(world.exec(name, "node2", &["hostname"]), "node2\n");
+        assert!(world.ok(&["logs", name, "node2"]).contains("agent listening"));
+        let back = world.state.join("copied");
+        world.ok(&["cp", &self.file, &format!("{name}/node1:/root/copied")]);
+        world.ok(&["cp", &format!("{name}/node1:/root/copied"), back.to_str().unwrap()]);
+        assert_eq!(fs::read(back).unwrap(), fs::read(&self.file).unwrap());
+        let snapshot = world.ok(&["fleet", "snapshot", "--cluster", name]);
+        assert!(snapshot.contains("\"c1\""), "{snapshot}");
+    }
+
+    fn unchanged_up(&self) {
+        let network = || serde_json::from_str::<Value>(&self.network_file("state.json")).unwrap();
+        let (boots, old) = (self.boot_ids(), network());
+        self.world.ok(&["up", &self.file]);
+        assert_eq!(self.boot_ids(), boots, "nodes were restarted");
+        let new = network();
+        assert_ne!(new["supervisor_pid"], old["supervisor_pid"], "the old network supervisor still runs");
+        assert_eq!(new["listening"], old["listening"]);
+        assert!(self.leases().contains(" c1 "), "{}", self.leases());
+        self.assert_healthy();
+    }
+
+    /// Adds a member, moves the instance to it, and removes the member again.
+    fn scale(&self) {
+        let (world, name) = (&self.world, self.name.as_str());
+        world.ok(&["scale", name, "3"]);
+        for args in [&["stop", "--force", "c1"][..], &["move", "c1", "--target", "node3"], &["start", "c1"]] {
+            let said = world.client(name, args).unwrap();
+            assert!(said.code == 0, "incus {args:?}: {}", said.stderr);
+        }
+        world.ok(&["scale", name, "2"]);
+        assert_eq!(self.boot_ids().len(), 2);
+        self.assert_healthy();
+    }
+
+    fn reboot(&self) {
+        let before = self.boot_ids();
+        self.world.ok(&["reboot", &self.name, "node2"]);
+        self.assert_healthy();
+        assert_ne!(self.boot_ids()[1], before[1]);
+    }
+
+    fn rolling_up(&self) {
+        let before = self.boot_ids();
+        copy_image(&self.new_images, &self.world.state.join("images"));
+        self.world.ok(&["up", &self.file]);
+        let after = self.boot_ids();
+        assert!(after.len() == before.len() && after.iter().all(|id| !before.contains(id)), "{after:?}");
+        self.assert_healthy();
+    }
+}
+
+/// Copies the `incus-node` image between stores, replacing an existing one as `stead image build` does.
+fn copy_image(from: &Path, to: &Path) {
+    let blob = |store: &Path, hex: &str| store.join("blobs/sha256").join(hex);
+    for directory in ["images", "blobs/sha256"] {
+        fs::create_dir_all(to.join(directory)).unwrap();
+    }
+    let digest = fs::read_to_string(from.join("images/incus-node")).unwrap();
+    let manifest = fs::read_to_string(blob(from, digest.trim().trim_start_matches("sha256:"))).unwrap();
+    for hex in digest.split("sha256:").chain(manifest.split("sha256:")).filter_map(|rest| rest.get(..64)) {
+        let (source, target) = (blob(from, hex), blob(to, hex));
+        if source.is_file() && !target.exists() && fs::hard_link(&source, &target).is_err() {
+            fs::copy(source, target).unwrap();
+        }
+    }
+    fs::write(to.join("images/incus-node"), digest).unwrap();
+}
+
+#[track_caller]
+fn succeed(command: &mut Command) -> String {
+    let said = decode_output(command.stdin(Stdio::null()).output().unwrap());
+    assert!(said.code == 0, "{command:?}: exit {}\n{}\n{}", said.code, said.stdout, said.stderr);
+    said.stdout
+}
