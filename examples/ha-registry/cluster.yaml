@@ -1,4 +1,4 @@
-# Three members. Whichever of them answers is reached at one port of this host.
+# Three members. One port on this host forwards to any healthy member.
 name: ha-registry
 image: incus-node
 nodes: 3

@@ -1,4 +1,4 @@
-# debian-12-managed with what the playbook needs, for instances that reach no Debian mirror.
+# debian-12-managed plus the playbook's packages, for instances that cannot reach a Debian mirror.
 name: ha-registry
 kind: instance
 description: Debian 12 with docker-registry, keepalived and HAProxy, for examples/ha-registry
@@ -17,11 +17,11 @@ base:
       - systemd-sysv
       # networkd waits for udev, because /sys is writable in a container.
       - udev
-      # For Ansible and its module apt.
+      # For Ansible and its apt module.
       - openssh-server
       - python3
       - python3-apt
-      # The registry, its address, and the cluster's.
+      # The registry, and the virtual IP addresses of the registry and the cluster.
       - docker-registry
       - haproxy
       - keepalived

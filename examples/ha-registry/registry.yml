@@ -2,11 +2,11 @@
 - hosts: all
   gather_facts: false
   vars:
-    # One that DHCP gives to nobody.
+    # Must be outside the DHCP range.
     address: 10.88.0.50/24
     peer: "{{ 'registry-1' if inventory_hostname == 'registry-0' else 'registry-0' }}"
   tasks:
-    - name: Folder of keepalived's drop-ins
+    - name: Drop-in directory for keepalived
       ansible.builtin.file:
         path: /etc/systemd/system/keepalived.service.d
         state: directory
@@ -29,5 +29,5 @@
         state: "{{ 'restarted' if configuration.changed else 'started' }}"
         enabled: true
         daemon_reload: true
-      # keepalived last: only a host that has everything may have the address.
+      # Start keepalived last, so that a host takes the address only when everything else is ready.
       loop: [docker-registry, rsync, registry-sync, keepalived]
