@@ -1,4 +1,4 @@
-# Two replicas behind an address of the cluster's network, in both families, and a volume that outlives its pod.
+# Two replicas behind a dual-stack load balancer, and a volume that outlives its pod.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: hello }
@@ -10,17 +10,17 @@ spec:
     spec:
       containers:
         - name: hello
-          image: localhost/toolbox:1     # answers with the name of its pod
+          image: localhost/toolbox:1     # responds with its pod's name
           ports: [{ containerPort: 8080 }]
           readinessProbe: { httpGet: { path: /, port: 8080 }, periodSeconds: 1 }
-          lifecycle: { preStop: { sleep: { seconds: 3 } } }   # until no node sends connections here any more
+          lifecycle: { preStop: { sleep: { seconds: 3 } } }   # wait until no node routes connections to this pod
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: { app: hello } }
 ---
-# A node that is drained keeps one replica until another is ready elsewhere.
+# During a drain, keep one replica running until its replacement is ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: { name: hello }

@@ -1,5 +1,5 @@
-# Makes NetworkPolicies count in a cluster whose pods have the network of Stead's nodes (`cni: bridge`): kube-router as a firewall
-# alone, on every node. Only for clusters with `ip_families: [ipv4]`: kube-router 2.1.0 cannot write its rules for IPv6.
+# Enforces NetworkPolicies on the built-in pod network (`cni: bridge`) by running kube-router in firewall-only mode on every
+# node. Requires `ip_families: [ipv4]`, because kube-router 2.1.0 cannot write its rules for IPv6.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: kube-router, namespace: kube-system}
