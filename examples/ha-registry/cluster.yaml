@@ -1,4 +1,4 @@
-# Three members. Whichever of them answers is reached at one port of this host.
+# Three members. One port of this host is forwarded to any member that accepts the connection.
 name: ha-registry
 image: incus-node
 nodes: 3

@@ -1,4 +1,4 @@
-# debian-12-managed with what the playbook needs, for instances that reach no Debian mirror.
+# debian-12-managed plus the packages that the playbook needs, for instances without access to a Debian mirror.
 name: ha-registry
 kind: instance
 description: Debian 12 with docker-registry, keepalived and HAProxy, for examples/ha-registry

@@ -2,7 +2,7 @@
 - hosts: all
   gather_facts: false
   vars:
-    # One that DHCP gives to nobody.
+    # The virtual address. It must be outside the DHCP range.
     address: 10.88.0.50/24
     peer: "{{ 'registry-1' if inventory_hostname == 'registry-0' else 'registry-0' }}"
   tasks:
@@ -29,5 +29,5 @@
         state: "{{ 'restarted' if configuration.changed else 'started' }}"
         enabled: true
         daemon_reload: true
-      # keepalived last: only a host that has everything may have the address.
+      # Start keepalived last, so that only a fully synced host can take the address.
       loop: [docker-registry, rsync, registry-sync, keepalived]
