@@ -21,7 +21,7 @@ use stead_image::{
         compression::decompressed,
         tarball::{TarError, TarPolicy, walk},
     },
-    kernel::config::Config,
+    kernel::{config::Config, requirements},
     oci,
     programs::{elf, gomod},
     secrets,

@@ -41,11 +41,10 @@ pub enum ClientError {
         body: ErrorBody,
     },
     /// The node runs an older agent that does not have this route.
-    #[error("cannot {operation} on {node}: its image was built by an older Stead release that does not support this operation")]
-    Unsupported {
-        operation: &'static str,
-        node: NodeName,
-    },
+    #[error(
+        "cannot {operation} on {node}: its image was built by an older Stead release that does not support this operation"
+    )]
+    Unsupported { operation: &'static str, node: NodeName },
     /// The client did not send the request, because an older agent would skip the check that protects instances.
     #[error("cannot {operation} on {node}: {reason}")]
     WouldLoseData {

@@ -35,9 +35,7 @@ pub enum Frame {
 pub enum FrameError {
     /// A received or outgoing payload is larger than [`MAX_PAYLOAD`].
     #[error("exec frame of {length} bytes exceeds the limit of {MAX_PAYLOAD} bytes")]
-    TooLong {
-        length: usize,
-    },
+    TooLong { length: usize },
     #[error("unknown exec frame kind {0}")]
     Kind(u8),
     /// The payload is not valid for the frame's kind.

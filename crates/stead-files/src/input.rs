@@ -122,7 +122,10 @@ mod tests {
                 assert_eq!(decode(bytes).unwrap(), text);
             }
         }
-        assert_eq!(decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(), "the file is not UTF-8 text (line 2)");
+        assert_eq!(
+            decode(b"a\n\xe9\n".to_vec()).unwrap_err().to_string(),
+            "the file is not UTF-8 text (line 2)"
+        );
         assert!(decode(b"\xff\xfea\0b".to_vec()).is_err());
     }
 

@@ -19,7 +19,8 @@ pub trait Shell: Send + Sync {
     /// Returns whether commands can be run on `member`.
     fn reaches(&self, member: &str) -> bool;
     /// Runs a command to completion with no input. A non-zero exit status is not an error.
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>>;
+    fn run<'a>(&'a self, member: &'a str, argv: &'a [String])
+    -> BoxFuture<'a, Result<CommandOutput, String>>;
     /// Like [`Self::run`], but writes the command's stdout to a local file. Not all implementations support this.
     fn run_to_file<'a>(
         &'a self,
@@ -94,7 +95,11 @@ impl Shell for TemplateShell {
     fn reaches(&self, member: &str) -> bool {
         !self.template.is_empty() || self.local_members.contains(member)
     }
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    fn run<'a>(
+        &'a self,
+        member: &'a str,
+        argv: &'a [String],
+    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
         Box::pin(async move { spawn_and_wait(self.argv(member, argv)?, Stdio::piped()).await })
     }
     fn run_to_file<'a>(

@@ -267,7 +267,9 @@ impl Failure for NoQuorum {
     fn hint(&self) -> Option<String> {
         let needed = match self.voters {
             0 => "the unreachable members".to_owned(),
-            voters => format!("{} of the unreachable members", voters / 2 + 1 - self.answering.min(voters / 2)),
+            voters => {
+                format!("{} of the unreachable members", voters / 2 + 1 - self.answering.min(voters / 2))
+            }
         };
         Some(format!("start {needed}; instances on the other members keep running"))
     }

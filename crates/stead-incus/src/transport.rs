@@ -305,10 +305,12 @@ impl Transport {
     pub(crate) async fn websocket(&self, request: &Request) -> Result<Result<WebSocket, Answer>, Error> {
         self.with_timeout(request, async {
             let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
-            let websocket_error = |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) };
+            let websocket_error =
+                |source| Error::WebSocket { request: request.to_string(), source: Box::new(source) };
             // The scheme only affects the handshake. The underlying stream already uses TLS where required.
-            let http =
-                format!("ws://{}{}", self.host(), request.path()).into_client_request().map_err(websocket_error)?;
+            let http = format!("ws://{}{}", self.host(), request.path())
+                .into_client_request()
+                .map_err(websocket_error)?;
             let config = WebSocketConfig::default()
                 .max_message_size(Some(MAX_MESSAGE_BYTES))
                 .max_frame_size(Some(MAX_MESSAGE_BYTES));
@@ -583,7 +585,8 @@ mod tests {
         for reads_before_close in [false, true] {
             let (ours, theirs) = UnixStream::pair().unwrap();
             let ours: Box<dyn Stream> = Box::new(ours);
-            let mut client = WebSocket::from_raw_socket(DrainingStream::new(ours, true), Role::Client, None).await;
+            let mut client =
+                WebSocket::from_raw_socket(DrainingStream::new(ours, true), Role::Client, None).await;
             let mut server = WebSocketStream::from_raw_socket(theirs, Role::Server, None).await;
             let ping = || Message::Ping(Bytes::from_static(b"still there?"));
             server.send(ping()).await.unwrap();

@@ -82,11 +82,7 @@ pub enum MachineError {
     },
     /// The spec lacks a setting that the backend requires, or uses one that it does not support.
     #[error("cannot run machine {name} on the {backend} backend: {reason}")]
-    Spec {
-        name: String,
-        backend: Backend,
-        reason: String,
-    },
+    Spec { name: String, backend: Backend, reason: String },
     /// The backend does not support the requested operation.
     #[error("the {backend} backend cannot {operation}")]
     Unsupported {
@@ -97,9 +93,7 @@ pub enum MachineError {
     #[error("{} is not installed; {}", .0.name, .0.install_hint())]
     Missing(Tool),
     #[error("the kernel of machine {name} panicked")]
-    Panicked {
-        name: String,
-    },
+    Panicked { name: String },
     /// The machine exited without powering off or rebooting.
     #[error("machine {name} crashed: {reason}; last console output: {console}")]
     Crashed {

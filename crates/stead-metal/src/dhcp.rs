@@ -3,7 +3,7 @@
 //!
 //! [`answer`] builds replies without side effects, and [`serve`] runs the sockets.
 
-use crate::{Event, ServeError, EventSink, tftp};
+use crate::{Event, EventSink, ServeError, tftp};
 use dhcproto::{
     Decodable, Decoder, Encodable, Encoder,
     v4::{DhcpOption, Message, MessageType, Opcode, OptionCode},

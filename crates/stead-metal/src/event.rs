@@ -12,9 +12,8 @@ pub type EventSink = Arc<dyn Fn(Event) + Send + Sync>;
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum Event {
     /// A machine that is not in the inventory tried to boot.
-    #[serde(rename = "stranger")] UnknownMachine {
-        mac: MacAddress,
-    },
+    #[serde(rename = "stranger")]
+    UnknownMachine { mac: MacAddress },
     /// The firmware was offered the iPXE binary, or iPXE was offered its script.
     Offered {
         mac: MacAddress,
@@ -22,15 +21,9 @@ pub enum Event {
         file: String,
     },
     /// A machine fetched its iPXE script.
-    Booting {
-        mac: MacAddress,
-        node: String,
-    },
+    Booting { mac: MacAddress, node: String },
     /// A machine started downloading the image.
-    Loading {
-        mac: MacAddress,
-        node: String,
-    },
+    Loading { mac: MacAddress, node: String },
     /// A machine's spec was delivered.
     Claimed {
         mac: MacAddress,
@@ -43,19 +36,24 @@ pub enum Event {
         mac: MacAddress,
         /// The address that sent the claim.
         from: IpAddr,
-        #[serde(rename = "why")] reason: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
 }
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::UnknownMachine { mac } => write!(f, "{mac}  unknown machine; add it and restart `stead serve`"),
+            Self::UnknownMachine { mac } => {
+                write!(f, "{mac}  unknown machine; add it and restart `stead serve`")
+            }
             Self::Offered { mac, file } => write!(f, "{mac}  offered {file}"),
             Self::Booting { mac, node } => write!(f, "{mac}  booting as {node}"),
             Self::Loading { mac, node } => write!(f, "{mac}  {node} is downloading its image"),
             Self::Claimed { mac, node, to } => write!(f, "{mac}  {node} received its spec at {to}"),
-            Self::Refused { mac, from, reason: why } => write!(f, "{mac}  rejected a spec request from {from}: {why}"),
+            Self::Refused { mac, from, reason: why } => {
+                write!(f, "{mac}  rejected a spec request from {from}: {why}")
+            }
         }
     }
 }

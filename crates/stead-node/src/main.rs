@@ -1,15 +1,5 @@
 //! Command-line entry point of `stead-node`.
 
-use stead_node::{
-    handle::print_console,
-    init::{
-        boot::first_stage,
-        slots::{SlotError, Slots},
-        state::{BootState, Mode},
-    },
-    run,
-    subcommands::program,
-};
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -21,6 +11,16 @@ use stead_model::{
     NodeSpec,
     metal::SlotStatus,
     node::{NamespaceBoot, NodeRevision},
+};
+use stead_node::{
+    handle::print_console,
+    init::{
+        boot::first_stage,
+        slots::{SlotError, Slots},
+        state::{BootState, Mode},
+    },
+    run,
+    subcommands::program,
 };
 
 const USAGE: &str =

@@ -26,11 +26,15 @@ pub struct Context {
 impl Context {
     /// Returns the driver that the script belongs to. Defaults to `lxd`.
     pub fn driver(&self) -> Driver {
-        self.script_path.as_deref().and_then(engine::parse_script_path).map_or(Driver::Lxd, |(_, driver)| driver)
+        self.script_path
+            .as_deref()
+            .and_then(engine::parse_script_path)
+            .map_or(Driver::Lxd, |(_, driver)| driver)
     }
     /// Returns the directory that holds OpenNebula's remote scripts on this host.
     pub fn remotes(&self) -> PathBuf {
-        let found = self.script_path.as_deref().and_then(engine::parse_script_path).map(|(remotes, _)| remotes);
+        let found =
+            self.script_path.as_deref().and_then(engine::parse_script_path).map(|(remotes, _)| remotes);
         found.unwrap_or_else(|| PathBuf::from("/var/tmp/one"))
     }
     /// Returns the path of the driver's configuration file.

@@ -89,7 +89,9 @@ impl Offload {
         }
         let segments = match kind & !VIRTIO_NET_HDR_GSO_ECN {
             0 => None,
-            VIRTIO_NET_HDR_GSO_TCPV4 | VIRTIO_NET_HDR_GSO_TCPV6 => Segments::parse(frame, checksum?, kind, word(4))?,
+            VIRTIO_NET_HDR_GSO_TCPV4 | VIRTIO_NET_HDR_GSO_TCPV6 => {
+                Segments::parse(frame, checksum?, kind, word(4))?
+            }
             _ => return None,
         };
         Some(Self { checksum, segments })
@@ -215,7 +217,8 @@ impl Segments {
     }
 
     fn gso_type(self) -> u8 {
-        (if self.is_ipv6 { VIRTIO_NET_HDR_GSO_TCPV6 } else { VIRTIO_NET_HDR_GSO_TCPV4 }) | if self.has_ecn { VIRTIO_NET_HDR_GSO_ECN } else { 0 }
+        (if self.is_ipv6 { VIRTIO_NET_HDR_GSO_TCPV6 } else { VIRTIO_NET_HDR_GSO_TCPV4 })
+            | if self.has_ecn { VIRTIO_NET_HDR_GSO_ECN } else { 0 }
     }
 
     /// Updates the IP header of segment `number`: its length, and for IPv4 also its ID and checksum.
@@ -321,8 +324,10 @@ pub(crate) mod tests {
             frame.extend(&self.data);
             let mut header = [0; VIRTIO_NET_HDR_SIZE];
             let kind = if self.is_ipv6 { VIRTIO_NET_HDR_GSO_TCPV6 } else { VIRTIO_NET_HDR_GSO_TCPV4 };
-            header[..2]
-                .copy_from_slice(&[VIRTIO_NET_HDR_F_NEEDS_CSUM, kind | if self.flags & CWR != 0 { VIRTIO_NET_HDR_GSO_ECN } else { 0 }]);
+            header[..2].copy_from_slice(&[
+                VIRTIO_NET_HDR_F_NEEDS_CSUM,
+                kind | if self.flags & CWR != 0 { VIRTIO_NET_HDR_GSO_ECN } else { 0 },
+            ]);
             for (at, value) in [(2, headers), (4, self.size.into()), (6, tcp), (8, TCP_CHECKSUM), (10, 1)] {
                 header[at..at + 2].copy_from_slice(&(value as u16).to_le_bytes());
             }
@@ -445,7 +450,8 @@ pub(crate) mod tests {
             assert_eq!(offload.is_supported_by(GuestOffloads::default()), offload.is_none());
         }
         assert!(
-            !ecn.is_supported_by(GuestOffloads { ecn: false, ..all }) && !ecn.is_supported_by(GuestOffloads { tso4: false, ..all })
+            !ecn.is_supported_by(GuestOffloads { ecn: false, ..all })
+                && !ecn.is_supported_by(GuestOffloads { tso4: false, ..all })
         );
         assert!(!ipv6.is_supported_by(GuestOffloads { tso6: false, ..all }));
         assert!(small.is_supported_by(GuestOffloads { checksum: true, ..GuestOffloads::default() }));

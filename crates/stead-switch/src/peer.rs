@@ -86,7 +86,8 @@ pub fn identify(socket: &UnixStream) -> Machine {
     let is_trunk = trunk.is_some();
     let name = trunk.or_else(|| named_by(MACHINE_PREFIX));
     let name = name.or_else(|| read("cmdline").and_then(|line| qemu_name(&line))).or_else(|| read("comm"));
-    let name = name.map(|name| name.trim().chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect());
+    let name =
+        name.map(|name| name.trim().chars().filter(|c| !c.is_control()).take(MAX_NAME_CHARS).collect());
     Machine { name, pid: Some(pid), is_trunk }
 }
 

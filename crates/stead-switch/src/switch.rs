@@ -4,7 +4,7 @@ use crate::{
     control::{DirectionStatus, PortStatus, Status},
     fault::{Change, Delivery, FaultError, Link, Random},
     frame::{Header, LENGTH_BYTES},
-    offload::{GuestOffloads, VIRTIO_NET_HDR_SIZE, Offload},
+    offload::{GuestOffloads, Offload, VIRTIO_NET_HDR_SIZE},
     outbox::Outbox,
     table::{Route, Table},
     trunk,
@@ -127,8 +127,13 @@ impl Switch {
     pub fn new(size: usize, seed: u64) -> Self {
         let mut seeds = Random::new(seed);
         // Give each direction its own generator, so that its faults do not depend on other traffic.
-        let mut side =
-            || PortDirection { link: Link::new(Random::new(seeds.next_u64())), frames: 0, bytes: 0, lost: 0, dropped: 0 };
+        let mut side = || PortDirection {
+            link: Link::new(Random::new(seeds.next_u64())),
+            frames: 0,
+            bytes: 0,
+            lost: 0,
+            dropped: 0,
+        };
         let mut port = || Port {
             machine: None,
             name: None,

@@ -160,7 +160,9 @@ mod tests {
     fn process_is_a_trace_until_it_exits() {
         let mark = format!("stead-testkit-trace-{}", std::process::id());
         let mut child = command("sh", &["-c", "read x; : $0", &mark]).stdin(Stdio::piped()).spawn().unwrap();
-        wait::eventually("the process to appear", || traces(&mark).iter().any(|t| t.starts_with("process: ")));
+        wait::eventually("the process to appear", || {
+            traces(&mark).iter().any(|t| t.starts_with("process: "))
+        });
         drop(child.stdin.take());
         child.wait().unwrap();
         assert_no_traces(&mark);

@@ -56,6 +56,9 @@ mod tests {
         assert_eq!(wait_for_value(SOON, "a value", || Some(7)), 7);
         let never = || within(Duration::from_millis(20), "the moon is blue", || false);
         let panic = std::panic::catch_unwind(never).unwrap_err();
-        assert_eq!(panic.downcast_ref::<String>().unwrap(), "timed out after 20ms waiting for: the moon is blue");
+        assert_eq!(
+            panic.downcast_ref::<String>().unwrap(),
+            "timed out after 20ms waiting for: the moon is blue"
+        );
     }
 }

@@ -191,7 +191,8 @@ impl<W: Write> Packer<W> {
         let text = format!("{}: {reason}", name.display());
         let base_length = SKIPPED.len() + text.len() + 3;
         // A pax record's length includes the digits of the length field.
-        let length = (1..).map(|digits| base_length + digits).find(|n| n.to_string().len() + base_length == *n);
+        let length =
+            (1..).map(|digits| base_length + digits).find(|n| n.to_string().len() + base_length == *n);
         let record = format!("{} {SKIPPED}={text}\n", length.unwrap_or_default());
         let mut header = Header::new_ustar();
         header.set_entry_type(EntryType::XGlobalHeader);

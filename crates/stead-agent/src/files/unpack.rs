@@ -53,10 +53,7 @@ pub enum UnpackError {
     Read(#[source] io::Error),
     /// An entry is unsafe or unsupported.
     #[error("tar entry {entry:?} {reason}")]
-    Rejected {
-        entry: String,
-        reason: &'static str,
-    },
+    Rejected { entry: String, reason: &'static str },
     /// The sender or the receiver skipped some entries. All other entries were unpacked.
     #[error("skipped files: {}", list(.named, .count))]
     Skipped {
@@ -249,9 +246,15 @@ impl Target {
             }
             EntryType::Directory => {
                 let defer = deferred.len() < MAX_DEFERRED;
-                if let Some(made) = place.directory(entry.header(), defer).map_err(failed)?.filter(|_| defer) {
+                if let Some(made) = place.directory(entry.header(), defer).map_err(failed)?.filter(|_| defer)
+                {
                     let parts = parts.iter().map(PathBuf::from).collect();
-                    deferred.push(DeferredDir { parts, id: made, header: entry.header().clone(), display_name: shown() });
+                    deferred.push(DeferredDir {
+                        parts,
+                        id: made,
+                        header: entry.header().clone(),
+                        display_name: shown(),
+                    });
                 }
                 Ok(())
             }
@@ -264,8 +267,8 @@ impl Target {
             }
             EntryType::Link => {
                 let target = entry.link_name_bytes().unwrap_or_default().into_owned();
-                let target =
-                    self::parts(&target).map_err(|_| rejected("is a link that points outside the target directory"))?;
+                let target = self::parts(&target)
+                    .map_err(|_| rejected("is a link that points outside the target directory"))?;
                 let target = renamed(target, top);
                 let Some((target_name, parents)) = target.split_last() else {
                     return Err(rejected("is a link with an empty or invalid target"));
@@ -318,9 +321,10 @@ impl Target {
 
     fn entry_error(&self, error: Errno, shown: &dyn Fn() -> String) -> UnpackError {
         match error {
-            Errno::XDEV => {
-                UnpackError::Rejected { entry: shown(), reason: "escapes the target directory through a symlink" }
-            }
+            Errno::XDEV => UnpackError::Rejected {
+                entry: shown(),
+                reason: "escapes the target directory through a symlink",
+            },
             Errno::LOOP => {
                 UnpackError::Rejected { entry: shown(), reason: "is below a symlink that cannot be followed" }
             }

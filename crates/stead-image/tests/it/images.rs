@@ -7,10 +7,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_image::{
-    Store,
-    build::images::build_layer, plan,
-};
+use stead_image::{Store, build::images::build_layer, plan};
 use stead_model::{manifest::Layer, oci::ImageSource};
 use stead_testkit::stead_test;
 

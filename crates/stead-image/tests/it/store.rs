@@ -9,9 +9,7 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
 };
-use stead_image::{
-    BuildOutcome, BuildRequest, ImageError, Progress, Store, build, plan, digest, overlay,
-};
+use stead_image::{BuildOutcome, BuildRequest, ImageError, Progress, Store, build, digest, overlay, plan};
 use stead_model::{Failure, ImageName, recipe::OverlayOptions};
 use stead_os::chain;
 use stead_testkit::{
@@ -708,7 +706,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 /// Returns the Go names of the host's architecture and of a different one.
 fn architectures() -> (&'static str, &'static str) {
-    if plan::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
+    if stead_image::build::plan::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]

@@ -1,6 +1,6 @@
 //! Client methods for files inside instances and for instance logs.
 
-use super::{Client, into_metadata, parse_envelope, decode};
+use super::{Client, decode, into_metadata, parse_envelope};
 use crate::{
     Error,
     dialect::Header,

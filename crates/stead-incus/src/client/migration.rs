@@ -162,10 +162,12 @@ impl Client {
         let (target_secret, source_secret) = (receiver.secrets(), sender.secrets());
         let mut pairs = Vec::new();
         // Connect the control socket first, because the server starts the transfer when it is connected.
-        let names =
-            std::iter::once("control").chain(target_secret.keys().map(String::as_str).filter(|n| *n != "control"));
+        let names = std::iter::once("control")
+            .chain(target_secret.keys().map(String::as_str).filter(|n| *n != "control"));
         for name in names {
-            let (Some(target_secret), Some(source_secret)) = (target_secret.get(name), source_secret.get(name)) else {
+            let (Some(target_secret), Some(source_secret)) =
+                (target_secret.get(name), source_secret.get(name))
+            else {
                 return Err(Error::Refused {
                     subject: receiving.request.clone(),
                     why: "expects a migration stream that the source server does not provide",

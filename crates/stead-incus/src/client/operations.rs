@@ -1,6 +1,6 @@
 //! Waits for background operations on the server, even across lost connections.
 
-use super::{Client, response_error, decode};
+use super::{Client, decode, response_error};
 use crate::{
     Error, Request, Scope,
     envelope::{self, Envelope},
@@ -134,7 +134,9 @@ impl Client {
             Err(e) => return Err(e),
         };
         let ended_with = match (response.status.as_u16(), envelope::parse(&response.body)) {
-            (200, Ok(Envelope::Sync(status))) => return Ok(PollResult::Status(Box::new(decode(&wait, status)?))),
+            (200, Ok(Envelope::Sync(status))) => {
+                return Ok(PollResult::Status(Box::new(decode(&wait, status)?)));
+            }
             (200, Ok(Envelope::Error { message, .. })) => message,
             // The response is truncated, because the server went away during the wait.
             (200, Err(_)) => return Ok(PollResult::Unreachable),

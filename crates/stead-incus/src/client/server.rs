@@ -1,6 +1,6 @@
 //! Client methods for server configuration, projects, profiles, networks and warnings.
 
-use super::{Client, OPERATION_TIMEOUT, into_metadata, parse_envelope, decode};
+use super::{Client, OPERATION_TIMEOUT, decode, into_metadata, parse_envelope};
 use crate::{
     ETag, Error, Scope, Tagged,
     metrics::{self, Sample},
@@ -48,7 +48,11 @@ impl Client {
         let response = self.transport().send(&request).await?;
         let answered_at = SystemTime::now();
         let date = response.header(http::header::DATE).map(str::to_owned);
-        Ok(Greeting { server: decode(&request, into_metadata(parse_envelope(&request, &response)?))?, date, answered_at })
+        Ok(Greeting {
+            server: decode(&request, into_metadata(parse_envelope(&request, &response)?))?,
+            date,
+            answered_at,
+        })
     }
     /// Updates the given server configuration keys.
     ///
@@ -75,7 +79,9 @@ impl Client {
             match self.patch_config_if(&config, etag).await {
                 Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 // The change may have been applied despite the error, so read the configuration again.
-                Err(Error::Api { code: 503, .. }) if started.elapsed() < MEMBER_START_TIMEOUT => sleep(RETRY_DELAY).await,
+                Err(Error::Api { code: 503, .. }) if started.elapsed() < MEMBER_START_TIMEOUT => {
+                    sleep(RETRY_DELAY).await
+                }
                 done => return done,
             }
         }
@@ -102,7 +108,8 @@ impl Client {
     pub async fn metrics(&self, project: Option<&str>, member: Option<&str>) -> Result<Vec<Sample>, Error> {
         let request = requests::server::metrics(project, member);
         let response = self.raw(&request).await?;
-        metrics::parse(&response.body).map_err(|source| Error::Metrics { request: request.to_string(), source })
+        metrics::parse(&response.body)
+            .map_err(|source| Error::Metrics { request: request.to_string(), source })
     }
 
     /// Lists all projects.

@@ -1,6 +1,6 @@
 //! Client methods for storage pools and volumes.
 
-use super::{Client, into_metadata, decode};
+use super::{Client, decode, into_metadata};
 use crate::{
     ETag, Error, Feature, Scope, Tagged,
     requests::{server, storage},

@@ -178,12 +178,18 @@ mod tests {
 
     #[test]
     fn requests() {
-        assert_eq!(format_request(&bootstrap("node1")), r#"PUT /1.0/cluster {"server_name":"node1","enabled":true}"#);
+        assert_eq!(
+            format_request(&bootstrap("node1")),
+            r#"PUT /1.0/cluster {"server_name":"node1","enabled":true}"#
+        );
         assert_eq!(
             format_request(&set_certificate("C", "K")),
             r#"PUT /1.0/cluster/certificate {"cluster_certificate":"C","cluster_certificate_key":"K"}"#
         );
-        assert_eq!(format_request(&join_token("node2")), r#"POST /1.0/cluster/members {"server_name":"node2"}"#);
+        assert_eq!(
+            format_request(&join_token("node2")),
+            r#"POST /1.0/cluster/members {"server_name":"node2"}"#
+        );
         assert_eq!(
             format_request(&set_member_state("node2", MemberAction::Evacuate)),
             r#"POST /1.0/cluster/members/node2/state {"action":"evacuate","mode":"migrate"}"#
@@ -199,7 +205,10 @@ mod tests {
             format_request(&create_group("ssd", &group)),
             r#"POST /1.0/cluster/groups {"description":"","members":["node1"],"name":"ssd"}"#
         );
-        assert_eq!(format_request(&remove_member("node2", true)), "DELETE /1.0/cluster/members/node2?force=1");
+        assert_eq!(
+            format_request(&remove_member("node2", true)),
+            "DELETE /1.0/cluster/members/node2?force=1"
+        );
         assert_eq!(format_request(&remove_member("a/b", false)), "DELETE /1.0/cluster/members/a%2Fb");
     }
 

@@ -392,7 +392,10 @@ mod tests {
     fn list_requests() {
         assert_eq!(format_request(&list_all()), "GET /1.0/instances?recursion=2&all-projects=true");
         let r = list(Scope::Project("p"), Detail::Settings, Some("status eq Running"));
-        assert_eq!(format_request(&r), "GET /1.0/instances?recursion=1&project=p&filter=status%20eq%20Running");
+        assert_eq!(
+            format_request(&r),
+            "GET /1.0/instances?recursion=1&project=p&filter=status%20eq%20Running"
+        );
         assert_eq!(r.needed(), [Feature::Filter]);
     }
 

@@ -149,7 +149,9 @@ mod tests {
     #[test]
     fn push_names_the_target() {
         let r = send("default", "c1", CopyOptions::default(), Some(&peer()));
-        assert!(format_request(&r).contains(r#""target":{"operation":"https://10.0.0.1:8443/1.0/operations/u""#));
+        assert!(
+            format_request(&r).contains(r#""target":{"operation":"https://10.0.0.1:8443/1.0/operations/u""#)
+        );
         assert_eq!(r.needed(), [Feature::PushTarget]);
     }
 }

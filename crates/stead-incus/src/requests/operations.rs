@@ -50,7 +50,10 @@ mod tests {
         assert_eq!(format_request(&w), "GET /1.0/operations/u/wait?timeout=30");
         assert_eq!(w.timeout(), Duration::from_secs(35));
         assert_eq!(format_request(&cancel("/1.0/operations/u")), "DELETE /1.0/operations/u");
-        assert_eq!(format_request(&websocket("/1.0/operations/u", "s")), "GET /1.0/operations/u/websocket?secret=s");
+        assert_eq!(
+            format_request(&websocket("/1.0/operations/u", "s")),
+            "GET /1.0/operations/u/websocket?secret=s"
+        );
         assert_eq!(format_request(&list(Scope::Project("p"))), "GET /1.0/operations?recursion=1&project=p");
     }
 }

@@ -133,7 +133,9 @@ impl Service {
             Value::Array(list) => list.get(part.parse::<usize>().ok()?),
             _ => None,
         });
-        let Some(found) = found else { return text_response("404 Not Found", format!("Resource not found: {path}.")) };
+        let Some(found) = found else {
+            return text_response("404 Not Found", format!("Resource not found: {path}."));
+        };
         match found {
             _ if is_json => Response {
                 headers: "Content-Type: application/json\r\n".to_owned(),
@@ -141,7 +143,10 @@ impl Service {
             },
             Value::String(text) => text_response("200 OK", text.as_str()),
             Value::Object(map) => text_response("200 OK", list_keys(map)),
-            _ => text_response("501 Not Implemented", "Cannot retrieve value. The value has an unsupported type."),
+            _ => text_response(
+                "501 Not Implemented",
+                "Cannot retrieve value. The value has an unsupported type.",
+            ),
         }
     }
 }

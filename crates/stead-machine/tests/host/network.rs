@@ -224,7 +224,10 @@ fn names_and_leases() {
     let _ = lease;
     let web1 = resolve(&up.netns(), "web1", false);
     assert!(web1.len() == 1 && web1[0].to_string().starts_with("10.88.0."), "{web1:?}");
-    assert!(web1[0] >= "10.88.0.100".parse::<std::net::IpAddr>().unwrap(), "{web1:?} is in the range reserved for nodes");
+    assert!(
+        web1[0] >= "10.88.0.100".parse::<std::net::IpAddr>().unwrap(),
+        "{web1:?} is in the range reserved for nodes"
+    );
     // The client configures an IPv6 address by SLAAC, which then resolves under the same name.
     eventually("a SLAAC address", || {
         sh(&client.0, &["ip", "-6", "addr", "show", "dev", "eth0"]).contains("fd88::")
@@ -484,8 +487,9 @@ fn egress() {
     // External names are resolved by the host's name server, even if they are under the cluster's domain.
     sh(&host, &["ip", "link", "set", "lo", "up"]);
     let resolv_conf = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    let first =
-        resolv_conf.lines().find_map(|l| l.strip_prefix("nameserver")?.trim().parse::<std::net::IpAddr>().ok());
+    let first = resolv_conf
+        .lines()
+        .find_map(|l| l.strip_prefix("nameserver")?.trim().parse::<std::net::IpAddr>().ok());
     let at = first.filter(std::net::IpAddr::is_ipv4).unwrap_or([127, 0, 0, 1].into());
     if !at.is_loopback() {
         sh(&host, &["ip", "addr", "add", &at.to_string(), "dev", "lo"]);

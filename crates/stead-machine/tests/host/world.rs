@@ -7,7 +7,7 @@ use std::{
 };
 pub use stead_testkit::{
     host::{assert_no_traces, run, traces},
-    wait::{SOON, wait_for_value, eventually, within},
+    wait::{SOON, eventually, wait_for_value, within},
 };
 
 /// Appends this process's ID to a name, so that two checkouts can run tests at the same time.

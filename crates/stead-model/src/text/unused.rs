@@ -92,7 +92,11 @@ impl MachineFile {
         found.when(is_unused, "keep_size", "changes stay in memory without --keep or --detach");
         let nics = self.nics();
         let is_unused = shares_kernel && self.metadata.is_some() && nics.is_empty();
-        found.when(is_unused, "metadata", "this backend serves metadata over a NIC, and the machine has none");
+        found.when(
+            is_unused,
+            "metadata",
+            "this backend serves metadata over a NIC, and the machine has none",
+        );
         let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
         found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
         let has_burst = matches!(self.rng, Some(RngWord::Limited(rate)) if rate.burst > 0);

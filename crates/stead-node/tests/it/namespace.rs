@@ -101,7 +101,11 @@ fn a_service_that_does_not_stop_is_killed_with_its_children() {
     node.signal(Signal::TERM);
     let began = Instant::now();
     let (status, console) = node.wait();
-    assert!(began.elapsed() >= Duration::from_millis(900), "the service gets one second after SIGTERM: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() >= Duration::from_millis(900),
+        "the service gets one second after SIGTERM: {:?}",
+        began.elapsed()
+    );
     assert_eq!(status.signal(), Some(Signal::INT.as_raw()), "{console}");
     assert!(console.contains("service stubborn stopped"), "{console}");
 }

@@ -17,7 +17,8 @@ pub struct HostPci {
     /// True if the device's driver provides a DRM graphics device.
     pub graphics: bool,
     /// The character devices that the device's driver provides.
-    #[serde(rename = "characters")] pub char_devices: Vec<PathBuf>,
+    #[serde(rename = "characters")]
+    pub char_devices: Vec<PathBuf>,
 }
 
 /// A PCI device cannot be passed to the instance.
@@ -29,10 +30,7 @@ pub enum PciError {
         "cannot pass PCI device {address} (class {class}) to a container: its host driver provides no GPU \
          or character device"
     )]
-    NoNode {
-        address: String,
-        class: String,
-    },
+    NoNode { address: String, class: String },
 }
 
 /// Builds the engine devices for one PCI device.

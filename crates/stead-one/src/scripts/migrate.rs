@@ -5,7 +5,7 @@
 //! so the engine moves it instead, which works only within a cluster.
 
 use super::{
-    Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, no_output, local_action,
+    Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, local_action, no_output,
     peer::{PeerOutcome, run_on_peer, shell_safe_path},
     save::{CHECKPOINT, Purpose},
 };
@@ -100,14 +100,21 @@ impl Job<'_, '_> {
         checkpoint: &Path,
     ) -> Result<(), ScriptError> {
         let host = destination.to_string();
-        let arguments =
-            [shell_safe_path(checkpoint)?, host.clone(), self.name.to_string(), vm.id.to_string(), host.clone()];
+        let arguments = [
+            shell_safe_path(checkpoint)?,
+            host.clone(),
+            self.name.to_string(),
+            vm.id.to_string(),
+            host.clone(),
+        ];
         let mut tries = 0;
         loop {
             tries += 1;
             match run_on_peer(self.context, destination, "restore", &arguments, document)? {
                 PeerOutcome::Succeeded => return Ok(()),
-                PeerOutcome::Unreachable(_) if tries < RESTORE_ATTEMPTS => tokio::time::sleep(RESTORE_RETRY_DELAY).await,
+                PeerOutcome::Unreachable(_) if tries < RESTORE_ATTEMPTS => {
+                    tokio::time::sleep(RESTORE_RETRY_DELAY).await
+                }
                 PeerOutcome::Unreachable(reason) | PeerOutcome::Failed(reason) => {
                     return Err(ScriptError::PeerFailed { host, reason });
                 }
@@ -138,7 +145,9 @@ impl Job<'_, '_> {
         let refused =
             |reason: &str| ScriptError::Refused(format!("cannot migrate instance {}: {reason}", self.name));
         if self.engine.member.is_none() {
-            return Err(refused("an imported instance can only move within a cluster, and this engine is not clustered"));
+            return Err(refused(
+                "an imported instance can only move within a cluster, and this engine is not clustered",
+            ));
         }
         let client = &self.engine.client;
         let members = client.members().await.map_err(EngineError::from)?;
@@ -152,7 +161,8 @@ impl Job<'_, '_> {
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let running = instance.status == "Running";
-        let incremental = running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
+        let incremental =
+            running && client.has(Feature::RefreshMigration).await.map_err(EngineError::from)?;
         if running && !incremental {
             self.engine.set_state(&self.name, StateAction::Stop).await?;
         }

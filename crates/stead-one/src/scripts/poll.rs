@@ -1,6 +1,6 @@
 //! Implements `poll` for OpenNebula 5.8 and 5.10. It is read-only, so it takes no lock.
 
-use super::{Call, ParseResult, ScriptFuture, ScriptArgs, Action};
+use super::{Action, Call, ParseResult, ScriptArgs, ScriptFuture};
 use crate::{ids::InstanceName, monitor};
 
 /// Reports one instance.

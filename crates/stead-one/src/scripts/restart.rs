@@ -1,6 +1,6 @@
 //! Implements `reboot` and `reset`.
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
     document::Vm,
     engine::{EngineError, stored_document},
@@ -51,7 +51,8 @@ impl Job<'_, '_> {
     }
     fn write_restart_marker(&self) -> Result<(), ScriptError> {
         let path = self.restart_marker();
-        let marked = fs::create_dir_all(self.paths.runtime_dir(&self.name)).and_then(|()| fs::write(&path, ""));
+        let marked =
+            fs::create_dir_all(self.paths.runtime_dir(&self.name)).and_then(|()| fs::write(&path, ""));
         Ok(marked.at("write", path)?)
     }
     /// Removes the restart marker and returns true if it is recent. An old marker is left over from an interrupted
@@ -78,7 +79,9 @@ impl Job<'_, '_> {
         match self.engine.set_state(&self.name, StateAction::Start).await {
             Ok(()) => {}
             Err(EngineError::Request(error)) if self.instance().await?.status == "Running" => {
-                self.log.info(format_args!("ignoring a failed start because the instance is already running: {error}"));
+                self.log.info(format_args!(
+                    "ignoring a failed start because the instance is already running: {error}"
+                ));
             }
             Err(error) => return Err(error.into()),
         }

@@ -6,7 +6,7 @@
 //! Snapshots belong to the instance. They survive reboots and are deleted when the VM is powered off, as is
 //! OpenNebula's record of them (KEEP_SNAPSHOTS = "no").
 
-use super::{Job, ParseResult, ScriptError, ScriptArgs, no_output, local_action};
+use super::{Job, ParseResult, ScriptArgs, ScriptError, local_action, no_output};
 use crate::{
     engine::{EngineError, PROJECT, stored_document},
     ids::{SnapshotId, SnapshotName},

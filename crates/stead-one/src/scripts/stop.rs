@@ -1,6 +1,6 @@
 //! Implements `shutdown` and `cancel`.
 
-use super::{Call, Job, ParseResult, ScriptFuture, ScriptError, ScriptArgs, Action, no_output};
+use super::{Action, Call, Job, ParseResult, ScriptArgs, ScriptError, ScriptFuture, no_output};
 use crate::{
     console,
     disks::idmap,

@@ -24,7 +24,8 @@ pub struct Keepalive {
 }
 
 /// Tolerates two late keepalives.
-pub const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(15) };
+pub const KEEPALIVE: Keepalive =
+    Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(15) };
 
 /// Copies frames in both directions until either side closes.
 pub async fn forward(
@@ -50,8 +51,9 @@ async fn receive(
 ) -> Result<Infallible, DisconnectReason> {
     let (mut buffer, mut watch) = (vec![0; BUFFER_BYTES], FrameTracker::default());
     loop {
-        let read =
-            timeout(idle_timeout, read_available(&mut pod, &mut buffer)).await.map_err(|_| DisconnectReason::TimedOut(idle_timeout))?;
+        let read = timeout(idle_timeout, read_available(&mut pod, &mut buffer))
+            .await
+            .map_err(|_| DisconnectReason::TimedOut(idle_timeout))?;
         let piece = match read {
             Ok(0) => return Err(DisconnectReason::Closed),
             Ok(n) => &buffer[..n],
@@ -114,7 +116,9 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     /// Starts a tunnel over in-memory pipes, and returns the peer's end and the switch's end.
-    fn tunnel(keepalive: Keepalive) -> (DuplexStream, DuplexStream, tokio::task::JoinHandle<DisconnectReason>) {
+    fn tunnel(
+        keepalive: Keepalive,
+    ) -> (DuplexStream, DuplexStream, tokio::task::JoinHandle<DisconnectReason>) {
         let ((pod, far), (switch, near)) = (duplex(1000), duplex(1000));
         (far, near, tokio::spawn(forward(pod, switch, keepalive)))
     }

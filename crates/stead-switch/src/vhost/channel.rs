@@ -43,7 +43,8 @@ impl Channel {
             };
             let whole = HEADER_BYTES + header.map_or(0, |header| header.size);
             if let Some(header) = header.filter(|_| self.bytes.len() == whole) {
-                let request = Request::parse(&header, &self.bytes[HEADER_BYTES..]).ok_or(VhostError::InvalidRequest)?;
+                let request =
+                    Request::parse(&header, &self.bytes[HEADER_BYTES..]).ok_or(VhostError::InvalidRequest)?;
                 self.bytes.clear();
                 return Ok(Some(Message { header, request, files: mem::take(&mut self.files) }));
             }

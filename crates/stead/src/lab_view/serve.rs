@@ -1,6 +1,6 @@
 //! Serves one page and its server-sent events on loopback. The URL contains a secret token.
 
-use crate::error::{ResultExt, Error, Result};
+use crate::error::{Error, Result, ResultExt};
 use futures_util::stream;
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{

@@ -2,11 +2,10 @@
 
 use crate::{
     common::{
-        World,
+        World, decode_output,
         faults::{Random, kill_after},
-        decode_output,
     },
-    machine::{command, assert_no_leftovers, phase, prepared},
+    machine::{assert_no_leftovers, command, phase, prepared},
 };
 use serde_json::{Value, json};
 use std::{

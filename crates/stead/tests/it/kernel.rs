@@ -85,7 +85,8 @@ fn a_configuration_is_edited_down_to_what_was_changed() {
     let file = w.file("lacks", "CONFIG_NFT_QUEUE=y\nCONFIG_NO_SUCH=y\n");
     let output = config(&w, &[&file], &[]);
     assert_eq!(output.code, 2, "{output:?}");
-    for line in ["CONFIG_NFT_QUEUE=y: depends on NETFILTER", "CONFIG_NO_SUCH=y: this kernel has no such option"]
+    for line in
+        ["CONFIG_NFT_QUEUE=y: depends on NETFILTER", "CONFIG_NO_SUCH=y: this kernel has no such option"]
     {
         assert!(output.stderr.contains(line), "{}", output.stderr);
     }
@@ -103,7 +104,10 @@ fn with_kernel() -> (World, String) {
 #[stead_test(vm, long)]
 fn machines_of_an_ordinary_user_boot_a_kernel_and_a_disk() {
     let (w, kernel) = with_kernel();
-    initrd::from_script(&w.state, "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f");
+    initrd::from_script(
+        &w.state,
+        "echo \"root is $(grep -o '^/dev/root / ext4' /proc/mounts)\"; poweroff -f",
+    );
     let [tree, disk, program] = ["initrd-tree", "root.img", "stead"].map(|name| w.state.join(name));
     run("mkfs.ext4", &["-q", "-d", tree.to_str().unwrap(), disk.to_str().unwrap(), "32M"]);
     // The test user may not be able to read the build directory.

@@ -293,7 +293,8 @@ impl Node {
         let (_, _, stdout) = self.driver.as_mut().unwrap();
         let mut text = String::new();
         stdout.read_line(&mut text).unwrap();
-        let mut value: Value = serde_json::from_str(&text).map_err(|e| format!("the driver has exited: {e}"))?;
+        let mut value: Value =
+            serde_json::from_str(&text).map_err(|e| format!("the driver has exited: {e}"))?;
         match value.get("error") {
             Some(e) => Err(e.as_str().unwrap_or_default().to_owned()),
             None => Ok(value["ok"].take()),

@@ -47,7 +47,8 @@ impl Scenario {
     fn run(&self, words: &str) -> CommandOutput {
         let mut command = super::stead();
         command.arg("--state-dir").arg(&self.world.state).args(words.split(' '));
-        let said = decode_output(command.current_dir(&self.world.state).stdin(Stdio::null()).output().unwrap());
+        let said =
+            decode_output(command.current_dir(&self.world.state).stdin(Stdio::null()).output().unwrap());
         println!("$ stead {words}: exit {}\n{}", said.code, said.stderr);
         said
     }
@@ -105,7 +106,10 @@ impl Scenario {
             self.save_fixture_file(name, &format!("clusters/{CLUSTER}/{path}"));
         }
         let digest = fs::read_to_string(self.world.state.join("images/images/incus-node")).unwrap();
-        self.save_fixture_file("image-manifest.json", &format!("images/blobs/{}", digest.trim().replace(':', "/")));
+        self.save_fixture_file(
+            "image-manifest.json",
+            &format!("images/blobs/{}", digest.trim().replace(':', "/")),
+        );
         for entry in fs::read_dir(self.world.state.join("fleet")).unwrap().flatten() {
             let file = entry.file_name().into_string().unwrap();
             if let Some((_, kind @ ("journal" | "members"))) = file.split_once('.') {
@@ -114,13 +118,19 @@ impl Scenario {
         }
         self.save_fixture_file("remote.json", "fleet/remotes/lab.json");
         for name in ["request", "machine", "access"] {
-            self.save_fixture_file(&format!("standalone-{name}.json"), &format!("machines/single/{name}.json"));
+            self.save_fixture_file(
+                &format!("standalone-{name}.json"),
+                &format!("machines/single/{name}.json"),
+            );
         }
         self.save_fixture_file("backup-manifest.json", "backup/manifest.json");
         self.save_fixture("bootstrap.json", &self.on_node("cat /var/lib/incus/stead-bootstrap.json").stdout);
         self.save_fixture("snapshot.json", &self.ok(&format!("fleet snapshot --cluster {CLUSTER}")));
         self.save_fixture("plan.json", &self.ok(&format!("fleet plan --json --cluster {CLUSTER}")));
-        self.save_fixture("channel.json", &self.on_node("incus config get user.stead.channel.tiny/stable").stdout);
+        self.save_fixture(
+            "channel.json",
+            &self.on_node("incus config get user.stead.channel.tiny/stable").stdout,
+        );
     }
 
     /// Registers the cluster as the remote `lab`, through its published port.

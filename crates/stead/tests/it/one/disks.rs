@@ -123,7 +123,11 @@ fn images_volumes_and_context(host: &Host<'_>) {
 
     // In the guest, the root filesystem has grown, the partitions follow their fstab, and the CD is readable but
     // read-only.
-    assert!(kib(host, "one-7", "/") > 30 << 10, "the root filesystem did not grow: {} KiB", kib(host, "one-7", "/"));
+    assert!(
+        kib(host, "one-7", "/") > 30 << 10,
+        "the root filesystem did not grow: {} KiB",
+        kib(host, "one-7", "/")
+    );
     assert_eq!(host.inside("one-7", "cat /parts/which /parts/store/which"), "second\nfirst\n");
     let owners = "ls -ln /parts/which /parts/store/which | grep -c ' 0  *0 '";
     assert_eq!(host.inside("one-7", owners), "2\n");
@@ -141,9 +145,16 @@ fn images_volumes_and_context(host: &Host<'_>) {
     let running = action("one-7", &document("one-7"));
     host.call_ok("resize_disk", &["one-7", "2", "64", "x", "host", "7", "host"], Some(&running));
     let after = kib(host, "one-7", "/data");
-    assert!(before < 32 << 10 && after > 48 << 10, "the volume's filesystem did not grow as expected: from {before} KiB to {after} KiB");
+    assert!(
+        before < 32 << 10 && after > 48 << 10,
+        "the volume's filesystem did not grow as expected: from {before} KiB to {after} KiB"
+    );
     let refused = host.call("resize_disk", &["one-7", "0", "80", "x", "host", "7", "host"], Some(&running));
-    assert!(refused.code == 1 && refused.stderr.contains("qemu-nbd does not support resizing"), "{}", refused.stderr);
+    assert!(
+        refused.code == 1 && refused.stderr.contains("qemu-nbd does not support resizing"),
+        "{}",
+        refused.stderr
+    );
 
     // Shutdown releases all devices before it returns, so the transfer driver can use the image immediately.
     let of_one7 = ["one-7", "host", "7", "host"];
@@ -181,7 +192,11 @@ fn partitions(host: &Host<'_>) {
         host.call_ok("reboot", &of_one9, None);
     } else {
         // LXD 5.0 can hotplug only one idmapped filesystem per disk.
-        assert!(host.driver == "lxd" && attached.stderr.contains("after the next deploy"), "{}", attached.stderr);
+        assert!(
+            host.driver == "lxd" && attached.stderr.contains("after the next deploy"),
+            "{}",
+            attached.stderr
+        );
         host.call_ok("shutdown", &of_one9, None);
         host.call_ok("deploy", &["/x", "host", "9", "host"], Some(&vm(9, "", disk, "")));
     }
@@ -298,9 +313,7 @@ fn connected(host: &Host<'_>) -> BTreeMap<String, String> {
 fn assert_released(host: &Host<'_>) {
     host.assert_clean();
     assert_eq!(connected(host), BTreeMap::new());
-    eventually("the nbd servers have exited", || {
-        host.run(&["pidof", "qemu-nbd", "rbd-nbd"], "").code == 1
-    });
+    eventually("the nbd servers have exited", || host.run(&["pidof", "qemu-nbd", "rbd-nbd"], "").code == 1);
 }
 
 /// Returns the size in KiB of the filesystem at `at`, as seen in the instance.
