@@ -52,7 +52,9 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
         events,
     )
     .await?;
-    execute::verified_plan(&prepared.desired, &observed)
+    let mut plan = execute::verified_plan(&prepared.desired, &observed)?;
+    crate::apply::placement::add_to(&mut plan, &prepared.desired).await?;
+    Ok(plan)
 }
 
 /// Brings the cluster from any state to the requested one.
@@ -104,8 +106,9 @@ pub async fn reimage_together(
         let action = Action::AwaitAgent { node: node.clone() };
         steps.push(Step { id: answers, action, after: vec![start] });
     }
-    let plan = Plan::new(cluster.clone(), engine, steps);
+    let mut plan = Plan::new(cluster.clone(), engine, steps);
     let mut site = LocalCluster::new(host, prepared, events);
+    execute::Target::place(&mut site, &mut plan).await?;
     execute::Target::begin(&mut site, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;

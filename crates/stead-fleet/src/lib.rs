@@ -17,8 +17,9 @@ pub mod plan;
 pub mod provision;
 pub mod rebalance;
 pub mod recovery;
-pub mod remote;
 pub mod scriptlet;
 pub mod shell;
 pub mod sysctl;
 pub mod upgrade;
+
+pub use stead_incus::remote;

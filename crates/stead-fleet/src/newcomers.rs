@@ -96,15 +96,43 @@ impl LaunchOptions {
 /// members' kernels.
 pub async fn place(
     client: &Client,
-    mut facts: Facts,
+    facts: Facts,
     policy: &Policy,
     names: &[String],
     options: &LaunchOptions,
     cache_dir: &Path,
     shell: &dyn Shell,
 ) -> Result<Placement, NewInstanceError> {
+    place_batches(client, facts, policy, &[(names, options)], cache_dir, shell).await
+}
+
+/// Like [`place`], for instances that each have their own options.
+pub async fn place_each(
+    client: &Client,
+    facts: Facts,
+    policy: &Policy,
+    instances: &[(String, LaunchOptions)],
+    cache_dir: &Path,
+    shell: &dyn Shell,
+) -> Result<Placement, NewInstanceError> {
+    let batches: Vec<_> =
+        instances.iter().map(|(name, options)| (std::slice::from_ref(name), options)).collect();
+    place_batches(client, facts, policy, &batches, cache_dir, shell).await
+}
+
+async fn place_batches(
+    client: &Client,
+    mut facts: Facts,
+    policy: &Policy,
+    batches: &[(&[String], &LaunchOptions)],
+    cache_dir: &Path,
+    shell: &dyn Shell,
+) -> Result<Placement, NewInstanceError> {
     facts.usage = usage::measure(client, &facts, policy, &NoShell, Some(cache_dir)).await;
-    let mut batch = workloads(client, &facts, names, options).await?;
+    let mut batch = Vec::new();
+    for (names, options) in batches {
+        batch.extend(workloads(client, &facts, names, options).await?);
+    }
     sysctl::add_constraints(client, &facts.all_members(), &facts.instances, shell, &mut batch).await;
     Ok(stead_placement::place(&snapshot::snapshot(&facts), policy, &batch)?)
 }

@@ -42,6 +42,7 @@ pub mod feature;
 pub mod metrics;
 pub mod mobility;
 pub mod quorum;
+pub mod remote;
 pub mod request;
 pub mod requests;
 pub mod tls;

@@ -79,8 +79,8 @@ pub struct Hosting {
 
 impl Hosting {
     /// Checks that the remote is configured on this host, without contacting it.
-    pub fn check(&self) -> Result<(), stead_fleet::remote::RemoteError> {
-        stead_fleet::remote::Remotes::of_fleet(&self.fleet).get(&self.remote).map(drop)
+    pub fn check(&self) -> Result<(), stead_incus::remote::RemoteError> {
+        stead_incus::remote::Remotes::of_fleet(&self.fleet).get(&self.remote).map(drop)
     }
 }
 

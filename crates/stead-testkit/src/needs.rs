@@ -25,7 +25,6 @@ pub const DESCRIBE: &str = "describe";
 /// Prefix of the output line `NEEDS test-name JSON`.
 pub const NEEDS_PREFIX: &str = "NEEDS ";
 
-static DECLARED: AtomicBool = AtomicBool::new(false);
 static IN_LONG_RUN: AtomicBool = AtomicBool::new(false);
 
 /// What a test runs on, from the cheapest to the most expensive. `Host` and above need root.
@@ -163,7 +162,7 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
     if run.as_deref() == Some(DESCRIBE) {
         return println!("\n{NEEDS_PREFIX}{name} {}", serde_json::json!(needs));
     }
-    DECLARED.store(true, Ordering::Relaxed);
+    skip::DECLARED.store(true, Ordering::Relaxed);
     IN_LONG_RUN.fetch_or(needs.belongs_to(Run::Long), Ordering::Relaxed);
     let checked = || {
         if needs.tier >= Tier::Host && !rustix::process::geteuid().is_root() {
@@ -178,11 +177,6 @@ pub fn run_named(name: &str, needs: Needs, test: impl FnOnce()) {
         Err(Ok(reason)) => panic!("this test cannot run here: {reason}"),
         Err(Err(payload)) => resume_unwind(payload),
     }
-}
-
-#[track_caller]
-pub(crate) fn assert_declared() {
-    assert!(DECLARED.load(Ordering::Relaxed), "a test with requirements must use #[stead_test]");
 }
 
 /// Returns whether this is `make test-long`.

@@ -3,15 +3,18 @@
 //! [`skip`] unwinds to the enclosing [`Parts::run`](crate::parts::Parts::run) or `#[stead_test]`, so it works from
 //! helper functions and runs destructors. In CI, every skip fails the run unless [`Skip::allowed_in_ci`] lists it.
 
-use crate::needs::assert_declared;
 use serde::{Deserialize, Serialize};
 use std::{
     fmt,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
 };
 
 /// Prefix of the output line that carries a [`Skip`] as JSON.
 pub const SKIP_PREFIX: &str = "SKIP ";
+
+/// Set once a `#[stead_test]` has started in this process.
+pub(crate) static DECLARED: AtomicBool = AtomicBool::new(false);
 
 /// Why a test cannot run here.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +62,11 @@ impl fmt::Display for Skip {
             Self::Other(reason) => f.write_str(reason),
         }
     }
+}
+
+#[track_caller]
+fn assert_declared() {
+    assert!(DECLARED.load(Ordering::Relaxed), "a test with requirements must use #[stead_test]");
 }
 
 /// Ends the current test, or the current part of it, as skipped.

@@ -1,4 +1,4 @@
-//! Lists the test binaries, from cargo's messages, and the tests in them, from the binaries.
+//! Builds the test binaries with cargo, and lists their tests and declarations.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
@@ -13,35 +13,33 @@ use stead_testkit::needs::{DESCRIBE, NEEDS_PREFIX, Needs, RUN_VARIABLE, Tier};
 /// A built test binary.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Binary {
-    /// The crate.
     pub package: String,
-    /// The crate's folder, in which tests run, as under cargo.
-    pub folder: PathBuf,
-    /// The workspace's folder.
+    /// The crate's directory. Tests run in it, as they do under cargo.
+    pub dir: PathBuf,
+    /// The workspace root.
     pub workspace: PathBuf,
-    /// The file to run.
+    /// The executable.
     pub file: PathBuf,
-    /// The name of an integration test binary, `it` where a crate has only one.
+    /// The target name of an integration test binary, usually `it`. `None` for unit tests.
     pub integration: Option<String>,
 }
 
 /// One test of a binary.
 #[derive(Debug, Clone)]
 pub struct Test {
-    /// The binary that contains it.
     pub binary: Arc<Binary>,
-    /// Its name in the binary.
+    /// The test's name within its binary.
     pub name: String,
     pub needs: Needs,
 }
 
 impl Test {
-    /// `crate::name` of a unit test, `crate::it::name` of an integration test.
+    /// Returns `crate::name` for a unit test, or `crate::it::name` for an integration test.
     pub fn full_name(&self) -> String {
         format!("{}{}", self.prefix(), self.name)
     }
 
-    /// What its name in the binary is preceded by.
+    /// Returns the part of the full name that identifies the binary.
     pub fn prefix(&self) -> String {
         let Binary { package, integration, .. } = &*self.binary;
         match integration.as_deref() {
@@ -71,9 +69,6 @@ struct Profile {
 }
 
 /// Builds the tests of a workspace and lists them.
-///
-/// # Errors
-/// They cannot be built, or a binary does not list its tests.
 pub fn build(manifest: &Path, profile: &str) -> Result<Vec<Test>> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -93,7 +88,7 @@ pub fn build(manifest: &Path, profile: &str) -> Result<Vec<Test>> {
     Ok(tests)
 }
 
-/// The test binaries in cargo's messages.
+/// Extracts the test binaries from cargo's JSON messages.
 fn read(messages: &str, workspace: &Path) -> Result<Vec<Binary>> {
     let mut binaries = Vec::new();
     for line in messages.lines() {
@@ -106,10 +101,10 @@ fn read(messages: &str, workspace: &Path) -> Result<Vec<Binary>> {
         if message.reason != "compiler-artifact" {
             continue;
         }
-        let folder = manifest.parent().context("a manifest without a folder")?.to_owned();
-        let package = folder.file_name().context("a manifest at the top")?.to_string_lossy().into_owned();
+        let dir = manifest.parent().context("a manifest without a dir")?.to_owned();
+        let package = dir.file_name().context("a manifest at the top")?.to_string_lossy().into_owned();
         let integration = (target.kind == ["test"]).then_some(target.name);
-        binaries.push(Binary { package, folder, workspace: workspace.to_owned(), file, integration });
+        binaries.push(Binary { package, dir, workspace: workspace.to_owned(), file, integration });
     }
     Ok(binaries)
 }
@@ -120,7 +115,7 @@ fn list(binary: Arc<Binary>) -> Result<Vec<Test>> {
         let output = Command::new(&binary.file)
             .args(arguments)
             .env(RUN_VARIABLE, DESCRIBE)
-            .current_dir(&binary.folder)
+            .current_dir(&binary.dir)
             .stdin(Stdio::null())
             .output()
             .with_context(|| format!("cannot run {}", binary.file.display()))?;
@@ -161,7 +156,7 @@ mod tests {
         let found = read(messages, Path::new("/w")).unwrap();
         let [unit, it] = &found[..] else { panic!("{found:?}") };
         assert_eq!((unit.file.to_str(), &unit.integration), (Some("/t/a-1"), &None));
-        assert_eq!((it.package.as_str(), it.folder.to_str()), ("a", Some("/w/crates/a")));
+        assert_eq!((it.package.as_str(), it.dir.to_str()), ("a", Some("/w/crates/a")));
         let of = |binary| {
             Test { binary: Arc::new(binary), name: "m::t".into(), needs: Needs::files() }.full_name()
         };

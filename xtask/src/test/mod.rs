@@ -24,7 +24,7 @@ use tokio::{
 /// Options of `cargo xtask test`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Only tests whose name, as `crate::module::test`, contains one of these.
+    /// Run only tests whose full name (`crate::module::test`) contains one of these strings.
     filters: Vec<String>,
     /// Which tests to run: fast, standard or long.
     #[arg(long, default_value = "standard", value_parser = parse_run)]
@@ -38,10 +38,10 @@ pub struct Options {
     /// Workspaces whose tests are run, by their manifests.
     #[arg(long = "manifest-path", default_value = "Cargo.toml")]
     manifests: Vec<PathBuf>,
-    /// Only print the tests, with what they need.
+    /// List the tests with their tiers and expected durations, without running them.
     #[arg(long)]
     list: bool,
-    /// Folder for the results and the output of each test.
+    /// Directory for the results and each test's output.
     #[arg(long, default_value = "build/test")]
     out: PathBuf,
 }
@@ -57,22 +57,19 @@ struct Planned {
     budget: Budget,
 }
 
-/// A test after its run.
+/// A finished test.
 #[derive(Debug)]
 struct Ran {
     plan: Arc<Planned>,
     seconds: f64,
     outcome: Outcome,
-    /// File with its output.
+    /// The file that holds its output.
     output: PathBuf,
-    /// Parts of it, which count as tests.
+    /// Its parts, each of which counts as a test.
     parts: Vec<Part>,
 }
 
-/// Builds and runs the tests. Fails when one failed.
-///
-/// # Errors
-/// The tests cannot be built or listed, or the results cannot be written.
+/// Builds and runs the tests. The exit code is a failure if any test failed.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let mut tests = Vec::new();
     for manifest in &options.manifests {
@@ -103,25 +100,25 @@ pub fn run(options: &Options) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     std::fs::create_dir_all(options.out.join("output"))
-        .with_context(|| format!("cannot make {}", options.out.display()))?;
-    let begun = Instant::now();
+        .with_context(|| format!("cannot create {}", options.out.display()))?;
+    let started = Instant::now();
     let ran = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?
         .block_on(run_all(planned, options))?;
     report::write(&options.out, &ran)?;
-    print!("{}", report::summary(&ran, begun.elapsed().as_secs_f64()));
+    print!("{}", report::summary(&ran, started.elapsed().as_secs_f64()));
     let [_, failed, _] = report::tally(&ran);
     Ok(if failed > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Runs the tests until none is left or a signal ends this process.
+/// Runs all tests, or stops early on SIGINT or SIGTERM.
 async fn run_all(planned: Vec<Planned>, options: &Options) -> Result<Vec<Ran>> {
     let &Options { run, deny_skips, ref out, .. } = options;
     let planned: Vec<Arc<Planned>> = planned.into_iter().map(Arc::new).collect();
     let limits = Limits::here();
     let total = planned.len();
-    println!("test: {total} tests, {} processors, {} MiB for engines", limits.processors, limits.memory_mib);
+    println!("test: {total} tests, {} CPUs, {} MiB for engines", limits.cpus, limits.memory_mib);
     let mut queue = Queue::new(planned.iter().map(|p| p.budget.clone()).collect(), limits);
     let mut running: JoinSet<(usize, Ran)> = JoinSet::new();
     let mut ran = Vec::with_capacity(total);
@@ -132,9 +129,9 @@ async fn run_all(planned: Vec<Planned>, options: &Options) -> Result<Vec<Ran>> {
             let plan = planned[n].clone();
             let output = out.join("output").join(format!("{}.log", plan.test.full_name().replace("::", ".")));
             running.spawn(async move {
-                let begun = Instant::now();
+                let started = Instant::now();
                 let mut outcome = process::run(&plan.test, run, plan.budget.timeout, &output).await;
-                let seconds = begun.elapsed().as_secs_f64();
+                let seconds = started.elapsed().as_secs_f64();
                 let mut parts = process::parts(&report::text(&output));
                 if deny_skips {
                     outcome.deny_skip();
@@ -163,5 +160,5 @@ fn names(planned: &[Arc<Planned>], queue: &Queue) -> String {
     names.join(", ")
 }
 
-/// Seconds by the tests' full names.
+/// Durations in seconds, keyed by full test name.
 type Durations = BTreeMap<String, f64>;

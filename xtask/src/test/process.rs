@@ -1,4 +1,4 @@
-//! Runs one test in its own process group, with its output in a file, and kills the whole group when its time is up.
+//! Runs one test in its own process group with its output in a file, and kills the group on timeout.
 
 use super::binaries::Test;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -13,11 +13,9 @@ use tokio::process::Command;
 /// How a test, or a part of one, ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It passed.
     Passed,
-    /// It cannot run here, for this reason.
     Skipped(Skip),
-    /// It failed: the exit code, signal or time limit, in a few words.
+    /// A short description, such as the exit code, signal or timeout.
     Failed(String),
 }
 
@@ -40,20 +38,17 @@ impl Outcome {
 /// A part of a test (`stead_testkit::parts`) that has ended.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Part {
-    /// Its name within the test.
     pub name: String,
-    /// How long it took.
     pub seconds: f64,
-    /// How it ended.
     pub outcome: Outcome,
-    /// Its lines in the test's output, from 0.
+    /// The zero-based range of its lines in the test's output.
     pub lines: std::ops::Range<usize>,
 }
 
-/// The parts reported in a test's output.
+/// Parses the parts that a test reported in its output.
 pub fn parts(output: &str) -> Vec<Part> {
     let mut parts = Vec::new();
-    let mut begun = 0;
+    let mut started = 0;
     for (n, line) in output.lines().enumerate() {
         let Some((name, rest)) = line.strip_prefix(MARK).and_then(|l| l.split_once(": ")) else { continue };
         let (end, reason) = rest.split_once(": ").unwrap_or((rest, ""));
@@ -64,18 +59,18 @@ pub fn parts(output: &str) -> Vec<Part> {
             "SKIP" => Outcome::skipped(reason),
             _ => Outcome::Failed(reason.to_owned()),
         };
-        parts.push(Part { name: name.to_owned(), seconds, outcome, lines: begun..n + 1 });
-        begun = n + 1;
+        parts.push(Part { name: name.to_owned(), seconds, outcome, lines: started..n + 1 });
+        started = n + 1;
     }
     parts
 }
 
-/// Kills what is left of the group: nothing after a test that ended, everything of one that did not.
+/// Kills the test's process group when dropped.
 struct Group(Pid);
 
 impl Drop for Group {
     fn drop(&mut self) {
-        // ESRCH: nothing is left, as expected.
+        // ESRCH is the normal case: all processes have exited.
         let _ = kill_process_group(self.0, Signal::KILL);
     }
 }
@@ -90,13 +85,13 @@ pub async fn run(test: &Test, run: Run, timeout: Duration, output: &Path) -> Out
 
 async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io::Result<Outcome> {
     let out = fs::File::create(output)?;
-    let folder = &test.binary.folder;
+    let dir = &test.binary.dir;
     let mut child = Command::new(&test.binary.file)
         .args(["--exact", &test.name, "--include-ignored", "--nocapture"])
         .env(RUN_VARIABLE, run.name())
-        .current_dir(folder)
-        // The first is what cargo sets; without the second insta would run cargo in each process.
-        .env("CARGO_MANIFEST_DIR", folder)
+        .current_dir(dir)
+        // Cargo sets the first variable. Without the second, insta would run cargo in every process.
+        .env("CARGO_MANIFEST_DIR", dir)
         .env("INSTA_WORKSPACE_ROOT", &test.binary.workspace)
         .stdin(Stdio::null())
         .stdout(out.try_clone()?)
@@ -120,7 +115,7 @@ async fn try_run(test: &Test, run: Run, timeout: Duration, output: &Path) -> io:
     })
 }
 
-/// Whether the harness reports one passed test: a binary that exits with 0 early has proved nothing.
+/// Returns whether libtest reported one passed test. Exit code 0 alone does not prove that the test ran.
 fn ran(output: &str) -> bool {
     output.lines().any(|l| l.starts_with("test result: ok. 1 passed;"))
 }
@@ -172,7 +167,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("binary");
-        // Written by another process: a fork by a concurrent test must not hold it open for writing (ETXTBSY).
+        // Write it from a child process, so that a concurrent fork cannot inherit a writable descriptor (ETXTBSY).
         let written = std::process::Command::new("sh")
             .args(["-c", "printf '%s' \"$1\" >\"$0\""])
             .arg(&file)
@@ -183,7 +178,7 @@ mod tests {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
         let binary = Binary {
             package: "p".into(),
-            folder: dir.path().into(),
+            dir: dir.path().into(),
             workspace: "/".into(),
             file,
             integration: None,
@@ -206,11 +201,10 @@ mod tests {
         assert!(matches!(outcome("exit 0", LONG).await.0, Outcome::Failed(_)));
     }
 
-    /// Its children are killed too.
     #[tokio::test]
     async fn a_test_that_takes_too_long_is_killed_with_its_children() {
         let (outcome, output) = outcome("sleep 1000 & echo $! $$; wait", Duration::from_secs(3)).await;
-        assert!(matches!(outcome, Outcome::Failed(why) if why.starts_with("not done")));
+        assert!(matches!(outcome, Outcome::Failed(reason) if reason.starts_with("not done")));
         assert_eq!(output.split_whitespace().count(), 2, "{output}");
         for pid in output.split_whitespace() {
             // It dies a moment after the signal, and stays a zombie until init reaps it.

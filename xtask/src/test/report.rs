@@ -1,4 +1,4 @@
-//! Results of a run: a JUnit file, durations for the next run, and the tables at its end.
+//! Reports a run: progress lines, the final tables, a JUnit file, and durations for scheduling the next run.
 
 use super::{Durations, Ran, process::Outcome};
 use anyhow::{Context, Result};
@@ -12,22 +12,19 @@ use stead_testkit::needs::Tier;
 
 /// How many of the slowest tests are shown.
 const SLOWEST: usize = 20;
-/// How many lines of the end of a failed test's output are shown.
+/// Number of trailing output lines shown for a failed test.
 const SHOWN_LINES: usize = 200;
-/// Tests that took longer than this, in seconds, get a line while others run.
-const WORTH_TELLING_S: f64 = 1.0;
-/// The least duration kept with the sources, in seconds: shorter tests need not start early.
-const WORTH_KEEPING_S: f64 = 2.0;
+/// Passed tests get a progress line if they took at least this many seconds.
+const PROGRESS_THRESHOLD_S: f64 = 1.0;
+/// Tests shorter than this many seconds are left out of `tools/durations.json`.
+const KEEP_THRESHOLD_S: f64 = 2.0;
 
-/// The file with the durations, beside the results of a run, for the next one.
+/// Returns the path of the file in which a run leaves its durations for the next one.
 fn durations_file(out: &Path) -> PathBuf {
     out.with_file_name("durations.json")
 }
 
-/// The expected duration of each test: from the last run here, otherwise from the durations kept with the sources.
-///
-/// # Errors
-/// An existing file cannot be read.
+/// Returns each test's expected duration: from the last local run, or else from `tools/durations.json`.
 pub fn expected(out: &Path) -> Result<Durations> {
     let mut durations = Durations::new();
     for file in [Path::new("tools/durations.json"), &durations_file(out)] {
@@ -44,7 +41,7 @@ pub fn expected(out: &Path) -> Result<Durations> {
     Ok(durations)
 }
 
-/// Prints a line for a test that is slow or does not pass, and at round numbers.
+/// Prints a line for a slow, skipped or failed test, and a count after every hundredth test.
 pub fn progress(ran: Option<&Ran>, done: usize, total: usize) {
     let Some(ran) = ran else { return };
     let name = ran.plan.test.full_name();
@@ -55,32 +52,36 @@ pub fn progress(ran: Option<&Ran>, done: usize, total: usize) {
     };
     for part in &ran.parts {
         match &part.outcome {
-            Outcome::Failed(why) => {
-                println!("FAIL {:>6.1} s  {name}/{}: {why}", part.seconds, part.name);
+            Outcome::Failed(reason) => {
+                println!("FAIL {:>6.1} s  {name}/{}: {reason}", part.seconds, part.name);
                 show(&lines[part.lines.clone()]);
             }
-            Outcome::Skipped(why) => println!("SKIP {:>6.1} s  {name}/{}: {why}", part.seconds, part.name),
+            Outcome::Skipped(reason) => {
+                println!("SKIP {:>6.1} s  {name}/{}: {reason}", part.seconds, part.name)
+            }
             Outcome::Passed => {}
         }
     }
     match &ran.outcome {
-        Outcome::Failed(why) => {
-            println!("FAIL {:>6.1} s  {name}: {why}", ran.seconds);
+        Outcome::Failed(reason) => {
+            println!("FAIL {:>6.1} s  {name}: {reason}", ran.seconds);
             show(&lines);
         }
-        Outcome::Skipped(why) => println!("SKIP {:>6.1} s  {name}: {why}", ran.seconds),
-        Outcome::Passed if ran.seconds >= WORTH_TELLING_S => println!("ok   {:>6.1} s  {name}", ran.seconds),
+        Outcome::Skipped(reason) => println!("SKIP {:>6.1} s  {name}: {reason}", ran.seconds),
+        Outcome::Passed if ran.seconds >= PROGRESS_THRESHOLD_S => {
+            println!("ok   {:>6.1} s  {name}", ran.seconds)
+        }
         Outcome::Passed if done.is_multiple_of(100) || done == total => println!("     {done} of {total}"),
         Outcome::Passed => {}
     }
 }
 
-/// What a test has printed.
+/// Returns a test's output.
 pub fn text(output: &Path) -> String {
     String::from_utf8_lossy(&fs::read(output).unwrap_or_default()).into_owned()
 }
 
-/// A test or a part of one, as it is counted.
+/// A test, or a part of one, that counts in the totals.
 struct Counted<'r> {
     name: String,
     seconds: f64,
@@ -88,7 +89,7 @@ struct Counted<'r> {
     ran: &'r Ran,
 }
 
-/// Everything that counts: the parts of a test, then the test itself, for what it does beside them.
+/// Returns the parts of each test, followed by the test itself with its remaining time.
 fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
     ran.iter().flat_map(|ran| {
         let name = &ran.plan.test.name;
@@ -110,15 +111,12 @@ fn counted(ran: &[Ran]) -> impl Iterator<Item = Counted<'_>> {
 }
 
 /// Writes `junit.xml`, the durations, and the counts with a line for each test that did not pass (`counts`).
-///
-/// # Errors
-/// A file cannot be written.
 pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
     let mut durations = expected(out)?;
     durations.extend(ran.iter().map(|r| (r.plan.test.full_name(), (r.seconds * 1000.0).round() / 1000.0)));
     let kept: Durations = durations
         .iter()
-        .filter(|(_, s)| **s >= WORTH_KEEPING_S)
+        .filter(|(_, s)| **s >= KEEP_THRESHOLD_S)
         .map(|(n, s)| (n.clone(), s.round()))
         .collect();
     for (file, text) in [
@@ -132,7 +130,7 @@ pub fn write(out: &Path, ran: &[Ran]) -> Result<()> {
     Ok(())
 }
 
-/// Passed, failed, skipped.
+/// Returns the numbers of passed, failed and skipped tests.
 pub fn tally(ran: &[Ran]) -> [usize; 3] {
     let mut tally = [0; 3];
     for r in counted(ran) {
@@ -145,7 +143,7 @@ pub fn tally(ran: &[Ran]) -> [usize; 3] {
     tally
 }
 
-/// First line "passed failed skipped", then a line for each failure and each skip.
+/// Returns the line "passed failed skipped", followed by a line for each failure and skip.
 fn counts(ran: &[Ran]) -> String {
     let [passed, failed, skipped] = tally(ran);
     let mut out = format!("{passed} {failed} {skipped}\n");
@@ -153,14 +151,14 @@ fn counts(ran: &[Ran]) -> String {
         let name = format!("{}{}", r.ran.plan.test.prefix(), r.name);
         let _ = match r.outcome {
             Outcome::Passed => Ok(()),
-            Outcome::Failed(why) => writeln!(out, "FAIL {name}: {why}"),
-            Outcome::Skipped(why) => writeln!(out, "SKIP {name}: {why}"),
+            Outcome::Failed(reason) => writeln!(out, "FAIL {name}: {reason}"),
+            Outcome::Skipped(reason) => writeln!(out, "SKIP {name}: {reason}"),
         };
     }
     out
 }
 
-/// The slowest tests, the time by tier, and the counts in the last line.
+/// Returns the final report: the slowest tests, the time by tier, and the totals.
 pub fn summary(ran: &[Ran], wall_s: f64) -> String {
     let mut out = String::from("\nslowest tests\n");
     let mut slowest: Vec<&Ran> = ran.iter().collect();
@@ -223,12 +221,12 @@ fn junit(ran: &[Ran]) -> String {
             );
             let _ = match r.outcome {
                 Outcome::Passed => writeln!(out, "/>"),
-                Outcome::Skipped(why) => {
-                    writeln!(out, "><skipped message=\"{}\"/></testcase>", escaped(&why.to_string()))
+                Outcome::Skipped(reason) => {
+                    writeln!(out, "><skipped message=\"{}\"/></testcase>", escaped(&reason.to_string()))
                 }
-                Outcome::Failed(why) => {
+                Outcome::Failed(reason) => {
                     let text = escaped(&text(&r.ran.output));
-                    writeln!(out, "><failure message=\"{}\">{text}</failure></testcase>", escaped(why))
+                    writeln!(out, "><failure message=\"{}\">{text}</failure></testcase>", escaped(reason))
                 }
             };
         }
@@ -273,7 +271,7 @@ mod tests {
     fn ran(name: &str, seconds: f64, outcome: Outcome) -> Ran {
         let binary = Binary {
             package: "p".into(),
-            folder: "/".into(),
+            dir: "/".into(),
             workspace: "/".into(),
             file: "/b".into(),
             integration: Some("it".into()),

@@ -1,4 +1,4 @@
-//! Chooses the next test: the longest of those that fit now.
+//! Schedules tests: the next one is the longest that fits into the free CPUs and memory.
 
 use super::budget::Budget;
 use std::collections::BTreeSet;
@@ -8,36 +8,36 @@ use stead_testkit::needs::Tier;
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// CPUs: at most this many tests that compute run at once.
-    pub processors: usize,
+    pub cpus: usize,
     /// Memory that the tests' engines and machines may use together, in MiB.
     pub memory_mib: u64,
 }
 
 impl Limits {
-    /// The limits of this machine: half of the memory free now; builds and mounts need the rest.
+    /// Returns this host's limits. Tests get half of the available memory, because builds and mounts need the rest.
     pub fn here() -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let free_kib = memory
             .lines()
             .find_map(|l| l.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
-        Self { processors, memory_mib: free_kib.unwrap_or(4 << 20) / 1024 / 2 }
+        Self { cpus, memory_mib: free_kib.unwrap_or(4 << 20) / 1024 / 2 }
     }
 
-    /// The most tests of a tier at once.
+    /// Returns the maximum number of concurrent tests in a tier.
     fn of(self, tier: Tier) -> usize {
         match tier {
-            Tier::Unit | Tier::Files => self.processors,
-            // They mostly wait for the kernel and programs.
+            Tier::Unit | Tier::Files => self.cpus,
+            // These tests mostly wait for the kernel and other processes.
             Tier::Host | Tier::Engine => 2,
             // An emulated machine keeps one or two CPUs busy.
             Tier::Vm => 1,
         }
     }
 
-    /// The most tests at once: one more than CPUs, because tests of machines often wait.
+    /// Returns the maximum number of concurrent tests. It exceeds the CPU count because many tests mostly wait.
     fn all(self) -> usize {
-        self.processors + 1
+        self.cpus + 1
     }
 }
 
@@ -45,17 +45,16 @@ impl Limits {
 #[derive(Debug)]
 pub struct Queue {
     budgets: Vec<Budget>,
-    /// Longest last.
+    /// Sorted with the longest test last.
     waiting: Vec<usize>,
     running: BTreeSet<usize>,
     limits: Limits,
 }
 
 impl Queue {
-    /// A queue of all tests, by their budgets.
     pub fn new(budgets: Vec<Budget>, limits: Limits) -> Self {
         let mut waiting: Vec<usize> = (0..budgets.len()).collect();
-        // Emulated tests run one after the other: started late, they would delay the end.
+        // VM tests run one at a time, so they must start first or they would delay the end of the run.
         let key = |n: &usize| (budgets[*n].tier == Tier::Vm, budgets[*n].expected_s);
         waiting.sort_by(|a, b| key(a).0.cmp(&key(b).0).then(key(a).1.total_cmp(&key(b).1)).then(b.cmp(a)));
         Self { budgets, waiting, running: BTreeSet::new(), limits }
@@ -69,12 +68,11 @@ impl Queue {
         Some(n)
     }
 
-    /// Notes that a test has ended.
+    /// Frees the resources of a finished test.
     pub fn ended(&mut self, n: usize) {
         self.running.remove(&n);
     }
 
-    /// The running tests.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         self.running.iter().copied()
     }
@@ -98,7 +96,7 @@ mod tests {
     use super::*;
     use stead_testkit::needs::{Needs, Run};
 
-    const LIMITS: Limits = Limits { processors: 2, memory_mib: 4096 };
+    const LIMITS: Limits = Limits { cpus: 2, memory_mib: 4096 };
 
     fn budget(tier: Tier, expected_s: f64, memory_mib: u64, exclusive: Option<&str>) -> Budget {
         let needs = Needs::new(tier).exclusive(exclusive.as_slice());

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-/// Names under the `[…dependencies]` tables of a manifest, without our own crates.
+/// Returns the third-party crates in a manifest's dependency tables.
 fn dependencies(manifest: &str) -> BTreeSet<String> {
     let mut inside = false;
     let mut names = BTreeSet::new();
@@ -37,13 +37,13 @@ fn every_dependency_has_its_reason() {
         })
         .collect();
     let text = fs::read_to_string(top.join("docs/dependencies.md")).expect("docs/dependencies.md");
-    let told: BTreeSet<String> =
+    let documented: BTreeSet<String> =
         text.lines().filter_map(|l| Some(l.strip_prefix("| `")?.split_once('`')?.0.to_owned())).collect();
     assert!(used.len() > 20, "dependencies were not found: {used:?}");
-    assert_eq!(used, told, "docs/dependencies.md and the manifests differ");
+    assert_eq!(used, documented, "docs/dependencies.md and the manifests differ");
 }
 
-/// Packages with their features, as cargo resolves them for a build with these arguments.
+/// Returns the packages and features that cargo resolves for these `cargo tree` arguments.
 fn resolved(arguments: &[&str]) -> BTreeSet<String> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = std::process::Command::new(cargo)
@@ -54,11 +54,11 @@ fn resolved(arguments: &[&str]) -> BTreeSet<String> {
         .expect("cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).expect("text");
-    // A star marks what has been printed before.
+    // Cargo marks repeated entries with a star.
     text.lines().map(|l| l.trim_end_matches(" (*)").to_owned()).filter(|l| !l.is_empty()).collect()
 }
 
-/// Else `make build` and the tests compile crates twice, with everything above them.
+/// Otherwise `make build` and the tests would each compile these crates and all their dependents.
 #[test]
 fn tests_add_no_features_to_what_ships() {
     let ships = resolved(&["--edges", "normal,build", "-p", "stead", "-p", "stead-node"]);

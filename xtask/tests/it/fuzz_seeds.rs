@@ -14,7 +14,7 @@ fn targets_survive_their_seeds() {
         for entry in fs::read_dir(&folder).unwrap_or_else(|e| panic!("{}: {e}", folder.display())) {
             let seed = fs::read(entry.expect("a readable folder").path()).expect("a readable seed");
             target(&seed);
-            // Truncated at every sixteenth, where readers of lengths and brackets may fail.
+            // Also try truncated seeds, which exercise length fields and unbalanced brackets.
             for cut in 0..16 {
                 target(&seed[..seed.len() * cut / 16]);
             }

@@ -3,4 +3,5 @@
 mod dependencies;
 mod fuzz_seeds;
 mod interface;
+mod layering;
 mod seams;

@@ -1,4 +1,4 @@
-//! docs/extending.md lists the places that name a backend or an engine; no other source does.
+//! Checks that only the places listed in docs/extending.md name a specific backend or engine.
 
 use std::{
     collections::BTreeSet,
@@ -8,22 +8,22 @@ use std::{
 use stead_machine::backend::ALL;
 use stead_model::EngineFacts;
 
-/// Where engines are named, below crates/.
+/// The files that may name an engine, relative to crates/.
 const ENGINES: [&str; 4] = [
     "stead-incus/src/dialect.rs",
     "stead-model/src/cluster.rs",
     "stead-model/src/engine.rs",
     "stead-node/src/engine/mod.rs",
 ];
-/// The folder in which backends are named, below crates/.
+/// The directory whose files may name a backend, relative to crates/.
 const BACKENDS: &str = "stead-machine/src/backend/";
 
 fn top() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The sources of all crates, by their path below crates/, without their tests: modules under `#[cfg(test)]`, in the
-/// same file or in files of their own.
+/// Returns the source of all crates, keyed by path relative to crates/. Leaves out `#[cfg(test)]` modules, whether
+/// they are inline or in separate files.
 fn shipped() -> Vec<(String, String)> {
     let crates = top().join("crates");
     let mut files = Vec::new();
@@ -52,7 +52,7 @@ fn shipped() -> Vec<(String, String)> {
         .collect()
 }
 
-/// A file's text before the test module at its end.
+/// Returns a file's text up to its trailing test module.
 fn without_tests(text: &str) -> String {
     const TEST: &str = "#[cfg(test)]\n";
     let opens = |at: &usize| {
@@ -62,7 +62,7 @@ fn without_tests(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// The modules that a file declares only for tests: their paths without an extension.
+/// Returns the paths, without extension, of the test-only modules that a file declares.
 fn test_modules(text: &str, path: &Path) -> Vec<PathBuf> {
     let children = match path.file_stem().and_then(|s| s.to_str()) {
         Some("lib" | "main" | "mod") => path.with_file_name(""),
@@ -78,7 +78,7 @@ fn test_modules(text: &str, path: &Path) -> Vec<PathBuf> {
     declared.collect()
 }
 
-/// The sources that contain one of these words.
+/// Returns the source files that contain any of these words.
 fn naming(words: &[String]) -> BTreeSet<String> {
     let sources = shipped();
     assert!(sources.len() > 300, "only {} sources", sources.len());
@@ -99,7 +99,7 @@ fn test_modules_are_distinguished_from_shipped_ones() {
 #[test]
 fn nothing_else_matches_on_a_backend() {
     let found = naming(&ALL.iter().map(|b| format!("Backend::{b:?}")).collect::<Vec<_>>());
-    // In that folder the table's macro names them all.
+    // The table's macro in that directory names every backend.
     let elsewhere: Vec<_> = found.iter().filter(|path| !path.starts_with(BACKENDS)).collect();
     assert!(elsewhere.is_empty(), "{elsewhere:?} name a backend");
 }
@@ -107,7 +107,7 @@ fn nothing_else_matches_on_a_backend() {
 #[test]
 fn nothing_else_matches_on_an_engine() {
     let found = naming(&EngineFacts::all().map(|f| format!("EngineKind::{:?}", f.kind)).collect::<Vec<_>>());
-    // Each has a folder of its own beside the table.
+    // Each backend has its own directory next to the table.
     let elsewhere: Vec<_> = found
         .iter()
         .filter(|path| !ENGINES.contains(&path.as_str()) && !path.starts_with("stead-node/src/engine/"))

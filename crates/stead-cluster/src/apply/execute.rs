@@ -34,6 +34,10 @@ impl From<ClusterError> for StepError {
 pub(crate) trait Target {
     /// Observes the current state of the cluster.
     async fn observe(&mut self) -> Result<Observed, ClusterError>;
+    /// Adds the member of a remote for each node that the plan starts.
+    async fn place(&mut self, _plan: &mut Plan) -> Result<(), ClusterError> {
+        Ok(())
+    }
     /// Records the plan's intent before anything is changed.
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError>;
     /// Executes a step.
@@ -51,6 +55,7 @@ pub(crate) async fn converge(
     events: &Events,
 ) -> Result<(Plan, Vec<Plan>), ClusterError> {
     let mut plan = verified_plan(desired, &target.observe().await?)?;
+    target.place(&mut plan).await?;
     let mut later = Vec::new();
     let first = plan.clone();
     loop {
@@ -74,6 +79,7 @@ pub(crate) async fn converge(
             let cluster = desired.network.cluster.clone();
             return Err(ClusterError::StateLost { cluster, reason });
         }
+        target.place(&mut plan).await?;
         events.warning(format!("replanning: {reason}"));
         later.push(plan.clone());
     }

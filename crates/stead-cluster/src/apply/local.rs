@@ -1,5 +1,6 @@
 //! Applies plan steps to a real cluster on this host, through its machines, agents and network.
 
+use super::placement;
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record,
     access::{dial, remote},
@@ -51,6 +52,8 @@ pub(crate) struct LocalCluster {
     starts: StartLimiter,
     /// The deletions that the current plan lists. No step may delete any other instance or volume.
     deletes: Vec<Deletion>,
+    /// See [`Plan::members`].
+    remote_members: BTreeMap<NodeName, String>,
 }
 
 impl LocalCluster {
@@ -69,6 +72,7 @@ impl LocalCluster {
             desired,
             backend_reason: backend_why,
             deletes: Vec::new(),
+            remote_members: BTreeMap::new(),
         }
     }
 
@@ -117,6 +121,7 @@ impl LocalCluster {
 
     async fn start(&self, node: &NodeName, initialises: bool) -> Result<(), ClusterError> {
         let desired = self.desired(node)?;
+        placement::record(&desired.machine, &self.remote_members)?;
         self.starts.begin(node).await;
         self.events.node(node, "starting", desired.machine.backend.to_string());
         self.agents.lock().await.remove(node);
@@ -312,10 +317,15 @@ impl Target for LocalCluster {
         .await
     }
 
+    async fn place(&mut self, plan: &mut Plan) -> Result<(), ClusterError> {
+        placement::add_to(plan, &self.desired).await
+    }
+
     async fn begin(&mut self, plan: &Plan) -> Result<(), ClusterError> {
         let initialises = plan.initialises();
         self.starts.reset();
         self.deletes.clone_from(&plan.deletes);
+        self.remote_members.clone_from(&plan.members);
         {
             let mut record = self.record.lock().await;
             if initialises.is_some() {

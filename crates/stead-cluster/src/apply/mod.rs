@@ -7,6 +7,7 @@ pub(crate) mod machines;
 pub(crate) mod manifests;
 pub(crate) mod members;
 pub mod observe;
+pub(crate) mod placement;
 pub(crate) mod prepare;
 pub(crate) mod start_limiter;
 pub(crate) mod wait;

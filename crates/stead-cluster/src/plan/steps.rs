@@ -2,7 +2,7 @@
 
 use super::{deletions::Deletion, summary::Summary};
 use serde::{Deserialize, Serialize};
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 use stead_model::{ClusterName, EngineKind, NodeName};
 
 /// The steps that bring a cluster to its desired state.
@@ -16,6 +16,9 @@ pub struct Plan {
     /// Everything that the steps delete.
     #[serde(default)]
     pub deletes: Vec<Deletion>,
+    /// The member on which each started node runs, if the nodes are instances of a clustered remote.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<NodeName, String>,
     /// The outcome for the network and for each node.
     #[serde(flatten)]
     pub summary: Summary,
@@ -211,6 +214,7 @@ impl Plan {
             steps,
             warnings: Vec::new(),
             deletes: Vec::new(),
+            members: BTreeMap::new(),
             summary: Summary::default(),
         }
     }

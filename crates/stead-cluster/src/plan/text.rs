@@ -22,7 +22,7 @@ impl fmt::Display for Plan {
             }
         } else {
             writeln!(f, "cluster {}:", self.cluster)?;
-            let texts: Vec<String> = self.steps.iter().map(|s| text(&s.action, self.engine)).collect();
+            let texts: Vec<String> = self.steps.iter().map(|s| self.describe(&s.action)).collect();
             let width = texts.iter().map(String::len).filter(|w| *w <= MAX_WIDTH).max().unwrap_or(0);
             let digits = self.steps.len().to_string().len();
             for (step, text) in self.steps.iter().zip(texts) {
@@ -36,6 +36,18 @@ impl fmt::Display for Plan {
         }
         Deletion::by_node(&self.deletes).try_for_each(|line| writeln!(f, "  deletes {line}"))?;
         self.warnings.iter().try_for_each(|w| writeln!(f, "  warning: {w}"))
+    }
+}
+
+impl Plan {
+    fn describe(&self, action: &Action) -> String {
+        let text = text(action, self.engine);
+        match action {
+            Action::Start { node, .. } if self.members.contains_key(node) => {
+                format!("{text}, on member {} of the remote", self.members[node])
+            }
+            _ => text,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ pub mod losses;
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     access::remote,
-    apply::{machines, machines::save_state, wait::Watch},
+    apply::{machines, machines::save_state, placement, wait::Watch},
     down, metal,
     plan::{StopMode, health},
     state::{files, identities},
@@ -112,6 +112,7 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
         let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         let spec = spec.ok_or_else(|| remote::never_started(node))?;
         events.node(node, "starting", machine.backend.to_string());
+        placement::record(&machine, &placement::choose(&[&machine]).await?)?;
         machines::start(host.exe.clone(), machine.clone(), &spec).await?;
     }
     let agent = remote::agent(layout, &identities::operator(layout)?, node)?;

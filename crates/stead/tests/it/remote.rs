@@ -125,7 +125,14 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         assert_eq!(remote_objects(f), before);
     });
     parts.run("nodes on two members reach each other by name", || {
-        w.ok(&["up", &file]);
+        let dry_run = w.ok(&["up", &file, "--dry-run"]);
+        assert_eq!(dry_run.matches(", on member node").count(), 2, "{dry_run}");
+        assert_eq!(remote_objects(f), before, "a dry run changes nothing");
+        let report: serde_json::Value = serde_json::from_str(&w.ok(&["up", &file, "--json"])).unwrap();
+        for instance in f.instances().iter().filter(|instance| instance.name.starts_with(away)) {
+            let node = &instance.name[away.len() + 1..];
+            assert_eq!(report["plan"]["members"][node], instance.location, "{report:#}");
+        }
         assert_eq!(members_of(f, away).len(), 2);
         for family in ["-4", "-6"] {
             // Send the largest packet that the network's MTU allows.

@@ -9,7 +9,7 @@ use std::{
 };
 use syn::{ImplItem, Item, Signature, TraitItem, Type, UseTree, Visibility};
 
-/// What the modules of a crate declare. Types are keyed by their bare name, because `impl` blocks do not name the module.
+/// The items that a crate declares. Types are keyed by their bare name, because `impl` blocks do not name the module.
 #[derive(Default)]
 struct Declared {
     /// Public paths, each with the name that the item was declared with.

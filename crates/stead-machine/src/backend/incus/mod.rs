@@ -12,6 +12,7 @@
 
 mod image;
 mod objects;
+mod placement;
 mod proxy;
 mod remote;
 mod watch;
@@ -30,11 +31,13 @@ use crate::{
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
+pub use objects::PROJECT as REMOTE_PROJECT;
+pub use placement::{Whereabouts, assign_member, locate};
 use proxy::Proxy;
 use remote::RemoteClient;
 pub use remote::RemoteMachineError;
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
-use stead_fleet::remote::RemoteError;
+use stead_incus::remote::RemoteError;
 use stead_model::cluster::Backend;
 use stead_os::PathContext;
 

@@ -13,10 +13,9 @@ use stead_incus::{
     types::{Config, Devices, Network},
 };
 use stead_model::{
-    Bytes,
+    Bytes, instance as settings,
     node::{NamespaceBoot, Neighbour},
 };
-use stead_placement::settings;
 
 /// The config key that holds the owning cluster's ID, [`Hosting::owner`].
 pub(super) const OWNER: &str = "user.stead.owner";
@@ -25,7 +24,7 @@ pub(super) const ITSELF: &str = "user.stead.itself";
 /// The config key that holds the name of a volume's machine.
 pub(super) const NODE: &str = "user.stead.node";
 /// Networks in any other project would have to be OVN networks.
-pub(super) const PROJECT: &str = "default";
+pub const PROJECT: &str = "default";
 
 fn config<const N: usize>(pairs: [(&str, &str); N]) -> Config {
     pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()

@@ -5,6 +5,7 @@
 use super::{
     image, objects,
     objects::{ITSELF, NODE, OWNER, PROJECT, SPEC_DIR},
+    placement,
 };
 use crate::{
     MachineSpec,
@@ -23,17 +24,10 @@ use std::{
     path::Path,
     time::{Duration, SystemTime},
 };
-use stead_fleet::{
-    facts,
-    facts::GatherOptions,
-    newcomers,
-    newcomers::LaunchOptions,
-    remote::{RemoteError, Remotes},
-    shell::NoShell,
-};
 use stead_incus::{
     Client, Error, Request, Scope, Source,
     client::image_fingerprint,
+    remote::{RemoteError, Remotes},
     requests::{
         files::{Attributes, NewFile},
         instances::{InstanceSource, NewInstance, StateAction},
@@ -47,7 +41,6 @@ use stead_model::{
     node::{NamespaceBoot, Neighbour},
 };
 use stead_os::{PathContext, PathError, chain, note};
-use stead_placement::{Policy, snapshot::InstanceKind};
 use tokio::time::sleep;
 
 /// The timeout for quick create and delete operations.
@@ -154,8 +147,7 @@ impl<'a> RemoteClient<'a> {
                 self.blocked(format!("instance {name} already exists and does not belong to this cluster: choose another cluster name"))
             );
         }
-        // Launch one machine at a time, so that shared objects are created once and placement sees the earlier
-        // instances.
+        // Launch one machine at a time, so that shared objects are created once.
         let lock = self.lock().await?;
         let members = self.members().await?;
         self.ensure_networks(network, &members).await?;
@@ -169,11 +161,12 @@ impl<'a> RemoteClient<'a> {
             ..objects::instance(spec, self.hosting, &pool, &unwanted, &names)
         };
         let volumes = self.volumes(&pool).await?;
-        let kept = volumes.iter().find(|volume| names.contains(&volume.name) && is_member_local(volume));
-        let member = match kept {
+        let member = match placement::member_of_volumes(&volumes, &names) {
             _ if members.is_empty() => None,
-            Some(volume) => Some(volume.location.clone()),
-            None => Some(self.place(&new).await?),
+            Some(member) => Some(member),
+            None => Some(placement::assigned_member(spec)?.ok_or_else(|| {
+                self.blocked(format!("no member was chosen for instance {name}: run `stead up` again"))
+            })?),
         };
         let member = member.as_deref();
         for (disk, volume) in spec.disks.iter().zip(&names) {
@@ -212,7 +205,7 @@ impl<'a> RemoteClient<'a> {
         }
     }
 
-    async fn instance(&self, name: &str) -> Result<Option<Instance>> {
+    pub(super) async fn instance(&self, name: &str) -> Result<Option<Instance>> {
         match self.client.instance(PROJECT, name).await {
             Ok(found) => Ok(Some(found.value)),
             Err(e) if e.is_not_found() => Ok(None),
@@ -221,7 +214,7 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Lists the cluster members. The list is empty for a standalone server.
-    async fn members(&self) -> Result<Vec<Member>> {
+    pub(super) async fn members(&self) -> Result<Vec<Member>> {
         let members = async {
             match self.client.server_info().await?.environment.server_clustered {
                 true => self.client.members().await,
@@ -236,7 +229,7 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Lists the volumes in `pool` that belong to this cluster.
-    async fn volumes(&self, pool: &str) -> Result<Vec<Volume>> {
+    pub(super) async fn volumes(&self, pool: &str) -> Result<Vec<Volume>> {
         let all = self
             .client
             .volumes(pool, Scope::Project(PROJECT))
@@ -251,7 +244,7 @@ impl<'a> RemoteClient<'a> {
     }
 
     /// Returns the default profile's root disk pool and the names of all its devices.
-    async fn profile(&self) -> Result<(String, Vec<String>)> {
+    pub(super) async fn profile(&self) -> Result<(String, Vec<String>)> {
         let profile = self
             .client
             .profile(PROJECT, "default")
@@ -422,29 +415,6 @@ impl<'a> RemoteClient<'a> {
         Ok(all)
     }
 
-    /// Returns the member that Stead's placement chooses for the instance.
-    async fn place(&self, new: &NewInstance) -> Result<String> {
-        let (memory, names) = (&self.hosting.fleet, [new.name.clone()]);
-        let asked = LaunchOptions {
-            kind: InstanceKind::Container,
-            architecture: Some(std::env::consts::ARCH.to_owned()),
-            project: PROJECT.to_owned(),
-            profiles: Vec::new(),
-            config: new.config.clone(),
-            devices: new.devices.clone(),
-            cluster_group: None,
-        };
-        let asking = GatherOptions { cache_dir: Some(memory), on_wait: &|who| note(who) };
-        let facts = facts::gather(&self.client, asking).await.map_err(|e| self.blocked(chain(&e)))?;
-        let placed =
-            newcomers::place(&self.client, facts, &Policy::default(), &names, &asked, memory, &NoShell).await;
-        let placement = placed.map_err(|e| self.blocked(chain(&e)))?;
-        placement.placed.first().map(|placed| placed.member.0.clone()).ok_or_else(|| {
-            let why: Vec<&str> = placement.refused.iter().map(|refused| refused.why.as_str()).collect();
-            self.blocked(format!("no member can host instance {}: {}", new.name, why.join("; ")))
-        })
-    }
-
     /// Writes the node spec and boot configuration into the instance. The spec contains keys, so only root can read the
     /// files.
     async fn push_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
@@ -513,7 +483,7 @@ impl<'a> RemoteClient<'a> {
             for volume in
                 volumes.iter().filter(|volume| volume.config.get(NODE).is_some_and(|node| selected(node)))
             {
-                let member = is_member_local(volume).then_some(volume.location.as_str());
+                let member = placement::member_of(volume);
                 let delete = storage::delete_volume(&pool.name, PROJECT, "custom", &volume.name, member);
                 self.run(&delete, format!("delete volume {}", volume.name)).await?;
             }
@@ -551,11 +521,6 @@ impl<'a> RemoteClient<'a> {
         }
         Ok(())
     }
-}
-
-/// Returns whether a volume is local to one member.
-fn is_member_local(volume: &Volume) -> bool {
-    !volume.location.is_empty() && volume.location != "none"
 }
 
 /// Returns the name of a disk's volume, generating one on first use.

@@ -5,13 +5,13 @@
 //! user-specified address is reached through the default route, its /24 or /64 counts as routed, which preserves
 //! failover for routed clusters.
 
-use futures_util::future::join_all;
-use ipnet::IpNet;
-use std::{io, net::IpAddr};
-use stead_incus::{
+use crate::{
     Client, Endpoint,
     quorum::{Known, Probed},
 };
+use futures_util::future::join_all;
+use ipnet::IpNet;
+use std::{io, net::IpAddr};
 use stead_os::{route, route::RouteError};
 
 /// Checks that this host may connect to `address`. `named` lists the addresses that the user specified.

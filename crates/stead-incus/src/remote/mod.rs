@@ -6,6 +6,7 @@ mod routes;
 
 pub use routes::probe_members;
 
+use crate::{Client, Endpoint, Error, Identity, TrustToken, quorum::Known, requests, tls, token::TokenError};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
@@ -19,9 +20,6 @@ use std::{
     time::{Duration, SystemTime},
 };
 use stead_files::Durability;
-use stead_incus::{
-    Client, Endpoint, Error, Identity, TrustToken, quorum::Known, requests, tls, token::TokenError,
-};
 use stead_model::{
     Failure, FailureKind, RemoteName,
     format::{Format, Stored},

@@ -1,0 +1,235 @@
+//! Holds the allowed dependencies between crates, and forbids import cycles between sibling modules.
+
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::{Path, PathBuf},
+};
+
+/// For each crate, the other crates of Stead that it may depend on outside tests, without the prefix `stead-`. Every
+/// crate may use `model`, `os`, `files` and `http`, apart from those four. A crate may only use crates above it.
+const ALLOWED: &[(&str, &[&str])] = &[
+    ("model", &[]),
+    ("os", &[]),
+    ("http", &[]),
+    ("files", &["model", "os"]),
+    ("agent", &[]),
+    ("incus", &[]),
+    ("image", &[]),
+    ("switch", &[]),
+    ("placement", &[]),
+    ("node", &["agent", "incus"]),
+    ("one", &["incus"]),
+    ("fleet", &["incus", "placement"]),
+    ("metal", &["agent", "image"]),
+    ("network", &["switch"]),
+    ("machine", &["agent", "incus", "network", "switch"]),
+    ("standalone", &["agent", "image", "machine", "network", "switch"]),
+    ("pod", &["agent", "image", "machine", "network", "standalone", "switch"]),
+    ("cluster", &["agent", "fleet", "image", "incus", "machine", "metal", "network", "placement"]),
+    ("provision", &["agent", "cluster", "fleet", "image", "incus", "placement"]),
+    ("test-macros", &[]),
+    ("testkit", &["incus", "test-macros"]),
+];
+const COMMON: [&str; 4] = ["model", "os", "files", "http"];
+
+fn crates() -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(stead_testkit::released::checkout().join("crates")).unwrap().flatten();
+    entries.map(|entry| (entry.file_name().into_string().unwrap(), entry.path())).collect()
+}
+
+#[test]
+fn crates_depend_only_on_what_is_allowed() {
+    for (index, (name, allowed)) in ALLOWED.iter().enumerate() {
+        let is_above = |dependency: &&str| ALLOWED[..index].iter().any(|(above, _)| above == dependency);
+        assert!(allowed.iter().all(is_above), "the row of {name} names a crate that is not above it");
+    }
+    for (name, dir) in crates() {
+        let manifest = fs::read_to_string(dir.join("Cargo.toml")).unwrap();
+        let table = manifest.split("\n[").find(|table| table.starts_with("dependencies]")).unwrap_or("");
+        let used = table.lines().filter_map(|line| line.strip_prefix("stead-")?.split(['.', ' ']).next());
+        let forbidden: Vec<&str> = match name.strip_prefix("stead-") {
+            // The command line may use every library, but not the node or test support.
+            None => used.filter(|used| *used == "node" || used.starts_with("test")).collect(),
+            Some(name) => {
+                let (_, allowed) = ALLOWED.iter().find(|(row, _)| *row == name).expect(name);
+                let common: &[&str] = if COMMON.contains(&name) { &[] } else { &COMMON };
+                used.filter(|used| !allowed.contains(used) && !common.contains(used)).collect()
+            }
+        };
+        assert!(forbidden.is_empty(), "{name} must not depend on {forbidden:?}");
+    }
+}
+
+type Module = Vec<String>;
+
+/// The paths that a crate's modules mention outside tests, all relative to the crate's root.
+#[derive(Default)]
+struct Imports {
+    paths: BTreeMap<Module, Vec<Module>>,
+    /// Where each name that a module imports with `use` comes from.
+    aliases: BTreeMap<Module, Module>,
+}
+
+impl Imports {
+    /// Reads a module and its children. `read` returns a module's source.
+    fn add(&mut self, module: Module, read: &impl Fn(&[String]) -> String) {
+        let tokens = without_tests(read(&module).parse().unwrap());
+        let is_declaration = |three: &&[TokenTree]| is(&three[0], "mod") && is(&three[2], ";");
+        let children: Vec<String> =
+            tokens.windows(3).filter(is_declaration).map(|t| t[1].to_string()).collect();
+        self.paths.insert(module.clone(), Vec::new());
+        self.scan(&module, &children, &tokens);
+        for child in children {
+            self.add([&module[..], &[child]].concat(), read);
+        }
+    }
+
+    fn scan(&mut self, module: &Module, children: &[String], tokens: &[TokenTree]) {
+        for (index, token) in tokens.iter().enumerate() {
+            let previous = index.checked_sub(1).map(|previous| &tokens[previous]);
+            let continues_a_path = index >= 2 && is(&tokens[index - 1], ":") && is(&tokens[index - 2], ":");
+            if let TokenTree::Group(group) = token {
+                if !continues_a_path {
+                    self.scan(module, children, &without_tests(group.stream()));
+                }
+                continue;
+            }
+            let is_local = ["crate", "super", "self"].iter().any(|root| is(token, root))
+                || children.iter().any(|child| is(token, child));
+            if !is_local || continues_a_path || !is_separator(&tokens[index + 1..]) {
+                continue;
+            }
+            for path in expand(&tokens[index..]) {
+                let mut absolute = module.clone();
+                for segment in path {
+                    match segment.as_str() {
+                        "crate" => absolute.clear(),
+                        "super" => drop(absolute.pop()),
+                        "self" => {}
+                        _ => absolute.push(segment),
+                    }
+                }
+                if let Some(name) = absolute.last().filter(|_| previous.is_some_and(|word| is(word, "use"))) {
+                    self.aliases.insert([&module[..], std::slice::from_ref(name)].concat(), absolute.clone());
+                }
+                self.paths.get_mut(module).unwrap().push(absolute);
+            }
+        }
+    }
+
+    /// Returns the module that defines the item at `path`, following re-exports.
+    fn owner<'a>(&'a self, mut path: &'a [String]) -> &'a [String] {
+        loop {
+            let length = (0..=path.len()).rfind(|&n| self.paths.contains_key(&path[..n])).unwrap();
+            match path.get(..=length).and_then(|item| self.aliases.get(item).filter(|to| **to != item)) {
+                Some(origin) => path = origin,
+                None => return &path[..length],
+            }
+        }
+    }
+
+    /// Returns the modules that are on a cycle with a sibling. A module's children count as part of it.
+    fn cycles(&self) -> Vec<String> {
+        let mut edges: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
+        for (from, paths) in &self.paths {
+            for to in paths.iter().map(|path| self.owner(path)) {
+                if let Some(split) = from.iter().zip(to).position(|(a, b)| a != b) {
+                    edges.entry(&from[..=split]).or_default().insert(&to[..=split]);
+                }
+            }
+        }
+        let reaches_itself = |start: &&[String]| {
+            let (mut seen, mut stack) = (BTreeSet::new(), vec![*start]);
+            while let Some(module) = stack.pop() {
+                stack.extend(edges.get(module).into_iter().flatten().filter(|next| seen.insert(**next)));
+            }
+            seen.contains(start)
+        };
+        edges.keys().copied().filter(reaches_itself).map(|module| module.join("::")).collect()
+    }
+}
+
+fn is(token: &TokenTree, text: &str) -> bool {
+    !matches!(token, TokenTree::Group(_)) && token.to_string() == text
+}
+
+fn is_separator(tokens: &[TokenTree]) -> bool {
+    matches!(tokens, [first, second, ..] if is(first, ":") && is(second, ":"))
+}
+
+/// Expands a path that may end in a `use` tree, such as `a::{b, c::d}`.
+fn expand(tokens: &[TokenTree]) -> Vec<Module> {
+    match tokens {
+        [TokenTree::Ident(name), rest @ ..] => {
+            let tails = if is_separator(rest) { expand(&rest[2..]) } else { vec![Vec::new()] };
+            tails.into_iter().map(|tail| [vec![name.to_string()], tail].concat()).collect()
+        }
+        [TokenTree::Group(group), ..] if group.delimiter() == Delimiter::Brace => {
+            let tokens: Vec<TokenTree> = group.stream().into_iter().collect();
+            tokens.split(|token| is(token, ",")).filter(|item| !item.is_empty()).flat_map(expand).collect()
+        }
+        _ => vec![Vec::new()],
+    }
+}
+
+/// Drops the items marked `#[cfg(test)]`.
+fn without_tests(stream: TokenStream) -> Vec<TokenTree> {
+    let (mut kept, mut tokens) = (Vec::new(), stream.into_iter());
+    while let Some(token) = tokens.next() {
+        let is_attribute =
+            matches!(&token, TokenTree::Group(group) if group.delimiter() == Delimiter::Bracket);
+        if is_attribute && token.to_string().replace(' ', "") == "[cfg(test)]" {
+            tokens.find(|token| match token {
+                TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
+                other => is(other, ";") || is(other, ","),
+            });
+        } else {
+            kept.push(token);
+        }
+    }
+    kept
+}
+
+fn read_module(src: &Path, module: &[String]) -> String {
+    let path = src.join(module.join("/"));
+    let files = if module.is_empty() {
+        vec![src.join("lib.rs")]
+    } else {
+        vec![path.with_extension("rs"), path.join("mod.rs")]
+    };
+    files
+        .iter()
+        .find_map(|file| fs::read_to_string(file).ok())
+        .unwrap_or_else(|| panic!("none of {files:?} exists"))
+}
+
+#[test]
+fn sibling_modules_form_no_cycles() {
+    let mut found = BTreeMap::new();
+    for (name, dir) in crates() {
+        let mut imports = Imports::default();
+        imports.add(Vec::new(), &|module| read_module(&dir.join("src"), module));
+        found.insert(name, imports.cycles());
+    }
+    found.retain(|_, cycles| !cycles.is_empty());
+    assert!(found.is_empty(), "these modules are on import cycles: {found:#?}");
+}
+
+#[test]
+fn a_cycle_is_found_through_a_child_and_a_re_export() {
+    let cycles = |b: &str| {
+        let mut imports = Imports::default();
+        let read = |module: &[String]| match module.join("::").as_str() {
+            "" => "mod a; mod b; pub use a::A;".to_owned(),
+            "a" => "mod inner; pub struct A;".to_owned(),
+            "a::inner" => "use crate::{b::{B, C}}; use super::A;".to_owned(),
+            _ => b.to_owned(),
+        };
+        imports.add(Vec::new(), &read);
+        imports.cycles()
+    };
+    assert_eq!(cycles("fn f(a: crate::A) {}"), ["a", "b"]);
+    assert!(cycles("#[cfg(test)] mod tests { use crate::A; }").is_empty());
+}
