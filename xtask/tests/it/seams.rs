@@ -11,7 +11,7 @@ use stead_model::EngineFacts;
 /// The files that may name an engine, relative to crates/.
 const ENGINES: [&str; 4] = [
     "stead-incus/src/dialect.rs",
-    "stead-model/src/cluster.rs",
+    "stead-model/src/cluster/mod.rs",
     "stead-model/src/engine.rs",
     "stead-node/src/engine/mod.rs",
 ];

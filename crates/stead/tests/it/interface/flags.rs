@@ -29,7 +29,6 @@ fn documented(words: &str, all: &mut BTreeSet<String>) {
     all.insert(words.to_owned());
     let help = super::stead().args(words.split(' ').skip(1)).arg("--help").output().unwrap();
     let help = String::from_utf8(help.stdout).unwrap();
-    let section = |title: &str| help.split_once(title).map_or("", |(_, rest)| rest);
     for line in help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --")) {
         let usage = line.trim_start().split("  ").next().unwrap();
         let value = if usage.contains('<') { "=" } else { "" };
@@ -37,11 +36,14 @@ fn documented(words: &str, all: &mut BTreeSet<String>) {
         let names = names.map(|flag| flag.trim_end_matches('.'));
         // Skip the global flags, which every command repeats.
         let own = names.filter(|flag| {
-            words == "stead" || !["-h", "--help", "-V", "--version", "--state-dir"].contains(flag)
+            words == "stead" || !["-h", "--help", "-V", "--version", "--state-dir", "--verbose"].contains(flag)
         });
         all.extend(own.map(|flag| format!("{words} {flag}{value}")));
     }
-    for line in section("\nCommands:\n").lines().take_while(|line| !line.is_empty()) {
+    // The top-level help groups its commands under several headings.
+    let lists_commands = |heading: &str| heading == "Commands" || (words == "stead" && heading != "Options");
+    let sections = help.split("\n\n").filter_map(|section| section.split_once(":\n"));
+    for line in sections.filter(|(heading, _)| lists_commands(heading)).flat_map(|(_, list)| list.lines()) {
         let name = line[2..].split(' ').next().unwrap();
         if !name.is_empty() && name != "help" {
             documented(&format!("{words} {name}"), all);
