@@ -3,14 +3,16 @@
 //!
 //! Requests set the broadcast flag while the interface has no address.
 
-pub mod wire;
+mod message;
 
 use super::{files, netlink::Netlink};
 use crate::handle::Handle;
+use dhcproto::v4::{CLIENT_PORT, Message, MessageType, SERVER_PORT};
 use ipnet::{IpNet, Ipv4Net};
+use message::{Lease, Request, decode_reply};
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4},
+    net::{IpAddr, Ipv4Addr},
     path::Path,
     time::Duration,
 };
@@ -19,7 +21,6 @@ use stead_model::{
     node::{NetworkSpec, Route},
 };
 use tokio::{net::UdpSocket, sync::oneshot, time::Instant};
-use wire::{Kind, Message};
 
 /// Resolves when an interface has obtained its first lease.
 pub type FirstLease = oneshot::Receiver<()>;
@@ -28,45 +29,6 @@ pub type FirstLease = oneshot::Receiver<()>;
 /// networks.
 const INITIAL_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_TIMEOUT: Duration = Duration::from_secs(16);
-/// Shorter leases are extended to this, so that a misconfigured server cannot cause a busy loop.
-const MIN_LEASE: Duration = Duration::from_secs(30);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lease {
-    pub address: Ipv4Net,
-    /// Default gateways.
-    pub routers: Vec<Ipv4Addr>,
-    pub nameservers: Vec<Ipv4Addr>,
-    /// The DNS search domain.
-    pub domain: Option<String>,
-    pub server: Ipv4Addr,
-    pub duration: Duration,
-    /// Time from the start of the lease until renewal (T1).
-    pub renew: Duration,
-}
-
-impl Lease {
-    /// Extracts the lease from a DHCPACK. Returns `None` if a required option is missing.
-    pub fn from_ack(ack: &Message) -> Option<Self> {
-        let mask =
-            ack.addresses(wire::SUBNET_MASK).first().copied().unwrap_or(Ipv4Addr::new(255, 255, 255, 0));
-        let address = Ipv4Net::with_netmask(ack.your_address, mask).ok()?;
-        if ack.your_address.is_unspecified() {
-            return None;
-        }
-        let seconds = |option| ack.number(option).map(|s| Duration::from_secs(s.into()));
-        let duration = seconds(wire::LEASE_TIME)?.max(MIN_LEASE);
-        Some(Self {
-            address,
-            routers: ack.addresses(wire::ROUTERS),
-            nameservers: ack.addresses(wire::NAMESERVERS),
-            domain: ack.text(wire::DOMAIN),
-            server: ack.addresses(wire::SERVER).first().copied()?,
-            duration,
-            renew: seconds(wire::RENEWAL_TIME).unwrap_or(duration / 2).clamp(MIN_LEASE / 2, duration),
-        })
-    }
-}
 
 /// Spawns a task that maintains a lease on an interface for as long as the node runs.
 pub fn start(interface: String, spec: NetworkSpec, netlink: Netlink, handle: Handle) -> FirstLease {
@@ -109,11 +71,7 @@ impl Client {
             .find(|l| l.name == interface)
             .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "the interface does not exist"))?;
         let mac = link.mac.ok_or_else(|| io::Error::other("the interface has no MAC address"))?;
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, wire::CLIENT_PORT)).await;
-        let socket = match socket {
-            Ok(socket) => socket,
-            Err(e) => return Err(e),
-        };
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, CLIENT_PORT)).await?;
         socket.bind_device(Some(interface.as_bytes()))?;
         socket.set_broadcast(true)?;
         let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -159,20 +117,13 @@ impl Client {
     async fn acquire(&self) -> Lease {
         let mut wait = INITIAL_TIMEOUT;
         loop {
-            let id = transaction_id();
-            let discover = Message::discover(id, self.mac, &self.hostname);
-            let broadcast = SocketAddrV4::new(Ipv4Addr::BROADCAST, wire::SERVER_PORT);
-            if let Some(offer) = self.exchange(&discover, broadcast, &[Kind::Offer], wait).await
-                && let Some(server) = offer.addresses(wire::SERVER).first().copied()
+            let (id, all) = (transaction_id(), Ipv4Addr::BROADCAST);
+            if let Some(offer) = self.exchange(Request::Discover, id, all, wait).await
+                && let Some(request) = Request::accepting(&offer)
+                && let Some(reply) = self.exchange(request, id, all, wait).await
+                && let Some(lease) = Lease::from_ack(&reply)
             {
-                let request =
-                    Message::request(id, self.mac, &self.hostname, offer.your_address, Some(server));
-                let reply = self.exchange(&request, broadcast, &[Kind::Ack, Kind::Nak], wait).await;
-                if let Some(lease) =
-                    reply.filter(|a| a.kind() == Some(Kind::Ack)).and_then(|a| Lease::from_ack(&a))
-                {
-                    return lease;
-                }
+                return lease;
             }
             wait = (wait * 2).min(MAX_TIMEOUT);
         }
@@ -185,12 +136,9 @@ impl Client {
         let mut wait = Duration::from_secs(1);
         while Instant::now() < end {
             let to = if Instant::now() < rebind { lease.server } else { Ipv4Addr::BROADCAST };
-            let mut request =
-                Message::request(transaction_id(), self.mac, &self.hostname, lease.address.addr(), None);
-            request.client_address = lease.address.addr();
-            let to = SocketAddrV4::new(to, wire::SERVER_PORT);
-            if let Some(reply) = self.exchange(&request, to, &[Kind::Ack, Kind::Nak], wait).await {
-                return Lease::from_ack(&reply).filter(|_| reply.kind() == Some(Kind::Ack));
+            let request = Request::Renew { address: lease.address.addr() };
+            if let Some(reply) = self.exchange(request, transaction_id(), to, wait).await {
+                return Lease::from_ack(&reply);
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(MAX_TIMEOUT);
@@ -198,27 +146,21 @@ impl Client {
         None
     }
 
-    /// Sends a message and waits for a reply of one of these types with the same transaction ID.
-    async fn exchange(
-        &self,
-        message: &Message,
-        to: SocketAddrV4,
-        kinds: &[Kind],
-        wait: Duration,
-    ) -> Option<Message> {
-        self.socket.send_to(&message.encode(), SocketAddr::V4(to)).await.ok()?;
+    /// Sends a request and waits for a matching reply: an offer for a discovery, and otherwise an ACK or a NAK.
+    async fn exchange(&self, request: Request, id: u32, to: Ipv4Addr, wait: Duration) -> Option<Message> {
+        let expected: &[MessageType] = match request {
+            Request::Discover => &[MessageType::Offer],
+            _ => &[MessageType::Ack, MessageType::Nak],
+        };
+        self.socket.send_to(&request.encode(id, self.mac, &self.hostname)?, (to, SERVER_PORT)).await.ok()?;
         let deadline = Instant::now() + wait;
         // A reply fits in one Ethernet frame.
         let mut buffer = [0u8; 1500];
         loop {
             let (n, _) =
                 tokio::time::timeout_at(deadline, self.socket.recv_from(&mut buffer)).await.ok()?.ok()?;
-            let reply = Message::decode(&buffer[..n]);
-            if let Some(reply) = reply
-                && reply.reply
-                && reply.transaction == message.transaction
-                && reply.hardware_address == self.mac
-                && reply.kind().is_some_and(|k| kinds.contains(&k))
+            if let Some(reply) = decode_reply(&buffer[..n], id, self.mac)
+                && reply.opts().msg_type().is_some_and(|kind| expected.contains(&kind))
             {
                 return Some(reply);
             }
