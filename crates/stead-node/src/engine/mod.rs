@@ -1,6 +1,6 @@
 //! The [`Engine`] trait, through which the node drives Incus, LXD or Kubernetes.
 //!
-//! Only this module names the implementations, [`incus`] (which also covers LXD) and [`kubernetes`]. Static facts such
+//! Only this module names the implementations, `incus` (which also covers LXD) and `kubernetes`. Static facts such
 //! as directories, sockets and kernel modules are in [`stead_model::engine`]. The Incus and LXD daemons are services of
 //! the image, whereas Kubernetes adds its services at run time, depending on the node's role.
 //!
@@ -12,8 +12,8 @@
 //! ```
 //! Any failure sets the state to `Failed` with a reason, and is retried.
 
-pub mod incus;
-pub mod kubernetes;
+mod incus;
+mod kubernetes;
 
 use crate::{handle::Handle, init::services::Supervisor};
 use incus::Incus;
@@ -130,7 +130,9 @@ pub type StandaloneTask = fn(Handle, Supervisor) -> EngineFuture<'static, ()>;
 /// Returns the task that an image's engine runs on a standalone machine, if any.
 pub fn standalone_task(kind: EngineKind) -> Option<StandaloneTask> {
     match kind {
-        EngineKind::Kubernetes => Some(|handle, services| Box::pin(kubernetes::serve_bare(handle, services))),
+        EngineKind::Kubernetes => {
+            Some(|handle, services| Box::pin(kubernetes::serve_standalone(handle, services)))
+        }
         EngineKind::None | EngineKind::Incus | EngineKind::Lxd => None,
     }
 }

@@ -26,6 +26,7 @@ use stead_incus::{
     tls,
     types::Server,
 };
+use stead_os::poll::Poller;
 
 /// Timeout for a TLS handshake with a member, which normally takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -197,20 +198,17 @@ pub async fn apply(client: &Client, step: &Step) -> Result<(), ApplyError> {
         return removed.map_err(|source| ApplyError::Leftover { path: path.clone(), source });
     }
     if let Step::WipeDisk { device } = step {
-        let start = tokio::time::Instant::now();
+        let poller = Poller::new(disk::UNMOUNT_TIMEOUT, disk::UNMOUNT_POLL);
         loop {
             let owned = device.clone();
-            match blocking(move || disk::wipe(&owned)).await {
-                Err(e) if e.kind() == ErrorKind::ResourceBusy && start.elapsed() < disk::UNMOUNT_TIMEOUT => {
-                    tokio::time::sleep(disk::UNMOUNT_POLL).await;
-                }
-                done => {
-                    return done.map_err(|source| ApplyError::Disk {
-                        action: "wipe",
-                        device: device.clone(),
-                        source,
-                    });
-                }
+            let result = blocking(move || disk::wipe(&owned)).await;
+            let is_busy = result.as_ref().is_err_and(|e| e.kind() == ErrorKind::ResourceBusy);
+            if !is_busy || !poller.wait().await {
+                return result.map_err(|source| ApplyError::Disk {
+                    action: "wipe",
+                    device: device.clone(),
+                    source,
+                });
             }
         }
     }

@@ -15,6 +15,7 @@ use stead_model::{
     agent::{EngineState, EventKind},
     node::EngineRole,
 };
+use stead_os::poll::Poller;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A partially initialised engine that makes no progress for this long is reset, and the timeout doubles for the next
@@ -188,9 +189,9 @@ impl Incus {
     async fn initialise(&self, server: &Server) -> Result<(), IncusError> {
         self.set(EngineState::Forming, None);
         self.apply_init_plan(server).await?;
-        if let Err(reason) = self.replace_cluster_certificate().await {
+        if let Err(e) = self.replace_cluster_certificate().await {
             // The engine's own certificate also works, but its TLS handshakes cost more CPU.
-            self.handle.warn(format!("engine: cannot replace the cluster's certificate: {reason}"));
+            self.handle.warn(format!("engine: {}", chain(&e)));
         }
         self.await_online(ONLINE_TIMEOUT).await?;
         self.record_joined().await
@@ -199,11 +200,11 @@ impl Incus {
     /// Applies the remaining steps that make this node the first member of a cluster.
     async fn apply_init_plan(&self, server: &Server) -> Result<(), IncusError> {
         let device = self.attached_device()?;
-        let wanted = self.desired_preseed(server, device.as_deref())?;
+        let desired = self.desired_preseed(server, device.as_deref())?;
         let observed = apply::observe(&self.client, server, device.as_deref(), &self.directory)
             .await
             .map_err(step("read the engine's state"))?;
-        let steps = plan::init(&wanted, self.node.as_str(), &observed)?;
+        let steps = plan::init(&desired, self.node.as_str(), &observed)?;
         if !observed.clustered {
             self.write_journal(Phase::Initialising).await?;
             self.handle.event(EventKind::Engine, "engine: initialising");
@@ -222,10 +223,14 @@ impl Incus {
     }
 
     /// Replaces the engine-generated cluster certificate with a P-256 one, before other members join.
-    async fn replace_cluster_certificate(&self) -> Result<(), String> {
-        let generated = Certificate::generate(self.node.as_str()).map_err(|e| e.to_string())?;
+    async fn replace_cluster_certificate(&self) -> Result<(), IncusError> {
+        let generated = Certificate::generate(self.node.as_str()).map_err(IncusError::Certificate)?;
         let request = requests::cluster::set_certificate(&generated.certificate_pem, &generated.key_pem);
-        self.client.run(&request, STATUS_TIMEOUT).await.map(drop).map_err(|e| chain(&e))
+        self.client
+            .run(&request, STATUS_TIMEOUT)
+            .await
+            .map(drop)
+            .map_err(engine("replace the cluster's certificate"))
     }
 
     pub(super) async fn join_with(&self, server: &Server, text: &str) -> Result<(), IncusError> {
@@ -235,20 +240,20 @@ impl Incus {
         }
         self.set(EngineState::Forming, None);
         let device = self.attached_device()?;
-        let wanted = self.desired_preseed(server, device.as_deref())?;
+        let desired = self.desired_preseed(server, device.as_deref())?;
         let (_, certificate) = tokio::try_join!(self.clean_up_before_join(server), async {
             apply::cluster_certificate(&token).await.map_err(step("find the cluster to join"))
         })?;
         let (cluster_address, cluster_certificate) = certificate;
         let address = self.spec.address.to_string();
-        let server_address = wanted.config.get("cluster.https_address").unwrap_or(&address);
+        let server_address = desired.config.get("cluster.https_address").unwrap_or(&address);
         let join = Join {
             server_name: self.node.as_str(),
             server_address,
             cluster_address: &cluster_address,
             cluster_certificate: &cluster_certificate,
             token: text.trim(),
-            member_config: &wanted.member_config(),
+            member_config: &desired.member_config(),
         };
         let before = self.journal.read();
         self.write_journal(Phase::Joining).await?;
@@ -272,7 +277,7 @@ impl Incus {
                 return Err(e);
             }
         }
-        let mut own = wanted.member_settings();
+        let mut own = desired.member_settings();
         own.retain(|k, v| {
             k != "cluster.https_address" && !(k == "core.https_address" && v == server_address)
         });
@@ -320,25 +325,22 @@ impl Incus {
 
     /// Waits until the API responds, and returns the server's description.
     pub(super) async fn await_api(&self, limit: Duration) -> Result<Server, IncusError> {
-        let start = Instant::now();
+        let poller = Poller::new(limit, FAST_POLL_INTERVAL);
         loop {
-            match self.get_server().await {
+            let source = match self.get_server().await {
                 Ok(server) => {
                     self.record_server_info(&server);
                     return Ok(server);
                 }
-                Err(e) if start.elapsed() > limit => {
-                    return Err(IncusError::Engine { action: "wait for the engine's API", source: e });
-                }
-                Err(Error::Timeout { .. }) if self.journal.read() == Phase::Member => {
-                    self.set(
-                        EngineState::Offline,
-                        Some("the engine is not responding; the cluster may have lost quorum".into()),
-                    );
-                }
-                Err(_) => {}
+                Err(e) => e,
+            };
+            if matches!(source, Error::Timeout { .. }) && self.journal.read() == Phase::Member {
+                let detail = "the engine is not responding; the cluster may have lost quorum";
+                self.set(EngineState::Offline, Some(detail.into()));
             }
-            sleep(FAST_POLL_INTERVAL).await;
+            if !poller.wait().await {
+                return Err(IncusError::Engine { action: "wait for the engine's API", source });
+            }
         }
     }
 

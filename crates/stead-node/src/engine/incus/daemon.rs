@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 use stead_model::EngineFacts;
-use tokio::time::{Instant, sleep, timeout};
+use stead_os::poll::Poller;
+use tokio::time::{sleep, timeout};
 
 /// How long to wait for a killed process. It exits within milliseconds unless it is stuck in the kernel on a dead disk.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,12 +82,11 @@ pub fn signal(pids: &BTreeSet<i32>, signal: Signal) {
 
 /// Waits until all the processes have exited. On timeout, the error is a PID that is still alive.
 pub async fn await_exit(pids: &BTreeSet<i32>) -> Result<(), i32> {
-    let deadline = Instant::now() + EXIT_TIMEOUT;
+    let poller = Poller::new(EXIT_TIMEOUT, Duration::from_millis(5));
     while let Some(pid) = pids.iter().find(|p| alive(**p)) {
-        if Instant::now() > deadline {
+        if !poller.wait().await {
             return Err(*pid);
         }
-        sleep(Duration::from_millis(5)).await;
     }
     Ok(())
 }

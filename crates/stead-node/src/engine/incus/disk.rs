@@ -11,9 +11,9 @@ use std::{
     io::{Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::{FileTypeExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
+use stead_os::poll::Poller;
 
 /// How long to wait for the kernel to finish unmounting a killed node's pool.
 pub const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -161,7 +161,7 @@ pub fn is_unused_pool(device: &Path, scratch: &Path) -> io::Result<bool> {
 /// Returns whether the storage disk is blank or holds a pool that was never used. Waits if a node that was just killed
 /// is still unmounting it.
 pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
-    let start = Instant::now();
+    let poller = Poller::new(UNMOUNT_TIMEOUT, UNMOUNT_POLL);
     loop {
         let found = match probe(device)? {
             Content::Blank | Content::Unfinished => return Ok(true),
@@ -169,9 +169,7 @@ pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
             Content::Btrfs { .. } => is_unused_pool(device, scratch),
         };
         match found {
-            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && start.elapsed() < UNMOUNT_TIMEOUT => {
-                thread::sleep(UNMOUNT_POLL);
-            }
+            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && poller.wait_blocking() => {}
             found => return found,
         }
     }

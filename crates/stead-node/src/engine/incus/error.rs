@@ -21,6 +21,8 @@ pub enum IncusError {
         #[source]
         source: apply::ApplyError,
     },
+    #[error("cannot replace the cluster's certificate")]
+    Certificate(#[source] rcgen::Error),
     #[error("invalid preseed")]
     Preseed(#[from] preseed::PreseedError),
     /// The current state cannot be turned into the desired one.

@@ -20,8 +20,7 @@ use stead_incus::{
     },
     types::{Config, Devices, Instance, Member, Project},
 };
-use stead_os::Program;
-use tokio::time::{Instant, sleep};
+use stead_os::{Program, poll::poll_until};
 
 /// Timeout for starting an instance.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -201,14 +200,8 @@ async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
 /// the instances that had to move back, and whether all of them are running again.
 async fn restart_stopped(client: &Client, member: &str, ran: &[Instance]) -> (Vec<String>, bool) {
     // If the daemon crashed, wait for the supervisor to restart it.
-    let start = Instant::now();
-    let now = loop {
-        match client.instances().await {
-            Ok(all) => break all,
-            Err(_) if start.elapsed() < DAEMON_TIMEOUT => sleep(DAEMON_TIMEOUT / 200).await,
-            Err(_) => break Vec::new(),
-        }
-    };
+    let list = || async { client.instances().await.ok() };
+    let now = poll_until(DAEMON_TIMEOUT, DAEMON_TIMEOUT / 200, list).await.unwrap_or_default();
     let (mut returned, mut back) = (Vec::new(), true);
     for instance in now.iter().filter(|i| i.status == "Stopped") {
         let Instance { project, name, .. } = instance;

@@ -11,7 +11,8 @@ use stead_incus::{
     tls,
     types::{Config, Devices, Instance, Member},
 };
-use tokio::time::{Instant, sleep};
+use stead_os::poll::{Poller, poll_until};
+use tokio::time::sleep;
 
 /// Timeout for probing a member. A running member completes the TLS handshake in milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -184,14 +185,8 @@ async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), I
 
 /// Waits for a fresh heartbeat from a member that may have just started. Until then, nothing can be moved to it.
 async fn wait_for_heartbeat(client: &Client, name: &str) {
-    let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
-    while Instant::now() < deadline {
-        let ages = client.heartbeat_ages().await.unwrap_or_default();
-        if ages.get(name).is_some_and(|age_ms| *age_ms < FRESH_MS) {
-            return;
-        }
-        sleep(HEARTBEAT_POLL_INTERVAL).await;
-    }
+    let is_fresh = || async { (*client.heartbeat_ages().await.ok()?.get(name)? < FRESH_MS).then_some(()) };
+    poll_until(HEARTBEAT_TIMEOUT, HEARTBEAT_POLL_INTERVAL, is_fresh).await;
 }
 
 async fn instances(client: &Client) -> Result<Vec<Instance>, IncusError> {
@@ -265,9 +260,9 @@ async fn liveness_evidence(client: &Client, member: &Member) -> Result<Option<St
     let address = member.url.trim_start_matches("https://");
     let server =
         retry_transient(|| client.server()).await.map_err(engine("read this member's server info"))?.value;
-    let start = Instant::now();
+    let poller = Poller::new(PROBE_TIMEOUT, PROBE_TIMEOUT / 40);
     loop {
-        match tls::fetch_certificate(address, PROBE_TIMEOUT).await {
+        let error = match tls::fetch_certificate(address, PROBE_TIMEOUT).await {
             Ok(der) => {
                 let matches_cluster = tls::fingerprint(&der) == server.environment.certificate_fingerprint;
                 return Ok(matches_cluster.then(|| "responds with the cluster's certificate".to_owned()));
@@ -275,9 +270,11 @@ async fn liveness_evidence(client: &Client, member: &Member) -> Result<Option<St
             Err(Error::Connect { source, .. }) if source.kind() == std::io::ErrorKind::ConnectionRefused => {
                 return Ok(None);
             }
-            Err(_) if start.elapsed() < PROBE_TIMEOUT => sleep(PROBE_TIMEOUT / 40).await,
-            Err(_) if member.status == "Offline" => return Ok(None),
-            Err(e) => return Ok(Some(format!("the cluster considers it online ({})", chain(&e)))),
+            Err(e) => e,
+        };
+        if !poller.wait().await {
+            let is_online = member.status != "Offline";
+            return Ok(is_online.then(|| format!("the cluster considers it online ({})", chain(&error))));
         }
     }
 }

@@ -127,8 +127,8 @@ pub enum PlanError {
     DiskInUse(PathBuf),
     #[error("{0} contains files from a storage pool that this engine has no record of: move them elsewhere")]
     LeftoverInUse(PathBuf),
-    #[error("storage pool {name} uses driver {found}, but the preseed specifies {wanted}")]
-    PoolDriver { name: String, found: String, wanted: String },
+    #[error("storage pool {name} uses driver {found}, but the preseed specifies {desired}")]
+    PoolDriver { name: String, found: String, desired: String },
     #[error("storage pool {name} is used by {by}: a joining server must not have pools in use")]
     PoolInUse {
         name: String,
@@ -227,7 +227,7 @@ fn plan_pools(desired: &Preseed, observed: &Observed, steps: &mut Vec<Step>) -> 
                 return Err(PlanError::PoolDriver {
                     name: pool.name.clone(),
                     found: found.driver.clone(),
-                    wanted: pool.driver.clone(),
+                    desired: pool.driver.clone(),
                 });
             }
             Some(found) => {

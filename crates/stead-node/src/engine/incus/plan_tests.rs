@@ -121,8 +121,8 @@ fn blank_disk() -> Option<Disk> {
 
 #[test]
 fn a_fresh_server_with_a_disk() {
-    let wanted = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
-    let steps = init(&wanted, "node1", &Observed { disk: blank_disk(), ..untouched() }).unwrap();
+    let target = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
+    let steps = init(&target, "node1", &Observed { disk: blank_disk(), ..untouched() }).unwrap();
     insta::assert_json_snapshot!(steps, @r#"
     [
       {
@@ -174,15 +174,15 @@ fn a_fresh_server_with_a_disk() {
 
 #[test]
 fn clustered_server_needs_no_steps() {
-    let wanted = desired(&spec(Value::Null), None).unwrap();
+    let target = desired(&spec(Value::Null), None).unwrap();
     let o = Observed { clustered: true, ..untouched() };
-    assert!(init(&wanted, "node1", &o).unwrap().is_empty());
+    assert!(init(&target, "node1", &o).unwrap().is_empty());
     assert!(before_join(&o).unwrap().is_empty());
 }
 
 #[test]
 fn data_is_never_wiped() {
-    let wanted = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
+    let target = desired(&spec(Value::Null), Some("/dev/vdb")).unwrap();
     let with = |content, disk_unused| Observed {
         disk: Some(Disk { device: "/dev/vdb".into(), content }),
         disk_unused,
@@ -190,11 +190,11 @@ fn data_is_never_wiped() {
     };
     let pool = || Content::Btrfs { uuid: "u".into(), label: "default".into() };
     for o in [with(Content::Other, false), with(pool(), false)] {
-        assert!(init(&wanted, "node1", &o).is_err());
+        assert!(init(&target, "node1", &o).is_err());
         assert!(before_join(&o).is_err());
     }
     for o in [with(pool(), true), with(Content::Unfinished, false)] {
-        let steps = init(&wanted, "node1", &o).unwrap();
+        let steps = init(&target, "node1", &o).unwrap();
         assert!(steps.contains(&Step::WipeDisk { device: "/dev/vdb".into() }));
     }
 }
@@ -225,21 +225,21 @@ fn failed_join_leftovers_are_removed_first() {
 
 #[test]
 fn leftovers_are_removed_unless_they_hold_files() {
-    let wanted = desired(&spec(Value::Null), None).unwrap();
+    let target = desired(&spec(Value::Null), None).unwrap();
     let mut o = Observed { leftovers: vec![("/x/default".into(), false)], ..untouched() };
     let remove = Step::RemoveLeftover { path: "/x/default".into() };
-    assert!(init(&wanted, "node1", &o).unwrap().contains(&remove));
+    assert!(init(&target, "node1", &o).unwrap().contains(&remove));
     assert_eq!(before_join(&o).unwrap(), [remove]);
     o.leftovers[0].1 = true;
-    assert!(init(&wanted, "node1", &o).is_err() && before_join(&o).is_err());
+    assert!(init(&target, "node1", &o).is_err() && before_join(&o).is_err());
 }
 
 #[test]
 fn another_driver_is_an_error() {
     let mut o = untouched();
     o.pools.push(StoragePool { name: "default".into(), driver: "zfs".into(), ..StoragePool::default() });
-    let wanted = desired(&spec(Value::Null), None).unwrap();
-    assert!(matches!(init(&wanted, "node1", &o), Err(PlanError::PoolDriver { .. })));
+    let target = desired(&spec(Value::Null), None).unwrap();
+    assert!(matches!(init(&target, "node1", &o), Err(PlanError::PoolDriver { .. })));
 }
 
 fn any_server_config() -> impl Strategy<Value = Value> {
@@ -271,23 +271,23 @@ proptest! {
     /// After power cuts at arbitrary steps, the next plan completes and gives the same result as an uninterrupted run.
     #[test]
     fn every_interruption_is_recovered(user in any_preseed(), disk: bool, cuts in prop::collection::vec(0usize..12, 0..4)) {
-        let wanted = desired(&spec(user), disk.then_some("/dev/vdb")).unwrap();
+        let target = desired(&spec(user), disk.then_some("/dev/vdb")).unwrap();
         let fresh = || Observed { disk: if disk { blank_disk() } else { None }, ..untouched() };
         let mut straight = fresh();
-        for step in init(&wanted, "node1", &straight).unwrap() {
+        for step in init(&target, "node1", &straight).unwrap() {
             apply(&mut straight, &step);
         }
         prop_assert!(straight.clustered);
         let mut broken = fresh();
         for cut in cuts {
-            for step in init(&wanted, "node1", &broken).unwrap().iter().take(cut) {
+            for step in init(&target, "node1", &broken).unwrap().iter().take(cut) {
                 apply(&mut broken, step);
             }
         }
-        for step in init(&wanted, "node1", &broken).unwrap() {
+        for step in init(&target, "node1", &broken).unwrap() {
             apply(&mut broken, &step);
         }
         prop_assert_eq!(&broken, &straight);
-        prop_assert!(init(&wanted, "node1", &broken).unwrap().is_empty());
+        prop_assert!(init(&target, "node1", &broken).unwrap().is_empty());
     }
 }

@@ -38,6 +38,15 @@ const MOUNT_OPTIONS: &str = "user_subvol_rm_allowed";
 /// Generous, because the engine reads every instance's `backup.yaml`.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The pool's instances could not be imported.
+#[derive(Debug, thiserror::Error)]
+enum ImportError {
+    #[error(transparent)]
+    Engine(#[from] stead_incus::Error),
+    #[error("the cluster is missing {0}")]
+    MissingDependencies(String),
+}
+
 impl Incus {
     fn marker(&self) -> PathBuf {
         self.directory.join(RECOVERY_DIRECTORY)
@@ -110,7 +119,8 @@ impl Incus {
             .await
             .map_err(failed)?;
         self.reclaim_records(&own).await?;
-        if let Err(reason) = self.import_unknown().await {
+        if let Err(e) = self.import_unknown().await {
+            let reason = chain(&e);
             let admin = if dialect == Dialect::Lxd { "lxd" } else { "incus admin" };
             self.handle.warn_unmet(format!(
                 "some instances in pool {POOL} are intact but not imported: {reason}; fix this, then run `{admin} recover` on this node"
@@ -148,17 +158,17 @@ impl Incus {
     }
 
     /// Imports the pool's instances and volumes that have no database record.
-    async fn import_unknown(&self) -> Result<(), String> {
+    async fn import_unknown(&self) -> Result<(), ImportError> {
         let call = async |action: &str| {
             let pools = json!({ "pools": [{ "name": POOL, "driver": "btrfs" }] });
             let request = Request::post(format!("/internal/recover/{action}"), &pools).within(IMPORT_TIMEOUT);
-            retry_transient(|| self.client.fetch::<Value>(&request)).await.map_err(|e| chain(&e))
+            retry_transient(|| self.client.fetch::<Value>(&request)).await
         };
         let found = call("validate").await?;
         let list = |key: &str| found[key].as_array().map_or(&[][..], Vec::as_slice);
         let missing: Vec<&str> = list("DependencyErrors").iter().filter_map(Value::as_str).collect();
         if !missing.is_empty() {
-            return Err(format!("the cluster is missing {}", missing.join(", ")));
+            return Err(ImportError::MissingDependencies(missing.join(", ")));
         }
         if !list("UnknownVolumes").is_empty() {
             call("import").await?;

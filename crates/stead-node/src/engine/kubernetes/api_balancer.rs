@@ -8,16 +8,18 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     time::Duration,
 };
+use stead_http::{
+    proxy::{OnFailure, forward, set_keepalive},
+    server::accept_loop,
+};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 /// Timeout for connecting to one control plane. On a LAN this takes a millisecond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay after a failed accept, for example when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Listens on a loopback port.
 pub async fn listen(port: u16) -> io::Result<TcpListener> {
@@ -28,24 +30,24 @@ pub async fn listen(port: u16) -> io::Result<TcpListener> {
 pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAddr>>) {
     // Try the last reachable target first, so that a dead one costs only one timeout.
     let (found, last) = watch::channel(None::<SocketAddr>);
-    loop {
-        match listener.accept().await {
-            Ok((client, _)) => {
-                let order = order(&targets.borrow(), *last.borrow());
-                let found = found.clone();
-                tokio::spawn(async move {
-                    if let Some((server, target)) = connect(&order).await {
-                        found.send_if_modified(|l| l.replace(target) != Some(target));
-                        forward(client, server).await;
-                    } else {
-                        // Reset the connection, because a normal close would look like an empty response.
-                        let _ = client.set_zero_linger();
-                    }
-                });
-            }
-            Err(_) => sleep(ACCEPT_PAUSE).await,
+    accept_loop(&listener, usize::MAX, |client, _| {
+        let (order, found) = (order(&targets.borrow(), *last.borrow()), found.clone());
+        async move {
+            let upstream = connect(&order).await.map(|(server, target)| {
+                found.send_if_modified(|last| last.replace(target) != Some(target));
+                // A control plane that loses power does not close its connections.
+                let _ = set_keepalive(&server, Duration::from_secs(5), Duration::from_secs(2), 3);
+                server
+            });
+            forward(
+                client,
+                upstream.ok_or_else(|| io::ErrorKind::ConnectionRefused.into()),
+                OnFailure::Reset,
+            )
+            .await;
         }
-    }
+    })
+    .await;
 }
 
 /// Orders the targets: this node's own control plane, then the last reachable one, then the rest.
@@ -63,17 +65,6 @@ async fn connect(order: &[SocketAddr]) -> Option<(TcpStream, SocketAddr)> {
         }
     }
     None
-}
-
-async fn forward(mut client: TcpStream, mut server: TcpStream) {
-    use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
-    let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    // A control plane that loses power does not close its connections.
-    let _ = set_socket_keepalive(&server, true)
-        .and_then(|()| set_tcp_keepidle(&server, Duration::from_secs(5)))
-        .and_then(|()| set_tcp_keepintvl(&server, Duration::from_secs(2)))
-        .and_then(|()| set_tcp_keepcnt(&server, 3));
-    let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
 }
 
 #[cfg(test)]

@@ -2,18 +2,17 @@
 
 use super::{
     API_TIMEOUT, FAST_POLL_INTERVAL, Member, POLL_INTERVAL, READY_TIMEOUT, RETRY_INTERVAL, STOP_TIMEOUT,
-    api_balancer, components, credentials,
+    api_balancer, api_targets, components, credentials,
     error::KubernetesError,
     etcd, etcd_client, etcd_repair, host_setup,
     join_token::JoinToken,
-    kubeadm, local_api_server,
+    kubeadm,
     membership::{Membership, Phase},
     now, paths, pki, pod_network,
 };
 use crate::{chain, init::services::Supervisor, sys::blocking::blocking};
 use std::{
     fs,
-    net::SocketAddr,
     path::{Path, PathBuf},
     sync::{Arc, PoisonError},
     time::Duration,
@@ -22,6 +21,7 @@ use stead_model::{
     agent::{EngineState, EngineStatus, EventKind, Token},
     node::EngineRole,
 };
+use stead_os::poll::Poller;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -196,7 +196,7 @@ impl Member {
             }
         } else {
             self.control_planes.send_replace(membership.control_planes);
-            let expired = blocking(|| match fs::read_to_string(credentials::current("kubelet-client")) {
+            let expired = blocking(|| match fs::read_to_string(paths::kubelet_pem("kubelet-client")) {
                 Ok(pem) => pki::is_expired(&pem, now()),
                 Err(_) => true,
             });
@@ -233,10 +233,10 @@ impl Member {
         self.write_files(files).await?;
         self.record_ca(&keys.ca.certificate);
         self.add_services(vec![context.etcd(members, joining)]);
-        if let Some((ticket, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {
-            self.promote(ticket, &own.learner).await?;
+        if let Some((join, own)) = joins.and_then(|t| Some((t, t.control_plane.as_ref()?))) {
+            self.promote(join, &own.learner).await?;
             // This member now votes, so its data must be kept: a two-member etcd would lose quorum without it.
-            let control_planes = ticket.control_planes.clone();
+            let control_planes = join.control_planes.clone();
             let membership = Membership {
                 phase: Phase::Member,
                 control_plane: true,
@@ -251,7 +251,7 @@ impl Member {
         }
         self.start_api(&context, single_control_plane).await?;
         let api = self.admin()?;
-        let deadline = Instant::now() + API_TIMEOUT;
+        let poller = Poller::new(API_TIMEOUT, FAST_POLL_INTERVAL);
         let mut health = etcd_repair::Health::default();
         let restarts = || self.handle.service(components::API_SERVER).map_or(0, |s| s.restarts);
         let before = restarts();
@@ -262,11 +262,10 @@ impl Member {
                 return Err(KubernetesError::CrashLoop { service: components::API_SERVER, cluster, node });
             }
             let reason = chain(&e);
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 let what = "the API server to become ready";
                 return Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason: Some(reason) });
             }
-            sleep(FAST_POLL_INTERVAL).await;
         }
         // Unblock even a single control plane, since the rule may remain from when there were more.
         self.block_api_clients(false).await;
@@ -296,7 +295,7 @@ impl Member {
 
     /// Promotes the new etcd learner, retrying until it has caught up.
     pub(super) async fn promote(&self, join: &JoinToken, learner: &str) -> Result<(), KubernetesError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let poller = Poller::new(READY_TIMEOUT, FAST_POLL_INTERVAL);
         let mut reason = None;
         loop {
             for control_plane in &join.control_planes {
@@ -305,11 +304,10 @@ impl Member {
                     Err(e) => reason = Some(chain(&e)),
                 }
             }
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 let what = "the new etcd member to catch up";
                 return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason });
             }
-            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
@@ -408,18 +406,17 @@ impl Member {
     }
 
     pub(super) async fn await_ready(&self) -> Result<(), KubernetesError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let poller = Poller::new(READY_TIMEOUT, FAST_POLL_INTERVAL);
         loop {
             self.refresh().await;
             let seen = self.cached_status();
             if matches!(seen.state, EngineState::Online | EngineState::Evacuated) {
                 return Ok(());
             }
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 let what = "the node to become ready";
                 return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason: seen.detail });
             }
-            sleep(FAST_POLL_INTERVAL).await;
         }
     }
 
@@ -465,10 +462,4 @@ pub(super) fn clear_dir(dir: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the API load balancer's targets, with the local API server first if `own` is set.
-pub(super) fn api_targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
-    let rest = others.iter().filter(|o| !o.ip().is_loopback()).copied();
-    own.then(local_api_server).into_iter().chain(rest).collect()
 }

@@ -4,14 +4,8 @@
 //! would be larger than the rest of `stead-node`.
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{
-    Method, Request, Response,
-    body::Incoming,
-    client::conn::{http1, http1::SendRequest},
-    header,
-};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full};
+use hyper::{Method, Request, Response, body::Incoming, header};
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use std::{
@@ -22,6 +16,7 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Identity, tls};
+use stead_http::client::{Connection, read_body};
 use tokio::{
     net::TcpStream,
     time::{sleep, timeout},
@@ -72,8 +67,6 @@ impl ApiError {
     }
 }
 
-type Sender = SendRequest<Full<Bytes>>;
-
 /// The type of a patch request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patch {
@@ -91,7 +84,7 @@ pub type Credentials = fn() -> Result<Identity, (PathBuf, io::Error)>;
 pub struct ApiClient {
     address: SocketAddr,
     credentials: Credentials,
-    idle: Arc<Mutex<Option<Sender>>>,
+    idle: Arc<Mutex<Option<Connection>>>,
 }
 
 impl std::fmt::Debug for ApiClient {
@@ -149,14 +142,14 @@ impl ApiClient {
         let body = document.map(|d| Bytes::from(d.to_string())).unwrap_or_default();
         let pooled = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take();
         let can_retry = pooled.is_some() && method == Method::GET;
-        let exchange = async |sender: Option<Sender>| {
-            let mut sender = match sender.filter(|s| !s.is_closed()) {
-                Some(sender) => sender,
+        let exchange = async |connection: Option<Connection>| {
+            let mut connection = match connection.filter(|s| !s.is_closed()) {
+                Some(connection) => connection,
                 None => self.connect(&method, path).await?,
             };
-            let response = self.send(&mut sender, &method, path, body.clone(), media).await?;
+            let response = self.send(&mut connection, &method, path, body.clone(), media).await?;
             let value = self.read(response, &method, path).await?;
-            *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+            *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
             Ok(value)
         };
         match exchange(pooled).await {
@@ -175,7 +168,7 @@ impl ApiClient {
         move |source| ApiError::NoResponse { method, path, address, source }
     }
 
-    async fn connect(&self, method: &Method, path: &str) -> Result<Sender, ApiError> {
+    async fn connect(&self, method: &Method, path: &str) -> Result<Connection, ApiError> {
         let unusable = |e| ApiError::Identity(self.address, e);
         let identity =
             (self.credentials)().map_err(|(path, e)| unusable(format!("{}: {e}", path.display()).into()))?;
@@ -185,13 +178,9 @@ impl ApiClient {
             tcp.set_nodelay(true)?;
             let name = ServerName::IpAddress(self.address.ip().into());
             let stream = tls.connect(name, tcp).await?;
-            let (sender, connection) =
-                http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-            // Connection errors surface in the request that hits them.
-            tokio::spawn(connection);
-            Ok(sender)
+            Connection::open(self.address, stream).await.map_err(io::Error::other)
         };
-        let connected: Result<io::Result<Sender>, _> = timeout(CONNECT_TIMEOUT, connecting).await;
+        let connected: Result<io::Result<Connection>, _> = timeout(CONNECT_TIMEOUT, connecting).await;
         connected
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             .map_err(|e| self.no_response(method, path)(e.into()))
@@ -199,7 +188,7 @@ impl ApiClient {
 
     async fn send(
         &self,
-        sender: &mut Sender,
+        connection: &mut Connection,
         method: &Method,
         path: &str,
         body: Bytes,
@@ -215,7 +204,7 @@ impl ApiClient {
             request = request.header(header::CONTENT_TYPE, media);
         }
         let request = request.body(Full::new(body)).map_err(|e| self.no_response(method, path)(e.into()))?;
-        match timeout(RESPONSE_TIMEOUT, sender.send_request(request)).await {
+        match timeout(RESPONSE_TIMEOUT, connection.send(request)).await {
             Ok(response) => response.map_err(|e| self.no_response(method, path)(e.into())),
             Err(elapsed) => Err(self.no_response(method, path)(elapsed.into())),
         }
@@ -229,10 +218,9 @@ impl ApiClient {
         path: &str,
     ) -> Result<Value, ApiError> {
         let code = response.status();
-        let collected =
-            timeout(RESPONSE_TIMEOUT, Limited::new(response.into_body(), MAX_RESPONSE).collect()).await;
+        let collected = timeout(RESPONSE_TIMEOUT, read_body(response.into_body(), MAX_RESPONSE)).await;
         let text = match collected {
-            Ok(body) => body.map_err(self.no_response(method, path))?.to_bytes(),
+            Ok(body) => body.map_err(|e| self.no_response(method, path)(e.into()))?,
             Err(elapsed) => return Err(self.no_response(method, path)(elapsed.into())),
         };
         let document = serde_json::from_slice::<Value>(&text).unwrap_or_default();
@@ -283,8 +271,8 @@ impl ApiClient {
             "{list}?watch=1&resourceVersion={version}&timeoutSeconds={WATCH_SECONDS}&allowWatchBookmarks=true{and}{selector}"
         );
         let method = Method::GET;
-        let mut sender = self.connect(&method, &path).await?;
-        let response = self.send(&mut sender, &method, &path, Bytes::new(), "").await?;
+        let mut connection = self.connect(&method, &path).await?;
+        let response = self.send(&mut connection, &method, &path, Bytes::new(), "").await?;
         if !response.status().is_success() {
             return self.read(response, &method, &path).await.map(drop);
         }

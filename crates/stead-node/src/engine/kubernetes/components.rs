@@ -3,7 +3,7 @@
 //! Everything here is a plain value, with the user's overrides from the node spec merged over Stead's defaults. Other
 //! modules write the files and start the services.
 
-use super::{credentials, paths};
+use super::paths;
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,
@@ -176,7 +176,7 @@ conf_dir = "/etc/cni/net.d"
         let text = format!(
             "server = \"https://{address}\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\nca = \"{dir}/ca.crt\"\n\
              client = \"{}\"\n",
-            credentials::current("kubelet-client")
+            paths::kubelet_pem("kubelet-client")
         );
         vec![(format!("{dir}/hosts.toml"), text), (format!("{dir}/ca.crt"), authority.to_owned())]
     }

@@ -150,7 +150,7 @@ pub fn identity(
 pub fn node(identity: &NodeIdentity, node: &NodeName) -> Vec<ConfigFile> {
     let both = |pair: &Pair| format!("{}{}", pair.certificate, pair.key);
     let server = format!("https://127.0.0.1:{LOCAL_API_PORT}");
-    let kubelet = current("kubelet-client");
+    let kubelet = paths::kubelet_pem("kubelet-client");
     let mut all = vec![
         (pki("ca.crt"), identity.ca.clone()),
         (issued("kubelet-client"), both(&identity.kubelet)),
@@ -187,11 +187,6 @@ pub fn admin_from_kubeconfig(config: &Value) -> Vec<ConfigFile> {
         .into()
 }
 
-/// Returns the path of the symlink to the kubelet's current certificate and key. The kubelet updates it on rotation.
-pub fn current(name: &str) -> String {
-    format!("{}/{name}-current.pem", paths::KUBELET_PKI)
-}
-
 /// Returns the path of the certificate and key that came with the join token.
 fn issued(name: &str) -> String {
     format!("{}/{name}-issued.pem", paths::KUBELET_PKI)
@@ -206,7 +201,7 @@ pub fn write(all: &[ConfigFile]) -> Result<(), (PathBuf, io::Error)> {
     }
     for name in ["kubelet-client", "kubelet-server"] {
         if all.iter().any(|(path, _)| *path == issued(name)) {
-            let link = PathBuf::from(current(name));
+            let link = PathBuf::from(paths::kubelet_pem(name));
             let _ = fs::remove_file(&link);
             symlink(format!("{name}-issued.pem"), &link).map_err(|e| (link, e))?;
         }
@@ -250,7 +245,7 @@ pub fn etcd_client() -> Result<Identity, (PathBuf, io::Error)> {
 /// Reads the kubelet's identity.
 pub fn kubelet() -> Result<Identity, (PathBuf, io::Error)> {
     let read = |path: String| fs::read_to_string(&path).map_err(|e| (PathBuf::from(path), e));
-    let own = read(current("kubelet-client"))?;
+    let own = read(paths::kubelet_pem("kubelet-client"))?;
     Ok(Identity { ca_pem: read(pki("ca.crt"))?, certificate_pem: own.clone(), key_pem: own })
 }
 

@@ -4,7 +4,8 @@ use super::client::{ApiClient, ApiError, Patch};
 use serde_json::{Value, json};
 use std::time::Duration;
 use stead_model::NodeName;
-use tokio::time::{Instant, sleep};
+use stead_os::poll::Poller;
+use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -118,10 +119,10 @@ pub async fn evict(api: &ApiClient, pod: &Value) -> Result<Value, ApiError> {
 /// After the leader's node stops, failover takes about 15 s. Services are not updated in that time and would keep
 /// routing to evicted pods.
 pub async fn await_controllers(api: &ApiClient) {
-    let deadline = Instant::now() + LEADER_TIMEOUT;
+    let poller = Poller::new(LEADER_TIMEOUT, POLL_INTERVAL);
     let mut seen: Option<Value> = None;
     let mut since = Instant::now();
-    while Instant::now() < deadline {
+    loop {
         if let Ok(mut lease) = api.get(CONTROLLER_LEASE).await {
             let now = lease["spec"].take();
             let before = seen.replace(now.clone()).unwrap_or_default();
@@ -131,7 +132,9 @@ pub async fn await_controllers(api: &ApiClient) {
                 return;
             }
         }
-        sleep(POLL_INTERVAL).await;
+        if !poller.wait().await {
+            return;
+        }
     }
 }
 
@@ -145,7 +148,7 @@ pub async fn drain(
 ) -> Result<(), DrainError> {
     let failed = |source| DrainError::Api { node: node.clone(), source };
     set_schedulable(api, node, false).await.map_err(failed)?;
-    let deadline = Instant::now() + timeout;
+    let poller = Poller::new(timeout, POLL_INTERVAL);
     let list = format!("/api/v1/pods?fieldSelector=spec.nodeName={node}");
     loop {
         let found = api.get(&list).await.map_err(failed)?;
@@ -164,12 +167,11 @@ pub async fn drain(
                 Err(e) => return Err(failed(e)),
             }
         }
-        if Instant::now() >= deadline {
+        if !poller.wait().await {
             let names = pods.iter().filter_map(|p| p["metadata"]["name"].as_str());
             let pods = names.take(5).collect::<Vec<_>>().join(", ");
             return Err(DrainError::Timeout { node: node.clone(), timeout, pods, reason });
         }
-        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -4,8 +4,7 @@
 //! both.
 
 use super::{
-    FAST_POLL_INTERVAL, Member, STOP_TIMEOUT,
-    bootstrap::api_targets,
+    FAST_POLL_INTERVAL, Member, STOP_TIMEOUT, api_targets,
     components::{ConfigFile, Context, KUBELET},
     error::KubernetesError,
     kubeadm, paths,

@@ -19,7 +19,6 @@ mod components;
 mod controllers;
 mod credentials;
 mod csr;
-mod dns_spread;
 mod drain;
 mod error;
 mod etcd;
@@ -45,7 +44,7 @@ use components::Context;
 pub use error::KubernetesError;
 use error::api as failed;
 use membership::{Membership, MembershipFile};
-pub use standalone::serve as serve_bare;
+pub use standalone::serve as serve_standalone;
 use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
@@ -84,12 +83,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for importing an image, which takes at most a second on an idle machine.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for `kubectl apply` of one user manifest.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Interval between checks for certificates that are due for renewal.
-const RENEWAL_POLL: Duration = Duration::from_secs(3600);
-/// Delay after a failed renewal.
-const RENEWAL_RETRY: Duration = Duration::from_secs(30);
 
 /// The node's Kubernetes engine.
 #[derive(Debug)]
@@ -128,6 +121,12 @@ struct Member {
 
 fn local_api_server() -> SocketAddr {
     (Ipv4Addr::LOCALHOST, API_PORT).into()
+}
+
+/// Returns the API load balancer's targets, with the local API server first if `own` is set.
+fn api_targets(own: bool, others: &[SocketAddr]) -> Vec<SocketAddr> {
+    let rest = others.iter().filter(|o| !o.ip().is_loopback()).copied();
+    own.then(local_api_server).into_iter().chain(rest).collect()
 }
 
 fn now() -> time::OffsetDateTime {
@@ -300,10 +299,10 @@ impl Engine for Kubernetes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use requests::{engine_state, pod_status};
+    use requests::{NodeReadError, engine_state, pod_status};
     use serde_json::{Value, json};
 
-    fn node(ready: &str, unschedulable: bool) -> Result<Value, (bool, String)> {
+    fn node(ready: &str, unschedulable: bool) -> Result<Value, NodeReadError> {
         Ok(json!({
             "spec": { "unschedulable": unschedulable },
             "status": { "conditions": [{ "type": "Ready", "status": ready, "message": "no network" }] },
@@ -313,14 +312,14 @@ mod tests {
     #[test]
     fn engine_state_follows_the_node_object() {
         use EngineState::{Evacuated, Forming, Offline, Online, Serving};
-        let of = |looked, last, control_plane| engine_state(looked, last, control_plane).0;
+        let of = |fetched, last, control_plane| engine_state(fetched, last, control_plane).0;
         assert_eq!(of(node("True", false), Forming, false), Online);
         assert_eq!(of(node("True", true), Online, false), Evacuated);
         assert_eq!(of(node("False", false), Forming, true), Serving);
         assert_eq!(of(node("False", false), Forming, false), Forming);
         assert_eq!(of(node("Unknown", false), Online, false), Offline);
-        assert_eq!(of(Err((true, String::new())), Forming, true), Serving);
-        assert_eq!(of(Err((false, String::new())), Online, true), Offline);
+        assert_eq!(of(Err(NodeReadError::NotFound(String::new())), Forming, true), Serving);
+        assert_eq!(of(Err(NodeReadError::Unavailable(String::new())), Online, true), Offline);
         assert_eq!(engine_state(node("False", false), Forming, true).1.as_deref(), Some("no network"));
     }
 

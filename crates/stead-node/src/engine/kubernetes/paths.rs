@@ -52,3 +52,8 @@ pub const KUBEADM_PATCHES: &str = "/etc/kubernetes/patches";
 pub const KUBEADM_IMAGES: &str = "/run/stead/kubeadm-images.yaml";
 /// kubeadm's output.
 pub const KUBEADM_LOG: &str = "/var/log/kubeadm.out.log";
+
+/// Returns the path of the symlink to the kubelet's current certificate and key. The kubelet updates it on rotation.
+pub fn kubelet_pem(name: &str) -> String {
+    format!("{KUBELET_PKI}/{name}-current.pem")
+}

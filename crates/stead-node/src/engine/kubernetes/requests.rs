@@ -1,9 +1,7 @@
 //! Reports a member's status and handles agent requests: join tokens, node removal and client access.
 
 use super::{
-    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access,
-    bootstrap::api_targets,
-    components, credentials,
+    DRAIN_TIMEOUT, Member, STATUS_TIMEOUT, STOP_TIMEOUT, access, api_targets, components, credentials,
     credentials::PROXY_USER,
     drain,
     error::{KubernetesError, api as failed},
@@ -42,8 +40,10 @@ impl Member {
         let api = &self.viewer;
         let path = drain::node_path(&self.node);
         let fetched = match timeout(STATUS_TIMEOUT, api.get(&path)).await {
-            Ok(fetched) => fetched.map_err(|e| (e.is_not_found(), chain(&e))),
-            Err(_) => Err((false, "timed out waiting for the API server".to_owned())),
+            Ok(Ok(node)) => Ok(node),
+            Ok(Err(e)) if e.is_not_found() => Err(NodeReadError::NotFound(chain(&e))),
+            Ok(Err(e)) => Err(NodeReadError::Unavailable(chain(&e))),
+            Err(_) => Err(NodeReadError::Unavailable("timed out waiting for the API server".to_owned())),
         };
         let (state, detail) = engine_state(fetched, last, self.spec.control_plane);
         self.set(state, detail);
@@ -185,23 +185,28 @@ impl Member {
     }
 }
 
-/// Derives the engine state from the Node object, or from the error reading it. The error's flag is true for "not
-/// found".
+/// The Node object could not be read. Each variant holds the text for the status detail.
+pub(super) enum NodeReadError {
+    NotFound(String),
+    Unavailable(String),
+}
+
+/// Derives the engine state from the Node object, or from the error reading it.
 pub(super) fn engine_state(
-    fetched: Result<Value, (bool, String)>,
+    fetched: Result<Value, NodeReadError>,
     last: EngineState,
     control_plane: bool,
 ) -> (EngineState, Option<String>) {
     let formed = matches!(last, EngineState::Online | EngineState::Offline | EngineState::Evacuated);
     let node = match fetched {
         Ok(node) => node,
-        Err((true, _)) if formed => {
+        Err(NodeReadError::NotFound(_)) if formed => {
             return (EngineState::Offline, Some(NO_NODE.into()));
         }
-        Err((true, _)) if control_plane => {
+        Err(NodeReadError::NotFound(_)) if control_plane => {
             return (EngineState::Serving, Some("registering the node".into()));
         }
-        Err((_, reason)) => {
+        Err(NodeReadError::NotFound(reason) | NodeReadError::Unavailable(reason)) => {
             return (if formed { EngineState::Offline } else { EngineState::Forming }, Some(reason));
         }
     };

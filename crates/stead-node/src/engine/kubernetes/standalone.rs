@@ -72,8 +72,8 @@ fn parse_request(command: Option<String>, documents: Option<String>) -> KubeadmR
 /// version, and `addresses` holds at most one known address per family.
 fn apply_defaults(all: &mut Translated, command: &str, version: &str, addresses: &[IpAddr]) {
     let own = if command == "init" { "InitConfiguration" } else { "JoinConfiguration" };
-    let wanted = if command == "init" { &[own, "ClusterConfiguration"][..] } else { &[own] };
-    for kind in wanted {
+    let required = if command == "init" { &[own, "ClusterConfiguration"][..] } else { &[own] };
+    for kind in required {
         if all.find(kind).is_none() {
             all.documents.push(json!({ "apiVersion": VERSION, "kind": kind }));
         }
@@ -248,13 +248,13 @@ impl Member {
         let mut last = KubeadmRequest::Nothing;
         while !self.start_kubelet_if_configured().await {
             let read = |path| fs::read_to_string(path).ok();
-            let asked = blocking(move || parse_request(read(COMMAND_FILE), read(CONFIG_FILE))).await;
+            let request = blocking(move || parse_request(read(COMMAND_FILE), read(CONFIG_FILE))).await;
             // A request that was invalid or failed is not retried until it changes.
-            if asked == last {
+            if request == last {
                 sleep(FAST_POLL_INTERVAL * 4).await;
                 continue;
             }
-            match &asked {
+            match &request {
                 KubeadmRequest::Nothing => {}
                 KubeadmRequest::Unknown(command) => {
                     self.handle.warn(format!(
@@ -276,7 +276,7 @@ impl Member {
                     }
                 }
             }
-            last = asked;
+            last = request;
         }
     }
 

@@ -152,8 +152,8 @@ mod tests {
     fn cgroup_limits_reduce_available_memory() {
         let dir = tempfile::tempdir().unwrap();
         let (proc, cgroup) = (dir.path().join("proc"), dir.path().join("cgroup"));
-        for folder in [&proc, &cgroup] {
-            fs::create_dir(folder).unwrap();
+        for path in [&proc, &cgroup] {
+            fs::create_dir(path).unwrap();
         }
         fs::write(proc.join("meminfo"), "MemTotal:  4194304 kB\nMemFree: 9 kB\nMemAvailable:  2097152 kB\n")
             .unwrap();

@@ -1,7 +1,7 @@
 //! Spreads the cluster DNS replicas across nodes. They all start on the first node, before any other has joined, and
 //! the scheduler never rebalances them.
 
-use super::{Member, drain, load_balancer};
+use crate::engine::kubernetes::{Member, drain, load_balancer};
 use serde_json::Value;
 use std::{collections::BTreeSet, time::Duration};
 use tokio::{sync::watch, time::sleep};
@@ -16,7 +16,7 @@ const TOLERATED: &str = "node-role.kubernetes.io/control-plane";
 impl Member {
     /// Evicts one replica if all are on one node and another node could run it. Only the leading control plane does
     /// this.
-    pub(super) async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+    pub async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         while nodes.changed().await.is_ok() {
             sleep(SETTLE_TIME).await;
             let nodes = nodes.borrow_and_update().clone();

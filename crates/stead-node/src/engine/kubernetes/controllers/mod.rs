@@ -1,0 +1,25 @@
+//! Background tasks that run while the node is a member, one module per task. `bootstrap` starts and stops them.
+
+mod addons;
+mod control_planes;
+mod csr_approver;
+mod dns_spread;
+mod pod_routes;
+mod renewal;
+mod service_addresses;
+
+use super::{Member, client::ApiClient, components::LOCAL_API_PORT, credentials};
+use ipnet::IpNet;
+use std::net::Ipv4Addr;
+
+impl Member {
+    /// Returns this node's addresses on the cluster network, with their prefix lengths.
+    fn node_addresses(&self) -> impl Iterator<Item = IpNet> {
+        self.handle.spec().network.interfaces.first().into_iter().flat_map(|i| i.addresses.iter().copied())
+    }
+}
+
+/// Returns a client that authenticates as this node's kubelet.
+fn kubelet_client() -> ApiClient {
+    ApiClient::new((Ipv4Addr::LOCALHOST, LOCAL_API_PORT).into(), credentials::kubelet)
+}

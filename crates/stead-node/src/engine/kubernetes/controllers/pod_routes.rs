@@ -1,0 +1,38 @@
+//! Applies the pod network plan whenever the cluster's Nodes change.
+
+use crate::engine::kubernetes::{Member, RETRY_INTERVAL, pod_network};
+use serde_json::Value;
+use stead_model::kubernetes::PodNetwork;
+use tokio::{sync::watch, time::timeout};
+
+impl Member {
+    /// Keeps the pod network in sync with the cluster's Nodes.
+    pub async fn sync_pod_network(&self, mut nodes: watch::Receiver<Vec<Value>>) {
+        let link = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
+        let mut network = pod_network::PodNetworkState::default();
+        loop {
+            let planned = pod_network::plan(&nodes.borrow_and_update(), &self.node);
+            let mut desired = match self.spec.pod_network {
+                PodNetwork::Bridge => planned,
+                // A network plugin manages the routes.
+                PodNetwork::None => pod_network::PodNetworkPlan::default(),
+            };
+            // A node on another network cannot be a next hop, so skip its routes.
+            desired.retain_on_link(&self.node_addresses().collect::<Vec<_>>());
+            desired.add_service_routes(&self.spec);
+            let done = network.apply(&desired, &self.context(true), &link, &self.handle).await;
+            if let Err(e) = &done {
+                self.handle.warn(pod_network::describe(e));
+            }
+            let changed = async { nodes.changed().await.is_ok() };
+            match done {
+                Ok(()) => {
+                    if !changed.await {
+                        return;
+                    }
+                }
+                Err(_) => drop(timeout(RETRY_INTERVAL, changed).await),
+            }
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Renews the certificates that the kubelet does not rotate itself.
+
+use super::kubelet_client;
+use crate::{
+    chain,
+    engine::kubernetes::{
+        KubernetesError, Member, READY_TIMEOUT, RETRY_INTERVAL, credentials, csr, error::api as failed, now,
+        pki,
+    },
+    sys::blocking::blocking,
+};
+use std::time::Duration;
+use stead_model::agent::EventKind;
+use stead_os::poll::Poller;
+use tokio::time::sleep;
+
+/// Interval between checks for certificates that are due for renewal.
+const RENEWAL_POLL: Duration = Duration::from_secs(3600);
+/// Delay after a failed renewal.
+const RENEWAL_RETRY: Duration = Duration::from_secs(30);
+
+impl Member {
+    /// Renews this node's certificates after half of their lifetime. The components reload them, and the kubelet
+    /// rotates its own.
+    pub async fn renew_certificates(&self) {
+        loop {
+            let due = blocking(|| match credentials::viewer() {
+                Ok(identity) => pki::needs_renewal(&identity.certificate_pem, now()),
+                Err(_) => true,
+            });
+            if !due.await {
+                sleep(RENEWAL_POLL).await;
+                continue;
+            }
+            let renewed = match self.spec.control_plane {
+                true => self.renew_control_plane().await,
+                false => self.renew_proxy().await,
+            };
+            match renewed {
+                Ok(()) => self.handle.event(EventKind::Engine, "kubernetes: certificates renewed"),
+                // The API server may not be up yet, if the certificate expired while the node was off.
+                Err(e) => {
+                    self.handle.warn(format!("kubernetes: {}", chain(&e)));
+                    sleep(RENEWAL_RETRY).await;
+                }
+            }
+        }
+    }
+
+    async fn renew_control_plane(&self) -> Result<(), KubernetesError> {
+        let keys = blocking(credentials::keys).await?;
+        let files = credentials::control_plane(&keys, &self.context(true), self.operator_ca(), now())?;
+        let mut files = self.adapt_files(files, self.load_membership().await?.single_control_plane);
+        files.extend(credentials::proxy(&credentials::identity(&keys, &self.node, &[], now())?.proxy));
+        self.write_files(files).await?;
+        self.certificates_changed().await;
+        Ok(())
+    }
+
+    pub async fn renew_proxy(&self) -> Result<(), KubernetesError> {
+        let api = kubelet_client();
+        let (key, request) = csr::proxy_csr(&self.node)?;
+        let created = api.post(csr::REQUESTS, &request).await.map_err(failed("request a certificate"))?;
+        let path = format!("{}/{}", csr::REQUESTS, created["metadata"]["name"].as_str().unwrap_or_default());
+        let poller = Poller::new(READY_TIMEOUT, RETRY_INTERVAL);
+        loop {
+            let seen = api.get(&path).await.map_err(failed("read the certificate signing request"))?;
+            if let Some(certificate) = seen["status"]["certificate"].as_str() {
+                use base64::{Engine as _, engine::general_purpose::STANDARD};
+                let pem = STANDARD.decode(certificate).unwrap_or_default();
+                let pair = pki::Pair { certificate: String::from_utf8_lossy(&pem).into_owned(), key };
+                return self.write_files(credentials::proxy(&pair)).await;
+            }
+            if !poller.wait().await {
+                let what = "the certificate signing request to be signed";
+                return Err(KubernetesError::Timeout { what, timeout: READY_TIMEOUT, reason: None });
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Assigns addresses to LoadBalancer Services and holds this node's share of them, as `load_balancer` plans.
+
+use super::kubelet_client;
+use crate::{
+    chain,
+    engine::kubernetes::{
+        FAST_POLL_INTERVAL, Member, READY_TIMEOUT, STATUS_TIMEOUT,
+        client::{ApiClient, ApiError, Patch},
+        components, drain, load_balancer,
+    },
+    init::network::netlink::{Netlink, NetworkError},
+    sys::blocking::blocking,
+};
+use http_body_util::Full;
+use hyper::{Request, header};
+use ipnet::IpNet;
+use serde_json::{Value, json};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
+use stead_http::client::Connection;
+use stead_model::{kubernetes::ProxyMode, names::MacAddress};
+use stead_os::poll::poll_until;
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+/// Maximum size of kube-proxy's health response, in bytes.
+const MAX_HEALTH: usize = 64 << 10;
+/// Timeout for notifying the other nodes that this one is stopping.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Member {
+    /// Holds this node's share of the load balancer addresses. On the leader, also assigns them to Services.
+    pub async fn run_load_balancer(&self, api: ApiClient, mut nodes: watch::Receiver<Vec<Value>>) {
+        let (services, mut seen) = watch::channel(Vec::new());
+        let follow =
+            api.list_and_watch("/api/v1/services", "", |items| drop(services.send(items.all.clone())));
+        // EndpointSlices are numerous, so only watch them once a Service needs them.
+        let (slices, mut pods) = watch::channel(Vec::new());
+        let mut local = seen.clone();
+        let follow_pods = async {
+            let _ = local.wait_for(|all: &Vec<Value>| all.iter().any(load_balancer::is_local)).await;
+            let list = "/apis/discovery.k8s.io/v1/endpointslices";
+            api.list_and_watch(list, "", |items| drop(slices.send(items.all.clone()))).await;
+        };
+        let ranges = self.ranges();
+        let mut can_forward = self.can_forward.subscribe();
+        let reconcile = async {
+            let mut own = BTreeSet::new();
+            loop {
+                tokio::select! {
+                    changed = seen.changed() => if changed.is_err() { return },
+                    changed = nodes.changed() => if changed.is_err() { return },
+                    changed = pods.changed() => if changed.is_err() { return },
+                    changed = can_forward.changed() => if changed.is_err() { return },
+                }
+                let plan = {
+                    let (services, nodes) = (seen.borrow_and_update(), nodes.borrow_and_update());
+                    load_balancer::plan(&services, &nodes, &pods.borrow_and_update(), &self.node, &ranges)
+                };
+                // The annotation may be left over from before a reboot, so also check the local state.
+                let desired = if *can_forward.borrow_and_update() { plan.own } else { BTreeSet::new() };
+                if let Err(e) = self.sync_addresses(&mut own, &desired).await {
+                    self.handle.warn(format!(
+                        "kubernetes: cannot update the load balancer addresses: {}",
+                        chain(&e)
+                    ));
+                }
+                if plan.assignments.is_empty() {
+                    continue;
+                }
+                let Ok(admin) = self.admin() else { continue };
+                for (path, change) in &plan.assignments {
+                    if let Err(e) = admin.patch(path, Patch::Merge, change).await {
+                        self.handle.warn(format!("kubernetes: {}", chain(&e)));
+                    }
+                }
+            }
+        };
+        tokio::join!(follow, follow_pods, reconcile);
+    }
+
+    /// Returns the address ranges that Services may use on the cluster network.
+    fn ranges(&self) -> load_balancer::Ranges {
+        let spec = &self.handle.spec().network;
+        let gateways = spec.interfaces.iter().flat_map(|i| i.routes.iter().filter_map(|r| r.via));
+        let machines = spec.hosts.values().flatten().chain(&spec.nameservers).copied().chain(gateways);
+        let network: Vec<IpNet> = self.node_addresses().map(|a| a.trunc()).collect();
+        // The host has the first address.
+        let hosts = network.iter().filter_map(|n| match n {
+            IpNet::V4(v4) => v4.hosts().next().map(IpAddr::from),
+            IpNet::V6(v6) => Some(Ipv6Addr::from(u128::from(v6.network()) + 1).into()),
+        });
+        let machines = machines.chain(hosts).collect();
+        load_balancer::Ranges { pool: self.spec.load_balancer_cidrs.clone(), network, machines }
+    }
+
+    /// Marks this node as able to hold load balancer addresses once kube-proxy has written its rules. The Node becomes
+    /// Ready before that.
+    pub async fn advertise_when_ready(&self) {
+        self.can_forward.send_replace(false);
+        let api = self.node_client();
+        // Clear an annotation that may be left over from before a power loss.
+        while self.set_serves_annotation(&api, false).await.is_err_and(|e| !e.is_not_found()) {
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+        // Give up eventually, because the cluster file may have moved kube-proxy's health endpoint.
+        if self.spec.proxy != ProxyMode::None {
+            let has_rules = || async {
+                let health = proxy_health().await;
+                let family = |range: &IpNet| if range.addr().is_ipv4() { "IPv4" } else { "IPv6" };
+                self.spec.service_cidrs.iter().all(|range| health[family(range)].is_object()).then_some(())
+            };
+            poll_until(READY_TIMEOUT, FAST_POLL_INTERVAL, has_rules).await;
+        }
+        self.can_forward.send_replace(true);
+        // The Node does not exist until the kubelet has registered.
+        while self.set_serves_annotation(&api, true).await.is_err() {
+            sleep(FAST_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Hands this node's load balancer addresses over to other nodes before it stops.
+    pub async fn hand_over(&self) {
+        let api = self.node_client();
+        // If this fails, the others take over once the Node is no longer Ready.
+        let _ = timeout(HANDOVER_TIMEOUT, self.set_serves_annotation(&api, false)).await;
+    }
+
+    /// Returns a client that may modify this node's Node object.
+    fn node_client(&self) -> ApiClient {
+        self.admin().unwrap_or_else(|_| kubelet_client())
+    }
+
+    async fn set_serves_annotation(&self, api: &ApiClient, serves: bool) -> Result<(), ApiError> {
+        let change = json!({ "metadata": { "annotations": { load_balancer::SERVES: serves.to_string() } } });
+        api.patch(&drain::node_path(&self.node), Patch::Merge, &change).await.map(drop)
+    }
+
+    /// Adds and removes load balancer addresses on the first interface so that `own` matches `desired`.
+    async fn sync_addresses(
+        &self,
+        own: &mut BTreeSet<IpAddr>,
+        desired: &BTreeSet<IpAddr>,
+    ) -> Result<(), NetworkError> {
+        if own == desired {
+            return Ok(());
+        }
+        let name = self.handle.spec().network.interfaces.first().map(|i| i.name.clone()).unwrap_or_default();
+        let netlink = Netlink::open()?;
+        let links = netlink.links().await?;
+        let link = links.iter().find(|l| l.name == name).ok_or(NetworkError::NoLink(name))?;
+        for address in own.difference(desired) {
+            netlink.remove_address(link.index, IpNet::from(*address)).await;
+        }
+        for address in desired.difference(own) {
+            netlink.add_service_address(link.index, *address).await?;
+            // The last address of a network is rarely assigned to a host.
+            let unused = self.node_addresses().find_map(|n| match n {
+                IpNet::V4(v4) if n.contains(address) => {
+                    Some(IpAddr::from((u32::from(v4.broadcast()) - 1).to_be_bytes()))
+                }
+                _ => None,
+            });
+            let (address, index, mac) = (*address, link.index, link.mac.unwrap_or(MacAddress([0; 6])));
+            if let Err(e) = blocking(move || load_balancer::announce(address, unused, mac, index)).await {
+                self.handle.warn(format!("kubernetes: cannot announce {address}: {e}"));
+            }
+        }
+        own.clone_from(desired);
+        Ok(())
+    }
+}
+
+/// Returns kube-proxy's health by address family. It has an `IPv4` or `IPv6` entry once it has written that family's
+/// rules.
+async fn proxy_health() -> Value {
+    let fetch = async {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, components::PROXY_HEALTH_PORT));
+        let request =
+            Request::get("/livez").header(header::HOST, address.to_string()).body(Full::default()).ok()?;
+        let stream = TcpStream::connect(address).await.ok()?;
+        let mut connection: Connection = Connection::open(address, stream).await.ok()?;
+        let (_, body) = connection.fetch(request, MAX_HEALTH).await.ok()?;
+        serde_json::from_slice::<Value>(&body).ok()
+    };
+    let health = timeout(STATUS_TIMEOUT, fetch).await.ok().flatten().unwrap_or_default();
+    health["status"].clone()
+}
