@@ -11,15 +11,14 @@ mod handlers;
 mod logs;
 mod process;
 mod response;
-pub mod route;
+mod route;
 #[cfg(test)]
 mod tests;
 
 pub use route::{Route, RouteError, route};
 
 use crate::{engine::Engine, handle::Handle, init::clock};
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::{TokioIo, TokioTimer};
+
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
@@ -27,11 +26,14 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Identity, tls};
-use stead_http::limiter::HandshakeLimiter;
+use stead_http::{
+    limiter::HandshakeLimiter,
+    proxy::{close_gracefully, set_keepalive},
+    server::{Limits, accept_loop, serve_connection},
+};
 use stead_model::node::AgentSpec;
 use tokio::{
-    io::AsyncWriteExt,
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     sync::Semaphore,
     time::{sleep, timeout},
 };
@@ -47,31 +49,22 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const LINGER: Duration = Duration::from_secs(1);
 /// Encrypted bytes buffered per connection for a slow client: two TLS records.
 const TLS_BUFFER: usize = 32 * 1024;
-/// Timeout for request headers, which also serves as the idle timeout.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of headers per request. Stead's client sends five.
-const MAX_HEADERS: usize = 32;
-/// Maximum size of a request head, in bytes. It fits a percent-encoded path of 4096 bytes plus the headers.
-const MAX_HEAD: usize = 16 * 1024;
-/// Maximum size of a connection's read buffer, in bytes.
-const MAX_BUFFER: usize = 64 * 1024;
+const LIMITS: Limits = Limits {
+    header_timeout: Duration::from_secs(60),
+    // Stead's client sends five.
+    max_headers: 32,
+    // Fits a percent-encoded path of 4096 bytes plus the headers.
+    max_header_bytes: 16 * 1024,
+    max_buffer_bytes: 64 * 1024,
+    keep_alive: true,
+};
 /// Delay between bind attempts. The address may be assigned late, for example by DHCP.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Idle time before TCP keepalive probes start. A dead client is detected after five probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Serves the agent API until the future is dropped, including while the node shuts down. Retries binding until the
-/// address exists.
-///
-/// # Errors
-/// Fails if the certificates are invalid or the port is in use.
-pub async fn serve(spec: AgentSpec, handle: Handle, engine: Option<Arc<dyn Engine>>) -> io::Result<()> {
-    let listener = bind(spec.listen).await?;
-    serve_on(listener, &spec, handle, engine).await
-}
-
 /// Binds the agent API's address, waiting for it to be assigned if necessary.
-pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let mut address = address;
     loop {
         match TcpListener::bind(address).await {
@@ -91,7 +84,7 @@ pub async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves the agent API on `listener`, ignoring `spec.listen`. Fails if the certificates are invalid.
-pub async fn serve_on(
+pub(crate) async fn serve_on(
     listener: TcpListener,
     spec: &AgentSpec,
     handle: Handle,
@@ -100,66 +93,34 @@ pub async fn serve_on(
     let config = tls::server_config(&Identity::from(spec)).map_err(io::Error::other)?;
     let acceptor = TlsAcceptor::from(config);
     let api = Arc::new(handlers::Api::new(handle.clone(), engine));
-    let mut lobby = HandshakeLimiter::new(MAX_HANDSHAKES);
+    let mut handshakes = HandshakeLimiter::new(MAX_HANDSHAKES);
     let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    loop {
-        let (stream, from) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(_) => {
-                // Usually the process is out of file descriptors, or the connection was reset in the backlog. Both are
-                // transient.
-                sleep(RETRY_INTERVAL).await;
-                continue;
-            }
-        };
-        let seat = lobby.admit(from.ip());
+    let serving = accept_loop(&listener, usize::MAX, |stream, from| {
+        let permit = handshakes.admit(from.ip());
         clock::check(&handle);
         let (acceptor, connections, api) = (acceptor.clone(), Arc::clone(&connections), Arc::clone(&api));
-        tokio::spawn(async move {
-            let _ = set_socket_options(&stream);
+        async move {
+            let _ = stream.set_nodelay(true);
+            let _ = set_keepalive(&stream, KEEPALIVE, Duration::from_secs(10), 5);
             let handshake = async {
                 match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream).into_fallible()).await.ok()? {
                     Ok(stream) => Some(stream),
                     Err((_, rejected)) => {
-                        linger(rejected).await;
+                        // Let the client read the TLS alert.
+                        close_gracefully(rejected, LINGER).await;
                         None
                     }
                 }
             };
-            let Some(mut stream) = seat.run(handshake).await.flatten() else { return };
+            let Some(mut stream) = permit.run(handshake).await.flatten() else { return };
             stream.get_mut().1.set_buffer_limit(Some(TLS_BUFFER));
             let Ok(_connected) = connections.try_acquire_owned() else { return };
-            let service = service_fn(move |request| {
+            serve_connection(stream, LIMITS, move |request| {
                 let api = Arc::clone(&api);
-                async move { io::Result::Ok(api.respond(request).await) }
-            });
-            let _ = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(HEADER_TIMEOUT)
-                .max_headers(MAX_HEADERS)
-                .max_header_size(MAX_HEAD)
-                .max_buf_size(MAX_BUFFER)
-                .serve_connection(TokioIo::new(stream), service)
-                .with_upgrades()
-                .await;
-        });
-    }
-}
-
-/// Lets a rejected client read the TLS alert. Closing with its request unread would reset the connection.
-async fn linger(mut rejected: TcpStream) {
-    let _ = timeout(LINGER, async {
-        rejected.shutdown().await?;
-        tokio::io::copy(&mut rejected, &mut tokio::io::sink()).await
-    })
-    .await;
-}
-
-fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
-    use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
-    stream.set_nodelay(true)?;
-    set_socket_keepalive(stream, true)?;
-    set_tcp_keepidle(stream, KEEPALIVE)?;
-    set_tcp_keepintvl(stream, Duration::from_secs(10))?;
-    Ok(set_tcp_keepcnt(stream, 5)?)
+                async move { api.respond(request).await }
+            })
+            .await;
+        }
+    });
+    match serving.await {}
 }

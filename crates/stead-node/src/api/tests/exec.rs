@@ -92,7 +92,7 @@ async fn start_failure_reports_the_reason() {
     }
     let error = node.client.exec(&request(&["true", &"x".repeat(70_000)])).await.unwrap_err();
     assert!(error.is_bad_input() && error.hint().unwrap().contains("standard input"), "{error:?}");
-    assert!(error.to_string().contains("bytes, more than 65536"), "{error}");
+    assert!(error.to_string().contains("bytes, but the limit"), "{error}");
 }
 
 #[tokio::test]

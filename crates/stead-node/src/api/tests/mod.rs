@@ -208,7 +208,7 @@ async fn engine_routes_return_404_without_an_engine() {
     let node = node().await;
     let error = node.client.engine().await.unwrap_err();
     assert_eq!(code(&error), 404);
-    assert_eq!(error.to_string(), "cannot read the engine's status on n1: this node has no engine");
+    assert_eq!(error.to_string(), "cannot read the engine status on n1: this node has no engine");
     let request = stead_model::agent::JoinTokenRequest {
         member: name("n2"),
         address: None,

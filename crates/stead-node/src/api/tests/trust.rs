@@ -64,14 +64,14 @@ async fn client_without_certificate_is_rejected() {
     config.client_auth_cert_resolver = Arc::new(NoCertificate);
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let tcp = TcpStream::connect(node.address).await.unwrap();
-    let answer = async {
+    let response = async {
         let mut stream = connector.connect(tls::server_name(&name("n1")).unwrap(), tcp).await?;
         stream.write_all(b"GET /v1/status HTTP/1.1\r\nhost: n1\r\n\r\n").await?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await?;
-        std::io::Result::Ok(answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await?;
+        std::io::Result::Ok(response)
     };
-    let error = answer.await.unwrap_err();
+    let error = response.await.unwrap_err();
     assert!(format!("{error:?}").contains("CertificateRequired"), "{error:?}");
     node.client.status().await.unwrap();
 }
@@ -92,10 +92,10 @@ async fn plain_http_is_rejected() {
     let node = node().await;
     let mut tcp = TcpStream::connect(node.address).await.unwrap();
     tcp.write_all(b"GET /v1/status HTTP/1.1\r\nhost: n1\r\n\r\n").await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Expect EOF or a reset, possibly after a TLS alert (record type 21).
-    let _ = timeout(Duration::from_secs(60), tcp.read_to_end(&mut answer)).await.unwrap();
-    assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
+    let _ = timeout(Duration::from_secs(60), tcp.read_to_end(&mut response)).await.unwrap();
+    assert!(response.is_empty() || response[0] == 21, "{response:?}");
     node.client.status().await.unwrap();
 }
 
@@ -165,7 +165,7 @@ async fn unresponsive_address_is_unreachable_not_untrusted() {
     drop(listener);
     let error = client(&identity, address).status().await.unwrap_err();
     assert!(error.is_unreachable(), "{error:?}");
-    assert_eq!(error.to_string(), format!("cannot read status on n1: it does not answer at {address}"));
+    assert_eq!(error.to_string(), format!("cannot read status on n1: the agent at {address} is unreachable"));
     // This listener accepts connections but never responds.
     let mute = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let timeouts =
