@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The modules that each top-level module uses.
+/// Returns the modules that each top-level module uses.
 fn uses() -> BTreeMap<String, BTreeSet<String>> {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
@@ -26,8 +26,8 @@ fn uses() -> BTreeMap<String, BTreeSet<String>> {
     modules
 }
 
-fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap().flatten() {
+fn collect(dir: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap().flatten() {
         let path = entry.path();
         let name = entry.file_name().to_string_lossy().into_owned();
         if path.is_dir() && name != "tests" {
@@ -38,7 +38,7 @@ fn collect(folder: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// The first names after `crate::` in the code, also of a group in braces. Tests may use any module.
+/// Returns the first path segment after each `crate::`, including those in braces. Test modules are ignored.
 fn named(text: &str) -> Vec<String> {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let code: String =
@@ -68,16 +68,16 @@ fn named(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn modules_build_on_each_other_in_one_direction() {
+fn top_level_modules_have_no_import_cycle() {
     let mut uses = uses();
-    assert!(uses["boot"].contains("disks") && uses["run"].contains("services"), "{uses:?}");
+    assert!(uses["api"].contains("engine") && uses["engine"].contains("init"), "{uses:?}");
     // Repeatedly remove the modules that use none of the remaining ones.
     while !uses.is_empty() {
         let left: BTreeSet<String> = uses.keys().cloned().collect();
         uses.retain(|_, used| used.iter().any(|u| left.contains(u)));
-        let circle: BTreeMap<_, Vec<_>> =
+        let cycle: BTreeMap<_, Vec<_>> =
             uses.iter().map(|(m, u)| (m, u.iter().filter(|u| uses.contains_key(*u)).collect())).collect();
-        assert!(uses.len() < left.len(), "modules in a cycle, or built on one: {circle:?}");
+        assert!(uses.len() < left.len(), "modules in a cycle, or built on one: {cycle:?}");
     }
 }
 

@@ -179,7 +179,7 @@ fn run_as_init(mode: Mode, stage: impl FnOnce() -> BootState) -> ExitCode {
         thread::sleep(Duration::from_secs(1));
         state = after;
     }
-    let slots = state.metal.and_then(|bare| bare.slots);
+    let slots = state.metal.and_then(|metal| metal.slots);
     if slots.and_then(|slots| slots.status().ok()).is_some_and(|status| status.is_trial()) {
         print_console(format_args!("giving up; rebooting into the previous image"));
         let _ = rustix::system::reboot(rustix::system::RebootCommand::Restart);

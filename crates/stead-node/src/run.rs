@@ -5,6 +5,7 @@ use crate::{
     engine::Engine,
     handle::{Handle, Stop, print_console},
     init::{
+        boot::BootError,
         clock, disks, identity, instance_sysctls, modules,
         modules::Module,
         netboot,
@@ -37,7 +38,7 @@ use stead_model::{
     node::{DATA_LABEL, SYSTEM_SPEC_PATH},
     recipe::{DiskRule, Filesystem, SystemSpec},
 };
-use stead_os::mountinfo;
+use stead_os::{PathError, mountinfo};
 use tokio::sync::oneshot;
 
 const LOG_DIR: &str = "/var/log/stead";
@@ -71,7 +72,7 @@ async fn run_until_stopped(mut state: BootState) -> io::Result<()> {
     netboot::acquire_spec_and_disk(&mut state, &reaper).await;
     let handle = new_handle(&state, reaper)?;
     power::listen(&handle);
-    if let Some(slots) = state.metal.as_ref().and_then(|bare| bare.slots.clone()) {
+    if let Some(slots) = state.metal.as_ref().and_then(|metal| metal.slots.clone()) {
         if let Err(e) = slots.publish() {
             handle.warn(format!("A/B updates are unavailable: {e}"));
         }
@@ -122,7 +123,7 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let in_rescue = state.rescue.is_some();
     let (system, failed) = match system_spec(&spec) {
         Ok(system) => (system, None),
-        Err(reason) => (spec.system.clone(), Some(reason)),
+        Err(e) => (spec.system.clone(), Some(crate::chain(&e))),
     };
     let (tree, error) = Tree::prepare(&mounts::current());
     if let Some(e) = error {
@@ -141,9 +142,9 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
     let leases = set_up_network(&spec, state, handle).await;
     for (key, value) in &system.sysctl {
         match sysctl::set(key, &value.0, in_namespace) {
-            Err(reason) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(reason),
+            Err(e) if spec.system.sysctl.contains_key(key) => handle.warn_unmet(crate::chain(&e)),
             // An image's sysctls may not apply to every kind of machine, so this is only a plain warning.
-            Err(reason) => handle.warn(reason),
+            Err(e) => handle.warn(crate::chain(&e)),
             Ok(()) => {}
         }
     }
@@ -200,16 +201,14 @@ async fn boot(state: &BootState, handle: &Handle) -> Booted {
 }
 
 /// Returns the image's system spec, merged with the node spec's additions.
-fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, String> {
+fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, BootError> {
     let image = match fs::read_to_string(SYSTEM_SPEC_PATH) {
-        Ok(text) => {
-            stead_model::text::from_json::<SystemSpec>(SYSTEM_SPEC_PATH, &text).map_err(|e| e.to_string())?
-        }
+        Ok(text) => stead_model::text::from_json::<SystemSpec>(SYSTEM_SPEC_PATH, &text)?,
         Err(e) if e.kind() == io::ErrorKind::NotFound => SystemSpec::default(),
-        Err(e) => return Err(format!("cannot read {SYSTEM_SPEC_PATH}: {e}")),
+        Err(e) => return Err(PathError::new("read", Path::new(SYSTEM_SPEC_PATH))(e).into()),
     };
     let merged = image.merged(&spec.system);
-    merged.check().map_err(|(key, reason)| format!("system spec: {key}: {reason}"))?;
+    merged.check().map_err(|(key, reason)| BootError::SystemSpec { key, reason })?;
     Ok(merged)
 }
 

@@ -28,8 +28,8 @@ pub async fn apply(directory: &Path, in_namespace: bool, handle: &Handle) {
         }
     }
     for (key, setting) in parse_parameters(&read(SYSCTL_FILE)) {
-        if let Err(reason) = sysctl::set(&key, &setting.value, in_namespace) {
-            handle.warn_unmet(reason);
+        if let Err(e) = sysctl::set(&key, &setting.value, in_namespace) {
+            handle.warn_unmet(chain(&e));
         }
     }
 }

@@ -8,22 +8,22 @@ use crate::{
     init::{
         data_disk,
         data_disk::{Detection, STORED_SPEC, Scanner},
-        network::netlink::Netlink,
+        network::netlink::{Netlink, NetworkError},
         state::{BootState, SpecText},
     },
     sys::{blocking::blocking, files, mounts, reaper::Reaper},
 };
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{Request, body::Bytes, client::conn::http1, header};
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use hyper::{Request, StatusCode, body::Bytes, header};
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustls_pki_types::ServerName;
 use sha2::{Digest as _, Sha256};
 use std::{error::Error, fs, io, path::Path, time::Duration};
 use stead_agent::tls;
+use stead_http::client::Connection;
 use stead_model::{
     Digest,
-    metal::{Claim, Lease, Ticket},
+    metal::{Claim, Lease, Ticket, cmdline::CmdlineError},
     node::{Interface, NetworkSpec, NodeSpec, RootUpper, Route},
     text::MAX_TEXT_BYTES,
 };
@@ -38,16 +38,35 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(90);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The node spec could not be fetched.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Arguments(#[from] CmdlineError),
+    #[error(transparent)]
+    Netlink(#[from] NetworkError),
+    #[error("cannot get random bytes")]
+    Random(#[source] rustix::io::Errno),
+    /// The server did not respond, and these steps of the network setup had failed.
+    #[error("{}", .0.join(", "))]
+    NetworkSetup(Vec<String>),
+    #[error("no response within {} s", TOTAL_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("{status}: {message}")]
+    Rejected { status: StatusCode, message: String },
+}
+
 /// Fetches the spec of a bare-metal machine that has none, then selects its data disk. Failures are recorded in
 /// `state`.
 pub async fn acquire_spec_and_disk(state: &mut BootState, reaper: &Reaper) {
-    let Some(bare) = state.metal.clone() else { return };
+    let Some(metal) = state.metal.clone() else { return };
     let mut scanner = Scanner::new();
     data_disk::rescan(&mut scanner, reaper).await;
-    if let Some((ticket, lease)) = bare.ticket.filter(|_| state.spec.is_none()) {
+    if let Some((ticket, lease)) = metal.ticket.filter(|_| state.spec.is_none()) {
         match obtain(state, &ticket, lease, &mut scanner, reaper).await {
             Ok(text) => adopt(state, text),
-            Err(reason) => {
+            Err(e) => {
+                let reason = crate::chain(&e);
                 state
                     .rescue
                     .get_or_insert(format!("cannot get the node spec from {}: {reason}", ticket.server));
@@ -65,8 +84,8 @@ async fn obtain(
     lease: Lease,
     scanner: &mut Scanner,
     reaper: &Reaper,
-) -> Result<String, String> {
-    let wait = data_disk::arguments().map_err(|e| e.to_string())?.wait;
+) -> Result<String, FetchError> {
+    let wait = data_disk::arguments()?.wait;
     let rules = data_disk::rules(None);
     let rule = data_disk::data_rule(&rules);
     if let Some(rule) = rule {
@@ -84,13 +103,13 @@ async fn obtain(
         let is_outdated = detection == Detection::Settled && scanner.has_state();
         let should_fetch = rule.is_none() || is_outdated || detection == Detection::TimedOut;
         match fetch_error {
-            Some(reason) if detection == Detection::TimedOut => return Err(reason),
+            Some(e) if detection == Detection::TimedOut => return Err(e),
             None if should_fetch => match fetch(ticket, lease).await {
                 Ok(text) => {
                     state.event("node spec received");
                     return Ok(text);
                 }
-                Err(reason) => fetch_error = Some(reason),
+                Err(e) => fetch_error = Some(e),
             },
             _ => {}
         }
@@ -123,7 +142,7 @@ fn digest(text: &str) -> Digest {
 /// Stores a fetched spec on the mounted data disk, so that later boots do not need to fetch it.
 pub async fn store(state: &BootState, handle: &Handle) {
     let Some(SpecText(text)) = state.fetched_spec.clone() else { return };
-    let disk = state.metal.as_ref().and_then(|bare| bare.data.clone());
+    let disk = state.metal.as_ref().and_then(|metal| metal.data.clone());
     match blocking(move || disk.map_or(Ok(false), |disk| write_spec(&disk, &text))).await {
         Ok(true) => {}
         Ok(false) => handle.warn(
@@ -161,10 +180,10 @@ fn network(lease: Lease) -> NetworkSpec {
     }
 }
 
-async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, String> {
-    let netlink = Netlink::open().map_err(|e| crate::chain(&e))?;
+async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, FetchError> {
+    let netlink = Netlink::open()?;
     let mut secret = [0; 32];
-    getrandom(&mut secret, GetRandomFlags::empty()).map_err(|e| format!("cannot get random bytes: {e}"))?;
+    getrandom(&mut secret, GetRandomFlags::empty()).map_err(FetchError::Random)?;
     let secret = Digest::from_bytes(&secret);
     let errors = netlink.set_up(&network(lease)).await;
     let response = timeout(TOTAL_TIMEOUT, async {
@@ -177,9 +196,12 @@ async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, String> {
         }
     });
     let response = match response.await {
-        Ok(response) => response,
-        Err(_) if errors.is_empty() => Err(format!("no response within {} s", TOTAL_TIMEOUT.as_secs())),
-        Err(_) => Err(errors.join(", ")),
+        Ok((status, body)) if status.is_success() => Ok(String::from_utf8_lossy(&body).into_owned()),
+        Ok((status, body)) => {
+            Err(FetchError::Rejected { status, message: String::from_utf8_lossy(&body).trim().to_owned() })
+        }
+        Err(_) if errors.is_empty() => Err(FetchError::Timeout),
+        Err(_) => Err(FetchError::NetworkSetup(errors)),
     };
     // Remove the address again, because the spec may assign a different one.
     for link in netlink.links().await.unwrap_or_default() {
@@ -190,29 +212,20 @@ async fn fetch(ticket: &Ticket, lease: Lease) -> Result<String, String> {
     response
 }
 
-/// Sends one request. The outer error is a network failure that can be retried; the inner one is a final rejection by
-/// the server.
-async fn request(
-    ticket: &Ticket,
-    secret: &str,
-) -> Result<Result<String, String>, Box<dyn Error + Send + Sync>> {
+/// Sends one request and returns the status and body. Errors are network failures, which can be retried.
+async fn request(ticket: &Ticket, secret: &str) -> Result<(StatusCode, Bytes), Box<dyn Error + Send + Sync>> {
     let stream = TcpStream::connect(ticket.server).await?;
     let name = ServerName::try_from(Ticket::SERVER)?;
     let config = tls::anonymous_client_config(&ticket.ca_pem, ticket.time_s)?;
     let stream = TlsConnector::from(config).connect(name, stream).await?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection);
+    let mut connection: Connection = Connection::open(ticket.server, stream).await?;
     let claim = serde_json::to_vec(&Claim { mac: ticket.mac, token: ticket.token.clone() })?;
     let request = Request::post(Ticket::PATH)
         .header(header::HOST, Ticket::SERVER)
         .header(Ticket::RETRY_HEADER, secret)
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::<Bytes>::from(claim))?;
-    let response = sender.send_request(request).await?;
-    let status = response.status();
-    let body = Limited::new(response.into_body(), MAX_TEXT_BYTES).collect().await?.to_bytes();
-    let text = String::from_utf8_lossy(&body).into_owned();
-    Ok(if status.is_success() { Ok(text) } else { Err(format!("{status}: {}", text.trim())) })
+    Ok(connection.fetch(request, MAX_TEXT_BYTES).await?)
 }
 
 #[cfg(test)]

@@ -36,10 +36,23 @@ struct User {
     home: PathBuf,
 }
 
+/// A user or group cannot be resolved in the image.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum UserError {
+    #[error("user {0} not found in the image")]
+    UnknownUser(String),
+    #[error("group {0} not found in the image")]
+    UnknownGroup(String),
+    #[error("user {0} has no valid UID in /etc/passwd")]
+    InvalidUid(String),
+    #[error("/etc/group contains an invalid GID")]
+    InvalidGid,
+}
+
 impl User {
     /// Resolves `NAME` or `UID`, optionally followed by `:GROUP`. An empty string means root. As in container runtimes,
     /// an unlisted user gets group 0, and an explicit group disables supplementary groups.
-    fn find(wanted: &str, passwd: &str, group: &str) -> Result<Self, String> {
+    fn find(wanted: &str, passwd: &str, group: &str) -> Result<Self, UserError> {
         let (name, own_group) = match wanted.split_once(':') {
             Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
             None => (wanted, None),
@@ -52,10 +65,8 @@ impl User {
                 || (number(user.get(2)).is_some() && number(user.get(2)) == name.parse().ok())
         });
         let uid = match &listed {
-            Some(user) => {
-                number(user.get(2)).ok_or_else(|| format!("user {name} has no valid UID in /etc/passwd"))?
-            }
-            None => name.parse().map_err(|_| format!("user {name} not found in the image"))?,
+            Some(user) => number(user.get(2)).ok_or_else(|| UserError::InvalidUid(name.into()))?,
+            None => name.parse().map_err(|_| UserError::UnknownUser(name.into()))?,
         };
         let mut gid = listed.as_ref().and_then(|user| number(user.get(3))).unwrap_or(0);
         let mut groups = Vec::new();
@@ -63,9 +74,9 @@ impl User {
             let listed =
                 group.lines().map(fields).find(|group| group.first().is_some_and(|name| name == wanted));
             gid = match (listed, wanted.parse()) {
-                (Some(group), _) => number(group.get(2)).ok_or("/etc/group contains an invalid GID")?,
+                (Some(group), _) => number(group.get(2)).ok_or(UserError::InvalidGid)?,
                 (None, Ok(gid)) => gid,
-                (None, Err(_)) => return Err(format!("group {wanted} not found in the image")),
+                (None, Err(_)) => return Err(UserError::UnknownGroup(wanted.into())),
             };
         } else if let Some(user) = listed.as_ref().and_then(|user| user.first()) {
             let member =
@@ -88,7 +99,7 @@ pub fn exec_as(user: &str, directory: &str, command: &[&str]) -> ExitCode {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let user = match User::find(user, &read("/etc/passwd"), &read("/etc/group")) {
         Ok(user) => user,
-        Err(reason) => return fail(reason),
+        Err(e) => return fail(e.to_string()),
     };
     // Container runtimes also create a missing working directory.
     let entered = fs::create_dir_all(directory).and_then(|()| std::env::set_current_dir(directory));

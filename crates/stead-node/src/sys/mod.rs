@@ -1,11 +1,11 @@
 //! Helpers for processes, files, mounts, cgroups and sysctls that all parts of the node share.
 
 pub(crate) mod async_fd;
-pub mod blocking;
+pub(crate) mod blocking;
 pub mod cgroups;
-pub mod command;
-pub mod files;
-pub mod log;
+pub(crate) mod command;
+pub(crate) mod files;
+pub(crate) mod log;
 pub mod mounts;
 pub mod reaper;
-pub mod sysctl;
+pub(crate) mod sysctl;

@@ -45,13 +45,21 @@ pub fn shadow(path: &Path, copy: &Path, value: Option<&str>) -> io::Result<()> {
     if new { Ok(rustix::mount::mount_bind(copy, path)?) } else { Ok(()) }
 }
 
-/// Sets a sysctl. In a namespace node, a host-wide sysctl is only shadowed.
-///
-/// # Errors
-/// Fails if the sysctl is missing or rejects the value, or if it is host-wide and the host's value is not sufficient.
-pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
+#[derive(Debug, thiserror::Error)]
+pub enum SysctlError {
+    /// The sysctl is missing or rejects the value.
+    #[error("sysctl {key} cannot be set to {value}")]
+    Write { key: String, value: String, source: io::Error },
+    #[error(
+        "sysctl {key} stays {host_value} instead of {value}: it is host-wide and must be set on the host"
+    )]
+    HostWide { key: String, value: String, host_value: String },
+}
+
+/// Sets a sysctl. In a namespace node, a host-wide sysctl is only shadowed, and the host's value must be sufficient.
+pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), SysctlError> {
     let path = path(key);
-    let failed = |e: io::Error| format!("sysctl {key} cannot be set to {value}: {e}");
+    let failed = |source| SysctlError::Write { key: key.into(), value: value.into(), source };
     if !in_namespace || is_namespaced(key) {
         match fs::write(&path, value) {
             // Some `net.*` sysctls can only be set in the host's network namespace.
@@ -67,10 +75,11 @@ pub fn set(key: &str, value: &str, in_namespace: bool) -> Result<(), String> {
     shadow(&path, &Path::new(SHADOWS).join(below), Some(value)).map_err(failed)?;
     match satisfies(key, &host_value, value) {
         true => Ok(()),
-        false => Err(format!(
-            "sysctl {key} stays {} instead of {value}: it is host-wide and must be set on the host",
-            normalize(&host_value)
-        )),
+        false => Err(SysctlError::HostWide {
+            key: key.into(),
+            value: value.into(),
+            host_value: normalize(&host_value),
+        }),
     }
 }
 

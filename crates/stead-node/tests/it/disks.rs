@@ -201,8 +201,8 @@ impl Host {
         let host = Self { dir, device: None };
         fs::File::create(host.path("outer")).unwrap().set_len(128 << 20).unwrap();
         run(MKFS, &["-q", &host.path("outer")]);
-        for folder in ["on", "in"] {
-            fs::create_dir(host.path(folder)).unwrap();
+        for subdir in ["on", "in"] {
+            fs::create_dir(host.path(subdir)).unwrap();
         }
         run("mount", &["-o", "loop", &host.path("outer"), &host.path("on")]);
         host

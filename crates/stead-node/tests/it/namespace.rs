@@ -304,7 +304,7 @@ fn a_broken_system_spec_of_the_image_ends_in_rescue() {
         .unwrap();
     let node = Node::boot_over(&layers, over.path(), "");
     node.wait_for("RESCUE: ");
-    assert!(node.console().contains("a: command is empty"), "{}", node.console());
+    assert!(node.console().contains("the command of service a is empty"), "{}", node.console());
     node.shut_down();
 }
 

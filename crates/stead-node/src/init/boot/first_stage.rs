@@ -1,6 +1,8 @@
 //! The first boot stage: discovers the machine's drives, assembles the root filesystem and switches to it.
 
-use super::{BootPlan, Device, Facts, SELF_PATH, apply::apply, fork, metal, plan};
+use super::{
+    BootError, Device, Facts, SELF_PATH, apply::apply, fork, metal, plan, spec_archive::read_spec_tar,
+};
 use crate::{
     handle::print_console,
     init::{
@@ -20,22 +22,20 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::Command,
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::{
     cluster::DATA_SERIAL,
-    metal::{ImageLocation, Partition},
+    metal::ImageLocation,
     node::{NamespaceBoot, NodeSpec, RootUpper, VmBoot},
     text,
 };
+use stead_os::{PathContext, chain, poll::Poller};
 
 /// How long to wait for drives. Virtio drives normally appear within milliseconds, but can take seconds under emulation
 /// or on a slow host.
 const DRIVES_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Maximum size of a file on the spec drive, in bytes. Protects against a corrupt drive.
-const MAX_SPEC_BYTES: u64 = text::MAX_TEXT_BYTES as u64;
 
 const SYS_BLOCK: &str = "/sys/block";
 const VIRTIO_DEVICES: &str = "/sys/bus/virtio/devices";
@@ -61,8 +61,8 @@ pub fn vm() -> BootState {
     modules::load(&now).into_iter().for_each(|error| state.warn(error));
     state.event("modules loaded");
     state.deferred_modules = later.into_iter().map(Module::opened).collect();
-    if let Err(reason) = vm_root(&mut state) {
-        enter_rescue(&mut state, Path::new("/stead"), reason);
+    if let Err(e) = vm_root(&mut state) {
+        enter_rescue(&mut state, Path::new("/stead"), &e);
     }
     state
 }
@@ -85,10 +85,10 @@ fn read_line(path: &str) -> String {
     fs::read_to_string(path).map(|t| t.trim().to_owned()).unwrap_or_default()
 }
 
-fn vm_root(state: &mut BootState) -> Result<(), String> {
+fn vm_root(state: &mut BootState) -> Result<(), BootError> {
     let command_line = read_line("/proc/cmdline");
-    if let Some(carrier) = ImageLocation::from_cmdline(&command_line) {
-        return metal_root(state, &carrier?, &command_line);
+    if let Some(location) = ImageLocation::from_cmdline(&command_line) {
+        return metal_root(state, &location.map_err(|e| BootError::ImageArgument(e.into()))?, &command_line);
     }
     let sys_block = Path::new(SYS_BLOCK);
     let spec_drive = wait_for(&[VmBoot::SPEC_SERIAL.to_owned()], sys_block)?.remove(0);
@@ -98,7 +98,7 @@ fn vm_root(state: &mut BootState) -> Result<(), String> {
         if layers > 0 {
             mount_vm_root(state, layers, Upper::Tmpfs(None))?;
         }
-        fork::wait(&spec_drive, sys_block).map_err(|e| format!("cannot read the fork's node spec: {e}"))?;
+        fork::wait(&spec_drive, sys_block).map_err(BootError::ForkSpec)?;
         state.restart_timeline();
     }
     let (spec, layers) = read_vm_spec(state, &spec_drive)?;
@@ -116,12 +116,12 @@ fn vm_root(state: &mut BootState) -> Result<(), String> {
 }
 
 /// Reads the node spec and the number of layers from the spec drive.
-fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u32), String> {
-    let (node, boot) = read_spec_drive(spec_drive)?;
-    let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text).map_err(|e| e.to_string()));
+fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u32), BootError> {
+    let drive = fs::File::open(spec_drive).at("open spec drive", spec_drive)?;
+    let (node, boot) = read_spec_tar(io::BufReader::new(drive))?;
+    let boot = boot.map(|text| text::from_json::<VmBoot>(VmBoot::FILE, &text));
     if let Some(Ok(VmBoot { fork: Some(fork), .. })) = &boot {
-        fork::reset_clock_and_rng(fork)
-            .map_err(|e| format!("cannot set the fork's clock and random seed: {e}"))?;
+        fork::reset_clock_and_rng(fork).map_err(BootError::ForkIdentity)?;
         state.macs.clone_from(&fork.macs);
     }
     // The kernel generates the boot ID on first read, so a template must not read it.
@@ -129,14 +129,14 @@ fn read_vm_spec(state: &mut BootState, spec_drive: &Path) -> Result<(NodeSpec, u
     // The spec holds the agent's certificates, so from here on a node in rescue mode can serve the API.
     let spec = read_spec(&node)?;
     state.spec = Some(spec.clone());
-    let boot = boot.ok_or("the spec drive has no boot.json")??;
+    let boot = boot.ok_or(BootError::SpecFileMissing(VmBoot::FILE))??;
     if boot.layers == 0 {
-        return Err("boot.json lists no layers".into());
+        return Err(BootError::NoLayers(VmBoot::FILE.into()));
     }
     Ok((spec, boot.layers))
 }
 
-fn mount_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), String> {
+fn mount_vm_root(state: &mut BootState, layers: u32, upper: Upper) -> Result<(), BootError> {
     let limit = super::MAX_LAYERS + 1;
     let serials: Vec<String> = (0..layers).take(limit).map(VmBoot::layer_serial).collect();
     let layers = wait_for(&serials, Path::new(SYS_BLOCK))?;
@@ -159,7 +159,7 @@ fn mount_root_from_devices(
     layers: Vec<PathBuf>,
     disks: BTreeMap<String, Device>,
     upper: Upper,
-) -> Result<(), String> {
+) -> Result<(), BootError> {
     let facts = Facts {
         mode: Mode::Vm,
         layers,
@@ -177,12 +177,12 @@ fn mount_root_from_devices(
 }
 
 /// Mounts the root of a bare-metal machine. If there is no spec yet, the second stage fetches it.
-fn metal_root(state: &mut BootState, carrier: &ImageLocation, command_line: &str) -> Result<(), String> {
+fn metal_root(state: &mut BootState, location: &ImageLocation, command_line: &str) -> Result<(), BootError> {
     // The deferred modules include the loop driver and disk filesystems.
     state.load_deferred_modules();
     state.boot_id = read_line("/proc/sys/kernel/random/boot_id");
     let (mut machine, mut warnings) = (MetalState::default(), Vec::new());
-    let found = metal::find(carrier, command_line, &mut machine, &mut |warning| warnings.push(warning));
+    let found = metal::find(location, command_line, &mut machine, &mut |warning| warnings.push(warning));
     warnings.into_iter().for_each(|warning| state.warn(warning));
     // Record this even if no image was found, so that the node can fall back to the other slot.
     state.metal = Some(machine.clone());
@@ -190,7 +190,7 @@ fn metal_root(state: &mut BootState, carrier: &ImageLocation, command_line: &str
     state.event("image found");
     let spec = found.spec.as_deref().map(read_spec).transpose()?;
     state.spec.clone_from(&spec);
-    let is_from_disk = matches!(carrier, ImageLocation::Disk { .. });
+    let is_from_disk = matches!(location, ImageLocation::Disk { .. });
     // A persistent root needs the data disk now. Otherwise the second stage selects it.
     if let Some(spec) = spec.as_ref().filter(|spec| !is_from_disk && spec.root != RootUpper::Tmpfs) {
         machine.data = data_disk::select_for_root(spec)?;
@@ -206,17 +206,11 @@ fn metal_root(state: &mut BootState, carrier: &ImageLocation, command_line: &str
     let upper = match spec.map(|spec| spec.root) {
         Some(RootUpper::Disk(serial)) => {
             let disk = disks.get(&serial).map(|disk| Path::new("/dev").join(&disk.name));
-            Upper::Disk(disk.ok_or_else(|| format!("no disk with serial {serial} found"))?)
+            Upper::Disk(disk.ok_or(BootError::DiskMissing(serial))?)
         }
         Some(RootUpper::Tmpfs) => Upper::Tmpfs(None),
         None if machine.ticket.is_some() => Upper::Tmpfs(None),
-        None => {
-            return Err(format!(
-                "this machine has no node spec: build its disk or boot medium with --spec, write a tar \
-                 archive containing node.json to partition {}, or boot it from `stead serve`",
-                Partition::Spec.label()
-            ));
-        }
+        None => return Err(BootError::NoSpec),
     };
     mount_root_from_devices(state, found.layers.clone(), disks, upper)
 }
@@ -227,21 +221,22 @@ fn staging(path: &str) -> PathBuf {
     path.into()
 }
 
-fn mount_root(state: &mut BootState, facts: &Facts) -> Result<(), String> {
-    let plan: BootPlan = plan(facts).map_err(|e| crate::chain(&e))?;
+fn mount_root(state: &mut BootState, facts: &Facts) -> Result<(), BootError> {
+    let plan = plan(facts)?;
     let mut warnings = Vec::new();
     let result = apply(&plan, |w| warnings.push(w));
     for warning in warnings {
         state.warn(warning);
     }
-    result.map_err(|e| crate::chain(&e))?;
+    result?;
     state.event("root mounted");
     Ok(())
 }
 
 /// Switches to an in-memory root that contains only this binary, so that the node can still report why it failed.
 /// `directory` is used for staging.
-fn enter_rescue(state: &mut BootState, directory: &Path, reason: String) {
+fn enter_rescue(state: &mut BootState, directory: &Path, error: &BootError) {
+    let reason = chain(error);
     print_console(format_args!("rescue: {reason}"));
     state.rescue = Some(reason);
     let _ = fs::create_dir_all(directory);
@@ -257,7 +252,7 @@ fn enter_rescue(state: &mut BootState, directory: &Path, reason: String) {
         console: None,
     };
     if let Err(e) = mount_root(state, &facts) {
-        state.warn(format!("cannot mount the rescue root: {e}"));
+        state.warn(format!("cannot mount the rescue root: {}", chain(&e)));
     }
 }
 
@@ -291,8 +286,8 @@ fn close_inherited() -> io::Result<()> {
 }
 
 /// Waits for the drives with the given serials and returns their devices in the same order.
-fn wait_for(serials: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String> {
-    let deadline = Instant::now() + DRIVES_TIMEOUT;
+fn wait_for(serials: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, BootError> {
+    let poller = Poller::new(DRIVES_TIMEOUT, POLL_INTERVAL);
     loop {
         let present = disks::serials(sys_block);
         let find = |serial: &String| {
@@ -302,50 +297,22 @@ fn wait_for(serials: &[String], sys_block: &Path) -> Result<Vec<PathBuf>, String
         if found.iter().all(Option::is_some) {
             return Ok(found.into_iter().flatten().collect());
         }
-        if Instant::now() > deadline {
+        if !poller.wait_blocking() {
             let missing: Vec<&str> =
                 serials.iter().zip(&found).filter(|(_, f)| f.is_none()).map(|(w, _)| w.as_str()).collect();
             let seen: Vec<&str> = present.iter().map(|(s, _)| s.as_str()).collect();
-            return Err(format!(
-                "no drive with serial {} after {} s; drives: {}",
-                missing.join(", "),
-                DRIVES_TIMEOUT.as_secs(),
-                if seen.is_empty() { "none".to_owned() } else { seen.join(", ") }
-            ));
+            let present = if seen.is_empty() { "none".to_owned() } else { seen.join(", ") };
+            return Err(BootError::DrivesMissing {
+                missing: missing.join(", "),
+                present,
+                timeout: DRIVES_TIMEOUT,
+            });
         }
-        thread::sleep(POLL_INTERVAL);
     }
 }
 
-/// Reads `node.json` and `boot.json` from the tar archive on the spec drive.
-fn read_spec_drive(device: &Path) -> Result<(String, Option<String>), String> {
-    let file =
-        fs::File::open(device).map_err(|e| format!("cannot open spec drive {}: {e}", device.display()))?;
-    read_spec_tar(io::BufReader::new(file))
-}
-
-/// Reads `node.json` and, if present, `boot.json` from a tar archive.
-pub fn read_spec_tar(tar: impl io::Read) -> Result<(String, Option<String>), String> {
-    use io::Read;
-    let bad = |e: io::Error| format!("cannot read the spec drive: {e}");
-    let (mut node, mut boot) = (None, None);
-    for entry in tar::Archive::new(tar).entries().map_err(bad)? {
-        let entry = entry.map_err(bad)?;
-        let path = entry.path().map_err(bad)?.into_owned();
-        let slot = match path.strip_prefix("./").unwrap_or(&path).to_str() {
-            Some("node.json") => &mut node,
-            Some(VmBoot::FILE) => &mut boot,
-            _ => continue,
-        };
-        let mut text = String::new();
-        entry.take(MAX_SPEC_BYTES).read_to_string(&mut text).map_err(bad)?;
-        *slot = Some(text);
-    }
-    Ok((node.ok_or("the spec drive has no node.json")?, boot))
-}
-
-fn read_spec(text: &str) -> Result<NodeSpec, String> {
-    NodeSpec::from_json("node.json", text).map_err(|e| e.to_string())
+fn read_spec(text: &str) -> Result<NodeSpec, BootError> {
+    Ok(NodeSpec::from_json("node.json", text)?)
 }
 
 /// Runs the first stage as PID 1 of a namespace machine. `file` contains a [`NamespaceBoot`]. Returns only if the
@@ -355,46 +322,44 @@ pub fn namespace(file: &Path) -> BootState {
     state.boot_id = read_line("/proc/sys/kernel/random/uuid");
     state.event("init began");
     let mut staging = PathBuf::from("/tmp");
-    if let Err(reason) = namespace_root(&mut state, file, &mut staging) {
-        enter_rescue(&mut state, &staging, reason);
+    if let Err(e) = namespace_root(&mut state, file, &mut staging) {
+        enter_rescue(&mut state, &staging, &e);
     }
     exec_second_stage(state)
 }
 
 /// Mounts the root of a namespace machine. Updates `staging` once a better directory for a rescue root is known.
-fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> Result<(), String> {
-    let text = fs::read_to_string(file).map_err(|e| format!("cannot read {}: {e}", file.display()))?;
-    let boot: NamespaceBoot =
-        text::from_json(&file.display().to_string(), &text).map_err(|e| e.to_string())?;
-    let spec_dir =
-        fs::canonicalize(&boot.spec_dir).map_err(|e| format!("{}: {e}", boot.spec_dir.display()))?;
+fn namespace_root(state: &mut BootState, file: &Path, staging: &mut PathBuf) -> Result<(), BootError> {
+    let text = fs::read_to_string(file).at("read", file)?;
+    let boot: NamespaceBoot = text::from_json(&file.display().to_string(), &text)?;
+    let spec_dir = fs::canonicalize(&boot.spec_dir).at("resolve", &boot.spec_dir)?;
     // The spec directory exists, and its contents are not needed after the spec is read.
     staging.clone_from(&spec_dir);
     let path = spec_dir.join("node.json");
-    let text = fs::read_to_string(&path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
+    let text = fs::read_to_string(&path).at("read", &path)?;
     let spec = read_spec(&text)?;
     state.spec = Some(spec.clone());
     state.neighbours.clone_from(&boot.neighbours);
     if boot.layers.is_empty() {
-        return Err(format!("{} lists no layers", file.display()));
+        return Err(BootError::NoLayers(file.to_owned()));
     }
     for layer in &boot.layers {
         if !layer.is_dir() {
-            return Err(format!("layer {} is not a directory", layer.display()));
+            return Err(BootError::LayerNotDirectory(layer.clone()));
         }
     }
     let upper = match &spec.root {
         RootUpper::Tmpfs => Upper::Tmpfs(boot.root_limit.map(|b| b.0)),
         RootUpper::Disk(serial) => match boot.disks.get(serial) {
             Some(device) => Upper::Disk(device.clone()),
-            None => return Err(format!("no disk with serial {serial} found")),
+            None => return Err(BootError::DiskMissing(serial.clone())),
         },
     };
     let (volumes, disks): (BTreeMap<_, _>, _) = boot.disks.into_iter().partition(|(_, path)| path.is_dir());
     let mut attached = BTreeMap::new();
     for (serial, path) in &disks {
-        let device =
-            device_at(path).ok_or_else(|| format!("disk {serial}: {} is not a device", path.display()))?;
+        let device = device_at(path)
+            .ok_or_else(|| BootError::NotDevice { serial: serial.clone(), path: path.clone() })?;
         attached.insert(serial.clone(), device);
     }
     let facts = Facts {
@@ -452,36 +417,6 @@ fn console() -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn tar_of(files: &[(&str, &str)]) -> Vec<u8> {
-        let mut builder = tar::Builder::new(Vec::new());
-        for (name, text) in files {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(text.len() as u64);
-            header.set_mode(0o600);
-            builder.append_data(&mut header, name, text.as_bytes()).unwrap();
-        }
-        builder.into_inner().unwrap()
-    }
-
-    #[test]
-    fn the_spec_drive_is_read_with_trailing_data() {
-        let mut drive = tar_of(&[("boot.json", r#"{"layers":2}"#), ("./node.json", "{}"), ("x", "y")]);
-        // A drive is longer than the tar on it.
-        drive.resize(drive.len() + 1_000_000, 0);
-        let (node, boot) = read_spec_tar(io::Cursor::new(drive)).unwrap();
-        assert_eq!(node, "{}");
-        assert_eq!(
-            text::from_json::<VmBoot>(VmBoot::FILE, &boot.unwrap()).unwrap(),
-            VmBoot { layers: 2, fork: None }
-        );
-    }
-
-    #[test]
-    fn drive_without_spec_is_rejected() {
-        assert!(read_spec_tar(io::Cursor::new(tar_of(&[("a", "b")]))).unwrap_err().contains("no node.json"));
-        assert!(read_spec_tar(io::Cursor::new(vec![0xff; 4096])).is_err());
-    }
 
     #[test]
     fn device_at_describes_only_device_nodes() {

@@ -1,10 +1,10 @@
 //! Finds the image and the node spec during the first boot stage on bare metal.
 //!
 //! A VM gets both on drives with known serials. On bare metal they are on the boot disk, on a CD or USB stick, or in
-//! the initrd; see [`Carrier`]. When booting from disk, the free space after the image slots becomes the data
+//! the initrd; see [`ImageLocation`]. When booting from disk, the free space after the image slots becomes the data
 //! partition. Otherwise the `data_disk` module selects a data disk once the spec is known.
 
-use super::{data_partition, first_stage::read_spec_tar};
+use super::{BootError, data_partition, spec_archive::read_spec_tar};
 use crate::{
     init::{disks, hardware::Loader, slots::Slots, state::MetalState},
     sys::mounts::{Flag, mount_filesystem},
@@ -15,7 +15,7 @@ use std::{
     io::{Read, Seek, SeekFrom},
     path::{Path, PathBuf},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::{
     metal::{ImageContents, ImageLocation, Lease, Partition, Slot, Ticket},
@@ -23,9 +23,10 @@ use stead_model::{
     text::MAX_TEXT_BYTES,
 };
 use stead_os::{
-    LoopDevice,
+    LoopDevice, PathContext, PathError,
     gpt::{PRIMARY_BYTES, SECTOR, Table},
     loop_device,
+    poll::poll_until_blocking,
 };
 
 /// How long to wait for disks. USB sticks and controllers with many drives can be slow to appear.
@@ -57,13 +58,13 @@ impl BootSource {
 /// Finds the image and the spec. Details of the machine are stored in `machine` even on failure, and non-fatal problems
 /// are passed to `warn`.
 pub(super) fn find(
-    carrier: &ImageLocation,
+    location: &ImageLocation,
     command_line: &str,
     machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<BootSource, String> {
+) -> Result<BootSource, BootError> {
     let mut loader = Loader::new();
-    match carrier {
+    match location {
         ImageLocation::Disk { slot, id } => on_disk(*slot, id, &mut loader, machine, warn),
         ImageLocation::Medium => on_medium(&mut loader, warn),
         ImageLocation::Memory => in_memory(command_line, &mut loader, machine, warn),
@@ -76,7 +77,7 @@ fn on_disk(
     loader: &mut Loader,
     machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<BootSource, String> {
+) -> Result<BootSource, BootError> {
     let (disk, table) = until_found(loader, || {
         let mut with_id: Vec<(PathBuf, Table)> = whole_disks()
             .into_iter()
@@ -86,13 +87,12 @@ fn on_disk(
         match with_id.len() {
             0 | 1 => Ok(with_id.pop()),
             // There is no way to find out which copy was booted, and any of them may hold data.
-            _ => Err(format!(
-                "{} are copies of one disk, and each may hold node state: detach all but one",
-                with_id.iter().map(|(disk, _)| disk.display().to_string()).collect::<Vec<_>>().join(" and ")
+            _ => Err(BootError::DuplicateBootDisks(
+                with_id.iter().map(|(disk, _)| disk.display().to_string()).collect::<Vec<_>>().join(" and "),
             )),
         }
     })?
-    .ok_or_else(|| format!("no disk with ID {id} found"))?;
+    .ok_or_else(|| BootError::BootDiskMissing(id.to_owned()))?;
     // The kernel may have just detected the disk and still be reading its partition table.
     until_found(loader, || Ok(partition(&disk, Partition::B)))?;
     // Do this before any partition is in use, because the kernel cannot reread the table afterwards.
@@ -101,7 +101,8 @@ fn on_disk(
         Err(e) => warn(format!("cannot create a data partition on {}: {e}", disk.display())),
     }
     let part = |part: Partition| {
-        partition(&disk, part).ok_or_else(|| format!("{} has no partition {}", disk.display(), part.label()))
+        partition(&disk, part)
+            .ok_or_else(|| BootError::PartitionMissing { disk: disk.clone(), label: part.label() })
     };
     machine.data = part(Partition::Data).ok();
     let (state, other) = (part(Partition::State)?, part(slot.other().partition())?);
@@ -109,11 +110,11 @@ fn on_disk(
     mount(&part(slot.partition())?, "squashfs")?;
     let (layers, contents) = layers(Path::new(IMAGE))?;
     slots.contents = Some(contents);
-    let spec = File::open(part(Partition::Spec)?).map_err(|e| e.to_string()).and_then(read_spec_tar);
+    let spec = File::open(part(Partition::Spec)?).map_err(BootError::SpecDrive).and_then(read_spec_tar);
     Ok(BootSource::new(layers, spec.ok().map(|(node, _)| node)))
 }
 
-fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, String> {
+fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, BootError> {
     loader.load_named("isofs").into_iter().for_each(&mut *warn);
     let dir = Path::new(IMAGE).join(ImageContents::DIR);
     let medium = until_found(loader, || {
@@ -129,7 +130,7 @@ fn on_medium(loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSo
         };
         Ok(media().into_iter().find(has_image))
     })?;
-    medium.ok_or("no CD or USB stick with a Stead image found")?;
+    medium.ok_or(BootError::MediumMissing)?;
     find_in_dir(&dir, loader, warn)
 }
 
@@ -138,7 +139,7 @@ fn in_memory(
     loader: &mut Loader,
     machine: &mut MetalState,
     warn: &mut dyn FnMut(String),
-) -> Result<BootSource, String> {
+) -> Result<BootSource, BootError> {
     let top = Path::new("/");
     let found = find_in_dir(top, loader, warn)?;
     if found.spec.is_none()
@@ -146,10 +147,8 @@ fn in_memory(
     {
         // The ticket is a secret and can be used only once.
         let _ = fs::remove_file(top.join(Ticket::FILE));
-        let ticket =
-            stead_model::format::decode(text.as_bytes()).map_err(|e| format!("{}: {e}", Ticket::FILE))?;
-        let lease = Lease::from_cmdline(command_line)
-            .ok_or("the firmware did not pass an IP address on the kernel command line")?;
+        let ticket = stead_model::format::decode(text.as_bytes()).map_err(BootError::Ticket)?;
+        let lease = Lease::from_cmdline(command_line).ok_or(BootError::NoLease)?;
         machine.ticket = Some((ticket, lease));
     }
     Ok(found)
@@ -157,7 +156,11 @@ fn in_memory(
 
 /// Finds the image and spec in a directory. Also loads the initrd's disk drivers, which are unavailable after the first
 /// stage.
-fn find_in_dir(dir: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) -> Result<BootSource, String> {
+fn find_in_dir(
+    dir: &Path,
+    loader: &mut Loader,
+    warn: &mut dyn FnMut(String),
+) -> Result<BootSource, BootError> {
     let (layers, _) = layers(dir)?;
     let spec = File::open(dir.join(ImageContents::SPEC)).ok().map(read_spec_tar).transpose()?;
     for _ in 0..DRIVER_ROUNDS {
@@ -171,20 +174,14 @@ fn find_in_dir(dir: &Path, loader: &mut Loader, warn: &mut dyn FnMut(String)) ->
 /// [`DISK_TIMEOUT`].
 fn until_found<T>(
     loader: &mut Loader,
-    mut probe: impl FnMut() -> Result<Option<T>, String>,
-) -> Result<Option<T>, String> {
-    let start = Instant::now();
-    loop {
+    mut probe: impl FnMut() -> Result<Option<T>, BootError>,
+) -> Result<Option<T>, BootError> {
+    let found = poll_until_blocking(DISK_TIMEOUT, POLL_INTERVAL, || {
         // Ignore load errors: another driver may handle the device, and a missing disk is reported anyway.
         loader.load();
-        if let Some(found) = probe()? {
-            return Ok(Some(found));
-        }
-        if start.elapsed() > DISK_TIMEOUT {
-            return Ok(None);
-        }
-        thread::sleep(POLL_INTERVAL);
-    }
+        probe().transpose()
+    });
+    found.transpose()
 }
 
 /// Returns all disks, sorted by name.
@@ -216,25 +213,25 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn mount(device: &Path, filesystem: &str) -> Result<(), String> {
+fn mount(device: &Path, filesystem: &'static str) -> Result<(), BootError> {
     let _ = fs::create_dir_all(IMAGE);
     let shown = device.display().to_string();
     mount_filesystem(&shown, Path::new(IMAGE), filesystem, &[Flag::Ro], "")
-        .map_err(|e| format!("cannot mount {filesystem} {shown}: {e}"))
+        .map_err(|source| BootError::Mount { filesystem, device: device.to_owned(), source })
 }
 
 /// Attaches the layers in a directory to loop devices, and returns them with the image's description.
-fn layers(dir: &Path) -> Result<(Vec<LoopDevice>, ImageContents), String> {
+fn layers(dir: &Path) -> Result<(Vec<LoopDevice>, ImageContents), BootError> {
     let path = dir.join(ImageContents::FILE);
     let mut text = String::new();
     File::open(&path)
         .and_then(|file| file.take(MAX_TEXT_BYTES as u64).read_to_string(&mut text))
-        .map_err(|e| format!("cannot read {}: {e}", path.display()))?;
-    let contents = ImageContents::from_json(&text).map_err(|e| e.to_string())?;
+        .at("read", &path)?;
+    let contents = ImageContents::from_json(&text).map_err(BootError::ImageContents)?;
     let options = loop_device::Options { read_only: true, autoclear: true, ..Default::default() };
     let attach = |n| LoopDevice::attach(&dir.join(VmBoot::layer_serial(n)), &options);
     let layers = (0..contents.layers).take(super::MAX_LAYERS + 1).map(attach);
-    Ok((layers.collect::<Result<_, _>>().map_err(|e| crate::chain(&e))?, contents))
+    Ok((layers.collect::<Result<_, PathError>>()?, contents))
 }
 
 #[cfg(test)]
@@ -244,7 +241,7 @@ mod tests {
     #[test]
     fn missing_or_invalid_image_json_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(layers(dir.path()).unwrap_err().contains("image.json"));
+        assert!(layers(dir.path()).unwrap_err().to_string().contains("image.json"));
         fs::write(dir.path().join(ImageContents::FILE), "{}").unwrap();
         assert!(layers(dir.path()).is_err());
     }

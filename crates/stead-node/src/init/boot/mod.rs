@@ -1,13 +1,17 @@
 //! Plans the steps that assemble the node's root filesystem.
 //!
-//! [`plan`] makes every decision and has no side effects. [`apply`] executes the steps. The `first_stage` module
+//! [`plan`] makes every decision and has no side effects. `apply` executes the steps. The `first_stage` module
 //! gathers the facts and calls both. Services, networking and data disks are set up later, by the second stage.
 
-pub mod apply;
+mod apply;
 mod data_partition;
+mod error;
 pub mod first_stage;
 mod fork;
 mod metal;
+mod spec_archive;
+
+pub(crate) use error::BootError;
 
 use crate::{
     init::state::{Mode, Upper},

@@ -128,9 +128,18 @@ fn warnings(
     warnings
 }
 
+/// No data disk can be chosen safely.
+#[derive(Debug, thiserror::Error)]
+pub enum SelectError {
+    #[error(transparent)]
+    Arguments(#[from] CmdlineError),
+    #[error(transparent)]
+    Refused(Box<Refusal>),
+}
+
 /// Selects the disk for a persistent root during the first stage. Fails if no disk can be chosen safely.
-pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, String> {
-    let arguments = arguments().map_err(|e| e.to_string())?;
+pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, SelectError> {
+    let arguments = arguments()?;
     let (mut scanner, mut loader) = (Scanner::new(), hardware::Loader::new());
     loop {
         loader.load();
@@ -141,7 +150,7 @@ pub fn select_for_root(spec: &NodeSpec) -> Result<Option<PathBuf>, String> {
             Choice::Wait => std::thread::sleep(POLL_INTERVAL),
             Choice::Use(disk) | Choice::Format(disk) => return Ok(Some(disk.device)),
             Choice::Diskless => return Ok(None),
-            Choice::Refuse(reason) => return Err(reason.to_string()),
+            Choice::Refuse(reason) => return Err(SelectError::Refused(reason.into())),
         }
     }
 }

@@ -3,9 +3,9 @@
 //! The first boot stage prepares the root's data disk with [`prepare_root_disk`]. The second stage handles all other
 //! disks with [`set_up`].
 
-pub mod health;
+pub(crate) mod health;
 pub mod probe;
-pub mod resize;
+pub(crate) mod resize;
 
 use crate::{
     handle::Handle,

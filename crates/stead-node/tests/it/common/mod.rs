@@ -33,10 +33,10 @@ impl Layers {
     pub fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("stead-node-test-").tempdir().unwrap();
         let base = dir.path().join("base");
-        for folder in
+        for subdir in
             ["bin", "sbin", "etc", "proc", "sys", "dev", "run", "tmp", "root", "var/lib", "usr/lib/stead"]
         {
-            fs::create_dir_all(base.join(folder)).unwrap();
+            fs::create_dir_all(base.join(subdir)).unwrap();
         }
         fs::copy(find("busybox").unwrap(), base.join("bin/busybox")).unwrap();
         for applet in

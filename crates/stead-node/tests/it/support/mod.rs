@@ -83,7 +83,7 @@ pub fn tree(kind: Kind) -> Result<PathBuf, String> {
         .status();
     match made {
         Ok(s) if s.success() => {}
-        Ok(s) => return Err(format!("mmdebstrap of {} ended with {s}", kind.suite())),
+        Ok(s) => return Err(format!("mmdebstrap of {} failed: {s}", kind.suite())),
         Err(e) => return Err(format!("no mmdebstrap: {e}")),
     }
     fs::rename(&part, &tree).map_err(|e| e.to_string())?;
