@@ -1,7 +1,7 @@
 //! Reads the tar archive that carries a node's spec, from a VM's spec drive or a bare-metal boot medium.
 
 use super::BootError;
-use std::{io, io::Read};
+use std::io::Read;
 use stead_model::{node::VmBoot, text};
 
 /// Maximum size of a file in the archive, in bytes. Protects against a corrupt drive.
@@ -46,7 +46,7 @@ mod tests {
         let mut drive = tar_of(&[("boot.json", r#"{"layers":2}"#), ("./node.json", "{}"), ("x", "y")]);
         // A drive is longer than the tar on it.
         drive.resize(drive.len() + 1_000_000, 0);
-        let (node, boot) = read_spec_tar(io::Cursor::new(drive)).unwrap();
+        let (node, boot) = read_spec_tar(std::io::Cursor::new(drive)).unwrap();
         assert_eq!(node, "{}");
         assert_eq!(
             text::from_json::<VmBoot>(VmBoot::FILE, &boot.unwrap()).unwrap(),
@@ -57,11 +57,11 @@ mod tests {
     #[test]
     fn drive_without_spec_is_rejected() {
         assert!(
-            read_spec_tar(io::Cursor::new(tar_of(&[("a", "b")])))
+            read_spec_tar(std::io::Cursor::new(tar_of(&[("a", "b")])))
                 .unwrap_err()
                 .to_string()
                 .contains("no node.json")
         );
-        assert!(read_spec_tar(io::Cursor::new(vec![0xff; 4096])).is_err());
+        assert!(read_spec_tar(std::io::Cursor::new(vec![0xff; 4096])).is_err());
     }
 }
