@@ -13,8 +13,6 @@ pub mod api;
 pub mod engine;
 pub mod handle;
 pub mod init;
-#[cfg(test)]
-mod layers;
 pub mod run;
 pub mod subcommands;
 pub mod sys;
