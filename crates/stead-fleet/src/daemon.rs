@@ -3,7 +3,7 @@
 //! These commands are needed when the API is unavailable: after the loss of quorum, or while the cluster waits for
 //! members with an older version. Callers decide when to run them.
 
-use crate::shell::Shell;
+use crate::shell::{Shell, ShellError};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, time::Duration};
 use stead_incus::Dialect;
@@ -47,25 +47,37 @@ pub struct Daemon {
     manager: ServiceManager,
 }
 
+/// The reason why a member's daemon could not be detected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DetectError {
+    #[error("no shell access to the member; pass --shell, for example --shell 'ssh root@{{member}}'")]
+    NoShell,
+    #[error("its host is not responding")]
+    Timeout,
+    #[error(transparent)]
+    Shell(#[from] ShellError),
+    #[error("unexpected output from the daemon detection script: {0:?}")]
+    Output(String),
+    #[error("its init system is {0}, but only systemd is supported")]
+    InitSystem(String),
+}
+
 /// Each member's daemon, or the reason why it could not be detected.
-pub type Daemons = BTreeMap<MemberName, Result<Daemon, String>>;
+pub type Daemons = BTreeMap<MemberName, Result<Daemon, DetectError>>;
 
 /// Detects the daemons of `members` in parallel.
 pub async fn detect_all(shell: &dyn Shell, members: impl IntoIterator<Item = &MemberName>) -> Daemons {
     let detections = members.into_iter().map(|member| async move {
         let found = tokio::time::timeout(DETECT_TIMEOUT, Daemon::detect(shell, member)).await;
-        (member.clone(), found.unwrap_or_else(|_| Err("its host is not responding".to_owned())))
+        (member.clone(), found.unwrap_or(Err(DetectError::Timeout)))
     });
     join_all(detections).await.into_iter().collect()
 }
 
 impl Daemon {
-    async fn detect(shell: &dyn Shell, member: &MemberName) -> Result<Self, String> {
+    async fn detect(shell: &dyn Shell, member: &MemberName) -> Result<Self, DetectError> {
         if !shell.reaches(&member.0) {
-            return Err(
-                "no shell access to the member; pass --shell, for example --shell 'ssh root@{member}'"
-                    .to_owned(),
-            );
+            return Err(DetectError::NoShell);
         }
         let directories = EngineFacts::all()
             .flat_map(|f| f.sockets)
@@ -75,15 +87,12 @@ impl Daemon {
         let output = shell.run(&member.0, &argv).await?;
         match output.code {
             0 => Self::parse(&output.stdout),
-            code if output.stderr.trim().is_empty() => {
-                Err(format!("the command to detect its daemon exited with status {code}"))
-            }
-            _ => Err(output.stderr.trim().to_owned()),
+            _ => Err(output.script_error("the command to detect its daemon").into()),
         }
     }
 
     /// Parses the output of [`DETECT_SCRIPT`].
-    pub(crate) fn parse(answer: &str) -> Result<Self, String> {
+    pub(crate) fn parse(answer: &str) -> Result<Self, DetectError> {
         let mut lines = answer.lines().map(str::trim);
         let mut next = || lines.next().unwrap_or_default();
         let (directory, kib, first) = (next(), next(), next());
@@ -91,15 +100,12 @@ impl Daemon {
             dialect.facts().sockets.iter().any(|socket| socket.strip_suffix(SOCKET_SUFFIX) == Some(directory))
         };
         let dialect = [Dialect::Incus, Dialect::Lxd].into_iter().find(keeps);
-        let dialect = dialect
-            .ok_or_else(|| format!("unexpected output from the daemon detection script: {answer:?}"))?;
+        let dialect = dialect.ok_or_else(|| DetectError::Output(answer.to_owned()))?;
         let manager = match first {
             _ if directory.starts_with("/var/snap/") => ServiceManager::Snap,
             "systemd" => ServiceManager::Systemd,
             "stead-node" => ServiceManager::Node,
-            other => {
-                return Err(format!("its init system is {other}, but only systemd is supported"));
-            }
+            other => return Err(DetectError::InitSystem(other.to_owned())),
         };
         Ok(Self { dialect, directory: directory.to_owned(), database_kib: kib.parse().unwrap_or(0), manager })
     }

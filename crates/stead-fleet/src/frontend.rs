@@ -39,27 +39,27 @@ impl Frontend {
         let Self { address, interface, router_id, .. } = self;
         format!(
             "\
-# One address for a cluster's members: {ip}. The same file on every host that may have it.
+# Virtual IP address {ip} for the cluster. Use the same file on every host.
 global_defs {{
     enable_script_security
     script_user root
 }}
 
-# A host without HAProxy gives the address away.
+# Release the address if HAProxy is not running.
 vrrp_script haproxy {{
     script \"/usr/bin/systemctl is-active --quiet haproxy\"
     interval 1
-    # A busy host keeps the address.
+    # A long timeout lets a busy host keep the address.
     timeout 30
     fall 2
     rise 1
 }}
 
 vrrp_instance stead_{router_id} {{
-    # All hosts are alike, and the address stays where it is when another one returns.
+    # All hosts are equal. The address does not move back when a host returns.
     state BACKUP
     nopreempt
-    # The higher, the sooner another host takes over when this one is stopped.
+    # A high priority shortens the failover when this host is stopped.
     priority 250
     advert_int 1
     interface {interface}
@@ -84,7 +84,7 @@ vrrp_instance stead_{router_id} {{
         };
         let mut text = format!(
             "\
-# One address for a cluster's members: {ip}. The same file on every host that may have it.
+# Virtual IP address {ip} for the cluster. Use the same file on every host.
 global
     log /dev/log local0
     user haproxy
@@ -94,23 +94,23 @@ defaults
     mode tcp
     log global
     timeout connect 2s
-    # Consoles and operations are silent for long.
+    # Consoles and operations can be idle for a long time.
     timeout client 1h
     timeout server 1h
 
 frontend cluster
-    # Also on hosts that do not have the address now.
+    # `transparent` also binds on hosts that do not currently have the address.
     bind {ip}:{port} transparent
     default_backend members
 
 backend members
-    # A client stays with a member as long as that is well.
+    # A client stays with the same member while that member is healthy.
     balance source
     option redispatch
-    # A member whose engine is still starting does not answer with 200.
+    # A member whose engine is still starting does not return 200.
     option httpchk GET /1.0
     http-check expect status 200
-    # A busy member has five seconds to answer before its connections are closed.
+    # A busy member has five seconds to respond before its connections are closed.
     default-server check check-ssl verify none inter 5s fastinter 1s downinter 1s fall 2 rise 1 on-marked-down shutdown-sessions
 ",
             port = self.port,

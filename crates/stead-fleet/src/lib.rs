@@ -1,17 +1,29 @@
 //! Day-two operations on any Incus or LXD cluster, whether or not Stead created it.
 //!
-//! This crate observes a cluster and carries out changes. `stead-placement` decides where instances belong.
+//! | module | purpose |
+//! |---|---|
+//! | [`observe`] | reads a cluster into a snapshot |
+//! | [`plan`] | computes verified plans for existing and new instances |
+//! | [`rebalance`] | executes moves, with a journal that survives crashes |
+//! | [`maintenance`] | evacuates and restores members, and repairs interrupted moves |
+//! | [`upgrade`] | upgrades the hosts or the engine |
+//! | [`health`] | evaluates quorum, clocks and certificates |
+//! | [`database`], [`recovery`] | backs up the database and recovers from quorum loss |
+//! | [`sysctl`] | applies the kernel parameters and modules that instances require |
+//! | [`channel`] | versions image aliases and rebuilds instances from them |
+//! | [`provision`], [`scriptlet`], [`frontend`] | sets up new instances, server-side placement and a virtual IP |
+//! | [`remote`], [`shell`], [`lock`] | API access, shell access and the cluster lock |
+//!
+//! `stead-placement` decides where instances belong. Access to the nodes of a Stead cluster is in `stead-cluster`.
 
 pub mod channel;
-pub mod daemon;
+mod daemon;
 pub mod database;
-pub mod facts;
 pub mod frontend;
 pub mod health;
 pub mod instance;
 pub mod lock;
 pub mod maintenance;
-pub mod newcomers;
 pub mod observe;
 pub mod plan;
 pub mod provision;

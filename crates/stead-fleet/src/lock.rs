@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_files::Durability;
 use stead_incus::{Client, Error, types::Config};
@@ -16,7 +16,7 @@ use stead_model::{
     Failure, FailureKind, format,
     format::{Format, FormatError, NewerFormat, Plain, Stored},
 };
-use stead_os::{PathContext, PathError};
+use stead_os::{PathContext, PathError, poll::Poller};
 
 /// The server configuration key that holds the lock.
 pub const KEY: &str = "user.stead.lock";
@@ -122,7 +122,7 @@ pub struct Claim<'a> {
 
 /// A held cluster lock.
 #[derive(Debug)]
-pub struct Lock {
+pub(crate) struct Lock {
     holder: Holder,
     /// The lock file on this host, released on drop.
     _local: stead_files::Lock,
@@ -172,18 +172,37 @@ impl Lock {
     }
 }
 
+/// Runs `action` under the cluster lock. Neither future is polled before the lock is acquired.
+///
+/// If `abort` completes first, its error is returned and the lock stays in place, because the action's work is
+/// unfinished. The next run from the same state directory reuses the lock.
+pub async fn with_lock<T, E: From<LockError>>(
+    client: &Client,
+    claim: Claim<'_>,
+    action: impl Future<Output = Result<T, E>>,
+    abort: impl Future<Output = E>,
+) -> Result<T, E> {
+    let lock = Lock::acquire(client, claim).await?;
+    let result = tokio::select! {
+        // Poll `abort` first, so that it can install signal handlers before the action starts.
+        biased;
+        error = abort => return Err(error),
+        result = action => result,
+    };
+    let released = lock.release(client).await;
+    result.and_then(|value| Ok(released.map(|()| value)?))
+}
+
 /// Updates the server configuration, retrying while a member shuts down. An interrupted upgrade may have just started a
 /// reboot.
 async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
-    let began = Instant::now();
+    let poller = Poller::new(MEMBER_SHUTDOWN_TIMEOUT, SETTLE_DELAY);
     loop {
-        match client.change_config(&changed).await {
-            Err(Error::Api { message, .. })
-                if message.contains(PEER_NOTIFY_FAILED) && began.elapsed() < MEMBER_SHUTDOWN_TIMEOUT =>
-            {
-                tokio::time::sleep(SETTLE_DELAY).await;
-            }
-            done => return done,
+        let result = client.change_config(&changed).await;
+        let is_shutting_down =
+            matches!(&result, Err(Error::Api { message, .. }) if message.contains(PEER_NOTIFY_FAILED));
+        if !is_shutting_down || !poller.wait().await {
+            return result;
         }
     }
 }
@@ -209,7 +228,7 @@ fn request_failed(action: &'static str) -> impl Fn(Error) -> LockError {
 
 /// Returns the lock's current holder. An unreadable value still counts as a lock, since another release may have
 /// written it.
-pub fn current_holder(config: &Config) -> Option<Holder> {
+fn current_holder(config: &Config) -> Option<Holder> {
     let text = config.get(KEY).filter(|text| !text.is_empty())?;
     Some(format::decode(text).unwrap_or_else(|_| Holder {
         by: "an unknown operator".into(),
@@ -253,6 +272,22 @@ mod tests {
             now: Timestamp::now(),
             take_over: false,
         }
+    }
+
+    #[tokio::test]
+    async fn lock_is_released_after_a_failure_but_not_after_an_abort() {
+        let (fake, dir) = (Fake::cluster(Dialect::Incus, 3).start(), tempfile::tempdir().unwrap());
+        let (client, claim) = (fake.client(), claim(&dir, "ann"));
+        let is_held = async || current_holder(&client.server().await.unwrap().value.config).is_some();
+        let failing = async {
+            assert!(is_held().await);
+            Err::<(), _>(LockError::Vanishes)
+        };
+        with_lock(&client, claim, failing, std::future::pending()).await.unwrap_err();
+        assert!(!is_held().await);
+        let abort = async { LockError::Vanishes };
+        with_lock(&client, claim, async { Ok(()) }, abort).await.unwrap_err();
+        assert!(is_held().await);
     }
 
     #[tokio::test]

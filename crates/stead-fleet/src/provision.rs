@@ -8,16 +8,18 @@
 //! runs them.
 
 use crate::{
-    facts,
-    facts::{FactsError, GatherOptions},
-    instance::power,
+    instance::{power, temporary::name_of_original},
     lock,
     lock::{Claim, LockError},
-    newcomers,
-    newcomers::{LaunchOptions, NewInstanceError},
-    observe::snapshot::Rejections,
+    observe,
+    observe::{FactsError, GatherOptions, snapshot::Rejections},
     plan,
-    plan::{ObserveOptions, PlanError, goal::Goal},
+    plan::{
+        ObserveOptions, PlanError,
+        goal::Goal,
+        new_instances,
+        new_instances::{LaunchOptions, NewInstanceError},
+    },
     rebalance,
     rebalance::{Clock, Event, Limits, OutsideWindow, RebalanceError, Request, journal::JournalError},
     shell::Shell,
@@ -42,15 +44,12 @@ use stead_incus::{
     types::Instance,
 };
 use stead_model::{Failure, FailureKind};
-use stead_os::{PathContext, PathError};
+use stead_os::{PathContext, PathError, poll::Poller};
 use stead_placement::{
     Policy,
     snapshot::{InstanceId, MemberName},
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::sync::watch;
 
 /// Stead's directory inside an instance.
 const STATE_DIR: &str = "/var/lib/stead";
@@ -306,7 +305,7 @@ impl Task<'_> {
     /// Returns the steps that provisioning would take now, without changing anything.
     pub async fn plan(&self, emit: &dyn Fn(String)) -> Result<Vec<Step>, ProvisionError> {
         let found = self.find().await?;
-        let original = rebalance::name_of_original(&self.instance.name);
+        let original = name_of_original(&self.instance.name);
         if found.is_none() && self.client.instance(&self.instance.project, &original).await.is_ok() {
             return Err(ProvisionError::MoveInProgress(self.instance.clone()));
         }
@@ -355,11 +354,18 @@ impl Task<'_> {
             let planned = plan::for_cluster(self.client, self.policy, &goal, observe).await?;
             return Ok(planned.plan.moves.into_iter().next().map(|m| m.to));
         }
-        let facts = facts::gather(self.client, gather).await?;
+        let facts = observe::gather(self.client, gather).await?;
         let names = [self.instance.name.clone()];
-        let placement =
-            newcomers::place(self.client, facts, self.policy, &names, self.launch, self.journals, self.shell)
-                .await?;
+        let placement = new_instances::place(
+            self.client,
+            facts,
+            self.policy,
+            &names,
+            self.launch,
+            self.journals,
+            self.shell,
+        )
+        .await?;
         match (placement.placed.into_iter().next(), placement.refused.into_iter().next()) {
             (Some(placed), _) => Ok(Some(placed.member)),
             (None, refused) => Err(ProvisionError::NoMember {
@@ -429,7 +435,7 @@ impl Task<'_> {
     async fn create(&self, image: &str, member: Option<&MemberName>) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
         let source = self.source(image).await?;
-        let new = newcomers::new_instance(self.client, name, source, self.launch).await?;
+        let new = new_instances::new_instance(self.client, name, source, self.launch).await?;
         let member = member.map(|member| member.0.as_str());
         self.client
             .create_instance(project, member, &new)
@@ -482,7 +488,7 @@ impl Task<'_> {
     /// Waits until the instance executes commands.
     async fn wait_for_exec(&self) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
-        let deadline = Instant::now() + self.timeout;
+        let poller = Poller::new(self.timeout, POLL_INTERVAL);
         let nothing = Command::new(["true"]);
         while !self
             .client
@@ -490,13 +496,12 @@ impl Task<'_> {
             .await
             .is_ok_and(|d| d.code == 0)
         {
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 return Err(ProvisionError::NotResponding {
                     instance: self.instance.clone(),
                     timeout: self.timeout,
                 });
             }
-            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -507,15 +512,14 @@ impl Task<'_> {
         if read_marker(self.client, self.instance).await?.is_none() {
             write_marker(self.client, self.instance, &BTreeSet::new()).await?;
         }
-        let deadline = Instant::now() + NETWORK_TIMEOUT.min(self.timeout);
+        let poller = Poller::new(NETWORK_TIMEOUT.min(self.timeout), POLL_INTERVAL);
         loop {
             let instance = self.fetch().await?;
             let is_nic = |d: &stead_incus::types::Config| d.get("type").is_some_and(|kind| kind == "nic");
             let has_nic = instance.expanded_devices.values().any(is_nic);
-            if !has_nic || !instance.global_addresses().is_empty() || Instant::now() > deadline {
+            if !has_nic || !instance.global_addresses().is_empty() || !poller.wait().await {
                 return Ok(());
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -2,7 +2,10 @@
 //!
 //! `stead_placement::scriptlet` generates the text.
 
-use crate::{facts, facts::FactsError, observe::snapshot::snapshot};
+use crate::{
+    observe,
+    observe::{FactsError, snapshot::snapshot},
+};
 use stead_incus::{Client, Error, Feature, types::Config};
 use stead_model::{Failure, FailureKind};
 use stead_placement::{Policy, scriptlet, scriptlet::View};
@@ -53,7 +56,7 @@ fn request_failed(action: &'static str) -> impl Fn(Error) -> ScriptletError {
 /// Generates the scriptlet for a policy, with the sizes of the cluster's members embedded.
 pub async fn generate(client: &Client, policy: &Policy) -> Result<String, ScriptletError> {
     check_supported(client).await?;
-    let facts = facts::gather(client, facts::GatherOptions::QUIET).await?;
+    let facts = observe::gather(client, observe::GatherOptions::QUIET).await?;
     let server = client.server_info().await.map_err(request_failed("get the server's API extensions"))?;
     let view = match server.has(scriptlet::INSTANCES_EXTENSION) {
         true => View::Instances,

@@ -4,7 +4,7 @@
 //! host. The implementation for Stead's node agent is in `stead-cluster`.
 
 use futures_util::future::BoxFuture;
-use std::{collections::BTreeSet, fs::File, process::Stdio};
+use std::{collections::BTreeSet, fs::File, io, process::Stdio, time::Duration};
 
 /// The exit status and output of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,21 +14,70 @@ pub struct CommandOutput {
     pub stderr: String,
 }
 
+impl CommandOutput {
+    /// Describes a failed script by its stderr, or by its exit status if it printed nothing.
+    pub(crate) fn script_error(&self, script: &str) -> ShellError {
+        match self.stderr.trim() {
+            "" => self.exit_error(script),
+            stderr => ShellError::Stderr(stderr.to_owned()),
+        }
+    }
+
+    pub(crate) fn exit_error(&self, command: &str) -> ShellError {
+        let stderr = self.stderr.trim().to_owned();
+        ShellError::Exit { command: command.to_owned(), code: self.code, stderr }
+    }
+}
+
+/// A command that could not be run on a member, or that failed there.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ShellError {
+    #[error("no shell access to {0}")]
+    NoAccess(String),
+    #[error("cannot copy files from {0}")]
+    CannotCopy(String),
+    #[error(
+        "the member name {0:?} cannot replace {MEMBER}: it must start with a letter or digit and contain only \
+         letters, digits, '-', '_' and '.'"
+    )]
+    UnsafeName(String),
+    #[error("the command is empty")]
+    Empty,
+    #[error("cannot run {program}: {reason}")]
+    Spawn { program: String, reason: String },
+    /// The connection to a node's agent failed.
+    #[error("{0}")]
+    Connection(String),
+    #[error("the command timed out after {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error("{command} exited with status {code}{}{stderr}", if stderr.is_empty() { "" } else { ": " })]
+    Exit { command: String, code: i32, stderr: String },
+    /// A command failed with an error message that needs no context.
+    #[error("{0}")]
+    Stderr(String),
+    /// A user's command failed. Its output may be long, so only the last line is kept.
+    #[error("exit code {code}: {last_line}")]
+    UserCommand { code: i32, last_line: String },
+}
+
 /// Runs commands as root on cluster members.
 pub trait Shell: Send + Sync {
     /// Returns whether commands can be run on `member`.
     fn reaches(&self, member: &str) -> bool;
     /// Runs a command to completion with no input. A non-zero exit status is not an error.
-    fn run<'a>(&'a self, member: &'a str, argv: &'a [String])
-    -> BoxFuture<'a, Result<CommandOutput, String>>;
+    fn run<'a>(
+        &'a self,
+        member: &'a str,
+        argv: &'a [String],
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>>;
     /// Like [`Self::run`], but writes the command's stdout to a local file. Not all implementations support this.
     fn run_to_file<'a>(
         &'a self,
         member: &'a str,
         _argv: &'a [String],
         _to: File,
-    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
-        Box::pin(async move { Err(format!("cannot copy files from {member}")) })
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
+        Box::pin(async move { Err(ShellError::CannotCopy(member.to_owned())) })
     }
 }
 
@@ -40,8 +89,12 @@ impl Shell for NoShell {
     fn reaches(&self, _: &str) -> bool {
         false
     }
-    fn run<'a>(&'a self, member: &'a str, _: &'a [String]) -> BoxFuture<'a, Result<CommandOutput, String>> {
-        Box::pin(async move { Err(format!("no shell access to {member}")) })
+    fn run<'a>(
+        &'a self,
+        member: &'a str,
+        _: &'a [String],
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
+        Box::pin(async move { Err(ShellError::NoAccess(member.to_owned())) })
     }
 }
 
@@ -50,9 +103,9 @@ impl Shell for NoShell {
 pub struct TemplateShell {
     /// The command prefix, in which `{member}` is replaced by the member's name. If empty, only local members are
     /// reachable.
-    pub template: Vec<String>,
+    template: Vec<String>,
     /// The members that are this host.
-    pub local_members: BTreeSet<String>,
+    local_members: BTreeSet<String>,
 }
 
 /// The placeholder for the member's name in a template.
@@ -62,28 +115,36 @@ pub const MEMBER: &str = "{member}";
 ///
 /// The engines allow names that a shell would interpret or that ssh would parse as an option. Quoting does not help,
 /// because the placeholder may already be inside quotes.
-pub fn check_substitution(template: &str, member: &str) -> Result<(), String> {
+pub(crate) fn check_substitution(template: &str, member: &str) -> Result<(), ShellError> {
     let is_plain = member.starts_with(char::is_alphanumeric)
         && member.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
     if is_plain || !template.contains(MEMBER) {
         return Ok(());
     }
-    Err(format!(
-        "the member name {member:?} cannot replace {MEMBER}: it must start with a letter or digit and \
-         contain only letters, digits, '-', '_' and '.'"
-    ))
+    Err(ShellError::UnsafeName(member.to_owned()))
 }
 
 impl TemplateShell {
+    /// Splits a command prefix at whitespace. Returns `None` if it lacks the [`MEMBER`] placeholder.
+    pub fn parse(command: &str) -> Option<Self> {
+        let template = command.split_whitespace().map(str::to_owned).collect();
+        command.contains(MEMBER).then_some(Self { template, local_members: BTreeSet::new() })
+    }
+
+    /// Returns a shell that reaches only `member`, which is this host.
+    pub fn local(member: Option<String>) -> Self {
+        Self { template: Vec::new(), local_members: member.into_iter().collect() }
+    }
+
     /// Builds the local argument vector that runs `argv` on a member. A remote shell joins its arguments, so each one
     /// is quoted.
-    fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, String> {
+    fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, ShellError> {
         if self.local_members.contains(member) {
             return Ok(argv.to_vec());
         }
         // Without a template, the command would run on this host.
         if self.template.is_empty() {
-            return Err(format!("no shell access to {member}"));
+            return Err(ShellError::NoAccess(member.to_owned()));
         }
         self.template.iter().try_for_each(|word| check_substitution(word, member))?;
         let words = self.template.iter().map(|word| word.replace(MEMBER, member));
@@ -99,7 +160,7 @@ impl Shell for TemplateShell {
         &'a self,
         member: &'a str,
         argv: &'a [String],
-    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         Box::pin(async move { spawn_and_wait(self.argv(member, argv)?, Stdio::piped()).await })
     }
     fn run_to_file<'a>(
@@ -107,14 +168,16 @@ impl Shell for TemplateShell {
         member: &'a str,
         argv: &'a [String],
         to: File,
-    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         Box::pin(async move { spawn_and_wait(self.argv(member, argv)?, to.into()).await })
     }
 }
 
-async fn spawn_and_wait(argv: Vec<String>, stdout: Stdio) -> Result<CommandOutput, String> {
-    let (program, arguments) = argv.split_first().ok_or("the command is empty")?;
-    let failed = |e| format!("cannot run {program}: {e}");
+async fn spawn_and_wait(argv: Vec<String>, stdout: Stdio) -> Result<CommandOutput, ShellError> {
+    let (program, arguments) = argv.split_first().ok_or(ShellError::Empty)?;
+    let failed = |e: io::Error| ShellError::Spawn { program: program.clone(), reason: e.to_string() };
+    // The arguments are not logged, because a user's command may contain secrets.
+    tracing::debug!("running {program}");
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
     // The first Ctrl-C lets an upgrade finish the current member. The second one drops this future and kills the
@@ -130,18 +193,40 @@ async fn spawn_and_wait(argv: Vec<String>, stdout: Stdio) -> Result<CommandOutpu
     })
 }
 
+/// Runs a user's shell command on a member and fails if its exit status is not zero.
+pub(crate) async fn run_user_command(
+    shell: &dyn Shell,
+    member: &str,
+    command: &str,
+) -> Result<(), ShellError> {
+    let CommandOutput { code, stdout, stderr } =
+        shell.run(member, &["sh", "-c", command].map(str::to_owned)).await?;
+    let last_line = stdout.lines().chain(stderr.lines()).rfind(|line| !line.trim().is_empty());
+    match code {
+        0 => Ok(()),
+        code => Err(ShellError::UserCommand { code, last_line: last_line.unwrap_or_default().to_owned() }),
+    }
+}
+
+/// Runs a command on a member and returns its stdout. Fails if its exit status is not zero.
+pub async fn stdout_of(shell: &dyn Shell, member: &str, argv: &[&str]) -> Result<String, ShellError> {
+    let words: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
+    let output = shell.run(member, &words).await?;
+    if output.code == 0 { Ok(output.stdout) } else { Err(output.exit_error(&argv.join(" "))) }
+}
+
 /// Formats a command as it would be typed in a shell.
 pub fn format_command(argv: &[String]) -> String {
     argv.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Quotes a word for a POSIX shell.
+/// Quotes a word for a POSIX shell. Unlike `shlex` alone, leaves words such as `--project=web` unquoted.
 pub fn quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@,+%".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
         return word.to_owned();
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+    shlex::Quoter::new().allow_nul(true).quote(word).expect("only NUL bytes cannot be quoted").into_owned()
 }
 
 #[cfg(test)]
@@ -168,7 +253,7 @@ mod tests {
                 "admin",
                 "sql",
                 "global",
-                r"'SELECT '\''x'\'''",
+                r#""SELECT 'x'""#,
                 "''",
             ])
         );
@@ -192,7 +277,8 @@ mod tests {
         let saved = local.run_to_file("me", &argv, file.try_clone().unwrap()).await.unwrap();
         assert_eq!(saved, CommandOutput { stdout: String::new(), ..output });
         file.rewind().unwrap();
-        assert_eq!(std::io::read_to_string(file).unwrap(), "out\n");
-        assert!(local.run("me", &["/no/such/program".to_owned()]).await.unwrap_err().contains("cannot run"));
+        assert_eq!(io::read_to_string(file).unwrap(), "out\n");
+        let missing = local.run("me", &["/no/such/program".to_owned()]).await;
+        assert!(matches!(missing, Err(ShellError::Spawn { .. })), "{missing:?}");
     }
 }

@@ -12,7 +12,7 @@
 pub mod rebuild;
 pub mod record;
 
-use crate::observe::snapshot::id_of;
+use crate::instance::id_of;
 use jiff::Timestamp;
 use rebuild::COPY_OF;
 use record::{Lag, Record, Version};
@@ -46,17 +46,18 @@ const SHORT_FINGERPRINT_LEN: usize = 12;
 #[serde(transparent)]
 pub struct ChannelName(String);
 
+#[derive(Debug, thiserror::Error)]
+#[error("a channel name may contain only letters, digits, '.', '_', '-' and '/', for example alpine/stable")]
+pub struct InvalidChannelName;
+
 impl FromStr for ChannelName {
-    type Err = String;
-    fn from_str(name: &str) -> Result<Self, String> {
+    type Err = InvalidChannelName;
+    fn from_str(name: &str) -> Result<Self, InvalidChannelName> {
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-/".contains(&b);
         let begins = name.starts_with(|c: char| c.is_ascii_alphanumeric());
         match begins && name.len() <= MAX_NAME_BYTES && name.bytes().all(plain) {
             true => Ok(Self(name.to_owned())),
-            false => {
-                Err("a channel name may contain only letters, digits, '.', '_', '-' and '/', for example alpine/stable"
-                    .to_owned())
-            }
+            false => Err(InvalidChannelName),
         }
     }
 }
@@ -469,8 +470,8 @@ mod tests {
 
     #[test]
     fn channel_names_are_validated() {
-        for good in ["alpine/stable", "a", "debian-12.7_x"] {
-            assert_eq!(good.parse::<ChannelName>().unwrap().to_string(), good);
+        for valid in ["alpine/stable", "a", "debian-12.7_x"] {
+            assert_eq!(valid.parse::<ChannelName>().unwrap().to_string(), valid);
         }
         for bad in ["", "/stable", "a b", "images:alpine", "a=b", "ä", &"a".repeat(101)] {
             assert!(bad.parse::<ChannelName>().is_err(), "{bad}");

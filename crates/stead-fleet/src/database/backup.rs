@@ -12,9 +12,9 @@
 
 use crate::{
     daemon,
-    daemon::Daemon,
+    daemon::{Daemon, DetectError},
     database::{Log, LogError, Position, replay, sqlite::Database},
-    shell::Shell,
+    shell::{Shell, ShellError},
 };
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
@@ -87,7 +87,11 @@ pub enum BackupError {
     #[error("{} already exists", .0.display())]
     Exists(PathBuf),
     #[error("cannot back up {member}: {reason}")]
-    Member { member: MemberName, reason: String },
+    Daemon { member: MemberName, reason: DetectError },
+    #[error("cannot back up {member}: {reason}")]
+    Command { member: MemberName, reason: ShellError },
+    #[error("cannot back up {member}: the database dump failed: {stderr}")]
+    Dump { member: MemberName, stderr: String },
     #[error("not enough disk space in {}: the backup needs up to {needed_mib} MiB, but only {free_mib} MiB are free", dir.display())]
     NoSpace {
         /// Total size of all members' databases.
@@ -145,7 +149,7 @@ pub async fn back_up(
     }
     let mut found = BTreeMap::new();
     for (member, daemon) in daemon::detect_all(shell, members).await {
-        let daemon = daemon.map_err(|reason| BackupError::Member { member: member.clone(), reason })?;
+        let daemon = daemon.map_err(|reason| BackupError::Daemon { member: member.clone(), reason })?;
         found.insert(member, daemon);
     }
     remove_abandoned(dir);
@@ -200,12 +204,11 @@ pub async fn write_dump(
 ) -> Result<(), BackupError> {
     let path = dir.join(DUMP_FILE);
     let output = shell.run_to_file(&member.0, dump, create_private(&path)?).await;
-    let failed = |reason| BackupError::Member { member: member.clone(), reason };
-    let output = output.map_err(failed)?;
+    let output = output.map_err(|reason| BackupError::Command { member: member.clone(), reason })?;
     // The dump is a single transaction, so a complete one ends with COMMIT.
     let is_complete = stead_files::tail(&path, 99).trim_end().ends_with("COMMIT;");
     if output.code != 0 || !is_complete {
-        return Err(failed(format!("the database dump failed: {}", output.stderr.trim())));
+        return Err(BackupError::Dump { member: member.clone(), stderr: output.stderr.trim().to_owned() });
     }
     File::open(&path).and_then(|file| file.sync_all()).at("write", &path)?;
     Ok(())
@@ -224,7 +227,7 @@ async fn archive_member(
     let mut tries = 1;
     loop {
         let output = shell.run_to_file(&member.0, &argv, create_private(&path)?).await;
-        let output = output.map_err(|reason| BackupError::Member { member: member.clone(), reason })?;
+        let output = output.map_err(|reason| BackupError::Command { member: member.clone(), reason })?;
         let written = path.clone();
         let read = tokio::task::spawn_blocking(move || verify_archive(&written)).await;
         let read = read.unwrap_or_else(|e| Err(io::Error::other(e).into()));
@@ -236,8 +239,8 @@ async fn archive_member(
                 return Ok(MemberArchive { file, bytes: written.at("write", &path)?.len(), position });
             }
             _ if output.code > 1 => {
-                let reason = output.stderr.trim().to_owned();
-                return Err(BackupError::Member { member: member.clone(), reason });
+                let reason = output.script_error("tar");
+                return Err(BackupError::Command { member: member.clone(), reason });
             }
             Err(source) if tries > MAX_ATTEMPTS => {
                 return Err(BackupError::Incomplete { member: member.clone(), source });

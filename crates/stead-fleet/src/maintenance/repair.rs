@@ -10,11 +10,10 @@
 //! has been checked again.
 
 use crate::{
-    facts::{Facts, FactsError},
+    instance::{id_of, operations::is_busy, project_of},
     observe::{
-        resources::project_of,
+        Facts, FactsError,
         size::{snapshots_path, volume_path},
-        snapshot::id_of,
     },
     rebalance::journal::JournalState,
     shell::{CommandOutput, Shell, format_command},
@@ -402,7 +401,7 @@ impl<'a> MemberHost<'a> {
         let mut tries = 1;
         let output = loop {
             let output = self.shell.run(&self.member.0, &command.argv).await;
-            let output = output.map_err(|reason| self.failed(command, reason))?;
+            let output = output.map_err(|e| self.failed(command, e.to_string()))?;
             if output.code == 0 || tries == LOCKED_MAX_ATTEMPTS || !output.stderr.contains(LOCKED) {
                 break output;
             }
@@ -533,7 +532,7 @@ async fn check_idle(client: &Client, leftover: &LeftoverVolume) -> Result<(), Re
     let request_failed =
         |source| RepairError::Request { instance: leftover.instance.clone(), source: Box::new(source) };
     let (project, name) = (leftover.instance.project.as_str(), leftover.instance.name.as_str());
-    let busy = crate::rebalance::is_busy(client, project, name).await.map_err(request_failed)?;
+    let busy = is_busy(client, project, name).await.map_err(request_failed)?;
     let now = client.instance(project, name).await.map_err(request_failed)?.value;
     match busy || now.location != leftover.instance_member.0 {
         true => Err(RepairError::Moving(leftover.instance.clone())),

@@ -2,6 +2,7 @@
 //!
 //! The planner and the preflight check of a move share these constraints. Capacity is left to `stead-placement`.
 
+use crate::instance::{project_of, project_or_default};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use stead_incus::{
@@ -175,18 +176,8 @@ async fn networks_of(client: &Client, projects: &[Project]) -> Result<Vec<Networ
     Ok(all)
 }
 
-/// Returns an instance's project, which old servers omit for the default project.
-pub fn project_of(instance: &Instance) -> &str {
-    project_or_default(&instance.project)
-}
-
 fn is_instance_volume(volume: &Volume) -> bool {
     matches!(volume.kind.as_str(), "container" | "virtual-machine")
-}
-
-/// Old servers omit the project of a volume.
-fn project_or_default(project: &str) -> &str {
-    if project.is_empty() { "default" } else { project }
 }
 
 /// Strips the snapshot suffix from a volume name.

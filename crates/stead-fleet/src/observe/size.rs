@@ -3,8 +3,8 @@
 //! Callers decide how to treat an unknown size: the planner estimates its cost, and a bandwidth limit rejects it.
 
 use crate::{
-    facts::Facts,
-    observe::{resources::project_of, snapshot::disks},
+    instance::{disks, project_of},
+    observe::Facts,
     shell::Shell,
 };
 use std::collections::BTreeMap;

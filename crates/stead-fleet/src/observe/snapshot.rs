@@ -3,14 +3,12 @@
 //! Limits become amounts, and devices become constraints. This module does no I/O.
 
 use crate::{
-    facts::{Facts, MemberFacts},
-    instance::{power, units},
+    instance::{disks, id_of, limits, power, temporary::belongs_to},
     observe::{
-        resources::project_of,
+        Facts, MemberFacts,
         size::{Size, Sizes},
         usage::demand,
     },
-    rebalance::belongs_to,
     sysctl::requirements::Requirements,
 };
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -54,10 +52,6 @@ pub fn snapshot_with(facts: &Facts, sizes: &Sizes, rejections: &Rejections) -> S
         }
     }
     Snapshot { members, instances }
-}
-
-pub fn id_of(instance: &EngineInstance) -> InstanceId {
-    InstanceId { project: project_of(instance).to_owned(), name: instance.name.clone() }
 }
 
 fn member(m: &MemberFacts, facts: &Facts) -> Member {
@@ -202,27 +196,6 @@ pub fn workload(
         settings: settings.map(|(key, value)| (key.clone(), value.clone())).collect(),
         barred: BTreeMap::new(),
     }
-}
-
-/// Parses an instance's CPU and memory limits.
-pub fn limits(config: &Config, member_mib: u64) -> Amounts {
-    let get = |key: &str| config.get(key).map(String::as_str).filter(|v| !v.is_empty());
-    // Clamp the values, so that an absurd limit set by a project's user cannot break planning for the whole cluster.
-    let possible = |amount: u64| amount.min(MAX_AMOUNT);
-    let threads = get("limits.cpu").and_then(units::cpu_milli);
-    let allowed = get("limits.cpu.allowance").and_then(|text| units::allowance_milli(text, threads));
-    Amounts {
-        memory_mib: get("limits.memory").and_then(|text| units::memory_mib(text, member_mib)).map(possible),
-        cpu_milli: threads.into_iter().chain(allowed).min().map(possible),
-    }
-}
-
-/// Lists the disks in storage pools as (device, pool, size limit in MiB). The limit is 0 if unset.
-pub(crate) fn disks(devices: &Devices) -> impl Iterator<Item = (&str, &str, u64)> {
-    devices.iter().filter(|(_, d)| d.get("type").is_some_and(|t| t == "disk")).filter_map(|(name, d)| {
-        let size = d.get("size").and_then(|s| units::mib(s)).unwrap_or(0);
-        Some((name.as_str(), d.get("pool")?.as_str(), size))
-    })
 }
 
 fn migration(i: &EngineInstance, kind: InstanceKind, running: bool, facts: &Facts) -> Migration {

@@ -5,9 +5,8 @@
 //! decides how the results are used.
 
 use crate::{
-    facts::Facts,
-    instance::power,
-    observe::snapshot::{id_of, limits},
+    instance::{id_of, limits, power},
+    observe::Facts,
     shell::Shell,
 };
 use futures_util::{StreamExt, stream};

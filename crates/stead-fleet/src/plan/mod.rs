@@ -3,14 +3,15 @@
 //! The planner and the checker themselves are in `stead-placement`.
 
 pub mod goal;
+pub mod new_instances;
 
 use crate::{
-    facts,
-    facts::{Facts, FactsError, GatherOptions},
+    instance::id_of,
+    observe,
     observe::{
-        size,
+        Facts, FactsError, GatherOptions, size,
         size::{ImageSizes, Sizes},
-        snapshot::{Rejections, id_of, snapshot_with},
+        snapshot::{Rejections, snapshot_with},
         usage,
     },
     plan::goal::{Goal, GoalPlan},
@@ -117,7 +118,7 @@ pub async fn for_cluster(
     goal: &Goal,
     options: ObserveOptions<'_>,
 ) -> Result<ClusterPlan, PlanError> {
-    let mut facts = facts::gather(client, options.gather).await?;
+    let mut facts = observe::gather(client, options.gather).await?;
     facts.usage = usage::measure(client, &facts, policy, options.shell, options.gather.cache_dir).await;
     let kernels =
         Kernels::query(client, &facts.all_members(), options.shell, &facts.kernel_requirements()).await;

@@ -3,11 +3,14 @@
 use super::{
     Clock, Event, Limits, Outcome, Summary,
     mover::{Mover, RestartOutcome, now_s},
-    refresh::{is_abandoned, moved_name, name_of_original},
 };
 use crate::{
-    instance::power::Power,
-    observe::snapshot::{Rejections, id_of},
+    instance::{
+        id_of,
+        power::Power,
+        temporary::{is_abandoned, moved_name, name_of_original},
+    },
+    observe::snapshot::Rejections,
     rebalance::journal::{
         Entry, Journal, JournalError, JournalState, PendingRestart, Rejection, UnfinishedMove,
     },

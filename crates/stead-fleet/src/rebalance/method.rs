@@ -1,11 +1,11 @@
-//! Chooses between the copy-and-refresh move ([`super::refresh`]) and the engine's own move.
+//! Chooses between the copy-and-refresh move and the engine's own move.
 //!
 //! The copy is a separate instance until it replaces the original, so anything that depends on an instance's name or
 //! database record can differ from the engine's move. Copy-and-refresh is therefore limited to the pools, devices and
 //! settings listed here, which the differential test in `crates/stead/tests/it/fleet/differential.rs` covers. Extend
 //! that test before extending a list.
 
-use super::refresh::{BASE_SNAPSHOT, name_of_original};
+use crate::instance::temporary::{BASE_SNAPSHOT, name_of_original};
 use stead_incus::types::{Config, Instance, Network, Project, StoragePool};
 
 const MAX_NAME_BYTES: usize = 63;

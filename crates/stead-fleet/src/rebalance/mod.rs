@@ -5,22 +5,18 @@
 //! executes. [`Executor`] executes one plan, and the `mover` module performs a single move. This module does not choose
 //! placements or print anything. The caller supplies the clock and receives progress as [`Event`]s.
 
-mod busy;
 mod executor;
 pub mod journal;
 mod method;
 mod mover;
-pub(crate) mod preflight;
-mod refresh;
+mod preflight;
 mod run;
 pub mod window;
 
-pub(crate) use busy::is_busy;
+pub use crate::instance::temporary::temporary_instances;
 pub use executor::{Executor, StartWindow};
 pub use method::{MoveMethod, move_method};
 pub(crate) use mover::now_s;
-pub use refresh::temporary_instances;
-pub(crate) use refresh::{belongs_to, name_of_original};
 pub use run::{OutsideWindow, RebalanceError, Report, Request, rebalance};
 pub(crate) use run::{check_records, wait_for_window};
 

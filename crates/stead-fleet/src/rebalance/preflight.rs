@@ -4,12 +4,11 @@
 //! checked: the engines do not count a move within the cluster against them.
 
 use crate::{
-    instance::power,
+    instance::{disks, power, project_of},
     observe::{
-        resources::{ClusterResources, project_of},
+        resources::ClusterResources,
         size,
         size::{Size, volume_path},
-        snapshot::disks,
     },
     shell::{NoShell, Shell},
     sysctl::{Kernels, requirements::Requirements},

@@ -1,10 +1,10 @@
 //! Runs a complete rebalance: finishes interrupted moves, then plans and executes moves within the maintenance windows
 //! until none are left.
 
-use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary, refresh::saved_settings};
+use super::{Clock, Event, Executor, Limits, Outcome, StartWindow, Summary, mover::saved_settings};
 use crate::{
-    facts::GatherOptions,
-    observe::snapshot::id_of,
+    instance::id_of,
+    observe::GatherOptions,
     plan,
     plan::{ClusterPlan, ObserveOptions, PlanError, goal::Goal},
     rebalance::{

@@ -7,12 +7,10 @@ use super::{
 };
 use crate::{
     database::backup,
-    shell::{Shell, format_command},
+    shell::{Shell, ShellError, format_command},
 };
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{path::Path, time::Duration};
+use stead_os::poll::Poller;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for one attempt of a retried command. Without a quorum, the engine may never respond.
@@ -50,7 +48,7 @@ pub async fn recover(
 }
 
 async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) -> Result<(), RecoveryError> {
-    let began = Instant::now();
+    let poller = Poller::new(timeout, RETRY_INTERVAL);
     // A move keeps running on the server after its client exits, so do not retry it while it may still be in progress.
     let attempt_timeout =
         if step.mode == RunMode::Retry { ATTEMPT_TIMEOUT } else { timeout.max(ATTEMPT_TIMEOUT) };
@@ -58,7 +56,7 @@ async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) 
         let reason = match tokio::time::timeout(attempt_timeout, run(shell, step)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(reason)) => reason,
-            Err(_) => "it timed out".to_owned(),
+            Err(_) => ShellError::Timeout(attempt_timeout),
         };
         // A timed-out attempt or the engine's automatic healing may have moved the instance.
         if let RunMode::Move(item) = &step.mode
@@ -67,22 +65,21 @@ async fn repeat(shell: &dyn Shell, plan: &Plan, step: &Step, timeout: Duration) 
         {
             return Ok(());
         }
-        if began.elapsed() > timeout {
+        if !poller.wait().await {
             return Err(match &step.mode {
                 RunMode::Move(item) => RecoveryError::Move { item: Box::new(item.clone()), reason },
                 _ => failed(step, reason),
             });
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn run(shell: &dyn Shell, step: &Step) -> Result<(), String> {
+async fn run(shell: &dyn Shell, step: &Step) -> Result<(), ShellError> {
     let output = shell.run(&step.member.0, &step.argv).await?;
-    if output.code == 0 { Ok(()) } else { Err(output.stderr.trim().to_owned()) }
+    if output.code == 0 { Ok(()) } else { Err(output.script_error("the command")) }
 }
 
-fn failed(step: &Step, reason: String) -> RecoveryError {
+fn failed(step: &Step, reason: ShellError) -> RecoveryError {
     RecoveryError::Command { member: step.member.clone(), command: format_command(&step.argv), reason }
 }
 

@@ -9,7 +9,7 @@
 use crate::{
     daemon::{Daemon, sql_list, table_rows},
     database::sqlite::Database,
-    shell::Shell,
+    shell::{Shell, ShellError},
 };
 use serde::Serialize;
 use std::{
@@ -127,6 +127,15 @@ impl fmt::Display for Item {
     }
 }
 
+/// A failed query of the running cluster's database.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error(transparent)]
+    Shell(#[from] ShellError),
+    #[error("cannot read table {table}: {stderr}")]
+    Table { table: &'static str, stderr: String },
+}
+
 impl Inventory {
     /// Reads a database that was reconstructed from a backup. Returns `None` if its schema is unknown.
     pub fn from_database(database: &Database) -> Option<Self> {
@@ -139,7 +148,7 @@ impl Inventory {
     }
 
     /// Queries a cluster that has a quorum.
-    pub async fn query(shell: &dyn Shell, member: &MemberName, daemon: &Daemon) -> Result<Self, String> {
+    pub async fn query(shell: &dyn Shell, member: &MemberName, daemon: &Daemon) -> Result<Self, QueryError> {
         let mut inventory = Self::default();
         for (table, columns) in TABLES {
             // Hex-encode the values so that they cannot be confused with table borders. The final `end` row proves that
@@ -156,7 +165,8 @@ impl Inventory {
                 continue;
             }
             let rows = decode(&output.stdout, columns.len()).filter(|_| output.code == 0);
-            let rows = rows.ok_or_else(|| format!("cannot read table {table}: {}", output.stderr.trim()))?;
+            let rows =
+                rows.ok_or_else(|| QueryError::Table { table, stderr: output.stderr.trim().to_owned() })?;
             inventory.add(table, columns, rows);
         }
         Ok(inventory)

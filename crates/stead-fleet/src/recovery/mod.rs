@@ -13,16 +13,16 @@ pub use apply::recover;
 pub use plan::{Plan, RunMode, Step};
 
 use crate::{
-    daemon::{Daemons, detect_all},
+    daemon::{Daemons, DetectError, detect_all},
     database::{
         backup,
         backup::{BackupError, Manifest},
     },
     health::{ApiState, Health},
-    shell::Shell,
-    upgrade::engine::plan::join_names,
+    shell::{Shell, ShellError},
+    upgrade::engine::join_names,
 };
-use inventory::{Disposition, Inventory, Item};
+use inventory::{Disposition, Inventory, Item, QueryError};
 use serde::Deserialize;
 use std::{collections::BTreeSet, path::Path};
 use stead_model::{Failure, FailureKind, text};
@@ -109,7 +109,7 @@ pub enum RecoveryError {
     Alive(Vec<MemberName>),
     /// A member is unreachable but was not declared lost.
     #[error("cannot inspect {member}: {reason}")]
-    Unknown { member: MemberName, reason: String },
+    Unknown { member: MemberName, reason: DetectError },
     #[error("no recovery is needed: the surviving members {} are a majority of the database voters", join_names(.0))]
     Majority(Vec<MemberName>),
     #[error("no surviving member has a copy of the database")]
@@ -117,15 +117,15 @@ pub enum RecoveryError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     #[error("cannot list the contents of the lost members through {member}: {reason}")]
-    Query { member: MemberName, reason: String },
+    Query { member: MemberName, reason: QueryError },
     /// The engine failed to move an instance off a lost member.
     #[error("no member was removed, because {} could not be moved: {reason}", item.label())]
-    Move { item: Box<Item>, reason: String },
+    Move { item: Box<Item>, reason: ShellError },
     /// The lost members have records that the plan does not list as deleted.
     #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
     WouldDelete(Vec<Item>),
     #[error("{command} failed on {member}: {reason}")]
-    Command { member: MemberName, command: String, reason: String },
+    Command { member: MemberName, command: String, reason: ShellError },
 }
 
 impl Failure for RecoveryError {
@@ -143,7 +143,7 @@ impl Failure for RecoveryError {
             Self::Alive(_) => {
                 Some("start their daemons; if that restores the quorum, no recovery is needed".into())
             }
-            Self::Unknown { reason, .. } if reason.contains("--shell") => None,
+            Self::Unknown { reason: DetectError::NoShell, .. } => None,
             Self::Unknown { member, .. } => Some(format!(
                 "start the member, or if it is permanently gone, add --lost {member}, which deletes the \
                  records of its local instances"
@@ -218,7 +218,7 @@ mod tests {
     pub fn observed(reachable: &[&str]) -> Observed {
         let daemon = |name: &MemberName| match reachable.contains(&name.0.as_str()) {
             true => Ok(Daemon::example(Dialect::Incus)),
-            false => Err("its host is not responding".to_owned()),
+            false => Err(DetectError::Timeout),
         };
         Observed {
             daemons: names(&["a", "b", "c", "d"]).into_iter().map(|m| (m.clone(), daemon(&m))).collect(),

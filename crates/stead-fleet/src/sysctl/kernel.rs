@@ -3,7 +3,7 @@
 //! A shell script collects the data on the member; this module parses its output.
 
 use super::requirements::{Bound, ClusterRequirements, Key, Requirements, numbers};
-use crate::shell::Shell;
+use crate::shell::{Shell, ShellError};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -130,11 +130,11 @@ impl Kernel {
         member: &str,
         directory: &str,
         query: &Query,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ShellError> {
         let output = shell.run(member, &query.argv(directory)).await?;
         match output.code {
             0 => Ok(Self::parse(&output.stdout, directory, query)),
-            code => Err(format!("the kernel query exited with status {code}: {}", output.stderr.trim())),
+            _ => Err(output.exit_error("the kernel query")),
         }
     }
 

@@ -2,20 +2,20 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`requirements`] | parses and merges the settings of instances and profiles |
-//! | [`kernel`] | reads a member's kernel, and whether the member may change it |
+//! | `requirements` | parses and merges the settings of instances and profiles |
+//! | `kernel` | reads a member's kernel, and whether the member may change it |
 //! | [`plan`](mod@plan) | compares the two and lists the steps for each member, without I/O |
 //!
 //! This module queries the cluster, applies a plan and derives placement constraints. All members get the same
 //! settings, so that any instance can move to any member. Commands run on members through [`crate::shell`].
 
-pub mod kernel;
+mod kernel;
 pub mod plan;
-pub mod requirements;
+pub(crate) mod requirements;
 
 use crate::{
-    observe::{resources::project_of, snapshot::id_of},
-    shell::Shell,
+    instance::{id_of, project_of},
+    shell::{CommandOutput, Shell, ShellError},
 };
 use futures_util::{StreamExt, stream};
 use kernel::{Kernel, Query, RECORD_KEY};
@@ -201,7 +201,7 @@ async fn observe(
         let result = match (member.status.as_str(), shell.reaches(name)) {
             ("Offline", _) => Err("the member is offline".to_owned()),
             (_, false) => Err("no shell access to the member".to_owned()),
-            _ => Kernel::query(shell, name, directory, &query).await,
+            _ => Kernel::query(shell, name, directory, &query).await.map_err(|e| e.to_string()),
         };
         (name.clone(), result)
     };
@@ -271,7 +271,7 @@ fn collect_requirements(
 }
 
 /// A member's name, and the steps applied there or the reason for the failure.
-pub type MemberResult = (String, Result<Vec<Step>, String>);
+pub type MemberResult = (String, Result<Vec<Step>, ShellError>);
 
 /// Applies a plan and returns a new plan that reflects the result. A failure on one member does not stop the others.
 ///
@@ -301,7 +301,7 @@ pub async fn apply(
     Ok(after)
 }
 
-async fn apply_steps(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), String> {
+async fn apply_steps(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<(), ShellError> {
     let mut argv = ["sh", "-c", APPLY_SCRIPT, "sh"].map(str::to_owned).to_vec();
     for step in steps {
         argv.extend(match step {
@@ -313,8 +313,10 @@ async fn apply_steps(shell: &dyn Shell, member: &str, steps: &[Step]) -> Result<
     let output = shell.run(member, &argv).await?;
     match output.code {
         0 => Ok(()),
-        code if output.stderr.trim().is_empty() => Err(format!("the script exited with status {code}")),
-        _ => Err(output.stderr.trim().replace('\n', "; ")),
+        _ => {
+            let stderr = output.stderr.trim().replace('\n', "; ");
+            Err(CommandOutput { stderr, ..output }.script_error("the script"))
+        }
     }
 }
 

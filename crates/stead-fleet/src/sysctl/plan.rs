@@ -359,8 +359,8 @@ mod tests {
         assert_eq!(MemberPlan::new("a", &given, &contract, &[]).steps, []);
         let plan = MemberPlan::new("a", &given, &ClusterRequirements::default(), &[]);
         insta::assert_snapshot!(shown(&plan), @r##"
-        vm.max_map_count 262144 [] Surplus("65530")
-        module zfs loaded [] Surplus("not at a boot")
+        vm.max_map_count 262144 [] Unused("65530")
+        module zfs loaded [] Unused("not loaded at boot")
         Set(Key("vm/max_map_count"), "65530")
         Write("/p", "")
         Write("/m", "")
@@ -387,7 +387,7 @@ mod tests {
             members: vec![MemberPlan::new("a", &kernel, &contract, local)],
         };
         insta::assert_snapshot!(shown(&plan(std::slice::from_ref(&db)).members[0]), @r##"
-        vm.max_map_count 65530 [262144 or more] Lacking("it has 65530, and its kernel is that of its host: `sysctl -w vm.max_map_count=262144` there, and the same in its /etc/sysctl.d") db
+        vm.max_map_count 65530 [262144 or more] Unsatisfiable("its value is 65530, and the member shares its host's kernel; run `sysctl -w vm.max_map_count=262144` on the host and add the setting to its /etc/sysctl.d") db
         module zfs loaded [loaded] Met
         "##);
         // The limit is a problem only if an instance on the member is affected.

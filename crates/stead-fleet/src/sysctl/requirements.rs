@@ -46,10 +46,15 @@ impl From<Key> for String {
         key.to_string()
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not a valid kernel parameter name")]
+pub struct InvalidKey(String);
+
 impl TryFrom<String> for Key {
-    type Error = String;
-    fn try_from(name: String) -> Result<Self, String> {
-        Self::new(&name).ok_or_else(|| format!("{name:?} is not a valid kernel parameter name"))
+    type Error = InvalidKey;
+    fn try_from(name: String) -> Result<Self, InvalidKey> {
+        Self::new(&name).ok_or(InvalidKey(name))
     }
 }
 
@@ -250,8 +255,8 @@ impl ClusterRequirements {
                     let by = wants.into_iter().map(|(owner, _)| owner).collect();
                     contract.parameters.insert(key, Merged { want, by });
                 }
-                Err(reason) => {
-                    contract.refused.push(Refusal { what: key.to_string(), reason });
+                Err(conflict) => {
+                    contract.refused.push(Refusal { what: key.to_string(), reason: conflict.to_string() });
                     contract.conflicting.insert(key);
                 }
             }
@@ -260,15 +265,22 @@ impl ClusterRequirements {
     }
 }
 
-/// Returns the bound that satisfies all of `wants`, or describes two that conflict.
-fn intersect(wants: &[(String, Bound)]) -> Result<Bound, String> {
+/// Two (owner, bound) pairs that no value satisfies.
+#[derive(Debug, thiserror::Error)]
+#[error("{} needs {}, but {} needs {}; change one of them", first.0, first.1, second.0, second.1)]
+struct Conflict {
+    first: (String, Bound),
+    second: (String, Bound),
+}
+
+/// Returns the bound that satisfies all of `wants`.
+fn intersect(wants: &[(String, Bound)]) -> Result<Bound, Conflict> {
     // If any bound is exact, every conflict involves it, so report conflicts against that one.
     let strictest = wants.iter().find(|(_, want)| matches!(want, Bound::Exactly(_))).unwrap_or(&wants[0]);
     let mut both = strictest.1.clone();
-    for (owner, want) in wants {
-        both = both.and(want).ok_or_else(|| {
-            format!("{} needs {}, but {owner} needs {want}; change one of them", strictest.0, strictest.1)
-        })?;
+    for want in wants {
+        both =
+            both.and(&want.1).ok_or_else(|| Conflict { first: strictest.clone(), second: want.clone() })?;
     }
     Ok(both)
 }

@@ -5,32 +5,59 @@
 
 pub mod engine;
 pub mod host;
+mod progress;
 
-pub use host::{
-    apply::{Event, Report, UpgradeError, upgrade},
-    plan::{Plan, UpgradeOptions},
-};
-
-use crate::health::Health;
+use crate::{daemon::DetectError, health::Health, shell::ShellError};
 use futures_util::future::LocalBoxFuture;
 use stead_incus::Client;
+use stead_os::chain;
 use stead_placement::snapshot::MemberName;
 
-pub type Answer<'a, T> = LocalBoxFuture<'a, Result<T, String>>;
+/// A failure to reach the cluster or a host during an upgrade. The message includes all causes.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessError {
+    #[error(transparent)]
+    Shell(#[from] ShellError),
+    #[error("{}", chain(.0.as_ref()))]
+    Request(Box<stead_incus::Error>),
+    #[error("only Stead nodes can boot a Stead image")]
+    NotANode,
+    /// An error of the [`World`] implementation.
+    #[error("{}", chain(.0.as_ref()))]
+    World(Box<dyn std::error::Error + Send + Sync>),
+    #[error("there are no members")]
+    NoMembers,
+    #[error("{member}: {reason}")]
+    Daemon { member: MemberName, reason: DetectError },
+    #[error("{member}: {reason}")]
+    Command { member: MemberName, reason: ShellError },
+    #[error("{member}: the database query failed: {stderr}")]
+    Query { member: MemberName, stderr: String },
+    #[error("{0}: the database query timed out")]
+    QueryTimeout(MemberName),
+}
+
+impl From<stead_incus::Error> for AccessError {
+    fn from(error: stead_incus::Error) -> Self {
+        Self::Request(Box::new(error))
+    }
+}
+
+pub type WorldFuture<'a, T> = LocalBoxFuture<'a, Result<T, AccessError>>;
 
 /// Access to a cluster and its hosts during an upgrade.
 pub trait World {
     /// Connects to any member that currently responds.
-    fn connect(&self) -> Answer<'_, Client>;
+    fn connect(&self) -> WorldFuture<'_, Client>;
     /// Evaluates the cluster's current health.
-    fn health(&self) -> Answer<'_, Health>;
+    fn health(&self) -> WorldFuture<'_, Health>;
     /// Returns a value that changes each time the member's host boots.
-    fn boot_id<'a>(&'a self, member: &'a str) -> Answer<'a, String>;
+    fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String>;
     /// Starts a reboot of a member's host without waiting for it.
-    fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()>;
+    fn reboot<'a>(&'a self, member: &'a str) -> WorldFuture<'a, ()>;
     /// Boots a member from another image and waits until it is up.
-    fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> Answer<'a, ()>;
+    fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> WorldFuture<'a, ()>;
     /// Boots several members from another image in parallel and waits for their hosts. Their engines may still be
     /// waiting for other members.
-    fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> Answer<'a, ()>;
+    fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()>;
 }

@@ -9,9 +9,8 @@ use std::{
     time::Duration,
 };
 use stead_fleet::{
-    facts,
-    facts::GatherOptions,
-    observe::snapshot::snapshot,
+    observe,
+    observe::{GatherOptions, snapshot::snapshot},
     plan::goal::Goal,
     rebalance::{
         Event, Executor, Limits, Outcome, OutsideWindow, Request, StartWindow, Summary,
@@ -46,7 +45,7 @@ fn unbalanced_cluster() -> Fake {
 }
 
 pub async fn planned(client: &Client) -> Plan {
-    let snapshot = snapshot(&facts::gather(client, GatherOptions::QUIET).await.unwrap());
+    let snapshot = snapshot(&observe::gather(client, GatherOptions::QUIET).await.unwrap());
     let plan = plan(&snapshot, &Policy::default()).unwrap();
     check(&snapshot, &Policy::default(), &plan).unwrap();
     plan

@@ -7,11 +7,11 @@ use std::{
     sync::Mutex,
 };
 use stead_fleet::{
-    facts,
-    facts::GatherOptions,
     maintenance::repair::{RepairError, find_leftovers, repair},
+    observe,
+    observe::GatherOptions,
     rebalance::journal::JournalState,
-    shell::{CommandOutput, Shell},
+    shell::{CommandOutput, Shell, ShellError},
 };
 use stead_incus::{Dialect, requests::instances::NewInstance};
 use stead_testkit::fake::{Fake, Usage, Volume, VolumeKind};
@@ -93,7 +93,7 @@ impl Shell for Members {
         &'a self,
         member: &'a str,
         argv: &'a [String],
-    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         let words: Vec<&str> = argv.iter().map(String::as_str).collect();
         self.commands.lock().unwrap().push(words[..2].join(" "));
         let output = self.answer(member, &words);
@@ -117,7 +117,7 @@ fn cluster_with_leftover(driver: &str) -> Fake {
 
 async fn repaired(fake: &Fake, members: &Members) -> Result<(), RepairError> {
     let client = fake.client();
-    let found = facts::gather(&client, GatherOptions::QUIET).await.unwrap();
+    let found = observe::gather(&client, GatherOptions::QUIET).await.unwrap();
     let leftover = find_leftovers(&found, &JournalState::default(), Dialect::Incus).remove(0);
     assert_eq!(leftover.path, PATH);
     repair(&client, members, &found.fingerprint, &leftover).await

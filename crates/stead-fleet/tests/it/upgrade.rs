@@ -14,11 +14,10 @@ use stead_fleet::{
     maintenance::evacuation,
     plan::goal::Goal,
     rebalance::{Limits, OutsideWindow, Request, window::Window},
-    shell::{CommandOutput, NoShell, Shell},
+    shell::{CommandOutput, NoShell, Shell, ShellError},
     upgrade::{
-        Answer, Event, Report, UpgradeError, UpgradeOptions, World,
-        host::{apply::Context, kernel::QUERY, plan::Step},
-        upgrade,
+        AccessError, World, WorldFuture,
+        host::{Context, Event, Report, Step, UpgradeError, UpgradeOptions, kernel::QUERY, upgrade},
     },
 };
 use stead_incus::Client;
@@ -45,12 +44,12 @@ impl<'a> Hosts<'a> {
 }
 
 impl World for Hosts<'_> {
-    fn connect(&self) -> Answer<'_, Client> {
+    fn connect(&self) -> WorldFuture<'_, Client> {
         Box::pin(async { Ok(self.fake.client()) })
     }
-    fn health(&self) -> Answer<'_, Health> {
+    fn health(&self) -> WorldFuture<'_, Health> {
         Box::pin(async {
-            let members = self.fake.client().members().await.map_err(|e| e.to_string())?;
+            let members = self.fake.client().members().await?;
             let silent = self.silent.borrow();
             let health = |(n, m): (usize, &stead_incus::types::Member)| MemberHealth {
                 name: m.server_name.clone(),
@@ -77,18 +76,18 @@ impl World for Hosts<'_> {
             })
         })
     }
-    fn boot_id<'a>(&'a self, member: &'a str) -> Answer<'a, String> {
+    fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String> {
         Box::pin(async { Ok(self.boots.borrow().get(member).copied().unwrap_or(0).to_string()) })
     }
-    fn reboot<'a>(&'a self, member: &'a str) -> Answer<'a, ()> {
+    fn reboot<'a>(&'a self, member: &'a str) -> WorldFuture<'a, ()> {
         *self.boots.borrow_mut().entry(member.to_owned()).or_default() += 1;
         // The connection drops when the host goes down.
-        Box::pin(async { Err("connection closed".to_owned()) })
+        Box::pin(async { Err(ShellError::Connection("connection closed".to_owned()).into()) })
     }
-    fn boot_image<'a>(&'a self, _: &'a str, image: &'a str) -> Answer<'a, ()> {
-        Box::pin(async move { Err(format!("there is no image {image}")) })
+    fn boot_image<'a>(&'a self, _: &'a str, image: &'a str) -> WorldFuture<'a, ()> {
+        Box::pin(async move { Err(AccessError::World(format!("image {image} not found").into())) })
     }
-    fn boot_image_on_all<'a>(&'a self, _: &'a [MemberName], image: &'a str) -> Answer<'a, ()> {
+    fn boot_image_on_all<'a>(&'a self, _: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()> {
         self.boot_image("", image)
     }
 }
@@ -146,7 +145,7 @@ impl Shell for FailingShell {
         &'a self,
         member: &'a str,
         argv: &'a [String],
-    ) -> BoxFuture<'a, Result<CommandOutput, String>> {
+    ) -> BoxFuture<'a, Result<CommandOutput, ShellError>> {
         let installed = if member == "node3" { 10 } else { 9 };
         let (code, stdout) = match argv == QUERY {
             true => (0, format!("6.1.0-9\n/boot/vmlinuz-6.1.0-{installed}\n")),
@@ -277,7 +276,7 @@ async fn failed_step_aborts_the_upgrade() {
             UpgradeOptions { run: some("apt {member}"), ..reboot() },
             "run `apt node2` on the member: exit code 100: no space left",
         ),
-        (UpgradeOptions { image: some("next"), ..reboot() }, "boot image next: there is no image next"),
+        (UpgradeOptions { image: some("next"), ..reboot() }, "boot image next: image next not found"),
     ] {
         let error = ann.upgrade(&options, true, drop).await.unwrap_err();
         assert_eq!(error.to_string(), format!("node2: cannot {reason}"));

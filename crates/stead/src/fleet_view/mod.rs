@@ -3,12 +3,12 @@
 pub mod page;
 pub mod screen;
 
-use crate::{commands::fleet::ratio, output};
+use crate::output;
 use stead_fleet::health::{
     Quorum,
     overview::{MemberView, Overview, PlanView},
 };
-use stead_placement::{Resource, load::Load};
+use stead_placement::{Resource, load::Load, plan::Move};
 
 /// Width of a usage bar, in characters.
 const BAR_WIDTH: usize = 10;
@@ -26,6 +26,20 @@ pub fn text(overview: &Overview) -> String {
         text += &format!("{}\n", stead_model::text::one_line(line));
     }
     text
+}
+
+/// Formats the amount of data that a move copies.
+pub fn copies(m: &Move) -> String {
+    match (m.size_mib, m.at_least_mib) {
+        (Some(mib), _) => format!("{mib} MiB"),
+        (None, 0) => "unknown".to_owned(),
+        (None, mib) => format!("at least {mib} MiB"),
+    }
+}
+
+/// Formats parts per million as a ratio, such as `1.25`.
+pub fn ratio(ppm: u64) -> String {
+    format!("{:.2}", ppm as f64 / 1e6)
 }
 
 fn row(member: &MemberView) -> Vec<String> {

@@ -1,7 +1,6 @@
 //! Renders a cluster overview as a self-contained HTML page, without scripts or external resources.
 
-use super::{balance, quorum, share_text, shares};
-use crate::commands::fleet::{copies, ratio};
+use super::{balance, copies, quorum, ratio, share_text, shares};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 use std::collections::BTreeMap;
 use stead_fleet::health::{

@@ -10,19 +10,17 @@ use super::{
     ChannelError, ChannelName, Channels, encode, may_be_rebuilt, read_setting, record::Lag, request_failed,
     short,
 };
-use crate::{instance::power, observe::snapshot::id_of, rebalance::is_busy};
+use crate::instance::{id_of, operations::is_busy, power};
 use copy::name_of_probe;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 use stead_incus::{
     Client, Error, Feature,
     requests::instances::{InstanceSource, StateAction},
     types::{Image, Instance},
 };
 use stead_model::format::{Format, Stored};
+use stead_os::{chain, poll::Poller};
 use stead_placement::snapshot::InstanceId;
 use tokio::sync::watch;
 
@@ -258,6 +256,19 @@ impl Channels<'_> {
     }
 }
 
+/// The reason why an instance is not running after a rebuild or a rollback.
+#[derive(Debug, thiserror::Error)]
+enum StartError {
+    #[error("it stopped right after starting")]
+    Stopped,
+    #[error("it has no address after {} s", START_TIMEOUT.as_secs())]
+    NoAddress,
+    #[error(transparent)]
+    Engine(#[from] Error),
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+}
+
 struct InstanceRebuild<'a> {
     client: &'a Client,
     id: &'a InstanceId,
@@ -285,13 +296,16 @@ impl InstanceRebuild<'_> {
             return Err(self.undo(&mut record, error).await);
         }
         if record.was_running
-            && let Err(reason) = self.start(&record).await
+            && let Err(error) = self.start(&record).await
         {
+            let reason = chain(&error);
             let now = match self.roll_back(&mut record).await {
                 Ok(()) => format!("it is running on {} again", short(&record.from)),
-                Err(reason) => {
-                    format!("it also fails to run on its previous image {}: {reason}", short(&record.from))
-                }
+                Err(e) => format!(
+                    "it also fails to run on its previous image {}: {}",
+                    short(&record.from),
+                    chain(&e)
+                ),
             };
             let now = format!("{now}; its original state is preserved in {}", name_of_copy(&self.id.name));
             return Err(ChannelError::Unhealthy { instance: self.id.clone(), reason, outcome: now });
@@ -349,34 +363,33 @@ impl InstanceRebuild<'_> {
             set(StateAction::Unfreeze).await.map_err(request_failed("unfreeze the instance"))?;
         }
         let Err(error) = set(StateAction::Stop).await else { return Ok(()) };
-        let began = Instant::now();
-        while began.elapsed() < STOP_GRACE && power::is_running(&self.fetch().await?) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let poller = Poller::new(STOP_GRACE, POLL_INTERVAL);
+        while power::is_running(&self.fetch().await?) && poller.wait().await {}
         Err(request_failed("stop the instance")(error))
     }
 
     /// Rolls the instance back after `error` and returns the error to report.
     async fn undo(&self, record: &mut RebuildRecord, error: ChannelError) -> ChannelError {
         let undone = async {
-            let text = |e: ChannelError| stead_os::chain(&e);
             // The server may still be working on a request whose connection failed.
-            self.wait_until_idle().await.map_err(text)?;
-            let is_running = power::is_running(&self.fetch().await.map_err(text)?);
+            self.wait_until_idle().await?;
+            let is_running = power::is_running(&self.fetch().await?);
             if record.copied && !is_running {
                 (self.on_event)(Event::Restoring(self.id.clone()));
-                self.restore(record).await.map_err(text)?;
+                self.restore(record).await?;
             }
             if record.was_running && !is_running {
                 self.start(record).await?;
             }
-            self.finish(record).await.map_err(text)
+            Ok::<_, StartError>(self.finish(record).await?)
         };
         match undone.await {
             Ok(()) => error,
-            Err(reason) => {
-                ChannelError::NotRestored { instance: self.id.clone(), reason, source: Box::new(error) }
-            }
+            Err(e) => ChannelError::NotRestored {
+                instance: self.id.clone(),
+                reason: chain(&e),
+                source: Box::new(error),
+            },
         }
     }
 
@@ -392,7 +405,7 @@ impl InstanceRebuild<'_> {
     /// Waits for operations that an interrupted run started on the instance or its helpers.
     async fn wait_until_idle(&self) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
-        let began = Instant::now();
+        let poller = Poller::new(BUSY_TIMEOUT, POLL_INTERVAL);
         let any_busy = async || {
             for name in [name.clone(), name_of_copy(name), name_of_probe(name)] {
                 if is_busy(self.client, project, &name).await? {
@@ -402,23 +415,21 @@ impl InstanceRebuild<'_> {
             Ok::<_, Error>(false)
         };
         while any_busy().await.map_err(request_failed("list the server's operations"))? {
-            if began.elapsed() > BUSY_TIMEOUT {
+            if !poller.wait().await {
                 return Err(ChannelError::Busy(self.id.clone()));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     async fn fetch(&self) -> Result<Instance, ChannelError> {
-        let began = Instant::now();
+        let poller = Poller::new(EXIT_GRACE, POLL_INTERVAL);
         loop {
-            match self.client.instance_full(&self.id.project, &self.id.name).await {
-                // The engines report "Invalid PID" while a container is exiting.
-                Err(e) if e.code() == Some(500) && began.elapsed() < EXIT_GRACE => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
-                found => return found.map_err(request_failed("get the instance")),
+            let found = self.client.instance_full(&self.id.project, &self.id.name).await;
+            // The engines report "Invalid PID" while a container is exiting.
+            let is_exiting = found.as_ref().is_err_and(|e| e.code() == Some(500));
+            if !is_exiting || !poller.wait().await {
+                return found.map_err(request_failed("get the instance"));
             }
         }
     }
@@ -435,46 +446,45 @@ impl InstanceRebuild<'_> {
     }
 
     /// Starts the instance and waits until it is healthy.
-    async fn start(&self, record: &RebuildRecord) -> Result<(), String> {
+    async fn start(&self, record: &RebuildRecord) -> Result<(), StartError> {
         let InstanceId { project, name } = self.id;
         let state = async || {
-            let now = self.fetch().await.map_err(|e| stead_os::chain(&e))?;
-            Ok::<_, String>((power::is_running(&now), !now.global_addresses().is_empty()))
+            let now = self.fetch().await?;
+            Ok::<_, StartError>((power::is_running(&now), !now.global_addresses().is_empty()))
         };
         if !state().await?.0 {
-            let started =
-                self.client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await;
-            started.map_err(|e| stead_os::chain(&e))?;
+            self.client.set_instance_state(project, name, StateAction::Start, START_TIMEOUT).await?;
         }
-        let began = Instant::now();
+        let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
         loop {
-            let (runs, has_address) = state().await?;
+            let (is_running, has_address) = state().await?;
+            if !is_running {
+                return Err(StartError::Stopped);
+            }
             let is_ready = has_address || !record.had_address;
-            match runs {
-                false => return Err("it stopped right after starting".to_owned()),
-                true if is_ready && began.elapsed() >= self.timing.settle => return Ok(()),
-                true if began.elapsed() >= START_TIMEOUT => {
-                    return Err(format!("it has no address after {} s", START_TIMEOUT.as_secs()));
-                }
-                true => tokio::time::sleep(POLL_INTERVAL).await,
+            if is_ready && poller.elapsed() >= self.timing.settle {
+                return Ok(());
+            }
+            if !poller.wait().await {
+                return Err(StartError::NoAddress);
             }
         }
     }
 
     /// Starts the instance from its old image, or from its copy if that fails. The copy is kept.
-    async fn roll_back(&self, record: &mut RebuildRecord) -> Result<(), String> {
-        let now = self.fetch().await.map_err(|e| stead_os::chain(&e))?;
+    async fn roll_back(&self, record: &mut RebuildRecord) -> Result<(), StartError> {
+        let now = self.fetch().await?;
         if power::is_running(&now) {
-            self.kill().await.map_err(|e| stead_os::chain(&e))?;
+            self.kill().await?;
         }
         // Without a current copy, another rebuild would risk the only root disk.
         if record.copied && self.rebuild_from(&record.from).await.is_err() {
             (self.on_event)(Event::Restoring(self.id.clone()));
-            self.wait_until_idle().await.map_err(|e| stead_os::chain(&e))?;
-            self.restore(record).await.map_err(|e| stead_os::chain(&e))?;
+            self.wait_until_idle().await?;
+            self.restore(record).await?;
         }
         self.start(record).await?;
-        self.save_record(None).await.map_err(|e| stead_os::chain(&e))
+        Ok(self.save_record(None).await?)
     }
 
     /// Stores the rebuild record in the instance's configuration, or removes it if `None`.

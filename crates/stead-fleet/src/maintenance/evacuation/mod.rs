@@ -8,13 +8,14 @@
 mod remaining;
 
 use crate::{
-    facts::GatherOptions,
+    instance::operations::is_busy,
     maintenance::{record, record::EvacuationRecord},
+    observe::GatherOptions,
     plan,
     plan::{ClusterPlan, ObserveOptions, PlanError, goal::Goal},
     rebalance,
     rebalance::{
-        Clock, Event, Outcome, RebalanceError, Request, Summary, is_busy,
+        Clock, Event, Outcome, RebalanceError, Request, Summary,
         journal::{Journal, JournalError},
         now_s,
     },
@@ -28,6 +29,7 @@ use stead_incus::{
     types::{Member, MemberPut},
 };
 use stead_model::{Failure, FailureKind, format::FormatError};
+use stead_os::poll::Poller;
 use stead_placement::{
     plan::{Move, Violation},
     snapshot::{Evacuation as Wish, Instance, InstanceId, MemberName},
@@ -446,7 +448,7 @@ pub async fn restore(
     let away: BTreeSet<InstanceId> = now
         .iter()
         .filter(|i| i.location != member.0)
-        .map(crate::observe::snapshot::id_of)
+        .map(crate::instance::id_of)
         .filter(|id| instances.contains(id))
         .collect();
     update_member(client, member, |now| record::with_instances(now, &away)).await?;
@@ -475,12 +477,11 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
 
 /// Waits until the cluster reports a restored member as online, which it must be to receive instances.
 async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
-    let deadline = tokio::time::Instant::now() + ONLINE_TIMEOUT;
+    let poller = Poller::new(ONLINE_TIMEOUT, POLL_INTERVAL);
     while get_member(client, member).await?.status != "Online" {
-        if tokio::time::Instant::now() > deadline {
+        if !poller.wait().await {
             return Err(EvacuationError::Offline(member.clone()));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -542,10 +543,10 @@ mod tests {
         let evacuation = Evacuation::from_plan(&"a".into(), &planned());
         let lines: Vec<String> = evacuation.remaining.iter().map(ToString::to_string).collect();
         insta::assert_snapshot!(lines.join("\n"), @r"
-            cache is stopped until the member is restored: its cluster.evacuate says so
-            device runs and cannot be moved: it is tied to its member
-            job runs and cannot be moved: it is ephemeral: stopping it for a move would delete it
-            off is stopped and stays: it is tied to its member
+            cache is stopped until the member is restored, as set by its cluster.evacuate
+            device is running and cannot be moved: the instance is tied to its member
+            job is running and cannot be moved: the instance is ephemeral, so stopping it for a move would delete it
+            off is already stopped and will not be moved: the instance is tied to its member
             ");
         let names =
             |stop| evacuation.blockers(stop).iter().map(|s| s.instance.to_string()).collect::<Vec<_>>();

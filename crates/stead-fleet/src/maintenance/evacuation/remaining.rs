@@ -6,9 +6,8 @@
 
 use super::{Evacuation, EvacuationError, get_member, mark, request_failed, update_member};
 use crate::{
-    instance::power,
+    instance::{id_of, power},
     maintenance::{record, record::EvacuationRecord},
-    observe::snapshot::id_of,
 };
 use std::{collections::BTreeSet, time::Duration};
 use stead_incus::{

@@ -8,7 +8,7 @@ use super::{
     World,
     outage::OutageMonitor,
     plan::{InstallMethod, Observed, Plan, Release, Step, UpgradeOptions},
-    progress::{Progress, ProgressFile},
+    progress::Progress,
 };
 use crate::{
     daemon::{detect_all, sql_list, table_rows},
@@ -16,8 +16,8 @@ use crate::{
         backup,
         backup::{BackupError, Manifest},
     },
-    shell::{CommandOutput, MEMBER, Shell},
-    upgrade::host::apply::run_on_member,
+    shell::{CommandOutput, MEMBER, Shell, run_user_command},
+    upgrade::{AccessError, progress::ProgressFile},
 };
 use futures_util::{
     FutureExt,
@@ -27,11 +27,10 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     pin::pin,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use stead_incus::Client;
 use stead_model::{Failure, FailureKind};
-use stead_os::{PathError, chain};
+use stead_os::{PathError, poll::Poller};
 use stead_placement::snapshot::MemberName;
 use tokio::time::timeout;
 
@@ -109,7 +108,7 @@ pub enum EngineUpgradeError {
     #[error(transparent)]
     Progress(#[from] PathError),
     #[error("cannot query the cluster: {0}")]
-    Query(String),
+    Query(#[from] AccessError),
 }
 
 impl Failure for EngineUpgradeError {
@@ -168,17 +167,16 @@ impl std::fmt::Debug for Context<'_> {
     }
 }
 
-async fn observe(context: Context<'_>) -> Result<Observed, EngineUpgradeError> {
-    let query_failed = |e: stead_incus::Error| EngineUpgradeError::Query(chain(&e));
-    let health = context.world.health().await.map_err(EngineUpgradeError::Query)?;
-    let client = context.world.connect().await.map_err(EngineUpgradeError::Query)?;
-    let server = client.server_info().await.map_err(query_failed)?;
+async fn observe(context: Context<'_>) -> Result<Observed, AccessError> {
+    let health = context.world.health().await?;
+    let client = context.world.connect().await?;
+    let server = client.server_info().await?;
     let members: Vec<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
     Ok(Observed {
         health,
         version: server.environment.server_version.clone(),
-        releases: releases(context.shell, &members).await.map_err(EngineUpgradeError::Query)?,
-        instances: client.instances().await.map_err(query_failed)?,
+        releases: releases(context.shell, &members).await?,
+        instances: client.instances().await?,
         entry_member: MemberName(server.environment.server_name.clone()),
     })
 }
@@ -187,32 +185,36 @@ async fn observe(context: Context<'_>) -> Result<Observed, EngineUpgradeError> {
 async fn releases(
     shell: &dyn Shell,
     members: &[MemberName],
-) -> Result<BTreeMap<MemberName, Release>, String> {
-    let mut last = "there are no members".to_owned();
+) -> Result<BTreeMap<MemberName, Release>, AccessError> {
+    let mut last_error = AccessError::NoMembers;
     for (member, daemon) in detect_all(shell, members).await {
-        let read = async {
-            let daemon = daemon?;
-            let CommandOutput { code, stdout, stderr } =
-                shell.run(&member.0, &daemon.sql(RELEASES_QUERY)).await?;
-            let of = |row: Vec<&str>| {
-                let [name, schema, extensions] = row[..] else { return None };
-                let (schema, extensions) = (schema.parse().ok()?, extensions.parse().ok()?);
-                Some((MemberName(name.to_owned()), Release { schema, extensions }))
-            };
-            let found: BTreeMap<_, _> = table_rows(&stdout).filter_map(of).collect();
-            match code {
-                0 if !found.is_empty() => Ok(found),
-                _ => Err(format!("the database query failed: {}", stderr.trim())),
+        let query = match daemon {
+            Ok(daemon) => daemon.sql(RELEASES_QUERY),
+            Err(reason) => {
+                last_error = AccessError::Daemon { member, reason };
+                continue;
             }
         };
         // A member that is waiting for the others never responds.
-        match timeout(QUERY_TIMEOUT, read).await {
-            Ok(Ok(found)) => return Ok(found),
-            Ok(Err(reason)) => last = format!("{member}: {reason}"),
-            Err(_) => last = format!("{member}: the database query timed out"),
-        }
+        let output = timeout(QUERY_TIMEOUT, shell.run(&member.0, &query)).await;
+        last_error = match output {
+            Ok(Ok(CommandOutput { code, stdout, stderr })) => {
+                let found: BTreeMap<_, _> = table_rows(&stdout).filter_map(parse_release).collect();
+                if code == 0 && !found.is_empty() {
+                    return Ok(found);
+                }
+                AccessError::Query { member, stderr: stderr.trim().to_owned() }
+            }
+            Ok(Err(reason)) => AccessError::Command { member, reason },
+            Err(_) => AccessError::QueryTimeout(member),
+        };
     }
-    Err(last)
+    Err(last_error)
+}
+
+fn parse_release(row: Vec<&str>) -> Option<(MemberName, Release)> {
+    let [name, schema, extensions] = row[..] else { return None };
+    Some((name.into(), Release { schema: schema.parse().ok()?, extensions: extensions.parse().ok()? }))
 }
 
 /// Observes a cluster and plans the upgrade of its engine.
@@ -226,7 +228,8 @@ pub async fn upgrade(
     options: &UpgradeOptions,
     restart: bool,
 ) -> Result<Report, EngineUpgradeError> {
-    let file = ProgressFile::take(context.progress)?;
+    let file = ProgressFile::<Progress>::new(context.progress.to_owned());
+    let _lock = file.lock()?;
     let saved = file.read()?.filter(|_| !restart);
     let is_new = saved.is_none();
     let mut progress = match saved {
@@ -368,9 +371,14 @@ async fn run_step<'a>(
                     }
                 }
                 InstallMethod::Command { line } => run_on_all(context.shell, members, line).await,
-                InstallMethod::Image { name } => {
-                    context.world.boot_image_on_all(members, name).await.err().into_iter().collect()
-                }
+                InstallMethod::Image { name } => context
+                    .world
+                    .boot_image_on_all(members, name)
+                    .await
+                    .err()
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
             };
             let reason = failed.join("; ");
             // After a partial failure, keep going: the upgraded members may already be waiting for the rest.
@@ -404,7 +412,7 @@ fn check_lag(manifest: &Manifest) -> Result<(), EngineUpgradeError> {
 async fn run_on_all(shell: &dyn Shell, members: &[MemberName], line: &str) -> Vec<String> {
     let results = members.iter().map(|member| async move {
         let line = line.replace(MEMBER, &member.0);
-        run_on_member(shell, member, &line).await.err().map(|reason| format!("{member}: {reason}"))
+        run_user_command(shell, &member.0, &line).await.err().map(|reason| format!("{member}: {reason}"))
     });
     join_all(results).await.into_iter().flatten().collect()
 }
@@ -417,35 +425,32 @@ async fn wait_for_canary(
     progress: &Progress,
 ) -> Result<(), EngineUpgradeError> {
     let others: Vec<MemberName> = progress.releases.keys().filter(|m| *m != member).cloned().collect();
-    let began = Instant::now();
+    let poller = Poller::new(context.timeout, POLL_INTERVAL);
     loop {
         let (reason, is_responding) = match releases(context.shell, &others).await {
             Ok(now) if now.get(member) > progress.releases.get(member) => return Ok(()),
             Ok(_) => match version_of(context.world, member).await {
                 Ok(version) if version != progress.from => return Ok(()),
                 Ok(_) => (String::new(), true),
-                Err(reason) => (reason, false),
+                Err(e) => (e.to_string(), false),
             },
-            Err(reason) => (reason, false),
+            Err(e) => (e.to_string(), false),
         };
-        if is_responding && began.elapsed() > UNCHANGED_TIMEOUT {
+        if is_responding && poller.elapsed() > UNCHANGED_TIMEOUT {
             return Err(EngineUpgradeError::Unchanged {
                 member: member.clone(),
                 version: progress.from.clone(),
             });
         }
-        if began.elapsed() > context.timeout {
+        if !poller.wait().await {
             let (member, after_s) = (member.clone(), context.timeout.as_secs());
             return Err(EngineUpgradeError::CanaryFailed { member, after_s, reason });
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn version_of(world: &dyn World, member: &MemberName) -> Result<String, String> {
-    let client = world.connect().await?;
-    let server = client.server_of(&member.0).await.map_err(|e| chain(&e))?;
-    Ok(server.environment.server_version)
+async fn version_of(world: &dyn World, member: &MemberName) -> Result<String, AccessError> {
+    Ok(world.connect().await?.server_of(&member.0).await?.environment.server_version)
 }
 
 /// Waits until all members are healthy on the new version, giving up on missing members if that is allowed.
@@ -454,58 +459,77 @@ async fn wait_for_all(
     members: &[MemberName],
     progress: &Progress,
 ) -> Result<Completion, EngineUpgradeError> {
-    let began = Instant::now();
+    let poller = Poller::new(context.timeout, POLL_INTERVAL);
     let (mut last_reason, mut abandoned) = (String::new(), Vec::new());
     loop {
         let reason = match common_version(context.world, members, &abandoned).await {
             Ok(version) if version != progress.from => {
                 return Ok(Completion { version, remaining: abandoned });
             }
-            Ok(version) if began.elapsed() > UNCHANGED_TIMEOUT => {
+            Ok(version) if poller.elapsed() > UNCHANGED_TIMEOUT => {
                 let member = members.first().cloned().unwrap_or_else(|| MemberName(String::new()));
                 return Err(EngineUpgradeError::Unchanged { member, version });
             }
             Ok(version) => format!("the members still report {version}"),
-            Err(reason) => reason,
+            Err(not_ready) => not_ready.to_string(),
         };
-        if abandoned.is_empty() && context.give_up_after.is_some_and(|limit| began.elapsed() >= limit) {
+        if abandoned.is_empty() && context.give_up_after.is_some_and(|limit| poller.elapsed() >= limit) {
             abandoned = give_up_on_missing(context, members).await?;
-        }
-        if began.elapsed() > context.timeout {
-            return Err(EngineUpgradeError::Unhealthy { after_s: context.timeout.as_secs(), reason });
         }
         if last_reason != reason {
             (context.emit)(Event::Waiting(reason.clone()));
             last_reason = reason;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if !poller.wait().await {
+            return Err(EngineUpgradeError::Unhealthy {
+                after_s: context.timeout.as_secs(),
+                reason: last_reason,
+            });
+        }
     }
 }
 
-/// Returns the version that all members except `abandoned` report, or the reason why they are not ready.
+/// The reason why the members do not agree on a version yet.
+#[derive(Debug, thiserror::Error)]
+enum NotReady {
+    #[error(transparent)]
+    Cluster(#[from] AccessError),
+    #[error("{member}: {reason}")]
+    Member { member: MemberName, reason: AccessError },
+    #[error("{member} is {status}")]
+    Status { member: MemberName, status: String },
+    #[error("the cluster does not list {0}")]
+    NotListed(MemberName),
+    #[error("{member} runs {version}, but other members run {others}")]
+    Differs { member: MemberName, version: String, others: String },
+    #[error("no member remains")]
+    NoMember,
+}
+
+/// Returns the version that all members except `abandoned` report.
 async fn common_version(
     world: &dyn World,
     members: &[MemberName],
     abandoned: &[MemberName],
-) -> Result<String, String> {
-    let client: Client = world.connect().await?;
-    let listed = client.members().await.map_err(|e| chain(&e))?;
-    let mut version = None;
-    for member in members.iter().filter(|m| !abandoned.contains(m)) {
-        let found = listed.iter().find(|m| m.server_name == member.0);
-        match found.map(|m| m.status.as_str()) {
+) -> Result<String, NotReady> {
+    let client = world.connect().await?;
+    let listed = client.members().await.map_err(AccessError::from)?;
+    let mut common = None;
+    for member in members.iter().filter(|m| !abandoned.contains(m)).cloned() {
+        match listed.iter().find(|m| m.server_name == member.0).map(|m| m.status.as_str()) {
             Some("Online" | "Evacuated") => {}
-            Some(status) => return Err(format!("{member} is {}", status.to_lowercase())),
-            None => return Err(format!("the cluster does not list {member}")),
+            Some(status) => return Err(NotReady::Status { member, status: status.to_lowercase() }),
+            None => return Err(NotReady::NotListed(member)),
         }
-        let server = client.server_of(&member.0).await.map_err(|e| format!("{member}: {}", chain(&e)))?;
-        let member_version = server.environment.server_version;
-        let first = version.get_or_insert_with(|| member_version.clone());
-        if *first != member_version {
-            return Err(format!("{member} runs {member_version}, but other members run {first}"));
+        let server = client.server_of(&member.0).await;
+        let server = server.map_err(|e| NotReady::Member { member: member.clone(), reason: e.into() })?;
+        let version = server.environment.server_version;
+        let others = common.get_or_insert_with(|| version.clone());
+        if *others != version {
+            return Err(NotReady::Differs { member, version, others: others.clone() });
         }
     }
-    version.ok_or_else(|| "no member remains".to_owned())
+    common.ok_or(NotReady::NoMember)
 }
 
 /// Records the new version for members whose hosts are unreachable, so that the others stop waiting. Returns those
@@ -516,7 +540,7 @@ async fn common_version(
 async fn give_up_on_missing(
     context: Context<'_>,
     members: &[MemberName],
-) -> Result<Vec<MemberName>, EngineUpgradeError> {
+) -> Result<Vec<MemberName>, AccessError> {
     let found = detect_all(context.shell, members).await;
     let lost: Vec<MemberName> = found.iter().filter(|(_, d)| d.is_err()).map(|(m, _)| m.clone()).collect();
     let reachable = found.iter().find_map(|(member, daemon)| Some((member, daemon.as_ref().ok()?)));
@@ -528,9 +552,10 @@ async fn give_up_on_missing(
         sql_list(lost.iter().map(|member| member.0.as_str()))
     );
     for argv in [daemon.patch(&query)].into_iter().chain(daemon.restart()) {
-        let output = context.shell.run(&through.0, &argv).await.map_err(EngineUpgradeError::Query)?;
+        let failed = |reason| AccessError::Command { member: through.clone(), reason };
+        let output = context.shell.run(&through.0, &argv).await?;
         if output.code != 0 {
-            return Err(EngineUpgradeError::Query(format!("{through}: {}", output.stderr.trim())));
+            return Err(failed(output.script_error("the command")));
         }
     }
     Ok(lost)

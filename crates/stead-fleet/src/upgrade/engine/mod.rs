@@ -6,12 +6,12 @@
 //!
 //! The new version is installed by a user's command or by booting a Stead image ([`World`]).
 
-pub mod apply;
-pub mod outage;
-pub mod plan;
-pub mod progress;
+mod apply;
+mod outage;
+mod plan;
+mod progress;
 
-pub use apply::{Context, EngineUpgradeError, Event, Report, upgrade};
-pub use plan::{Plan, UpgradeOptions};
+pub use apply::{Context, EngineUpgradeError, Event, Report, plan, upgrade};
+pub use plan::{InstallMethod, Plan, UpgradeOptions, join_names};
 
-use crate::upgrade::World;
+use super::World;

@@ -216,7 +216,12 @@ fn obstacles(observed: &Observed, plan: &Plan, ahead: &[MemberName]) -> Vec<Stri
         if let Step::Stage { members, line }
         | Step::Switch { members, method: InstallMethod::Command { line } } = step
         {
-            found.extend(members.iter().filter_map(|member| check_substitution(line, &member.0).err()));
+            found.extend(
+                members
+                    .iter()
+                    .filter_map(|member| check_substitution(line, &member.0).err())
+                    .map(|e| e.to_string()),
+            );
         }
     }
     if plan.reboots() {

@@ -1,17 +1,9 @@
-//! The saved progress of an engine upgrade. It is kept on this host because the cluster's API is unavailable during the
-//! upgrade.
+//! The saved progress of an engine upgrade.
 
 use super::plan::{Release, Step, UpgradeOptions};
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
-use stead_files::Durability;
+use std::{collections::BTreeMap, path::PathBuf};
 use stead_model::format::{Format, Stored};
-use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,40 +25,4 @@ pub struct Progress {
 
 impl Stored for Progress {
     const FORMAT: Format = Format::new("engine upgrade progress");
-}
-
-#[derive(Debug)]
-pub struct ProgressFile {
-    path: PathBuf,
-    _held: stead_files::Lock,
-}
-
-/// Returns whether there is an unfinished upgrade.
-pub fn is_in_progress(path: &Path) -> bool {
-    path.exists()
-}
-
-impl ProgressFile {
-    pub fn take(path: &Path) -> Result<Self, PathError> {
-        let parent = path.parent().unwrap_or(Path::new("."));
-        stead_files::private_dir(parent).at("create directory", parent)?;
-        let lock = path.with_extension("lock");
-        let held = stead_files::Lock::take(&lock, Duration::ZERO).at("lock", &lock)?;
-        let busy = || {
-            io::Error::new(io::ErrorKind::ResourceBusy, "another engine upgrade of this cluster is running")
-        };
-        Ok(Self { path: path.to_owned(), _held: held.ok_or_else(busy).at("lock", &lock)? })
-    }
-    pub fn read(&self) -> Result<Option<Progress>, PathError> {
-        stead_files::read_json(&self.path).at("read", &self.path)
-    }
-    pub fn write(&self, progress: &Progress) -> Result<(), PathError> {
-        stead_files::write_json(&self.path, progress, Durability::Durable).at("write", &self.path)
-    }
-    pub fn remove(&self) -> Result<(), PathError> {
-        match fs::remove_file(&self.path) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed.at("remove", &self.path),
-        }
-    }
 }

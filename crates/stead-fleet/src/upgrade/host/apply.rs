@@ -7,23 +7,25 @@
 use super::{
     kernel::{HostKernels, QUERY},
     plan::{Observed, Plan, Step, Turn, UpgradeOptions, blockers, not_ready_reason, quorum_risk},
-    progress::{Progress, ProgressFile},
+    progress,
+    progress::Progress,
 };
 use crate::{
     maintenance::{evacuation, evacuation::EvacuationError},
     rebalance,
     rebalance::{Clock, Request, StartWindow},
-    shell::{Shell, check_substitution},
-    upgrade::World,
+    shell::{Shell, check_substitution, run_user_command},
+    upgrade::{AccessError, World, progress::ProgressFile},
 };
 use std::{
     collections::BTreeMap,
-    process::Stdio,
-    time::{Duration, Instant},
+    io,
+    process::{ExitStatus, Stdio},
+    time::Duration,
 };
-use stead_incus::{Error, Feature};
+use stead_incus::Feature;
 use stead_model::{Failure, FailureKind};
-use stead_os::PathError;
+use stead_os::{PathError, poll::Poller};
 use stead_placement::snapshot::{InstanceId, MemberName};
 use tokio::sync::watch;
 
@@ -74,7 +76,7 @@ pub enum UpgradeError {
     #[error(transparent)]
     Progress(#[from] PathError),
     #[error("cannot query the cluster: {0}")]
-    Query(String),
+    Query(#[from] AccessError),
 }
 
 impl Failure for UpgradeError {
@@ -132,7 +134,7 @@ impl std::fmt::Debug for Context<'_> {
 
 /// Observes the cluster and plans the upgrade of its hosts.
 pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan, UpgradeError> {
-    let health = context.world.health().await.map_err(UpgradeError::Query)?;
+    let health = context.world.health().await?;
     if let Some(unknown) = options.members.iter().find(|m| health.member(&m.0).is_none()) {
         return Err(EvacuationError::NoMember(unknown.clone()).into());
     }
@@ -145,7 +147,7 @@ pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan
         let checked = lines.try_for_each(|line| check_substitution(line, &m.name));
         checked.map_err(|reason| UpgradeError::Unsafe {
             member: MemberName(m.name.clone()),
-            obstacles: vec![reason],
+            obstacles: vec![reason.to_string()],
         })?;
     }
     let (mut kernels, mut evacuations) = (BTreeMap::new(), BTreeMap::new());
@@ -169,10 +171,9 @@ pub async fn plan(context: Context<'_>, options: &UpgradeOptions) -> Result<Plan
     Ok(Plan::new(&Observed { health, kernels, evacuations, unfinished }, options))
 }
 
-async fn progress_file(context: Context<'_>) -> Result<ProgressFile, UpgradeError> {
-    let server =
-        context.request.client.server_info().await.map_err(|e| UpgradeError::Query(stead_os::chain(&e)))?;
-    Ok(ProgressFile::new(context.request.journals, &server.environment.certificate_fingerprint))
+async fn progress_file(context: Context<'_>) -> Result<ProgressFile<Progress>, UpgradeError> {
+    let server = context.request.client.server_info().await.map_err(AccessError::from)?;
+    Ok(progress::file(context.request.journals, &server.environment.certificate_fingerprint))
 }
 
 async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<HostKernels> {
@@ -248,28 +249,38 @@ pub async fn upgrade(
 
 /// Returns whether a member that this upgrade evacuated is back in service, for example after `stead fleet restore`.
 async fn is_restored(context: Context<'_>, member: &MemberName) -> Result<bool, UpgradeError> {
-    let listed =
-        async || context.world.connect().await?.member(&member.0).await.map_err(|e| stead_os::chain(&e));
+    let listed = async || Ok(context.world.connect().await?.member(&member.0).await?);
     Ok(retry(context, member, listed).await?.value.status != "Evacuated")
 }
 
-/// Waits until the cluster would keep its quorum without `member`. Another member may have failed since the turn
-/// started.
-async fn wait_for_spare_quorum(context: Context<'_>, member: &MemberName) -> Result<(), String> {
-    let began = Instant::now();
-    let mut last_reason = String::new();
+/// Polls until `obstacle` returns `None`, and reports each new reason for waiting. Returns the last reason on a timeout.
+async fn wait_while(
+    context: Context<'_>,
+    member: &MemberName,
+    obstacle: impl AsyncFn() -> Option<String>,
+) -> Option<String> {
+    let poller = Poller::new(context.timeout, POLL_INTERVAL);
+    let mut reported = String::new();
     loop {
-        let reason = context.world.health().await.map_or_else(Some, |health| quorum_risk(&health, member));
-        let Some(reason) = reason else { return Ok(()) };
-        if began.elapsed() > context.timeout {
-            return Err(reason);
-        }
-        if last_reason != reason {
+        let reason = obstacle().await?;
+        if reported != reason {
             (context.emit)(Event::Waiting(member.clone(), reason.clone()));
-            last_reason = reason;
+            reported = reason;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if !poller.wait().await {
+            return Some(reported);
+        }
     }
+}
+
+/// Waits until the cluster would keep its quorum without `member`. Another member may have failed since the turn
+/// started. Returns the remaining risk on a timeout.
+async fn wait_for_spare_quorum(context: Context<'_>, member: &MemberName) -> Option<String> {
+    let risk = async || match context.world.health().await {
+        Ok(health) => quorum_risk(&health, member),
+        Err(e) => Some(e.to_string()),
+    };
+    wait_while(context, member, risk).await
 }
 
 /// Runs the safety checks before a turn and returns the number of voters. Retries briefly to ride out an election or a
@@ -281,8 +292,8 @@ async fn check_before_turn(
 ) -> Result<usize, UpgradeError> {
     let mut tries = 0;
     loop {
-        let health = context.world.health().await.map_err(UpgradeError::Query)?;
-        let client = context.world.connect().await.map_err(UpgradeError::Query)?;
+        let health = context.world.health().await?;
+        let client = context.world.connect().await?;
         let request = Request { client: &client, ..context.request };
         let evacuation = evacuation::plan_evacuation(request, member, context.clock, &|_| {}).await;
         let evacuation = match evacuation {
@@ -314,7 +325,7 @@ async fn check_before_turn(
 async fn take_turn(
     context: Context<'_>,
     turn: &Turn,
-    file: &ProgressFile,
+    file: &ProgressFile<Progress>,
     progress: &mut Progress,
     report: &mut Report,
 ) -> Result<(), UpgradeError> {
@@ -323,19 +334,29 @@ async fn take_turn(
         let failed = |reason| UpgradeError::Step { member: member.clone(), step: step.clone(), reason };
         if step.is_disruptive() {
             file.write(progress)?;
-            wait_for_spare_quorum(context, member).await.map_err(failed)?;
+            if let Some(risk) = wait_for_spare_quorum(context, member).await {
+                return Err(failed(risk));
+            }
         }
         if *step == Step::Reboot && progress.boot_id.is_none() {
-            progress.boot_id = Some(context.world.boot_id(&member.0).await.map_err(failed)?);
+            progress.boot_id =
+                Some(context.world.boot_id(&member.0).await.map_err(|e| failed(e.to_string()))?);
         }
         file.write(progress)?;
         (context.emit)(Event::StepStarted(member.clone(), step.clone()));
         match step {
-            Step::Hook { command } => run_locally(command).await.map_err(failed)?,
-            Step::Run { command } => {
-                run_on_member(context.request.shell, member, command).await.map_err(failed)?
+            Step::Hook { command } => {
+                let status = run_locally(command).await.map_err(|e| failed(e.to_string()))?;
+                if !status.success() {
+                    return Err(failed(status.to_string()));
+                }
             }
-            Step::BootImage { image } => context.world.boot_image(&member.0, image).await.map_err(failed)?,
+            Step::Run { command } => run_user_command(context.request.shell, &member.0, command)
+                .await
+                .map_err(|e| failed(e.to_string()))?,
+            Step::BootImage { image } => {
+                context.world.boot_image(&member.0, image).await.map_err(|e| failed(e.to_string()))?
+            }
             Step::Reboot => reboot(context, member, progress.boot_id.as_deref().unwrap_or_default()).await?,
             Step::Await => wait_until_healthy(context, member, progress.voters).await?,
             Step::Evacuate | Step::Restore => {
@@ -377,35 +398,17 @@ async fn take_turn(
 }
 
 /// Runs a shell command on this host with inherited stdout and stderr.
-async fn run_locally(command: &str) -> Result<(), String> {
+async fn run_locally(command: &str) -> io::Result<ExitStatus> {
+    // The command is not logged, because it may contain secrets.
+    tracing::debug!("running a hook with sh");
     let mut shell = tokio::process::Command::new("sh");
     stead_os::command::share_ctrl_c(shell.as_std_mut());
-    let ended = shell.arg("-c").arg(command).stdin(Stdio::null()).kill_on_drop(true).status().await;
-    match ended {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(status.to_string()),
-        Err(e) => Err(e.to_string()),
-    }
-}
-
-/// Runs a shell command on a member's host.
-pub(crate) async fn run_on_member(
-    shell: &dyn Shell,
-    member: &MemberName,
-    command: &str,
-) -> Result<(), String> {
-    let argv = ["sh", "-c", command].map(str::to_owned);
-    let output = shell.run(&member.0, &argv).await?;
-    let last = |text: &str| text.lines().rfind(|l| !l.trim().is_empty()).unwrap_or_default().to_owned();
-    match output.code {
-        0 => Ok(()),
-        code => Err(format!("exit code {code}: {}", last(&format!("{}\n{}", output.stdout, output.stderr)))),
-    }
+    shell.arg("-c").arg(command).stdin(Stdio::null()).kill_on_drop(true).status().await
 }
 
 /// Reboots a host unless its boot ID already differs from `before`, and waits until it has booted.
 async fn reboot(context: Context<'_>, member: &MemberName, before: &str) -> Result<(), UpgradeError> {
-    let began = Instant::now();
+    let poller = Poller::new(context.timeout, POLL_INTERVAL);
     let has_rebooted = async || context.world.boot_id(&member.0).await.is_ok_and(|now| now != before);
     let mut detail = String::new();
     if !has_rebooted().await
@@ -415,15 +418,13 @@ async fn reboot(context: Context<'_>, member: &MemberName, before: &str) -> Resu
         detail = format!(": {reason}");
     }
     while !has_rebooted().await {
-        if began.elapsed() > context.timeout {
-            let (member, after_s) = (member.clone(), context.timeout.as_secs());
-            return Err(UpgradeError::Unhealthy {
+        if !poller.wait().await {
+            return Err(unhealthy(
+                context,
                 member,
-                after_s,
-                reason: format!("its host has not come back from the reboot{detail}"),
-            });
+                format!("its host has not come back from the reboot{detail}"),
+            ));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -434,43 +435,30 @@ async fn wait_until_healthy(
     member: &MemberName,
     voters: usize,
 ) -> Result<(), UpgradeError> {
-    let began = Instant::now();
-    let mut last_reason = String::new();
-    loop {
-        let missing = match context.world.health().await {
-            Ok(health) => not_ready_reason(&health, member, voters),
-            Err(reason) => Some(reason),
-        };
-        let missing = match missing {
-            None => check_database_access(context, member).await.err(),
-            missing => missing,
-        };
-        let Some(reason) = missing else { return Ok(()) };
-        if began.elapsed() > context.timeout {
-            return Err(UpgradeError::Unhealthy {
-                member: member.clone(),
-                after_s: context.timeout.as_secs(),
-                reason,
-            });
-        }
-        if last_reason != reason {
-            (context.emit)(Event::Waiting(member.clone(), reason.clone()));
-            last_reason = reason;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let not_ready = async || match context.world.health().await {
+        Ok(health) => match not_ready_reason(&health, member, voters) {
+            None => check_database_access(context, member).await.err().map(|e| e.to_string()),
+            reason => reason,
+        },
+        Err(e) => Some(e.to_string()),
+    };
+    wait_while(context, member, not_ready)
+        .await
+        .map_or(Ok(()), |reason| Err(unhealthy(context, member, reason)))
+}
+
+fn unhealthy(context: Context<'_>, member: &MemberName, reason: String) -> UpgradeError {
+    UpgradeError::Unhealthy { member: member.clone(), after_s: context.timeout.as_secs(), reason }
 }
 
 /// Sends the member a request that needs the cluster's database.
-async fn check_database_access(context: Context<'_>, member: &MemberName) -> Result<(), String> {
+async fn check_database_access(context: Context<'_>, member: &MemberName) -> Result<(), AccessError> {
     let client = context.world.connect().await?;
-    let request = async {
-        match client.has(Feature::MemberState).await? {
-            true => client.member_state(&member.0).await.map(drop),
-            false => client.resources(Some(&member.0)).await.map(drop),
-        }
-    };
-    request.await.map_err(|e: Error| stead_os::chain(&e))
+    match client.has(Feature::MemberState).await? {
+        true => drop(client.member_state(&member.0).await?),
+        false => drop(client.resources(Some(&member.0)).await?),
+    }
+    Ok(())
 }
 
 /// Retries a cluster request until the timeout, since the member that was handling requests may be the one that is
@@ -478,20 +466,13 @@ async fn check_database_access(context: Context<'_>, member: &MemberName) -> Res
 async fn retry<T>(
     context: Context<'_>,
     member: &MemberName,
-    request: impl AsyncFn() -> Result<T, String>,
+    request: impl AsyncFn() -> Result<T, AccessError>,
 ) -> Result<T, UpgradeError> {
-    let began = Instant::now();
+    let poller = Poller::new(context.timeout, POLL_INTERVAL);
     loop {
-        match request().await {
-            Ok(answer) => return Ok(answer),
-            Err(reason) if began.elapsed() > context.timeout => {
-                return Err(UpgradeError::Unhealthy {
-                    member: member.clone(),
-                    after_s: context.timeout.as_secs(),
-                    reason,
-                });
-            }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+        let result = request().await;
+        if result.is_ok() || !poller.wait().await {
+            return result.map_err(|e| unhealthy(context, member, e.to_string()));
         }
     }
 }

@@ -1,6 +1,10 @@
 //! Upgrades or reboots the hosts of a cluster one member at a time, evacuating each member first.
 
-pub mod apply;
+mod apply;
 pub mod kernel;
-pub mod plan;
-pub mod progress;
+mod plan;
+mod progress;
+
+pub use apply::{Context, Event, Report, UpgradeError, plan, upgrade};
+pub use plan::{Plan, Step, UpgradeOptions};
+pub use progress::member_in_downtime;

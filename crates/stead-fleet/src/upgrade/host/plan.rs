@@ -329,10 +329,10 @@ mod tests {
         let stuck = Evacuation::example("b", &[("db", Disposition::Unmovable)]);
         observed.evacuations.insert("b".into(), stuck);
         insta::assert_snapshot!(Plan::new(&observed, &options), @r"
-            1. b: run `page off b` here, evacuate, run `apt-get -y dist-upgrade` there, reboot, wait until it is well, restore, run `page on b` here
-               but db runs and cannot be moved: it is tied to its member
-            2. c: run `page off c` here, evacuate, run `apt-get -y dist-upgrade` there, reboot, wait until it is well, restore, run `page on c` here
-            3. a: run `page off a` here, evacuate, run `apt-get -y dist-upgrade` there, reboot, wait until it is well, restore, run `page on a` here
+            1. b: run `page off b` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on b` locally
+               blocked: db is running and cannot be moved: it is tied to its member
+            2. c: run `page off c` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on c` locally
+            3. a: run `page off a` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on a` locally
             ");
     }
 
@@ -345,9 +345,9 @@ mod tests {
             BTreeMap::from([("a".into(), kernels("6.1.0-13")), ("b".into(), kernels("6.1.0-9"))]);
         let options = UpgradeOptions { reboot: true, only_needed: true, ..UpgradeOptions::default() };
         insta::assert_snapshot!(Plan::new(&observed, &options), @r"
-            1. a: evacuate, reboot, wait until it is well, restore
-            b stays as it is: it runs 6.1.0-9, and no newer kernel is installed
-            c stays as it is: its kernels are unknown, because no program can be run there
+            1. a: evacuate, reboot, wait until healthy, restore
+            b is skipped: it runs 6.1.0-9, and no newer kernel is installed
+            c is skipped: its kernels cannot be inspected without shell access
             ");
     }
 
@@ -357,8 +357,8 @@ mod tests {
         members[2].2 = ApiState::Silent;
         let gate = |members: &[_], name: &str| blockers(&health(members), &name.into(), None, false);
         insta::assert_snapshot!(gate(&members, "b").join("\n"), @r"
-            c does not answer
-            without b, 1 of 3 voters would answer, and the cluster's database needs 2
+            c is unreachable
+            without b, only 1 of 3 voters would be available, but the quorum is 2
             ");
         assert_eq!(gate(&members, "c"), ["c is unreachable"]);
         let with_spare = [&THREE[..], &[("d", Role::None, ApiState::Ready)]].concat();

@@ -1,14 +1,10 @@
 //! The saved progress of a host upgrade. It is written before each step so that an interrupted upgrade can resume.
 
 use super::plan::{Step, Turn, UpgradeOptions};
+use crate::upgrade::progress::ProgressFile;
 use serde::{Deserialize, Serialize};
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
-use stead_files::Durability;
+use std::{fs, path::Path};
 use stead_model::format::{Format, Stored};
-use stead_os::{PathContext, PathError};
 use stead_placement::snapshot::MemberName;
 
 /// File name extension of a progress file.
@@ -41,7 +37,8 @@ impl Stored for Progress {
 pub fn member_in_downtime(directory: &Path, options: &UpgradeOptions) -> Option<MemberName> {
     let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     files.filter(|path| path.extension().is_some_and(|e| e == EXTENSION)).find_map(|path| {
-        let saved = ProgressFile(path).read().ok()?.filter(|saved| saved.options == *options)?;
+        let saved =
+            ProgressFile::<Progress>::new(path).read().ok()?.filter(|saved| saved.options == *options)?;
         let turn = saved.turns.into_iter().next()?;
         turn.steps
             .get(saved.step)
@@ -50,23 +47,7 @@ pub fn member_in_downtime(directory: &Path, options: &UpgradeOptions) -> Option<
     })
 }
 
-#[derive(Debug, Clone)]
-pub struct ProgressFile(PathBuf);
-
-impl ProgressFile {
-    pub fn new(directory: &Path, cluster: &str) -> Self {
-        Self(directory.join(format!("{cluster}.{EXTENSION}")))
-    }
-    pub fn read(&self) -> Result<Option<Progress>, PathError> {
-        stead_files::read_json(&self.0).at("read", &self.0)
-    }
-    pub fn write(&self, progress: &Progress) -> Result<(), PathError> {
-        stead_files::write_json(&self.0, progress, Durability::Durable).at("write", &self.0)
-    }
-    pub fn remove(&self) -> Result<(), PathError> {
-        match fs::remove_file(&self.0) {
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            removed => removed.at("remove", &self.0),
-        }
-    }
+/// Returns the progress file of the cluster with the fingerprint `cluster`.
+pub(super) fn file(directory: &Path, cluster: &str) -> ProgressFile<Progress> {
+    ProgressFile::new(directory.join(format!("{cluster}.{EXTENSION}")))
 }

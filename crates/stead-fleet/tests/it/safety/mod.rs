@@ -12,10 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_fleet::{
-    facts,
-    facts::GatherOptions,
     instance::power::Power,
     maintenance::repair::find_leftovers,
+    observe,
+    observe::GatherOptions,
     plan::{ObserveOptions, for_cluster, goal::Goal},
     rebalance::{
         Event, Executor, Limits, Outcome, OutsideWindow, RebalanceError, Report, Request, StartWindow,
@@ -148,7 +148,7 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
     let report = report.unwrap();
     assert_eq!(report.plan.moves, []);
     let messages: Vec<String> = report.plan.report.refusals.iter().map(ToString::to_string).collect();
-    assert!(messages[0].contains("disk extra is the volume data in the local pool default"), "{messages:?}");
+    assert!(messages[0].contains("disk extra uses volume data in local pool default"), "{messages:?}");
     assert!(messages[1].contains("node2, node3: has no interface br7"), "{messages:?}");
     assert!(
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
@@ -240,7 +240,7 @@ async fn member_with_a_leftover_volume_is_avoided() {
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert!(summary.is_success(), "{summary:?}");
     assert_eq!(placement_of(&fake, "c0"), ("node3".into(), "Running".into()));
-    let found = facts::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
+    let found = observe::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
     let found = find_leftovers(&found, &Journal::peek(dir.path(), "").unwrap(), Dialect::Incus);
     assert_eq!((found.len(), found[0].member.0.as_str(), found[0].recorded), (1, "node2", true));
 
@@ -255,7 +255,7 @@ async fn member_with_a_leftover_volume_is_avoided() {
     assert!(place != first && place != "node1" && status == "Running", "{place} {status}");
     let state = Journal::peek(dir.path(), "").unwrap();
     assert_eq!(state.rejections[0].member.0, first);
-    let facts = facts::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
+    let facts = observe::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
     assert!(!find_leftovers(&facts, &state, Dialect::Incus)[0].recorded);
 
     // Every target has a leftover: the instance keeps running, and the next run does not stop it again.
@@ -522,7 +522,7 @@ async fn plan_avoids_an_offline_member() {
     assert!(!plan.moves.is_empty() && plan.moves.iter().all(|m| m.to.0 == "node2"), "{plan:?}");
     assert_eq!(plan.report.violations, []);
     let messages: Vec<String> = plan.report.findings.iter().map(ToString::to_string).collect();
-    assert_eq!(messages, ["node3 is offline: its instance stays, and is not counted"]);
+    assert_eq!(messages, ["node3 is offline, so its instance is neither moved nor counted"]);
 }
 
 #[tokio::test]

@@ -1,10 +1,13 @@
 //! `stead fleet evacuate`.
 
-use super::rebalance::{note_cleanup, result};
+use super::{
+    rebalance::{note_cleanup, print_events, result},
+    session::{MoveArgs, clock},
+};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::{MoveArgs, clock, print_events},
+    fleet_view::copies,
     output,
 };
 use clap::Args;
@@ -77,7 +80,7 @@ pub fn table(planned: &Evacuation) -> String {
         let rows: Vec<Vec<String>> = planned
             .moves
             .iter()
-            .map(|m| vec![m.instance.to_string(), m.from.to_string(), m.to.to_string(), super::copies(m)])
+            .map(|m| vec![m.instance.to_string(), m.from.to_string(), m.to.to_string(), copies(m)])
             .collect();
         text += &output::table(&["INSTANCE", "FROM", "TO", "COPIES"], &rows);
     }

@@ -1,6 +1,6 @@
 //! `stead fleet health`.
 
-use super::{Target, directory};
+use super::Target;
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -10,11 +10,7 @@ use crate::{
 use clap::Args;
 use jiff::Zoned;
 use std::time::Duration;
-use stead_fleet::{
-    health::{Health as Found, Level, MemberHealth, ProbeOptions, evaluate, format_date, metrics, probe},
-    shell::{NoShell, Shell},
-};
-use stead_incus::Client;
+use stead_fleet::health::{Health as Found, Level, MemberHealth, format_date, metrics};
 
 const UNKNOWN: &str = "unknown";
 
@@ -47,7 +43,7 @@ impl Run for Health {
         app.block_on(async {
             let mut last: Option<Found> = None;
             loop {
-                let health = current_health(app, &self.target, &self.shell).await?;
+                let health = self.target.health(app, &self.shell).await?;
                 if last.as_ref().is_none_or(|last| has_changed(last, &health)) {
                     self.show(app, &health)?;
                 }
@@ -72,43 +68,6 @@ impl Health {
             }
         }
     }
-}
-
-/// Evaluates a cluster's current health. An unreachable cluster is a result, not an error.
-pub async fn current_health(app: &App, target: &Target, shell: &ShellArgument) -> Result<Found> {
-    let client = match target.any_client(app).await {
-        Ok(client) => Some(client),
-        Err(e) if e.is_bad_input() => return Err(e),
-        Err(_) => None,
-    };
-    let health = check_once(app, target, shell, client.as_ref()).await?;
-    let quorum = health.quorum;
-    if quorum.holds != Some(false) || quorum.answering < quorum.needed {
-        return Ok(health);
-    }
-    // A majority responds but the database does not. That may be an election or an overloaded host, so check once more.
-    let client = target.any_client(app).await.ok();
-    check_once(app, target, shell, client.as_ref()).await
-}
-
-async fn check_once(
-    app: &App,
-    target: &Target,
-    shell: &ShellArgument,
-    client: Option<&Client>,
-) -> Result<Found> {
-    let member_shell: Box<dyn Shell> = match client {
-        Some(client) => shell.resolve(app, target.cluster.as_ref(), client).await?,
-        None => Box::new(NoShell),
-    };
-    let known = target.known_members(app, client).await?;
-    let options = ProbeOptions {
-        client,
-        contact_members: &|known| target.contact_members(app, known),
-        cache_dir: &directory(app),
-        shell: member_shell.as_ref(),
-    };
-    Ok(evaluate(&probe(options, known).await))
 }
 
 /// Returns whether anything other than heartbeat ages and clock offsets has changed.

@@ -14,6 +14,7 @@ mod remotes;
 mod repair;
 mod restore;
 mod scriptlet;
+mod session;
 mod snapshot;
 mod status;
 mod sysctl;
@@ -24,22 +25,23 @@ mod upgrade_engine;
 use crate::{
     cli::{App, Exit, Run, verb_list},
     error::{Error, Result},
+    member_shell::ShellArgument,
 };
 use clap::{Args, ValueHint};
-use futures_util::future::LocalBoxFuture;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
-use stead_cluster::access::client_env;
-use stead_fleet::remote::{RemoteError, Remotes};
-use stead_incus::{
-    Client, Endpoint,
-    quorum::{Contact, Known, KnownMember},
+use stead_cluster::{
+    access::client_env,
+    fleet,
+    fleet::{Hosts, Selector},
 };
-use stead_model::{ClusterName, EngineFacts, RemoteName};
-use stead_placement::{Policy, plan::Move};
+use stead_fleet::{health::Health, remote::Remotes, shell::Shell};
+use stead_incus::Client;
+use stead_model::{ClusterName, RemoteName};
+use stead_placement::Policy;
 
-/// Operate any Incus or LXD cluster: health, rebalancing, placement, upgrades, kernel parameters and images.
+/// Operate any Incus or LXD cluster: health, placement, upgrades and backups.
 #[derive(Debug, Args)]
 pub struct Fleet {
     #[command(subcommand)]
@@ -75,9 +77,9 @@ impl Run for Fleet {
     }
 }
 
-pub use health::current_health as health_now;
 pub use place::LaunchArgs;
 pub use rebalance::text as event_text;
+pub use session::{clock, operator};
 
 /// Selects the cluster.
 #[derive(Debug, Clone, Args, Serialize, Deserialize)]
@@ -119,45 +121,38 @@ impl Target {
         }
     }
 
+    fn resolve<'a>(&self, app: &'a App) -> fleet::Target<'a> {
+        let selector = match (&self.remote, &self.cluster, &self.socket) {
+            (Some(remote), ..) => Selector::Remote(remote.clone()),
+            (_, Some(cluster), _) => Selector::Cluster(cluster.clone()),
+            (.., Some(socket)) => {
+                Selector::Socket { path: app.context.absolute(socket), given: socket.clone() }
+            }
+            _ => Selector::Local,
+        };
+        fleet::Target { host: &app.host, selector }
+    }
+
     /// Connects with unrestricted access. Fails if the remote's certificate is restricted to projects.
     pub async fn client(&self, app: &App) -> Result<Client> {
-        let client = self.any_client(app).await?;
-        if let Some(name) = &self.remote
-            && let Some(projects) = remotes(app).get(name)?.restriction(&client).await?
-        {
-            return Err(RemoteError::Restricted { name: name.clone(), projects }.into());
-        }
-        Ok(client)
+        Ok(self.resolve(app).client().await?)
     }
 
     /// Connects with any access level.
     pub async fn any_client(&self, app: &App) -> Result<Client> {
-        if let Some(name) = &self.remote {
-            return Ok(remotes(app).get(name)?.connect().await?);
+        Ok(self.resolve(app).any_client().await?)
+    }
+
+    async fn health(&self, app: &App, shell: &ShellArgument) -> Result<Health> {
+        Ok(self.resolve(app).health(shell.options(app, self.cluster.as_ref())).await?)
+    }
+
+    fn hosts<'a>(&'a self, app: &'a App, argument: &'a ShellArgument, shell: &'a dyn Shell) -> Hosts<'a> {
+        Hosts {
+            target: self.resolve(app),
+            shell_options: argument.options(app, self.cluster.as_ref()),
+            shell,
         }
-        if let Some(cluster) = &self.cluster {
-            return Ok(client_env::engine_client(&app.host, cluster).await?);
-        }
-        let socket = match &self.socket {
-            Some(socket) => {
-                let path = app.context.absolute(socket);
-                if !path.exists() {
-                    return Err(Error::bad_input(format!("socket {} not found", socket.display())));
-                }
-                path
-            }
-            None => EngineFacts::all()
-                .flat_map(|f| f.sockets)
-                .map(PathBuf::from)
-                .find(|p| p.exists())
-                .ok_or_else(|| {
-                    Error::bad_input_hint(
-                        "no Incus or LXD socket found on this host",
-                        "select a cluster with --remote, --cluster or --socket",
-                    )
-                })?,
-        };
-        Ok(Client::discover(Endpoint::Unix(socket)).await?)
     }
 
     /// Returns a name for this cluster's files that does not require contacting the cluster.
@@ -168,46 +163,6 @@ impl Target {
             (.., Some(socket)) => format!("{}.socket", socket.display()).replace('/', "_"),
             _ => "here.socket".to_owned(),
         }
-    }
-
-    /// Returns the cached list of members.
-    async fn known_members(&self, app: &App, client: Option<&Client>) -> Result<Known> {
-        let cached = |fingerprint: &str| Known::read(&directory(app).join(format!("{fingerprint}.members")));
-        if let Some(name) = &self.remote {
-            let remote = remotes(app).get(name)?;
-            let known = cached(&remote.fingerprint);
-            if !known.members.is_empty() {
-                return Ok(known);
-            }
-            // No member list is cached yet, so use the remote's addresses.
-            let member = |address: String| KnownMember { name: address.clone(), address, votes: false };
-            let members = remote.addresses.into_iter().map(member).collect();
-            return Ok(Known { fingerprint: remote.fingerprint, members });
-        }
-        let server = match client {
-            Some(client) => client.server_info().await.ok(),
-            None => None,
-        };
-        Ok(server.map(|s| cached(&s.environment.certificate_fingerprint)).unwrap_or_default())
-    }
-
-    /// Contacts each member directly. Members of a local cluster are in its network namespace, so `stead-cluster`
-    /// contacts them.
-    fn contact_members<'a>(
-        &'a self,
-        app: &'a App,
-        known: Known,
-    ) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>> {
-        Box::pin(async move {
-            match &self.cluster {
-                Some(cluster) => client_env::probe_members(&app.host, cluster).await.unwrap_or_default(),
-                None => match self.remote.as_ref().map(|name| remotes(app).get(name)) {
-                    None => known.greet().await,
-                    Some(Ok(remote)) if remote.may_probe(&known).await => known.greet().await,
-                    Some(_) => Vec::new(),
-                },
-            }
-        })
     }
 
     /// Awaits a request, but fails early if a local cluster has lost its quorum.
@@ -247,18 +202,4 @@ pub fn directory(app: &App) -> PathBuf {
 
 fn remotes(app: &App) -> Remotes {
     Remotes::of_fleet(&directory(app))
-}
-
-/// Formats the amount of data that a move copies.
-pub fn copies(m: &Move) -> String {
-    match (m.size_mib, m.at_least_mib) {
-        (Some(mib), _) => format!("{mib} MiB"),
-        (None, 0) => "unknown".to_owned(),
-        (None, mib) => format!("at least {mib} MiB"),
-    }
-}
-
-/// Formats parts per million as a ratio, such as `1.25`.
-pub fn ratio(ppm: u64) -> String {
-    format!("{:.2}", ppm as f64 / 1e6)
 }

@@ -9,7 +9,11 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_fleet::{facts, facts::GatherOptions, newcomers, newcomers::LaunchOptions};
+use stead_fleet::{
+    observe,
+    observe::GatherOptions,
+    plan::{new_instances, new_instances::LaunchOptions},
+};
 use stead_incus::types::Devices;
 use stead_model::text::one_line;
 use stead_placement::{place::Placement, snapshot::InstanceKind};
@@ -110,10 +114,11 @@ async fn place(app: &App, args: Place) -> Result<Exit> {
     let client = args.target.client(app).await?;
     let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
     let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-    let facts = args.target.with_quorum(app, facts::gather(&client, gather)).await?;
+    let facts = args.target.with_quorum(app, observe::gather(&client, gather)).await?;
     let shell = args.shell.resolve(app, args.target.cluster.as_ref(), &client).await?;
     let placement =
-        newcomers::place(&client, facts, &policy, &args.names, &options, &cache_dir, shell.as_ref()).await?;
+        new_instances::place(&client, facts, &policy, &args.names, &options, &cache_dir, shell.as_ref())
+            .await?;
     match args.json {
         true => app.output.json(&placement)?,
         false => app.output.print(render(&placement))?,
@@ -144,13 +149,13 @@ fn render(placement: &Placement) -> String {
     text
 }
 
-fn device(text: &str) -> Result<(String, Vec<(String, String)>), String> {
+fn device(text: &str) -> Result<(String, Vec<(String, String)>), Box<dyn std::error::Error + Send + Sync>> {
     let mut parts = text.split(',');
     let name = parts.next().filter(|n| !n.is_empty() && !n.contains('='));
     let settings: Vec<_> = parts.map(parse_key_value).collect::<Result<_, _>>()?;
     match name {
         Some(name) if !settings.is_empty() => Ok((name.to_owned(), settings)),
-        _ => Err("expected DEVICE,KEY=VALUE".to_owned()),
+        _ => Err("expected DEVICE,KEY=VALUE".into()),
     }
 }
 
@@ -163,8 +168,8 @@ mod tests {
         let owned = |k: &str, v: &str| (k.to_owned(), v.to_owned());
         assert_eq!(parse_key_value("user.a=b=c"), Ok(owned("user.a", "b=c")));
         assert_eq!(
-            device("root,size=10GiB,pool=fast"),
-            Ok(("root".to_owned(), vec![owned("size", "10GiB"), owned("pool", "fast")]))
+            device("root,size=10GiB,pool=fast").unwrap(),
+            ("root".to_owned(), vec![owned("size", "10GiB"), owned("pool", "fast")])
         );
         for bad in ["", "root", "root,", "size=1", ",size=1", "root,size"] {
             assert!(device(bad).is_err(), "{bad}");

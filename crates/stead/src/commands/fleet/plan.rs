@@ -1,9 +1,10 @@
 //! `stead fleet plan`, and the rendering of plans.
 
-use super::{PolicyFile, Target, copies, directory, ratio};
+use super::{PolicyFile, Target, directory};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
+    fleet_view::{copies, ratio},
     member_shell::ShellArgument,
     output,
 };
@@ -11,8 +12,7 @@ use clap::{Args, ValueHint};
 use jiff::Timestamp;
 use std::path::PathBuf;
 use stead_fleet::{
-    facts::GatherOptions,
-    observe::snapshot::Rejections,
+    observe::{GatherOptions, snapshot::Rejections},
     plan,
     plan::{ObserveOptions, goal::Goal},
     rebalance::journal::Journal,

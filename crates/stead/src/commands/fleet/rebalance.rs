@@ -1,10 +1,10 @@
 //! `stead fleet rebalance`, and the rendering of its progress.
 
-use super::{directory, plan, plan::PlanArgs, ratio};
+use super::{directory, plan, plan::PlanArgs, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::with_lock,
+    fleet_view::ratio,
 };
 use clap::Args;
 use jiff::Zoned;
@@ -30,8 +30,8 @@ pub struct Rebalance {
     #[arg(long)]
     dry_run: bool,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    at_once: usize,
+    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    parallel: u32,
     /// Limit the average copy rate by delaying the start of moves.
     #[arg(long, value_name = "MIB_PER_S")]
     bandwidth: Option<NonZeroU64>,
@@ -68,7 +68,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
     // Fail early if the cluster has no quorum, because later requests would hang.
     args.plan.target.with_quorum(app, client.members()).await?;
     let limits = Limits {
-        parallel: args.at_once,
+        parallel: args.parallel as usize,
         mib_per_s: args.bandwidth,
         stop_timeout: Duration::from_secs(args.stop_timeout.into()),
         ..Limits::default()
@@ -84,7 +84,7 @@ async fn rebalance(app: &App, args: Rebalance) -> Result<Exit> {
         journals: &directory(app),
         shell: shell.as_ref(),
     };
-    let emit = |event| app.output.print_err(text(event));
+    let emit = print_events(app);
     with_lock(app, &client, "rebalance", args.take_over, async |stopping| {
         let report = rebalance::rebalance(request, &Zoned::now, stopping, emit).await?;
         print_report(app, &report, args.plan.json)
@@ -102,6 +102,11 @@ pub async fn note_cleanup(app: &App, client: &stead_incus::Client) -> Result<()>
         ));
     }
     Ok(())
+}
+
+/// Returns an event sink that prints progress.
+pub fn print_events(app: &App) -> impl Fn(Event) {
+    |event| app.output.print_err(text(event))
 }
 
 /// Formats an event as one line.

@@ -1,6 +1,6 @@
 //! `stead fleet recover`.
 
-use super::{Target, health_now, new_backup};
+use super::{Target, new_backup};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
@@ -42,8 +42,8 @@ pub struct Recover {
     #[arg(long, requires = "lost")]
     yes: bool,
     /// Time allowed for the cluster to become available again.
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    patience: u64,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 300)]
+    timeout: u64,
 }
 
 impl Run for Recover {
@@ -54,7 +54,7 @@ impl Run for Recover {
 
 async fn run(app: &App, args: Recover) -> Result<Exit> {
     let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let health = health_now(app, &args.target, &args.shell).await?;
+    let health = args.target.health(app, &args.shell).await?;
     let shell = member_shell(app, &args, &hostname).await?;
     let observed = observe(shell.as_ref(), &health, &hostname).await;
     if args.lost.is_empty() {
@@ -88,7 +88,7 @@ async fn run(app: &App, args: Recover) -> Result<Exit> {
             ));
         }
     }
-    recover(shell.as_ref(), &plan, &dir, Duration::from_secs(args.patience), &|step| {
+    recover(shell.as_ref(), &plan, &dir, Duration::from_secs(args.timeout), &|step| {
         app.output.print_err(step)
     })
     .await?;
@@ -115,7 +115,7 @@ async fn member_shell(app: &App, args: &Recover, hostname: &str) -> Result<Box<d
     {
         return Ok(shell);
     }
-    args.shell.resolve_offline(app, cluster, hostname)
+    Ok(args.shell.options(app, cluster).resolve_offline(hostname)?)
 }
 
 /// Describes which members are reachable and what to do next.

@@ -1,20 +1,19 @@
 //! `stead fleet repair`.
 
-use super::{Target, directory};
+use super::{Target, directory, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::with_lock,
     member_shell::ShellArgument,
 };
 use clap::Args;
 use jiff::Timestamp;
 use stead_fleet::{
-    facts,
-    facts::GatherOptions,
     maintenance::repair::{
         Command, LeftoverVolume, RepairError, find_leftovers, find_stale_dirs, remove_stale_dir, repair,
     },
+    observe,
+    observe::GatherOptions,
     rebalance::journal::{Entry, Journal},
 };
 use stead_incus::Client;
@@ -66,7 +65,7 @@ async fn remove(app: &App, args: &Repair, client: &Client) -> Result<Exit> {
     let shell = args.shell.resolve(app, args.target.cluster.as_ref(), client).await?;
     let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
     let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-    let facts = args.target.with_quorum(app, facts::gather(client, gather)).await?;
+    let facts = args.target.with_quorum(app, observe::gather(client, gather)).await?;
     // The journal's lock excludes a rebalance that might be using these volumes.
     let (mut journal, state) = Journal::open(&directory(app), &facts.fingerprint)?;
     let is_selected = |id: &InstanceId| {

@@ -1,10 +1,13 @@
 //! `stead fleet restore`.
 
-use super::evacuate::print_report;
+use super::{
+    evacuate::print_report,
+    rebalance::print_events,
+    session::{MoveArgs, clock},
+};
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    fleet_work::{MoveArgs, clock, print_events},
 };
 use clap::Args;
 use stead_fleet::maintenance::evacuation;

@@ -8,9 +8,8 @@ use crate::{
 };
 use clap::Args;
 use stead_fleet::{
-    facts,
-    facts::GatherOptions,
-    observe::{size::Sizes, snapshot::snapshot_with, usage},
+    observe,
+    observe::{GatherOptions, size::Sizes, snapshot::snapshot_with, usage},
     sysctl::Kernels,
 };
 use stead_placement::Policy;
@@ -30,7 +29,7 @@ impl Run for Snapshot {
             let client = self.target.client(app).await?;
             let (cache_dir, on_wait) = (directory(app), |message: String| app.output.print_err(message));
             let gather = GatherOptions { cache_dir: Some(&cache_dir), on_wait: &on_wait };
-            let mut facts = self.target.with_quorum(app, facts::gather(&client, gather)).await?;
+            let mut facts = self.target.with_quorum(app, observe::gather(&client, gather)).await?;
             let shell = self.shell.resolve(app, self.target.cluster.as_ref(), &client).await?;
             facts.usage =
                 usage::measure(&client, &facts, &Policy::default(), shell.as_ref(), Some(&cache_dir)).await;

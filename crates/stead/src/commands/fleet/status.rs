@@ -1,6 +1,6 @@
 //! `stead fleet status`.
 
-use super::{Target, health_now, plan::PlanArgs};
+use super::{Target, plan::PlanArgs};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result, ResultExt},
@@ -65,7 +65,7 @@ async fn load_overview(
     policy: &Policy,
     on_wait: &dyn Fn(String),
 ) -> Result<Overview> {
-    let health = health_now(app, &how.target, &how.shell).await?;
+    let health = how.target.health(app, &how.shell).await?;
     // Without a quorum, only the health is available.
     let planned = match health.quorum.holds {
         Some(true) => Some(how.compute(app, &how.target.client(app).await?, policy, on_wait).await?),

@@ -1,28 +1,28 @@
 //! `stead fleet upgrade`.
 
-use super::{directory, rebalance::text};
+use super::{
+    directory,
+    rebalance::text,
+    session::{MoveArgs, Session, clock},
+};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    fleet_work::{MoveArgs, Session, clock},
-    fleet_world::{Hosts, check_image},
 };
 use clap::{ArgGroup, Args};
-use std::{
-    cell::Cell,
-    time::{Duration, Instant},
-};
+use std::{cell::Cell, time::Duration};
+use stead_cluster::fleet::{Hosts, check_image};
 use stead_fleet::{
     lock::LockError,
     rebalance::{OutsideWindow, Request, window::Window},
-    upgrade,
     upgrade::{
-        Event, Report, UpgradeOptions,
-        host::{apply::Context, progress::member_in_downtime},
+        host,
+        host::{Context, Event, Report, UpgradeOptions, member_in_downtime},
     },
 };
 use stead_incus::Endpoint;
 use stead_model::ImageName;
+use stead_os::poll::Poller;
 use stead_placement::snapshot::MemberName;
 
 /// Retry interval while resuming an upgrade whose current member is down.
@@ -77,11 +77,11 @@ pub struct Upgrade {
     #[arg(long, requires = "window")]
     no_wait: bool,
     /// Time allowed for a member to become healthy again.
-    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
-    patience: u64,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
+    timeout: u64,
     /// Discard an unfinished upgrade and start again with the first member.
-    #[arg(long)]
-    anew: bool,
+    #[arg(long, alias = "anew")]
+    restart: bool,
     /// Print the plan without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -99,7 +99,7 @@ impl Run for Upgrade {
 async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
     // Check the image now, because it is booted only after the evacuation and after --run, which cannot be undone.
     if let Some(image) = &args.image {
-        check_image(app, &args.moving.target, image)?;
+        check_image(&args.moving.target.resolve(app), image)?;
     }
     let options = UpgradeOptions {
         members: args.member.iter().cloned().map(MemberName).collect(),
@@ -113,8 +113,9 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         stop_unmovable: args.stop,
     };
     // An interrupted run may have just started rebooting a member, possibly the one that handles our requests.
-    let away = member_in_downtime(&directory(app), &options).filter(|_| !args.anew && !args.dry_run);
-    let (began, mut last_message) = (Instant::now(), String::new());
+    let away = member_in_downtime(&directory(app), &options).filter(|_| !args.restart && !args.dry_run);
+    let poller = Poller::new(Duration::from_secs(args.timeout), RETRY_INTERVAL);
+    let mut last_message = String::new();
     loop {
         let has_lock = Cell::new(false);
         let error = match attempt(app, &args, &options, &has_lock).await {
@@ -123,26 +124,22 @@ async fn upgrade(app: &App, args: Upgrade) -> Result<Exit> {
         };
         let is_taken = matches!(error.source_as(), Some(LockError::Held(_) | LockError::HeldLocally(_)));
         let is_final = has_lock.get() || is_taken || error.is_bad_input();
-        let Some(member) = away.clone().filter(|_| !is_final && began.elapsed().as_secs() < args.patience)
-        else {
+        let Some(member) = away.clone().filter(|_| !is_final) else {
             return Err(error);
         };
         if last_message != error.message() {
             last_message = error.message();
             app.output.print_err(line(Event::Waiting(member, last_message.clone())));
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        if !poller.wait().await {
+            return Err(error);
+        }
     }
 }
 
 async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: &Cell<bool>) -> Result<Exit> {
     let session = args.moving.connect(app).await?;
-    let hosts = Hosts {
-        app,
-        target: &args.moving.target,
-        argument: &args.moving.shell,
-        shell: session.shell.as_ref(),
-    };
+    let hosts = args.moving.target.hosts(app, &args.moving.shell, session.shell.as_ref());
     check_prerequisites(&session, &hosts, options).await?;
     let request = Request {
         windows: &args.window,
@@ -150,10 +147,10 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
         ..session.request()
     };
     let emit = |event| app.output.print_err(line(event));
-    let timeout = Duration::from_secs(args.patience);
+    let timeout = Duration::from_secs(args.timeout);
     let context = Context { world: &hosts, request, timeout, clock: &clock, emit: &emit };
     if args.dry_run {
-        let plan = upgrade::host::apply::plan(context, options).await?;
+        let plan = host::plan(context, options).await?;
         match args.json {
             true => app.output.json(&plan)?,
             false => app.output.print(plan.to_string())?,
@@ -163,7 +160,7 @@ async fn attempt(app: &App, args: &Upgrade, options: &UpgradeOptions, has_lock: 
     let report = session
         .with_lock(app, "upgrade", async |stop| {
             has_lock.set(true);
-            Ok(upgrade::upgrade(context, options, args.anew, stop).await?)
+            Ok(host::upgrade(context, options, args.restart, stop).await?)
         })
         .await?;
     print_report(app, &report, args.json)
@@ -192,7 +189,7 @@ async fn check_prerequisites(session: &Session, hosts: &Hosts<'_>, options: &Upg
             ));
         }
         if options.reboot || options.image.is_some() {
-            hosts.must_keep_state(member).await?;
+            hosts.check_persistent(member).await?;
         }
     }
     Ok(())

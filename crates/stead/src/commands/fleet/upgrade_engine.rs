@@ -1,24 +1,19 @@
 //! `stead fleet upgrade-engine`.
 
-use super::{Target, directory, new_backup};
+use super::{Target, directory, new_backup, session::with_lock};
 use crate::{
     cli::{App, Exit, Run},
     error::{Error, Result},
-    fleet_work::with_lock,
-    fleet_world::{Hosts, check_image},
     member_shell::ShellArgument,
 };
 use clap::{ArgGroup, Args};
 use std::{cell::Cell, time::Duration};
+use stead_cluster::fleet::check_image;
 use stead_fleet::{
     lock::LockError,
     upgrade::{
         engine,
-        engine::{
-            Context, Event, Report, UpgradeOptions,
-            plan::{InstallMethod, join_names},
-            progress,
-        },
+        engine::{Context, Event, InstallMethod, Report, UpgradeOptions, join_names},
     },
 };
 use stead_incus::Client;
@@ -54,15 +49,15 @@ pub struct UpgradeEngine {
     #[arg(long, value_name = "COMMAND", requires = "run")]
     stage: Option<String>,
     /// Time allowed for the members to become healthy again.
-    #[arg(long, value_name = "SECONDS", default_value_t = 900)]
-    patience: u64,
+    #[arg(long, alias = "patience", value_name = "SECONDS", default_value_t = 900)]
+    timeout: u64,
     /// Continue without members that have not come back after this time. They stay in the cluster and rejoin once they
     /// have the new version.
     #[arg(long, value_name = "SECONDS")]
     give_up_after: Option<u64>,
     /// Discard an unfinished upgrade and start over.
-    #[arg(long)]
-    anew: bool,
+    #[arg(long, alias = "anew")]
+    restart: bool,
     /// Take over the cluster lock from a command that exited without releasing it.
     #[arg(long)]
     take_over: bool,
@@ -90,13 +85,14 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         Err(e) if e.is_bad_input() => return Err(e),
         Err(_) => None,
     };
-    let is_begun = progress::is_in_progress(&progress) && !args.anew;
+    let is_begun = progress.exists() && !args.restart;
     let cluster = args.target.cluster.as_ref();
     let shell = match &client {
         Some(client) => args.shell.resolve(app, cluster, client).await?,
-        None if is_begun => {
-            args.shell.resolve_offline(app, cluster, &rustix::system::uname().nodename().to_string_lossy())?
-        }
+        None if is_begun => args
+            .shell
+            .options(app, cluster)
+            .resolve_offline(&rustix::system::uname().nodename().to_string_lossy())?,
         None => {
             return Err(Error::failed_hint(
                 "the cluster is not responding",
@@ -104,11 +100,11 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
             ));
         }
     };
-    let hosts = Hosts { app, target: &args.target, argument: &args.shell, shell: shell.as_ref() };
+    let hosts = args.target.hosts(app, &args.shell, shell.as_ref());
     // Skip this check when resuming: the first run has done it, and some members may be down now.
     if let Some(client) = client.as_ref().filter(|_| args.image.is_some() && !is_begun) {
         for member in client.members().await? {
-            hosts.must_keep_state(&member.server_name).await?;
+            hosts.check_persistent(&member.server_name).await?;
         }
     }
     let backup_dir = new_backup(app, &args.target);
@@ -118,19 +114,19 @@ async fn upgrade(app: &App, args: UpgradeEngine) -> Result<Exit> {
         shell: shell.as_ref(),
         backup_dir: &backup_dir,
         progress: &progress,
-        timeout: Duration::from_secs(args.patience),
+        timeout: Duration::from_secs(args.timeout),
         give_up_after: args.give_up_after.map(Duration::from_secs),
         emit: &emit,
     };
     if args.dry_run {
-        let plan = engine::apply::plan(context, &options).await?;
+        let plan = engine::plan(context, &options).await?;
         match args.json {
             true => app.output.json(&plan)?,
             false => app.output.print(plan.to_string())?,
         }
         return Ok(Exit::success_if(plan.obstacles.is_empty()));
     }
-    let upgraded = async || Ok::<_, Error>(engine::upgrade(context, &options, args.anew).await?);
+    let upgraded = async || Ok::<_, Error>(engine::upgrade(context, &options, args.restart).await?);
     if let Some(client) = &client {
         let has_lock = Cell::new(false);
         let locked = with_lock(app, client, "upgrade-engine", args.take_over, async |_| {
@@ -162,7 +158,7 @@ async fn is_responding(client: &Client) -> bool {
 fn upgrade_options(app: &App, args: &UpgradeEngine) -> Result<UpgradeOptions> {
     let (method, version) = match (&args.run, &args.image) {
         (_, Some(image)) => {
-            (InstallMethod::Image { name: image.to_string() }, check_image(app, &args.target, image)?)
+            (InstallMethod::Image { name: image.to_string() }, check_image(&args.target.resolve(app), image)?)
         }
         (line, None) => (InstallMethod::Command { line: line.clone().unwrap_or_default() }, None),
     };

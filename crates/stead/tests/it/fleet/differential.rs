@@ -3,7 +3,11 @@
 //!
 //! `STEAD_TEST_SEED` repeats a run.
 
-use super::{Fleet, unmovable};
+use super::{
+    Fleet,
+    client::{cli, run},
+    unmovable,
+};
 use crate::{
     common::{World, eventually, faults::Random},
     engine,
@@ -364,7 +368,7 @@ fn compare(f: &Fleet, specs: &[Spec]) -> (Vec<String>, usize) {
     let policy = "drain: [node1]\novercommit_percent: { memory: 1000, cpu: 10000, disk: 1000 }\n";
     let drain = f.w.file("drain", policy);
     let output =
-        f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--at-once", "2"]);
+        f.w.stead(&["fleet", "rebalance", "--cluster", f.name, "--policy", &drain, "--parallel", "2"]);
     println!("{}{}", output.stderr, output.stdout);
     assert_eq!(output.code, 0, "{specs:#?}");
     assert_eq!(f.instances().len(), twins.len(), "a temporary instance was left behind");
@@ -417,18 +421,6 @@ fn compare_generated_instances(f: &Fleet) {
     println!("{} pairs, {copied} moved by copy and refresh", specs.len());
     assert!(found.is_empty(), "{}", found.join("\n"));
     assert_eq!(copied > 0, dialect == Dialect::Incus);
-}
-
-/// Runs the engine's own client on the first member.
-#[track_caller]
-pub fn cli(f: &Fleet, args: &[&str]) -> String {
-    f.w.exec(f.name, "node1", &[&[f.client.dialect().client()], args].concat())
-}
-
-/// Like [`cli`], for a command line whose arguments contain no spaces.
-#[track_caller]
-pub fn run(f: &Fleet, line: &str) -> String {
-    cli(f, &line.split(' ').collect::<Vec<_>>())
 }
 
 /// Returns the unmanaged bridge of the default profile.

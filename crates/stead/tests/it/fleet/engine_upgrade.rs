@@ -3,7 +3,7 @@
 
 use crate::{
     common::{CommandOutput, eventually, faults::Random},
-    fleet::{Fleet, host_upgrade::DISKS},
+    fleet::{DISKS, Fleet},
 };
 use serde_json::Value;
 use std::{
@@ -235,7 +235,7 @@ fn recovery_keeps_an_instance_that_may_be_on_shared_storage() {
         "UPDATE storage_volumes SET node_id=NULL, storage_pool_id=(SELECT MAX(id) FROM storage_pools) WHERE name='kept'",
     );
     lose(&f, &["node2", "node3"]);
-    let command = ["recover", "--lost", "node2", "--lost", "node3", "--patience", "60"];
+    let command = ["recover", "--lost", "node2", "--lost", "node3", "--timeout", "60"];
     let fate = "instance kept on node2 (project default): moved to node1";
     let output = f.run_fleet(&command);
     assert!(output.code == 0 && output.stdout.contains(fate), "{output:?}");

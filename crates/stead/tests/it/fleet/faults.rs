@@ -4,9 +4,8 @@
 use crate::{
     common::{CommandOutput, decode_output, faults::Random},
     fleet::{
-        Fleet, PROJECT, REMOTE, engine_upgrade,
+        DISKS, Fleet, PROJECT, REMOTE, engine_upgrade,
         engine_upgrade::{DAEMON, INSTALL, UNPACK},
-        host_upgrade::DISKS,
         safety::init_pid,
         trust_remote,
     },
@@ -348,7 +347,7 @@ fn upgrade_engine_by_commands(f: &Fleet) {
     let pid = || f.runtime.block_on(f.client.instance_state(PROJECT, "web")).unwrap().pid;
     let before = pid();
     let refused = |args: &[&str], expected: &str| {
-        let output = f.run_fleet(&[&["upgrade-engine", "--anew"], args].concat());
+        let output = f.run_fleet(&[&["upgrade-engine", "--restart"], args].concat());
         assert!(output.code == 1 && output.stderr.contains(expected), "{}", output.stderr);
         output.stderr
     };
@@ -359,7 +358,7 @@ fn upgrade_engine_by_commands(f: &Fleet) {
     refused(&["--run", "true"], "still runs 6.");
     let program = "/usr/libexec/incus/incusd";
     let breaks = format!("mv {program} /srv/incusd; kill -KILL {DAEMON}");
-    refused(&["--run", &breaks, "--patience", "5"], "did not start with the new version");
+    refused(&["--run", &breaks, "--timeout", "5"], "did not start with the new version");
     let repairs = format!("if test -e /srv/incusd; then mv /srv/incusd {program}; echo broken; fi");
     assert_eq!(NODES.map(|node| f.w.exec(f.name, node, &["sh", "-c", &repairs])).concat(), "broken\n");
     within(DETECTION_TIMEOUT, "the cluster is healthy", || f.run_fleet(&["health"]).code == 0);
@@ -367,7 +366,7 @@ fn upgrade_engine_by_commands(f: &Fleet) {
     // The first member's daemon does not become ready until the others have the new version.
     let ready = "until incus admin waitready; do sleep 1; done";
     let run = format!("{INSTALL} && kill -KILL {DAEMON} && {ready}");
-    let output = f.run_fleet(&["upgrade-engine", "--anew", "--stage", UNPACK, "--run", &run]);
+    let output = f.run_fleet(&["upgrade-engine", "--restart", "--stage", UNPACK, "--run", &run]);
     assert!(output.code == 0 && output.stdout.contains(" to 7."), "{}", output.stdout);
     f.assert_runs_on("web", "node2");
     assert_eq!(pid(), before, "the instance was restarted");

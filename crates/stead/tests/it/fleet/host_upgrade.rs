@@ -7,7 +7,7 @@ use crate::{
         faults::{Random, kill_after},
     },
     engine,
-    fleet::{Fleet, PROJECT, engine_upgrade, trust_remote},
+    fleet::{DISKS, Fleet, PROJECT, engine_upgrade, trust_remote},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -28,9 +28,6 @@ use stead_testkit::{
 
 /// Timeout for one member's upgrade on a busy machine. It takes seconds on an idle one.
 const TURN_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// Disks that let members keep their state across a reboot.
-pub const DISKS: &str = "[{name: pool, size: 4GiB, role: storage}, {name: data, size: 1GiB, role: data}]";
 
 impl Fleet {
     /// Runs `stead fleet` with `--cluster`.

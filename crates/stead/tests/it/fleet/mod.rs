@@ -2,6 +2,7 @@
 //! placement and resuming after kills and daemon restarts.
 
 pub mod channel;
+mod client;
 pub mod differential;
 pub mod engine_upgrade;
 pub mod faults;
@@ -42,6 +43,8 @@ use stead_testkit::{
 };
 
 pub const PROJECT: &str = "default";
+/// Disks that let members keep their state across a reboot.
+pub const DISKS: &str = "[{name: pool, size: 4GiB, role: storage}, {name: data, size: 1GiB, role: data}]";
 /// The name of the remote for the test cluster.
 pub const REMOTE: &str = "lab";
 /// The one instance that is stopped and must stay stopped.
@@ -300,7 +303,7 @@ pub(crate) fn trust_remote(f: &Fleet, add: &[&str]) {
     let mut wrong = TrustToken::decode(printed.lines().last().unwrap()).unwrap();
     wrong.fingerprint = "0".repeat(64);
     let output = trust(&[], &outside, &wrong.encode());
-    assert!(output.code == 2 && output.stderr.contains("shows the certificate"), "{}", output.stderr);
+    assert!(output.code == 2 && output.stderr.contains("certificate mismatch"), "{}", output.stderr);
     assert_eq!(trust(&[], &outside, "not-a-token").code, 2);
     let output = trust(&[], &outside, &printed);
     assert_eq!(output.code, 0, "{}", output.stderr);
@@ -338,7 +341,7 @@ fn spread(f: &Fleet) {
     assert_eq!(f.fleet_ok(&["rebalance", "--dry-run"]), shown);
     assert!(f.instances().iter().all(|i| i.location == "node1"));
 
-    let output = f.fleet(&["rebalance", "--at-once", "2"]);
+    let output = f.fleet(&["rebalance", "--parallel", "2"]);
     println!("{}{}", output.stderr, output.stdout);
     assert_eq!(output.code, 0, "{}", output.stderr);
     assert!(
@@ -385,7 +388,7 @@ fn too_small(f: &Fleet) {
     let shown = f.fleet_ok(&["plan"]);
     println!("{shown}");
     assert!(
-        shown.contains("big cannot be moved away: no member has") && shown.contains("the most is"),
+        shown.contains("big cannot be moved: no member has") && shown.contains("the most available is"),
         "{shown}"
     );
     f.delete("big");
@@ -410,7 +413,7 @@ fn new_instances(f: &Fleet) {
     assert_eq!(output.code, 1);
     assert!(
         output.stdout.contains("cannot place n1: impossible: no member has")
-            && output.stdout.contains("the most is"),
+            && output.stdout.contains("the most available is"),
         "the message lacks the numbers: {}",
         output.stdout
     );
@@ -541,7 +544,7 @@ fn killed_runs(f: &Fleet) {
     let drains = drains(f);
     let mut random = Random::new();
     let began = Instant::now();
-    f.fleet_ok(&["rebalance", "--policy", &drains[0], "--at-once", "3"]);
+    f.fleet_ok(&["rebalance", "--policy", &drains[0], "--parallel", "3"]);
     let mut takes = began.elapsed();
     let kills = repetitions(3, 50);
     let (mut landed, mut drained, mut unfinished) = (0, 0, 0);
@@ -553,7 +556,7 @@ fn killed_runs(f: &Fleet) {
         let mut after = Vec::new();
         while after.len() < KILLS_PER_DRAIN {
             let parallel = ["1", "2", "3"][random.below(3) as usize];
-            let run = f.arguments(&["rebalance", "--policy", drain, "--at-once", parallel]);
+            let run = f.arguments(&["rebalance", "--policy", drain, "--parallel", parallel]);
             let time = Duration::from_micros(random.below(takes.as_micros() as u64 / 2));
             if !kill_after(&f.w, &run, time) {
                 break;
@@ -567,7 +570,7 @@ fn killed_runs(f: &Fleet) {
         }
         landed += after.len() as u32;
         let began = Instant::now();
-        let output = f.fleet(&["rebalance", "--policy", drain, "--at-once", "3"]);
+        let output = f.fleet(&["rebalance", "--policy", drain, "--parallel", "3"]);
         assert_eq!(output.code, 0, "killed after {after:?}\n{}{}", output.stderr, output.stdout);
         println!(
             "{landed} kills of {kills}, the last after {after:?}; the next run took {:?}",

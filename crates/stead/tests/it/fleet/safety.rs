@@ -187,7 +187,7 @@ fn ephemeral(f: &Fleet) {
     assert_eq!(f.fleet_local(&["rebalance"]).code, 0);
     let output = f.drain("node1", &[]);
     assert!(
-        output.stdout.contains("it is ephemeral: stopping it for a move would delete it"),
+        output.stdout.contains("is ephemeral, so stopping it for a move would delete it"),
         "{}",
         output.stdout
     );
@@ -333,12 +333,12 @@ fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
 
     // The leftover on node2 is known. node3 is tried once, and after that the instance is not stopped again.
     let output = f.drain("node1", &[]);
-    let left = format!("has a left-over volume of its name in pool {pool}");
+    let left = format!("has a leftover volume with the instance's name in pool {pool}");
     assert!(output.stdout.contains(&left), "{}", output.stdout);
     f.assert_at("torn", "node1", "Running");
     let pid = f.instance("torn").state.unwrap().pid;
     let output = f.drain("node1", &[]);
-    assert!(output.stdout.contains("node2, node3: has a left-over volume"), "{}", output.stdout);
+    assert!(output.stdout.contains("node2, node3: has a leftover volume"), "{}", output.stdout);
     assert_eq!(f.instance("torn").state.unwrap().pid, pid, "the instance was stopped needlessly");
 
     let output = f.fleet_local(&["repair", "--dry-run"]);
@@ -423,14 +423,14 @@ fn offline(f: &Fleet) {
     end("node3");
     let plan = within(&["plan", "--remote", "within"], "");
     assert!(
-        plan.code == 0 && plan.stdout.contains("node3 is offline: its instance stays, and is not counted"),
+        plan.code == 0
+            && plan.stdout.contains("node3 is offline, so its instance is neither moved nor counted"),
         "{}",
         plan.stdout
     );
     end("node2");
     let lost = within(&["plan", "--remote", "within"], "");
-    let reason =
-        "of the 3 members that hold its database 1 answers, and 2 are needed; node2, node3 do not answer";
+    let reason = "1 of 3 database voters is reachable, but 2 are required; node2, node3 are unreachable";
     assert!(lost.code == 1 && lost.stderr.contains(reason), "{}", lost.stderr);
     // With `--cluster`, the nodes are known from the cluster file.
     for lost in [f.fleet_local(&["plan"]), f.w.stead(&["env", f.name])] {

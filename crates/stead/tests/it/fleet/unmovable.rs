@@ -3,7 +3,7 @@
 
 use super::{
     Fleet,
-    differential::{cli, run},
+    client::{cli, run},
 };
 use stead_incus::Dialect;
 
@@ -44,8 +44,7 @@ pub fn tied_instances_stay_and_start_again(f: &Fleet) {
 
     let refused = fleet(&["evacuate"]);
     assert_eq!(refused.code, 1);
-    for reason in
-        ["has backups (nightly)", "http (proxy)", "volume data in the local pool", "forward 192.0.2.1"]
+    for reason in ["has backups (nightly)", "http (proxy)", "volume data in local pool", "forward 192.0.2.1"]
     {
         assert!(refused.stderr.contains(reason), "{reason}");
     }

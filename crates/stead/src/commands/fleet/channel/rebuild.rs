@@ -3,8 +3,8 @@
 use super::ChannelArgs;
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::session::with_lock,
     error::Result,
-    fleet_work::with_lock,
 };
 use clap::Args;
 use std::time::Duration;

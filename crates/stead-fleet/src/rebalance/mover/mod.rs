@@ -5,13 +5,18 @@
 //! move can always be repeated from the beginning. Resuming an interrupted move works the same way, with the power
 //! state taken from the journal.
 //!
-//! Where possible, a running container is copied before it is stopped ([`super::refresh`]). An instance that fails to
+//! Where possible, a running container is copied before it is stopped ([`refresh`]). An instance that fails to
 //! start on its target is moved back and started on its source. If that fails too, the journal records a pending
 //! restart.
 
-use super::{Clock, Event, Limits, Outcome, refresh::COPY_PREFIX};
+mod busy;
+mod refresh;
+
+pub(super) use refresh::saved_settings;
+
+use super::{Clock, Event, Limits, Outcome};
 use crate::{
-    instance::{power, power::Power},
+    instance::{power, power::Power, temporary::COPY_PREFIX},
     rebalance::{
         journal::{Entry, Journal, JournalError, PendingRestart, Rejection, UnfinishedMove},
         preflight,
@@ -30,7 +35,7 @@ use stead_incus::{
     types::{Instance, InstanceState, Member},
 };
 use stead_model::instance::IDENTITY;
-use stead_os::chain;
+use stead_os::{chain, poll::Poller};
 use stead_placement::{
     plan::Move,
     snapshot::{Bar, InstanceId, PoolName},
@@ -90,7 +95,7 @@ pub(super) struct MoveState {
     uuid: Option<String>,
     /// Whether a shutdown was requested but has not been confirmed.
     shutting_down: bool,
-    /// Whether a copy of the instance may exist or may have taken its name ([`super::refresh`]).
+    /// Whether a copy of the instance may exist or may have taken its name ([`refresh`]).
     pub(super) copied: bool,
     /// The final downtime, set once the instance is running again.
     downtime: Option<Duration>,
@@ -469,8 +474,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
             match retries.next(reason, Instant::now()) {
                 Next::Retry => tokio::time::sleep(RETRY_INTERVAL).await,
                 Next::WaitForServers(cause) => {
-                    if let Err(cause) = self.wait_for_server(planned, cause).await {
-                        return Ok(Outcome::Unfinished(cause));
+                    if let Some(outcome) = self.wait_for_server(planned, cause).await {
+                        return Ok(outcome);
                     }
                 }
                 Next::End(outcome) => return Ok(outcome),
@@ -670,17 +675,16 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Waits until a started instance has an IPv4 address, since it is unreachable for its clients until then.
     async fn await_address(&self, planned: &Move) {
-        let ((project, name), began) = (id(planned), Instant::now());
-        let after = self.limits.address_timeout;
+        let ((project, name), after) = (id(planned), self.limits.address_timeout);
+        let poller = Poller::new(after, ADDRESS_POLL_INTERVAL);
         // If the server is unavailable or the instance has stopped, the next step reports it.
         while let Ok(state) = self.client.instance_state(project, name).await
             && state.status == "Running"
             && !has_address(&state)
         {
-            if began.elapsed() > after {
+            if !poller.wait().await {
                 return (self.emit)(Event::AddressTimeout { planned: planned.clone(), after });
             }
-            tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
         }
     }
 
@@ -909,27 +913,21 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Waits until both members of a move respond and the instance can be queried. Returns the last error on a timeout.
-    async fn wait_for_server(&self, planned: &Move, cause: String) -> Result<(), String> {
-        (self.emit)(Event::ServerUnavailable(cause));
-        let deadline = Instant::now() + self.limits.server_timeout;
-        loop {
-            tokio::time::sleep(RETRY_INTERVAL).await;
+    /// Waits until both members of a move respond and the instance can be queried. Returns the move's outcome on a
+    /// timeout.
+    async fn wait_for_server(&self, planned: &Move, mut cause: String) -> Option<Outcome> {
+        (self.emit)(Event::ServerUnavailable(cause.clone()));
+        let timeout = self.limits.server_timeout;
+        let poller = Poller::new(timeout, RETRY_INTERVAL);
+        while poller.wait().await {
             let available = async {
                 self.daemon_pids(&ends(planned)).await?;
-                self.status(&planned.instance).await.map(drop)
+                self.status(&planned.instance).await
             };
-            match available.await {
-                Err(RetryReason::Unavailable(cause)) if Instant::now() > deadline => {
-                    return Err(format!(
-                        "no response for {} s: {cause}",
-                        self.limits.server_timeout.as_secs()
-                    ));
-                }
-                Err(RetryReason::Unavailable(_)) => {}
-                _ => return Ok(()),
-            }
+            let Err(RetryReason::Unavailable(latest)) = available.await else { return None };
+            cause = latest;
         }
+        Some(Outcome::Unfinished(format!("no response for {} s: {cause}", timeout.as_secs())))
     }
 }
 

@@ -3,9 +3,8 @@
 //! `stead_placement::place` chooses their members.
 
 use crate::{
-    facts::Facts,
     instance::units,
-    observe::{snapshot, usage},
+    observe::{Facts, snapshot, usage},
     shell::{NoShell, Shell},
     sysctl,
 };

@@ -12,22 +12,28 @@
 //! original gets its name back. Otherwise the original is deleted. Autostart is disabled on both in the meantime, so
 //! two running instances never share a MAC address.
 //!
-//! [`super::method`] decides which instances qualify, and [`super::mover`] performs the rest of the move.
+//! [`crate::rebalance::method`] decides which instances qualify, and the parent module performs the rest of the move.
 
-use super::{
-    Event, is_busy,
-    method::{MoveMethod, move_method, project_obstacle},
-    mover::{MoveState, Mover, RetryReason, ends, id, now_s},
+use super::{MoveState, Mover, RetryReason, ends, id, now_s};
+use crate::{
+    instance::{
+        operations::is_busy,
+        power,
+        temporary::{BASE_SNAPSHOT, COPY_PREFIX, ORIGINAL_PREFIX, belongs_to, name_of_original},
+    },
+    rebalance::{
+        Event,
+        method::{MoveMethod, move_method, project_obstacle},
+    },
 };
-use crate::{instance::power, observe::snapshot::id_of};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use stead_incus::{
-    Client, Dialect, Error, Feature, Scope, Tagged,
+    Dialect, Error, Feature, Tagged,
     requests::{
         instances,
-        instances::{Detail, InstanceSource, NewInstance},
+        instances::{InstanceSource, NewInstance},
     },
     types::{Config, Instance, InstancePut},
 };
@@ -38,13 +44,6 @@ use stead_model::{
 };
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
-/// Name prefix of a copy that is in progress.
-pub(super) const COPY_PREFIX: &str = "stead-copy-of-";
-/// Name prefix of an original whose copy has taken its name.
-const ORIGINAL_PREFIX: &str = "stead-original-of-";
-
-/// The snapshot that serves as the base for copying the remaining changes.
-pub(super) const BASE_SNAPSHOT: &str = "stead-move";
 /// Seconds after which the engine deletes that snapshot if Stead has not.
 const BASE_EXPIRES_S: u64 = 24 * 3600;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,40 +62,6 @@ const TEMPORARY_KEYS: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
 /// Prefixes of the ID map settings. The copy keeps its own, which its member assigned.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
 
-/// Lists the temporary copies and replaced originals that interrupted moves left behind. The next run deletes the
-/// duplicates.
-pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
-    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
-    Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
-}
-
-/// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.
-pub fn belongs_to(instance: &Instance) -> Option<&str> {
-    let of = moved_name(instance).filter(|_| !power::may_run(instance));
-    of.filter(|name| *name != instance.name)
-}
-
-/// If `instance` is part of a copy-and-refresh move, returns the name of the instance being moved.
-pub fn moved_name(instance: &Instance) -> Option<&str> {
-    let name = instance.name.as_str();
-    let of = name.strip_prefix(COPY_PREFIX).or_else(|| name.strip_prefix(ORIGINAL_PREFIX)).unwrap_or(name);
-    instance.config.contains_key(IDENTITY).then_some(of)
-}
-
-/// Returns whether an interrupted move left both the instance and its copy stopped. `all` lists the instances of its
-/// project.
-pub fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> bool {
-    let original = format!("{ORIGINAL_PREFIX}{name}");
-    let held: Vec<_> =
-        all.filter(|i| i.config.contains_key(IDENTITY) && (i.name == name || i.name == original)).collect();
-    !held.is_empty() && !held.iter().any(|i| power::may_run(i))
-}
-
-/// Returns the name that an original has while its copy replaces it.
-pub fn name_of_original(name: &str) -> String {
-    format!("{ORIGINAL_PREFIX}{name}")
-}
-
 /// Returns the error for a name that belongs to neither the original nor its copy. Nothing may be renamed, copied or
 /// deleted then.
 fn name_conflict(name: &str) -> RetryReason {
@@ -108,7 +73,7 @@ fn name_conflict(name: &str) -> RetryReason {
 /// The value of [`IDENTITY`], which holds the settings to restore after the move.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct SavedSettings {
+pub struct SavedSettings {
     #[serde(rename = "boot.autostart", default, skip_serializing_if = "Option::is_none")]
     autostart: Option<String>,
     #[serde(rename = "volatile.cloud-init.instance-id", default, skip_serializing_if = "Option::is_none")]
@@ -119,7 +84,7 @@ impl Stored for SavedSettings {
     const FORMAT: Format = Format::implicit("move record");
 }
 
-pub(super) fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, FormatError> {
+pub fn saved_settings(config: &Config) -> Result<Option<SavedSettings>, FormatError> {
     config.get(IDENTITY).map(format::decode).transpose()
 }
 
@@ -421,7 +386,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Cleans up after an abandoned move: deletes the copy if the instance exists, or the original if its copy is
     /// running.
-    pub(super) async fn clean_up(&self, instance: &InstanceId) -> Result<(), RetryReason> {
+    pub(in crate::rebalance) async fn clean_up(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         for name in [name, &format!("{COPY_PREFIX}{name}"), &format!("{ORIGINAL_PREFIX}{name}")] {
             if is_busy(self.client, project, name).await? {

@@ -1,8 +1,8 @@
 //! Arguments, locking and Ctrl-C handling shared by the fleet commands that move instances.
 
+use super::{PolicyFile, Target, directory};
 use crate::{
     cli::App,
-    commands::fleet::{PolicyFile, Target, directory, event_text},
     error::{Error, Result, ResultExt},
     member_shell::ShellArgument,
 };
@@ -10,15 +10,16 @@ use clap::Args;
 use jiff::{Timestamp, Zoned};
 use std::{path::PathBuf, time::Duration};
 use stead_fleet::{
-    lock::{Claim, Lock},
+    lock,
+    lock::Claim,
     plan::goal::Goal,
-    rebalance::{Event, Limits, OutsideWindow, Request},
+    rebalance::{Limits, OutsideWindow, Request},
     shell::Shell,
 };
 use stead_incus::Client;
 use stead_placement::Policy;
 use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
+    signal::unix::{SignalKind, signal},
     sync::watch,
 };
 
@@ -32,8 +33,8 @@ pub struct MoveArgs {
     #[command(flatten)]
     policy: PolicyFile,
     /// Maximum number of moves to run in parallel.
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    at_once: usize,
+    #[arg(long, alias = "at-once", value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    parallel: u32,
     /// Time allowed for an instance to shut down. An instance that takes longer is not moved.
     #[arg(long, value_name = "SECONDS", default_value_t = 60)]
     stop_timeout: u32,
@@ -59,7 +60,7 @@ impl MoveArgs {
         // Fail early if the cluster has no quorum, because later requests would hang.
         self.target.with_quorum(app, client.members()).await?;
         let limits = Limits {
-            parallel: self.at_once,
+            parallel: self.parallel as usize,
             stop_timeout: Duration::from_secs(self.stop_timeout.into()),
             ..Limits::default()
         };
@@ -105,20 +106,14 @@ pub async fn with_lock<T>(
 ) -> Result<T> {
     let by = operator(app);
     let claim = Claim { directory: &directory(app), by: &by, operation, now: Timestamp::now(), take_over };
-    let lock = Lock::acquire(client, claim).await?;
     let (stop, stopping) = watch::channel(false);
-    let listen = |kind| signal(kind).context("cannot install the Ctrl-C handler");
-    let interrupts = [listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?];
-    let done = tokio::select! {
-        done = action(stopping) => done,
-        () = second_ctrl_c(app, interrupts, stop) => {
-            return Err(Error::interrupted("interrupted; rerun the command to finish the work in progress"));
+    let abort = async {
+        match second_ctrl_c(app, stop).await {
+            Ok(()) => Error::interrupted("interrupted; rerun the command to finish the work in progress"),
+            Err(error) => error,
         }
     };
-    match lock.release(client).await {
-        Err(e) if done.is_ok() => Err(e.into()),
-        _ => done,
-    }
+    lock::with_lock(client, claim, async { action(stopping).await }, abort).await
 }
 
 /// Returns the current operator as `user@host`.
@@ -127,18 +122,15 @@ pub fn operator(app: &App) -> String {
     format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
 }
 
-/// Returns an event sink that prints progress.
-pub fn print_events(app: &App) -> impl Fn(Event) {
-    |event| app.output.print_err(event_text(event))
-}
-
 /// Returns the current time in this host's time zone.
 pub fn clock() -> Zoned {
     Zoned::now()
 }
 
 /// Sets `stop` on the first Ctrl-C or SIGTERM, and returns on the second.
-async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], stop: watch::Sender<bool>) {
+async fn second_ctrl_c(app: &App, stop: watch::Sender<bool>) -> Result<()> {
+    let listen = |kind| signal(kind).context("cannot install the Ctrl-C handler");
+    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut either = async || {
         tokio::select! {
             _ = interrupt.recv() => {}
@@ -151,4 +143,5 @@ async fn second_ctrl_c(app: &App, [mut interrupt, mut terminate]: [Signal; 2], s
     );
     stop.send_replace(true);
     either().await;
+    Ok(())
 }

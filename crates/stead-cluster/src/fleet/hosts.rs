@@ -1,0 +1,107 @@
+//! Gives upgrades access to the members' hosts: through the agent on Stead nodes, and through a shell elsewhere.
+
+use super::{FleetError, ShellOptions, Target};
+use crate::{Events, Record, access::remote, up};
+use stead_fleet::{
+    health::Health,
+    shell::{Shell, stdout_of},
+    upgrade::{AccessError, World, WorldFuture},
+};
+use stead_incus::Client;
+use stead_model::{
+    ImageName,
+    agent::{DiskOutcome, StopRequest},
+};
+use stead_placement::snapshot::MemberName;
+
+/// Seconds that a node's services get to stop before a reboot.
+const STOP_TIMEOUT_S: u32 = 60;
+
+/// Checks that an image exists and contains the cluster's engine. Returns the engine version in the image, if known.
+pub fn check_image(target: &Target<'_>, image: &ImageName) -> Result<Option<String>, FleetError> {
+    let (_, manifest) = target.host.store()?.manifest(image)?;
+    if let Some(cluster) = target.cluster() {
+        let expected = Record::require(&target.host.layout(cluster))?.engine;
+        if manifest.engine != expected {
+            return Err(FleetError::WrongEngine { image: image.clone(), found: manifest.engine, expected });
+        }
+    }
+    Ok(manifest.engine_version().map(str::to_owned))
+}
+
+/// The hosts of a cluster's members.
+pub struct Hosts<'a> {
+    pub target: Target<'a>,
+    /// Used for health checks, which connect to whichever member responds.
+    pub shell_options: ShellOptions<'a>,
+    /// Used to reboot hosts that are not Stead nodes.
+    pub shell: &'a dyn Shell,
+}
+
+impl Hosts<'_> {
+    /// Fails if a reboot would remove the member from its cluster. Hosts that are not Stead nodes always pass.
+    pub async fn check_persistent(&self, member: &str) -> Result<(), FleetError> {
+        let Some(cluster) = self.target.cluster() else { return Ok(()) };
+        let status = remote::connect(self.target.host, cluster, member)?.status().await?;
+        let is_kept = |outcome| matches!(outcome, DiskOutcome::Formatted | DiskOutcome::Found);
+        let nodes = Record::require(&self.target.host.layout(cluster))?.spec.resolve();
+        let has_persistent_root = nodes.iter().any(|n| n.name == status.name && n.persistent_root);
+        match has_persistent_root || status.disks.iter().any(|disk| is_kept(disk.outcome)) {
+            true => Ok(()),
+            false => Err(FleetError::NotPersistent(member.to_owned())),
+        }
+    }
+}
+
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> AccessError {
+    AccessError::World(Box::new(error))
+}
+
+impl World for Hosts<'_> {
+    fn connect(&self) -> WorldFuture<'_, Client> {
+        Box::pin(async { self.target.client().await.map_err(failed) })
+    }
+
+    fn health(&self) -> WorldFuture<'_, Health> {
+        Box::pin(async { self.target.health(self.shell_options).await.map_err(failed) })
+    }
+
+    fn boot_id<'a>(&'a self, member: &'a str) -> WorldFuture<'a, String> {
+        Box::pin(async move {
+            let Some(cluster) = self.target.cluster() else {
+                return Ok(stdout_of(self.shell, member, &["cat", "/proc/sys/kernel/random/boot_id"]).await?);
+            };
+            let agent = remote::connect(self.target.host, cluster, member).map_err(failed)?;
+            Ok(agent.status().await.map_err(failed)?.boot_id)
+        })
+    }
+
+    fn reboot<'a>(&'a self, member: &'a str) -> WorldFuture<'a, ()> {
+        Box::pin(async move {
+            let Some(cluster) = self.target.cluster() else {
+                return Ok(stdout_of(self.shell, member, &["reboot"]).await.map(drop)?);
+            };
+            let agent = remote::connect(self.target.host, cluster, member).map_err(failed)?;
+            agent.reboot(&StopRequest { deadline_s: STOP_TIMEOUT_S }).await.map(drop).map_err(failed)
+        })
+    }
+
+    fn boot_image<'a>(&'a self, member: &'a str, image: &'a str) -> WorldFuture<'a, ()> {
+        Box::pin(async move {
+            let (host, cluster) = (self.target.host, self.target.cluster().ok_or(AccessError::NotANode)?);
+            let node = remote::require_node(host, cluster, member).map_err(failed)?;
+            let image = image.parse::<ImageName>().map_err(failed)?;
+            up::reimage_node(host, cluster, &node, image, &Events::none()).await.map(drop).map_err(failed)
+        })
+    }
+
+    fn boot_image_on_all<'a>(&'a self, members: &'a [MemberName], image: &'a str) -> WorldFuture<'a, ()> {
+        Box::pin(async move {
+            let (host, cluster) = (self.target.host, self.target.cluster().ok_or(AccessError::NotANode)?);
+            let nodes = members.iter().map(|m| remote::require_node(host, cluster, &m.0));
+            let nodes = nodes.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+            let image = image.parse::<ImageName>().map_err(failed)?;
+            up::reimage_together(host, cluster, &nodes, image, &Events::none()).await.map_err(failed)
+        })
+    }
+}

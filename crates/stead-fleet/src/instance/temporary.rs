@@ -1,0 +1,47 @@
+//! Names and recognizes the temporary instances of a copy-and-refresh move.
+
+use super::{id_of, power};
+use stead_incus::{Client, Error, Scope, requests::instances::Detail, types::Instance};
+use stead_model::instance::IDENTITY;
+use stead_placement::snapshot::InstanceId;
+
+/// Name prefix of a copy that is in progress.
+pub(crate) const COPY_PREFIX: &str = "stead-copy-of-";
+/// Name prefix of an original whose copy has taken its name.
+pub(crate) const ORIGINAL_PREFIX: &str = "stead-original-of-";
+/// The snapshot that serves as the base for copying the remaining changes.
+pub(crate) const BASE_SNAPSHOT: &str = "stead-move";
+
+/// Lists the temporary copies and replaced originals that interrupted moves left behind. The next run deletes the
+/// duplicates.
+pub async fn temporary_instances(client: &Client) -> Result<Vec<InstanceId>, Error> {
+    let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await?;
+    Ok(all.iter().filter(|i| belongs_to(i).is_some()).map(id_of).collect())
+}
+
+/// If `instance` is a stopped temporary copy or replaced original, returns the name of the instance that it belongs to.
+pub(crate) fn belongs_to(instance: &Instance) -> Option<&str> {
+    let of = moved_name(instance).filter(|_| !power::may_run(instance));
+    of.filter(|name| *name != instance.name)
+}
+
+/// If `instance` is part of a copy-and-refresh move, returns the name of the instance being moved.
+pub(crate) fn moved_name(instance: &Instance) -> Option<&str> {
+    let name = instance.name.as_str();
+    let of = name.strip_prefix(COPY_PREFIX).or_else(|| name.strip_prefix(ORIGINAL_PREFIX)).unwrap_or(name);
+    instance.config.contains_key(IDENTITY).then_some(of)
+}
+
+/// Returns whether an interrupted move left both the instance and its copy stopped. `all` lists the instances of its
+/// project.
+pub(crate) fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instance>) -> bool {
+    let original = format!("{ORIGINAL_PREFIX}{name}");
+    let held: Vec<_> =
+        all.filter(|i| i.config.contains_key(IDENTITY) && (i.name == name || i.name == original)).collect();
+    !held.is_empty() && !held.iter().any(|i| power::may_run(i))
+}
+
+/// Returns the name that an original has while its copy replaces it.
+pub(crate) fn name_of_original(name: &str) -> String {
+    format!("{ORIGINAL_PREFIX}{name}")
+}

@@ -1,0 +1,51 @@
+//! Stores the progress of an upgrade on this host, so that an interrupted upgrade can resume even while the cluster's
+//! API is unavailable.
+
+use std::{
+    fs, io,
+    marker::PhantomData,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_files::{Durability, Lock};
+use stead_model::format::Stored;
+use stead_os::{PathContext, PathError};
+
+#[derive(Debug)]
+pub(super) struct ProgressFile<T> {
+    path: PathBuf,
+    content: PhantomData<T>,
+}
+
+impl<T: Stored> ProgressFile<T> {
+    pub fn new(path: PathBuf) -> Self {
+        Self { path, content: PhantomData }
+    }
+
+    /// Excludes other runs on this host, for an upgrade that cannot always hold the cluster lock.
+    pub fn lock(&self) -> Result<Lock, PathError> {
+        let parent = self.path.parent().unwrap_or(Path::new("."));
+        stead_files::private_dir(parent).at("create directory", parent)?;
+        let path = self.path.with_extension("lock");
+        let busy = || {
+            io::Error::new(io::ErrorKind::ResourceBusy, "another engine upgrade of this cluster is running")
+        };
+        Lock::take(&path, Duration::ZERO).and_then(|lock| lock.ok_or_else(busy)).at("lock", &path)
+    }
+
+    pub fn read(&self) -> Result<Option<T>, PathError> {
+        stead_files::read_json(&self.path).at("read", &self.path)
+    }
+
+    /// Returns once the progress is on disk.
+    pub fn write(&self, progress: &T) -> Result<(), PathError> {
+        stead_files::write_json(&self.path, progress, Durability::Durable).at("write", &self.path)
+    }
+
+    pub fn remove(&self) -> Result<(), PathError> {
+        match fs::remove_file(&self.path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed.at("remove", &self.path),
+        }
+    }
+}
