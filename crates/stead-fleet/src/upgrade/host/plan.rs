@@ -330,7 +330,7 @@ mod tests {
         observed.evacuations.insert("b".into(), stuck);
         insta::assert_snapshot!(Plan::new(&observed, &options), @r"
             1. b: run `page off b` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on b` locally
-               blocked: db is running and cannot be moved: it is tied to its member
+               blocked: db is running and cannot be moved: it is pinned to its member
             2. c: run `page off c` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on c` locally
             3. a: run `page off a` locally, evacuate, run `apt-get -y dist-upgrade` on the member, reboot, wait until healthy, restore, run `page on a` locally
             ");
