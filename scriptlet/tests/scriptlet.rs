@@ -200,7 +200,7 @@ proptest! {
                 prop_assert!(new.settings.contains_key("user.stead.group"));
             }
             (Some(_), Ok(_)) => {}
-            (None, Err(why)) => prop_assert!(why.contains("stead: no member for i100: "), "{why}"),
+            (None, Err(error)) => prop_assert!(error.contains("stead: no member for i100: "), "{error}"),
             _ => prop_assert!(false, "place: {made:#?}, scriptlet: {got:?}"),
         }
     }
@@ -221,15 +221,15 @@ fn sample() -> (Snapshot, Workload) {
 fn a_failure_says_why_with_numbers() {
     let (s, mut new) = sample();
     let text = scriptlet::generate(&Policy::default(), Some(&s), View::Instances);
-    let why = run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap_err();
+    let error = run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap_err();
     // Skip the traceback line that quotes the scriptlet's source.
-    let said = why
+    let message = error
         .lines()
         .find(|l| l.contains("stead:") && !l.contains("fail(\""))
         .unwrap_or_default()
         .trim()
         .to_owned();
-    insta::assert_snapshot!(said, @"error: fail: stead: no member for i9: n0: 6144 MiB of memory needed, 5120 free; n1: 6144 MiB of memory needed, 4096 free; n2: 6144 MiB of memory needed, 3072 free");
+    insta::assert_snapshot!(message, @"error: fail: stead: no member for i9: n0: 6144 MiB of memory needed, 5120 free; n1: 6144 MiB of memory needed, 4096 free; n2: 6144 MiB of memory needed, 3072 free");
     new.limits.memory_mib = Some(1 << 10);
     assert_eq!(run(&server(&s, &new, &candidates(&s), View::Instances), &text).unwrap(), "n0");
 }
@@ -266,8 +266,8 @@ fn a_server_that_shows_no_instances_is_asked_for_what_is_used() {
     new.settings.insert("user.stead.group".to_owned(), "web".to_owned());
     assert!(run(&server(&s, &new, &members, View::MeasuredOnly), &text).is_ok());
     new.settings.insert("user.stead.group.strength".to_owned(), "strict".to_owned());
-    let why = run(&server(&s, &new, &members, View::MeasuredOnly), &text).unwrap_err();
-    assert!(why.contains("it is in the strict group web"), "{why}");
+    let error = run(&server(&s, &new, &members, View::MeasuredOnly), &text).unwrap_err();
+    assert!(error.contains("it is in the strict group web"), "{error}");
 }
 
 /// A memory percentage is relative to the member's memory. CPUs can be a count, a list or a virtual machine topology.

@@ -14,14 +14,15 @@ pub mod place;
 pub mod plan;
 mod planner;
 pub mod policy;
+mod resource;
 pub mod scriptlet;
 pub mod settings;
 pub mod snapshot;
 
 pub use check::check;
-pub use model::problem::Resource;
 pub use place::place;
 pub use plan::{Plan, Report};
 pub use planner::plan;
 pub use policy::Policy;
+pub use resource::Resource;
 pub use snapshot::Snapshot;

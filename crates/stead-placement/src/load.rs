@@ -1,9 +1,10 @@
 //! Summarises member load for display, using the planner's accounting rules.
 
 use crate::{
-    model::problem::{Problem, Resource, UNCOUNTED},
+    model::problem::{Problem, UNTRACKED},
     plan::Plan,
     policy::Policy,
+    resource::Resource,
     snapshot::{MemberName, Snapshot},
 };
 use serde::Serialize;
@@ -43,7 +44,7 @@ pub fn loads(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> BTreeMap<Memb
         let loads = problem.resources.iter().enumerate().filter_map(|(r, resource)| {
             let at = n * width + r;
             let ((now, planned), usable) = (committed[at], problem.usable[at]);
-            (usable != UNCOUNTED).then(|| Load { resource: resource.clone(), now, planned, usable })
+            (usable != UNTRACKED).then(|| Load { resource: resource.clone(), now, planned, usable })
         });
         (name, loads.collect())
     };

@@ -5,13 +5,14 @@
 use crate::{
     model::{
         explain,
-        fair_share::{Levels, utilisation_ppm},
+        fair_share::{FairShares, utilisation_ppm},
         problem,
-        problem::{Bits, Problem, Resource, UNCOUNTED},
+        problem::{MemberSet, Problem, UNTRACKED},
         state::{PairsChange, State},
     },
-    plan::{Finding, Hindrance, Verdict},
+    plan::{FilterReason, Finding, Verdict},
     policy::{GroupMode, GroupStrength, Policy},
+    resource::Resource,
     settings::{GroupId, InstanceSettings},
     snapshot::{Amounts, InstanceId, MemberName, Snapshot, SnapshotError, Workload},
 };
@@ -79,8 +80,8 @@ pub fn place(snapshot: &Snapshot, policy: &Policy, batch: &[Workload]) -> Result
         }
     }
     let p = Problem::new(snapshot, policy);
-    let levels = Levels::new(&p);
-    let state = State::new(&p, &levels, &p.start);
+    let shares = FairShares::new(&p);
+    let state = State::new(&p, &shares, &p.start);
     Ok(Batch::new(&state, batch).run())
 }
 
@@ -91,7 +92,7 @@ struct Unit {
     instances: Vec<usize>,
     demand: Vec<u64>,
     group: Option<usize>,
-    eligible: Bits,
+    eligible: MemberSet,
 }
 
 #[derive(Debug)]
@@ -194,7 +195,7 @@ impl<'p> Batch<'p> {
             problem::classes(p.policy, &p.members, self.new.iter().copied().zip(self.settings_of.iter()));
         let mut whole: HashMap<usize, usize> = HashMap::new();
         for (n, w) in self.new.iter().enumerate() {
-            let commitment = p.policy.asked(w, Amounts::default());
+            let commitment = p.policy.required(w, Amounts::default());
             let demand: Vec<u64> = p
                 .resources
                 .iter()
@@ -204,7 +205,7 @@ impl<'p> Batch<'p> {
                     Resource::Disk(pool) => w.disk_mib.get(pool).copied().unwrap_or(0),
                 })
                 .collect();
-            let enter = &classes[class[n] as usize].enter;
+            let eligible = &classes[class[n] as usize].eligible;
             let strict = |g: &usize| {
                 (self.groups[*g].mode, self.groups[*g].strength)
                     == (GroupMode::Compact, GroupStrength::Strict)
@@ -214,12 +215,17 @@ impl<'p> Batch<'p> {
                     let unit: &mut Unit = &mut self.units[*unit];
                     unit.instances.push(n);
                     unit.demand.iter_mut().zip(&demand).for_each(|(sum, d)| *sum += d);
-                    unit.eligible = unit.eligible.and(enter);
+                    unit.eligible = unit.eligible.intersection(eligible);
                     continue;
                 }
                 whole.insert(g, self.units.len());
             }
-            self.units.push(Unit { instances: vec![n], demand, group: group_of[n], eligible: enter.clone() });
+            self.units.push(Unit {
+                instances: vec![n],
+                demand,
+                group: group_of[n],
+                eligible: eligible.clone(),
+            });
         }
         let largest: Vec<u64> = (0..p.width())
             .map(|r| (0..p.members.len()).map(|m| p.usable[m * p.width() + r]).max().unwrap_or(0))
@@ -230,7 +236,7 @@ impl<'p> Batch<'p> {
 
     /// Returns true if the unit can be placed on member `m` now.
     fn takes(&self, unit: &Unit, m: usize) -> bool {
-        unit.eligible.has(m) && self.has_capacity(unit, m) && self.group_allows(unit, m)
+        unit.eligible.contains(m) && self.has_capacity(unit, m) && self.group_allows(unit, m)
     }
 
     fn has_capacity(&self, unit: &Unit, m: usize) -> bool {
@@ -281,7 +287,7 @@ impl<'p> Batch<'p> {
     fn level(&self, unit: &Unit, m: usize) -> (u64, u64) {
         let (p, base) = (self.p, m * self.p.width());
         let w = p.policy.weight_percent;
-        let mut levels = (0, 0u64);
+        let mut level_sums = (0, 0u64);
         for (r, resource) in p.resources.iter().enumerate() {
             let weight = match resource {
                 Resource::Memory => w.memory,
@@ -290,14 +296,14 @@ impl<'p> Batch<'p> {
                 Resource::Disk(_) => continue,
             };
             let usable = p.usable[base + r];
-            if usable == UNCOUNTED {
+            if usable == UNTRACKED {
                 continue;
             }
             let ppm = utilisation_ppm(self.used[base + r] + unit.demand[r], usable);
             let level = u64::try_from(u128::from(weight) * u128::from(ppm) / 100).unwrap_or(u64::MAX);
-            levels = (levels.0.max(level), levels.1.saturating_add(level));
+            level_sums = (level_sums.0.max(level), level_sums.1.saturating_add(level));
         }
-        levels
+        level_sums
     }
 
     fn put(&mut self, unit: usize, m: usize, back: bool) {
@@ -396,7 +402,7 @@ impl<'p> Batch<'p> {
                             demand: vec![0; unit.demand.len()],
                             instances: unit.instances.clone(),
                             group: None,
-                            eligible: Bits::default(),
+                            eligible: MemberSet::default(),
                         },
                         m,
                     )
@@ -432,23 +438,23 @@ impl<'p> Batch<'p> {
     fn explain(&self, unit: &Unit, used: &[u64], fits_individually: bool) -> String {
         let p = self.p;
         let (w, roles) = (self.new[unit.instances[0]], &self.settings_of[unit.instances[0]].roles);
-        let mut reasons: BTreeMap<Hindrance, Vec<&str>> = BTreeMap::new();
+        let mut reasons: BTreeMap<FilterReason, Vec<&str>> = BTreeMap::new();
         let mut open = Vec::new();
         for (m, member) in p.members.iter().enumerate() {
-            let first = problem::hindrances(p.policy, member, w, roles).into_iter().next();
-            match first.or_else(|| problem::closed(member, w)) {
+            let first = problem::filter_reasons(p.policy, member, w, roles).into_iter().next();
+            match first.or_else(|| problem::unschedulable_reason(member, w)) {
                 Some(reason) => reasons.entry(reason).or_default().push(&member.name.0),
                 None => open.push(m),
             }
         }
         let free = |m: usize, r: usize| match p.usable[m * p.width() + r] {
-            UNCOUNTED => UNCOUNTED,
+            UNTRACKED => UNTRACKED,
             usable => usable.saturating_sub(used[m * p.width() + r]),
         };
         let group = unit.group.map(|g| &self.groups[g]);
         let across = group.is_some_and(|g| (g.mode, g.domains) == (GroupMode::Spread, GroupStrength::Strict));
         let strict = group.filter(|g| g.strength == GroupStrength::Strict);
-        let reason = match (explain::lacking(p, &open, &unit.demand, &free), strict) {
+        let reason = match (explain::shortage(p, &open, &unit.demand, &free), strict) {
             _ if open.is_empty() => "no member is eligible for the instance".to_owned(),
             (Some(lacking), _) => lacking,
             (None, _) if across => {
@@ -469,6 +475,6 @@ impl<'p> Batch<'p> {
             (None, None) => "no member has enough capacity".to_owned(),
         };
         let batch = if fits_individually { " after the rest of the batch is placed" } else { "" };
-        format!("{reason}{batch}{}", explain::hindered(&reasons))
+        format!("{reason}{batch}{}", explain::format_filter_reasons(&reasons))
     }
 }

@@ -3,10 +3,10 @@
 //! This module defines the types and their display text. The plan is computed by [`crate::plan()`].
 
 use crate::{
-    model::problem::Resource,
     policy::{Downtime, GroupMode, GroupStrength},
+    resource::Resource,
     settings::GroupId,
-    snapshot::{Bar, InstanceId, MemberName, MemberState, PoolName},
+    snapshot::{Constraint, InstanceId, MemberName, MemberState, PoolName},
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -14,7 +14,7 @@ use std::fmt;
 /// The reason a member is not eligible for an instance, regardless of capacity.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Hindrance {
+pub enum FilterReason {
     /// The member does not support this architecture.
     Architecture(String),
     /// The member cannot run virtual machines.
@@ -38,10 +38,14 @@ pub enum Hindrance {
     /// The member is not online.
     MemberIs(MemberState),
     /// The engine would reject the instance on this member.
-    Barred(Bar),
+    Barred(Constraint),
 }
 
-impl fmt::Display for Hindrance {
+/// The former name of [`FilterReason`].
+#[deprecated = "renamed to `FilterReason`"]
+pub type Hindrance = FilterReason;
+
+impl fmt::Display for FilterReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Architecture(a) => write!(f, "does not support the {a} architecture"),
@@ -60,7 +64,7 @@ impl fmt::Display for Hindrance {
                 MemberState::Evacuated => "is evacuated",
                 MemberState::Blocked => "is blocked",
             }),
-            Self::Barred(bar) => bar.fmt(f),
+            Self::Barred(constraint) => constraint.fmt(f),
         }
     }
 }
@@ -68,7 +72,7 @@ impl fmt::Display for Hindrance {
 /// The reason an instance cannot be moved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Fixed {
+pub enum ImmovableReason {
     /// The instance depends on something local to its member, such as a host device.
     Pinned,
     /// `user.stead.pin` is set.
@@ -93,7 +97,11 @@ pub enum Fixed {
     NowhereElse,
 }
 
-impl fmt::Display for Fixed {
+/// The former name of [`ImmovableReason`].
+#[deprecated = "renamed to `ImmovableReason`"]
+pub type Fixed = ImmovableReason;
+
+impl fmt::Display for ImmovableReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Pinned => "the instance is tied to its member",
@@ -125,7 +133,7 @@ pub enum Violation {
         /// The instance's current member.
         member: MemberName,
         /// The reasons that the member is not suitable.
-        why: Vec<Hindrance>,
+        why: Vec<FilterReason>,
     },
     /// A member's commitments exceed its capacity for a resource.
     Overload {
@@ -160,7 +168,7 @@ impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Misplaced { instance, member, why } => {
-                let why: Vec<String> = why.iter().map(Hindrance::to_string).collect();
+                let why: Vec<String> = why.iter().map(FilterReason::to_string).collect();
                 write!(f, "{instance} should not be on {member}, which {}", why.join(" and "))
             }
             Self::Overload { member, resource: Resource::Cpu, promised, usable } => write!(

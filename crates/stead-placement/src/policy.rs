@@ -238,11 +238,17 @@ impl Policy {
         if !(instance.running || instance.resumes) && self.stopped == Stopped::Ignore {
             return Commitment { memory_mib: 0, cpu_milli: 0 };
         }
-        self.asked(&instance.workload, instance.measured)
+        self.required(&instance.workload, instance.measured)
+    }
+
+    /// The former name of [`Policy::required`].
+    #[deprecated = "renamed to `required`"]
+    pub fn asked(&self, workload: &Workload, measured: Amounts) -> Commitment {
+        self.required(workload, measured)
     }
 
     /// Returns the memory and CPU that a workload requires, given its measured usage.
-    pub fn asked(&self, workload: &Workload, measured: Amounts) -> Commitment {
+    pub fn required(&self, workload: &Workload, measured: Amounts) -> Commitment {
         let default = match workload.kind {
             InstanceKind::Container => self.container,
             InstanceKind::VirtualMachine => self.virtual_machine,

@@ -158,7 +158,7 @@ pub struct Amounts {
 /// The reason that the engine would reject a particular instance on a particular member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Bar {
+pub enum Constraint {
     /// This pool has a leftover volume with the instance's name, so the engine cannot create the instance's volume.
     LeftOver(PoolName),
     /// The member lacks a custom volume that is attached to the instance.
@@ -185,7 +185,11 @@ pub enum Bar {
     Module(String),
 }
 
-impl fmt::Display for Bar {
+/// The former name of [`Constraint`].
+#[deprecated = "renamed to `Constraint`"]
+pub type Bar = Constraint;
+
+impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LeftOver(pool) => {
@@ -227,7 +231,7 @@ pub struct Workload {
     pub settings: BTreeMap<String, String>,
     /// Members that are excluded for this instance regardless of the other rules, with the reason for each.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub barred: BTreeMap<MemberName, Bar>,
+    pub barred: BTreeMap<MemberName, Constraint>,
 }
 
 /// The least disruptive migration method that the engine supports for an instance.

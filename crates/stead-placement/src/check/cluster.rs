@@ -4,9 +4,9 @@
 //! Totals are updated incrementally, so the cost of checking a move does not depend on the cluster's size.
 
 use crate::{
-    model::problem::Resource,
-    plan::{Hindrance, Violation},
+    plan::{FilterReason, Violation},
     policy::{Commitment, Downtime, GroupMode, GroupStrength, Policy, STEP, Stopped, Unlimited},
+    resource::Resource,
     settings,
     settings::GroupId,
     snapshot::{
@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 pub type Pairs = (u64, u64);
 
 /// The cluster during replay. Members are indexed in name order, and instances in project and name order.
-pub struct World<'a> {
+pub struct Cluster<'a> {
     pub policy: &'a Policy,
     pub members: Vec<&'a Member>,
     pub instances: Vec<&'a Instance>,
@@ -85,7 +85,7 @@ impl Rule {
     }
 }
 
-impl<'a> World<'a> {
+impl<'a> Cluster<'a> {
     pub fn new(snapshot: &'a Snapshot, policy: &'a Policy) -> Self {
         let mut members: Vec<&Member> = snapshot.members.iter().collect();
         members.sort_by_key(|m| &m.name);
@@ -100,7 +100,7 @@ impl<'a> World<'a> {
             let local = m.pools_mib.iter().filter(|(_, size)| size.is_some());
             resources.extend(local.map(|(pool, _)| Resource::Disk(pool.clone())));
         }
-        let mut world = Self {
+        let mut cluster = Self {
             policy,
             domain: domains(&members, policy),
             members,
@@ -117,16 +117,16 @@ impl<'a> World<'a> {
             rule_of: Vec::new(),
             leaves: Vec::new(),
         };
-        world.demand = (0..world.instances.len()).flat_map(|i| world.demand_of(i)).collect();
-        world.usable = (0..world.members.len()).flat_map(|m| world.usable_of(m)).collect();
-        world.leaves = (0..world.instances.len()).map(|i| world.has_to_leave(i)).collect();
-        world.gather_rules();
-        world.sum_up();
-        world
+        cluster.demand = (0..cluster.instances.len()).flat_map(|i| cluster.demand_of(i)).collect();
+        cluster.usable = (0..cluster.members.len()).flat_map(|m| cluster.usable_of(m)).collect();
+        cluster.leaves = (0..cluster.instances.len()).map(|i| cluster.has_to_leave(i)).collect();
+        cluster.gather_rules();
+        cluster.recompute_totals();
+        cluster
     }
 
     /// Recomputes all totals from the current placement.
-    pub fn sum_up(&mut self) {
+    pub fn recompute_totals(&mut self) {
         let width = self.resources.len();
         self.committed = vec![0; self.members.len() * width];
         for rule in &mut self.rules {
@@ -145,7 +145,7 @@ impl<'a> World<'a> {
     }
 
     /// Moves instance `i` to member `to` and updates the totals.
-    pub fn carry(&mut self, i: usize, to: usize) {
+    pub fn move_instance(&mut self, i: usize, to: usize) {
         let (from, width) = (std::mem::replace(&mut self.place[i], to), self.resources.len());
         for r in 0..width {
             let demand = self.demand[i * width + r];
@@ -172,7 +172,7 @@ impl<'a> World<'a> {
     }
 
     /// Returns the amount of resource `r` committed on member `m`.
-    pub fn promised(&self, m: usize, r: usize) -> u64 {
+    pub fn committed(&self, m: usize, r: usize) -> u64 {
         self.committed[m * self.resources.len() + r]
     }
 
@@ -191,7 +191,7 @@ impl<'a> World<'a> {
     }
 
     /// Counts the other instances of `i`'s group on member `m`, and in `m`'s failure domain.
-    pub fn mates(&self, i: usize, m: usize) -> (u64, u64) {
+    pub fn peers(&self, i: usize, m: usize) -> (u64, u64) {
         let Some(rule) = self.rule(i) else { return (0, 0) };
         let at = self.place[i];
         let on = rule.on.get(&m).copied().unwrap_or(0) - u64::from(at == m);
@@ -251,7 +251,7 @@ impl<'a> World<'a> {
     pub fn level_ppm(&self, m: usize) -> u64 {
         let levels = (0..self.resources.len()).filter_map(|r| {
             let usable = self.usable(m, r).filter(|usable| *usable > 0)?;
-            Some(u128::from(self.promised(m, r)) * 1_000_000 / u128::from(usable))
+            Some(u128::from(self.committed(m, r)) * 1_000_000 / u128::from(usable))
         });
         levels.max().map_or(0, |level| u64::try_from(level).unwrap_or(u64::MAX))
     }
@@ -266,65 +266,65 @@ impl<'a> World<'a> {
     }
 
     /// Returns the reasons that member `m` is unsuitable for instance `i`.
-    pub fn hindrances(&self, i: usize, m: usize) -> Vec<Hindrance> {
+    pub fn filter_reasons(&self, i: usize, m: usize) -> Vec<FilterReason> {
         let (w, member) = (&self.instances[i].workload, self.members[m]);
         let mut reasons = Vec::new();
         if !member.architectures.contains(&w.architecture) {
-            reasons.push(Hindrance::Architecture(w.architecture.clone()));
+            reasons.push(FilterReason::Architecture(w.architecture.clone()));
         }
         if w.kind == InstanceKind::VirtualMachine && !member.virtual_machines {
-            reasons.push(Hindrance::VirtualMachines);
+            reasons.push(FilterReason::VirtualMachines);
         }
         if let Some(group) = &w.cluster_group
             && !member.cluster_groups.contains(group)
         {
-            reasons.push(Hindrance::ClusterGroup(group.clone()));
+            reasons.push(FilterReason::ClusterGroup(group.clone()));
         }
         for role in self.roles(i) {
             if !member.roles.contains(role) {
-                reasons.push(Hindrance::RoleMissing(role.to_owned()));
+                reasons.push(FilterReason::RoleMissing(role.to_owned()));
             }
         }
         for role in &self.policy.avoid_roles {
             if member.roles.contains(role) {
-                reasons.push(Hindrance::RoleAvoided(role.clone()));
+                reasons.push(FilterReason::RoleAvoided(role.clone()));
             }
         }
         for pool in w.disk_mib.keys() {
             if !member.pools_mib.contains_key(pool) {
-                reasons.push(Hindrance::Pool(pool.clone()));
+                reasons.push(FilterReason::Pool(pool.clone()));
             }
         }
         for network in &w.networks {
             if !member.networks.contains(network) {
-                reasons.push(Hindrance::Network(network.clone()));
+                reasons.push(FilterReason::Network(network.clone()));
             }
         }
         if self.drained(m) {
-            reasons.push(Hindrance::Drained);
+            reasons.push(FilterReason::Drained);
         }
-        if let Some(bar) = w.barred.get(&member.name) {
-            reasons.push(Hindrance::Barred(bar.clone()));
+        if let Some(constraint) = w.barred.get(&member.name) {
+            reasons.push(FilterReason::Barred(constraint.clone()));
         }
         reasons
     }
 
     /// Returns true if member `m` is eligible for instance `i`, ignoring capacity and groups.
-    pub fn enters(&self, i: usize, m: usize) -> bool {
+    pub fn is_eligible(&self, i: usize, m: usize) -> bool {
         let (w, member) = (&self.instances[i].workload, self.members[m]);
         let open = match member.schedulable {
             Schedulable::All => true,
             Schedulable::Group => w.cluster_group.as_ref().is_some_and(|g| member.cluster_groups.contains(g)),
             Schedulable::Manual => false,
         };
-        member.state == MemberState::Online && open && self.hindrances(i, m).is_empty()
+        member.state == MemberState::Online && open && self.filter_reasons(i, m).is_empty()
     }
 
     fn has_to_leave(&self, i: usize) -> bool {
         let m = self.start[i];
         let member = self.members[m];
         let is_scheduled = member.state == MemberState::Online && member.schedulable != Schedulable::Manual;
-        self.drained(m) || (is_scheduled && !self.hindrances(i, m).is_empty())
+        self.drained(m) || (is_scheduled && !self.filter_reasons(i, m).is_empty())
     }
 
     pub fn downtime(&self, i: usize) -> Downtime {
@@ -356,7 +356,7 @@ impl<'a> World<'a> {
             && reachable
             && (member.schedulable != Schedulable::Manual || drained)
             && self.downtime(i) <= self.policy.downtime
-            && (self.must_leave(i) || self.enters(i, m))
+            && (self.must_leave(i) || self.is_eligible(i, m))
     }
 
     fn gather_rules(&mut self) {
@@ -411,13 +411,13 @@ impl<'a> World<'a> {
                 all.push(Violation::Misplaced {
                     instance: self.instances[i].workload.id.clone(),
                     member: self.members[*place].name.clone(),
-                    why: self.hindrances(i, *place),
+                    why: self.filter_reasons(i, *place),
                 });
             }
         }
         for (m, member) in self.members.iter().enumerate() {
             for (r, resource) in self.resources.iter().enumerate() {
-                let promised = self.promised(m, r);
+                let promised = self.committed(m, r);
                 if let Some(usable) = self.usable(m, r).filter(|usable| promised > *usable) {
                     let (member, resource) = (member.name.clone(), resource.clone());
                     all.push(Violation::Overload { member, resource, promised, usable });

@@ -1,15 +1,15 @@
 //! Recomputes fair shares and the imbalance from the definitions in docs/placement.md, without sharing code with the
 //! planner.
 
-use super::cluster::World;
+use super::cluster::Cluster;
 use crate::{
-    model::problem::Resource,
+    resource::Resource,
     snapshot::{MemberState, Schedulable},
 };
 use std::collections::{BTreeMap, HashMap};
 
 /// The fair shares of all members.
-pub struct Even {
+pub struct FairShares {
     /// For each participating member: the mean utilisation of its balancing set, and its fair share of each resource.
     shares: Vec<Option<(u128, Vec<Option<u128>>)>>,
 }
@@ -20,16 +20,16 @@ pub const MILLION: u128 = 1_000_000;
 /// An amount of load for each resource.
 type Loads = Vec<u128>;
 
-impl Even {
+impl FairShares {
     /// Computes the fair shares from the initial placement.
-    pub fn new(world: &World<'_>) -> Self {
-        let (count, width) = (world.members.len(), world.resources.len());
+    pub fn new(cluster: &Cluster<'_>) -> Self {
+        let (count, width) = (cluster.members.len(), cluster.resources.len());
         let receives = |m: &usize| {
-            let member = world.members[*m];
+            let member = cluster.members[*m];
             member.state == MemberState::Online
                 && member.schedulable != Schedulable::Manual
-                && !world.drained(*m)
-                && member.roles.is_disjoint(&world.policy.avoid_roles)
+                && !cluster.drained(*m)
+                && member.roles.is_disjoint(&cluster.policy.avoid_roles)
         };
         let receiving: Vec<usize> = (0..count).filter(receives).collect();
         // An instance with only one possible member counts as fixed load there. Otherwise, all its possible members
@@ -40,21 +40,24 @@ impl Even {
         let mut kinds: Vec<(Vec<usize>, bool)> = Vec::new();
         let mut known = HashMap::new();
         let mut held_on = Vec::new();
-        for (i, start) in world.start.iter().enumerate() {
+        for (i, start) in cluster.start.iter().enumerate() {
             // Instances with the same requirements have the same eligible members, so compute those once.
-            let w = &world.instances[i].workload;
+            let w = &cluster.instances[i].workload;
             let pools: Vec<_> = w.disk_mib.keys().collect();
             let alike =
-                (w.kind, &w.architecture, &w.cluster_group, world.roles(i), pools, &w.networks, &w.barred);
+                (w.kind, &w.architecture, &w.cluster_group, cluster.roles(i), pools, &w.networks, &w.barred);
             let kind = *known.entry(alike).or_insert_with(|| {
-                kinds.push((receiving.iter().copied().filter(|m| world.enters(i, *m)).collect(), false));
+                kinds.push((
+                    receiving.iter().copied().filter(|m| cluster.is_eligible(i, *m)).collect(),
+                    false,
+                ));
                 kinds.len() - 1
             });
             let (places, joined) = &mut kinds[kind];
             let elsewhere = places.len() > usize::from(places.binary_search(start).is_ok());
             match places.as_slice() {
-                _ if !elsewhere || !world.movable(i) => held_on.push((i, *start)),
-                [only] if world.must_leave(i) => held_on.push((i, *only)),
+                _ if !elsewhere || !cluster.movable(i) => held_on.push((i, *start)),
+                [only] if cluster.must_leave(i) => held_on.push((i, *only)),
                 [first, others @ ..] => {
                     free.push((i, *first));
                     if !std::mem::replace(joined, true) {
@@ -76,7 +79,7 @@ impl Even {
         for (n, (i, m)) in held_on.iter().chain(&free).enumerate() {
             let mut total = members.get_mut(&set_of[*m]);
             for r in 0..width {
-                let demand = u128::from(world.demand(*i, r));
+                let demand = u128::from(cluster.demand(*i, r));
                 total.iter_mut().for_each(|(_, total)| total[r] += demand);
                 held[*m][r] += if n < held_on.len() { demand } else { 0 };
             }
@@ -84,7 +87,7 @@ impl Even {
         let mut shares = vec![None; count];
         for (members, total) in members.values() {
             let columns: Vec<(u128, Vec<Option<u128>>)> =
-                (0..width).map(|r| column(world, r, members, &held, total[r])).collect();
+                (0..width).map(|r| column(cluster, r, members, &held, total[r])).collect();
             let scale = columns.iter().map(|(scale, _)| *scale).max().unwrap_or(0);
             for (n, m) in members.iter().enumerate() {
                 shares[*m] = Some((scale, columns.iter().map(|(_, column)| column[n]).collect()));
@@ -94,23 +97,23 @@ impl Even {
     }
 
     /// Returns the imbalance of one member in parts per million.
-    pub fn member_ppm(&self, world: &World<'_>, m: usize) -> u64 {
+    pub fn member_ppm(&self, cluster: &Cluster<'_>, m: usize) -> u64 {
         let Some((scale, row)) = self.shares[m].as_ref().filter(|(scale, _)| *scale > 0) else {
             return MILLION as u64;
         };
         let excess = row.iter().enumerate().filter_map(|(r, share)| {
             let share = (*share)?;
-            let level = u128::from(world.promised(m, r)) * MILLION / u128::from(world.usable(m, r)?);
-            Some(u128::from(weight(world, r)) * level.saturating_sub(share) / 100)
+            let level = u128::from(cluster.committed(m, r)) * MILLION / u128::from(cluster.usable(m, r)?);
+            Some(u128::from(weight(cluster, r)) * level.saturating_sub(share) / 100)
         });
         let most = excess.max().unwrap_or(0);
         u64::try_from(MILLION + most * MILLION / scale).unwrap_or(u64::MAX)
     }
 }
 
-fn weight(world: &World<'_>, r: usize) -> u32 {
-    let w = world.policy.weight_percent;
-    match world.resources[r] {
+fn weight(cluster: &Cluster<'_>, r: usize) -> u32 {
+    let w = cluster.policy.weight_percent;
+    match cluster.resources[r] {
         Resource::Memory => w.memory,
         Resource::Cpu => w.cpu,
         Resource::Disk(_) => w.disk,
@@ -119,7 +122,7 @@ fn weight(world: &World<'_>, r: usize) -> u32 {
 
 /// Returns the weighted mean utilisation of one resource in one balancing set, and each member's fair share of it.
 fn column(
-    world: &World<'_>,
+    cluster: &Cluster<'_>,
     r: usize,
     members: &[usize],
     held: &[Loads],
@@ -128,7 +131,7 @@ fn column(
     let counted: Vec<Option<(u128, u128)>> = members
         .iter()
         .map(|m| {
-            let usable = world.usable(*m, r).filter(|usable| *usable > 0)?;
+            let usable = cluster.usable(*m, r).filter(|usable| *usable > 0)?;
             Some((u128::from(usable), held[*m][r]))
         })
         .collect();
@@ -140,7 +143,7 @@ fn column(
     let level = water_level(&rows, total);
     let share =
         counted.into_iter().map(|c| c.map(|(usable, fixed)| level.max(fixed * MILLION / usable))).collect();
-    (u128::from(weight(world, r)) * (total * MILLION / capacity) / 100, share)
+    (u128::from(weight(cluster, r)) * (total * MILLION / capacity) / 100, share)
 }
 
 /// Computes the water-filling level: the lowest integer utilisation at which the members hold `total`, given that none

@@ -11,7 +11,7 @@ use crate::{
     policy::{GroupMode, GroupStrength, Policy},
     snapshot::Snapshot,
 };
-use cluster::{Pairs, World};
+use cluster::{Cluster, Pairs};
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     fmt,
@@ -44,25 +44,25 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
     if let Err(error) = snapshot.check() {
         return Err(vec![Fault { at: None, what: error.to_string() }]);
     }
-    let mut world = World::new(snapshot, policy);
-    let shares = fair_share::Even::new(&world);
-    let begin = Initial { violations: world.violations(), pairs: pairs(&world) };
-    let mut peak = Peak::new(&world, &shares);
+    let mut cluster = Cluster::new(snapshot, policy);
+    let shares = fair_share::FairShares::new(&cluster);
+    let begin = Initial { violations: cluster.violations(), pairs: pairs(&cluster) };
+    let mut peak = Peak::new(&cluster, &shares);
     let begin_ppm = peak.ppm();
-    let mut earlier = MoveHistory::new(&world);
+    let mut earlier = MoveHistory::new(&cluster);
     for (n, step) in plan.moves.iter().enumerate() {
         let mut report_fault = |what: String| faults.push(Fault { at: Some(n), what });
-        let Some((i, to)) = check_move(&world, step, &mut report_fault) else { return Err(faults) };
-        let from = world.place[i];
+        let Some((i, to)) = check_move(&cluster, step, &mut report_fault) else { return Err(faults) };
+        let from = cluster.place[i];
         earlier.check(step, (i, from, to), &mut report_fault);
-        let reasons = reasons(&mut world, (i, from, to), &shares);
+        let reasons = reasons(&mut cluster, (i, from, to), &shares);
         if step.reasons != reasons {
             report_fault(format!("expected the reasons {reasons:?}, found {:?}", step.reasons));
         }
-        let (before_ppm, before) = (peak.ppm(), (world.level_ppm(from), world.level_ppm(to)));
-        world.carry(i, to);
-        let after = (world.level_ppm(from), world.level_ppm(to));
-        peak.update(&world, &shares, [from, to]);
+        let (before_ppm, before) = (peak.ppm(), (cluster.level_ppm(from), cluster.level_ppm(to)));
+        cluster.move_instance(i, to);
+        let after = (cluster.level_ppm(from), cluster.level_ppm(to));
+        peak.update(&cluster, &shares, [from, to]);
         if (step.imbalance_before_ppm, step.imbalance_after_ppm) != (before_ppm, peak.ppm()) {
             report_fault(format!(
                 "expected the imbalance to change from {before_ppm} to {}, but the plan reports {} to {}",
@@ -76,9 +76,9 @@ pub fn check(snapshot: &Snapshot, policy: &Policy, plan: &Plan) -> Result<(), Ve
         }
     }
     // Recompute all totals, so that the final checks do not depend on the incremental updates.
-    world.sum_up();
-    let end_ppm = Peak::new(&world, &shares).ppm();
-    report(&world, plan, &begin, (begin_ppm, end_ppm), &mut |what| faults.push(Fault { at: None, what }));
+    cluster.recompute_totals();
+    let end_ppm = Peak::new(&cluster, &shares).ppm();
+    report(&cluster, plan, &begin, (begin_ppm, end_ppm), &mut |what| faults.push(Fault { at: None, what }));
     if faults.is_empty() { Ok(()) } else { Err(faults) }
 }
 
@@ -90,8 +90,8 @@ struct Peak {
 }
 
 impl Peak {
-    fn new(world: &World<'_>, shares: &fair_share::Even) -> Self {
-        let of: Vec<u64> = (0..world.members.len()).map(|m| shares.member_ppm(world, m)).collect();
+    fn new(cluster: &Cluster<'_>, shares: &fair_share::FairShares) -> Self {
+        let of: Vec<u64> = (0..cluster.members.len()).map(|m| shares.member_ppm(cluster, m)).collect();
         let mut count = BTreeMap::new();
         of.iter().for_each(|ppm| *count.entry(*ppm).or_default() += 1);
         Self { of, count }
@@ -101,9 +101,9 @@ impl Peak {
         self.count.last_key_value().map_or(fair_share::MILLION as u64, |(ppm, _)| *ppm)
     }
 
-    fn update(&mut self, world: &World<'_>, shares: &fair_share::Even, members: [usize; 2]) {
+    fn update(&mut self, cluster: &Cluster<'_>, shares: &fair_share::FairShares, members: [usize; 2]) {
         for m in members {
-            let now = shares.member_ppm(world, m);
+            let now = shares.member_ppm(cluster, m);
             let before = std::mem::replace(&mut self.of[m], now);
             if let Some(count) = self.count.get_mut(&before) {
                 *count -= 1;
@@ -119,34 +119,34 @@ impl Peak {
 /// Checks that a move is valid in the current placement. Returns its instance and target, or `None` if the replay
 /// cannot continue.
 fn check_move(
-    world: &World<'_>,
+    cluster: &Cluster<'_>,
     step: &Move,
     report_fault: &mut impl FnMut(String),
 ) -> Option<(usize, usize)> {
-    let (Some(i), Some(to)) = (world.instance(&step.instance), world.member(&step.to.0)) else {
+    let (Some(i), Some(to)) = (cluster.instance(&step.instance), cluster.member(&step.to.0)) else {
         report_fault(format!("instance {} or member {} does not exist", step.instance, step.to));
         return None;
     };
-    let (id, instance, from) = (&step.instance, world.instances[i], world.place[i]);
-    if world.member(&step.from.0) != Some(from) || from == to {
-        let on = &world.members[from].name;
+    let (id, instance, from) = (&step.instance, cluster.instances[i], cluster.place[i]);
+    if cluster.member(&step.from.0) != Some(from) || from == to {
+        let on = &cluster.members[from].name;
         report_fault(format!("the plan moves {id} from {} to {}, but {id} is on {on}", step.from, step.to));
         return None;
     }
-    if !world.movable(i) {
+    if !cluster.movable(i) {
         report_fault(format!("{id} must not be moved"));
     }
-    if !world.enters(i, to) {
+    if !cluster.is_eligible(i, to) {
         report_fault(format!("{} is not eligible for {id}", step.to));
     }
     if (step.downtime, step.size_mib, step.at_least_mib)
-        != (world.downtime(i), instance.size_mib, instance.at_least_mib)
+        != (cluster.downtime(i), instance.size_mib, instance.at_least_mib)
     {
         report_fault(format!("the reported downtime or size of {id} is wrong"));
     }
-    for (r, resource) in world.resources.iter().enumerate() {
-        let (demand, committed) = (world.demand(i, r), world.promised(to, r));
-        if let Some(usable) = world.usable(to, r)
+    for (r, resource) in cluster.resources.iter().enumerate() {
+        let (demand, committed) = (cluster.demand(i, r), cluster.committed(to, r));
+        if let Some(usable) = cluster.usable(to, r)
             && demand > 0
             && committed + demand > usable
         {
@@ -156,8 +156,8 @@ fn check_move(
             ));
         }
     }
-    if let Some(rule) = world.rule(i).filter(|rule| rule.mode == GroupMode::Spread) {
-        let (on, near) = world.mates(i, to);
+    if let Some(rule) = cluster.rule(i).filter(|rule| rule.mode == GroupMode::Spread) {
+        let (on, near) = cluster.peers(i, to);
         if rule.strength == GroupStrength::Strict && on > 0 {
             report_fault(format!(
                 "{} already has an instance of the strictly spread group {}",
@@ -184,8 +184,8 @@ struct MoveHistory {
 }
 
 impl MoveHistory {
-    fn new(world: &World<'_>) -> Self {
-        Self { left: vec![Vec::new(); world.members.len()], last: HashMap::new(), count: 0 }
+    fn new(cluster: &Cluster<'_>) -> Self {
+        Self { left: vec![Vec::new(); cluster.members.len()], last: HashMap::new(), count: 0 }
     }
 
     /// Checks that a move's `after` list contains all of its dependencies.
@@ -217,27 +217,27 @@ impl MoveHistory {
 
 /// Computes the reasons that the plan should give for a move.
 fn reasons(
-    world: &mut World<'_>,
+    cluster: &mut Cluster<'_>,
     (i, from, to): (usize, usize, usize),
-    shares: &fair_share::Even,
+    shares: &fair_share::FairShares,
 ) -> Vec<Reason> {
     let mut reasons = Vec::new();
-    if world.must_leave(i) && world.start[i] == from {
+    if cluster.must_leave(i) && cluster.start[i] == from {
         reasons.push(Reason::Misplaced);
     }
-    for (r, resource) in world.resources.iter().enumerate() {
-        let over = world.usable(from, r).is_some_and(|usable| world.promised(from, r) > usable);
-        if over && world.demand(i, r) > 0 {
+    for (r, resource) in cluster.resources.iter().enumerate() {
+        let over = cluster.usable(from, r).is_some_and(|usable| cluster.committed(from, r) > usable);
+        if over && cluster.demand(i, r) > 0 {
             reasons.push(Reason::Overload(resource.clone()));
         }
     }
-    let group = world.rule(i).map(|rule| rule.id.clone());
-    let pairs = |world: &World<'_>| world.rule(i).map_or((0, 0), |rule| rule.pairs());
-    let level = |world: &World<'_>| shares.member_ppm(world, from).max(shares.member_ppm(world, to));
-    let (pairs_before, level_before) = (pairs(world), level(world));
-    world.carry(i, to);
-    let (pairs_after, level_after) = (pairs(world), level(world));
-    world.carry(i, from);
+    let group = cluster.rule(i).map(|rule| rule.id.clone());
+    let pairs = |cluster: &Cluster<'_>| cluster.rule(i).map_or((0, 0), |rule| rule.pairs());
+    let level = |cluster: &Cluster<'_>| shares.member_ppm(cluster, from).max(shares.member_ppm(cluster, to));
+    let (pairs_before, level_before) = (pairs(cluster), level(cluster));
+    cluster.move_instance(i, to);
+    let (pairs_after, level_after) = (pairs(cluster), level(cluster));
+    cluster.move_instance(i, from);
     if let Some(group) = group {
         if pairs_after.1 < pairs_before.1 {
             reasons.push(Reason::Group(group));
@@ -260,20 +260,20 @@ struct Initial {
     pairs: Vec<Pairs>,
 }
 
-fn pairs(world: &World<'_>) -> Vec<Pairs> {
-    world.rules.iter().map(cluster::Rule::pairs).collect()
+fn pairs(cluster: &Cluster<'_>) -> Vec<Pairs> {
+    cluster.rules.iter().map(cluster::Rule::pairs).collect()
 }
 
 /// Checks the report, and checks that the plan made nothing worse.
 fn report(
-    world: &World<'_>,
+    cluster: &Cluster<'_>,
     plan: &Plan,
     begin: &Initial,
     (begin_ppm, end_ppm): (u64, u64),
     report_fault: &mut impl FnMut(String),
 ) {
-    let (report, end, pairs_end) = (&plan.report, world.violations(), pairs(world));
-    if world.policy.max_moves.is_some_and(|most| plan.moves.len() > most) {
+    let (report, end, pairs_end) = (&plan.report, cluster.violations(), pairs(cluster));
+    if cluster.policy.max_moves.is_some_and(|most| plan.moves.len() > most) {
         report_fault(format!("the plan has {} moves, which exceeds max_moves", plan.moves.len()));
     }
     if report.violations != begin.violations {
@@ -291,7 +291,7 @@ fn report(
             report_fault(format!("the plan causes or worsens a violation: {v}"));
         }
     }
-    let groups: Vec<GroupReport> = world
+    let groups: Vec<GroupReport> = cluster
         .rules
         .iter()
         .zip(begin.pairs.iter().zip(&pairs_end))

@@ -3,10 +3,11 @@
 use crate::{
     model::{
         problem,
-        problem::{Problem, UNCOUNTED},
+        problem::{Problem, UNTRACKED},
         state::State,
     },
-    plan::Hindrance,
+    plan::FilterReason,
+    resource::Resource,
     settings::InstanceSettings,
 };
 use std::collections::BTreeMap;
@@ -18,7 +19,7 @@ const NAMED: usize = 3;
 pub fn free(state: &State<'_>, m: usize, r: usize) -> u64 {
     let at = m * state.p.width() + r;
     match state.p.usable[at] {
-        UNCOUNTED => UNCOUNTED,
+        UNTRACKED => UNTRACKED,
         usable => usable.saturating_sub(state.used[at]),
     }
 }
@@ -30,7 +31,7 @@ pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
         .zip(&p.resources)
         .filter(|(d, _)| **d > 0)
         .map(|(d, r)| match r {
-            problem::Resource::Cpu => r.show(*d),
+            Resource::Cpu => r.show(*d),
             r => format!("{} of {r}", r.show(*d)),
         })
         .collect();
@@ -38,31 +39,31 @@ pub fn amounts(p: &Problem<'_>, demand: &[u64]) -> String {
 }
 
 /// Explains why no member has capacity for instance `i`, naming the scarcest resource and the member that has the most
-/// of it free. If `certain` is set, only immovable instances count as load.
-pub fn no_room(state: &State<'_>, i: usize, certain: bool) -> String {
+/// of it free. If `immovable` is set, only immovable instances count as load.
+pub fn no_capacity(state: &State<'_>, i: usize, immovable: bool) -> String {
     let p = state.p;
-    let enter: Vec<usize> = p.classes[p.class[i] as usize].enter.iter().collect();
+    let eligible: Vec<usize> = p.classes[p.class[i] as usize].eligible.iter().collect();
     let at = state.at[i] as usize;
-    let free = |m: usize, r: usize| match certain {
+    let free = |m: usize, r: usize| match immovable {
         true => match p.usable[m * p.width() + r] {
-            UNCOUNTED => UNCOUNTED,
-            usable => usable.saturating_sub(state.levels.certain[m * p.width() + r]),
+            UNTRACKED => UNTRACKED,
+            usable => usable.saturating_sub(state.shares.immovable[m * p.width() + r]),
         },
         false => free(state, m, r),
     };
-    lacking(p, &enter.into_iter().filter(|m| *m != at).collect::<Vec<_>>(), p.demand_of(i), &free)
+    shortage(p, &eligible.into_iter().filter(|m| *m != at).collect::<Vec<_>>(), p.demand_of(i), &free)
         .unwrap_or_else(|| {
             "every member with enough capacity is ruled out by the instance's group, or by other instances \
              that would have to move first"
                 .to_owned()
         })
-        + if certain { ", even if all movable instances were moved away" } else { "" }
+        + if immovable { ", even if all movable instances were moved away" } else { "" }
         + &ineligible_members(p, i)
 }
 
 /// Describes the resource that `members` lack and the member that has the most of it free. Returns `None` if any member
 /// has enough of every resource.
-pub fn lacking(
+pub fn shortage(
     p: &Problem<'_>,
     members: &[usize],
     demand: &[u64],
@@ -83,7 +84,7 @@ pub fn lacking(
     let (most, m) =
         members.iter().map(|m| (free(*m, r), *m)).max_by_key(|(f, m)| (*f, std::cmp::Reverse(*m)))?;
     let resource = &p.resources[r];
-    let of = if *resource == problem::Resource::Cpu { String::new() } else { format!(" of {resource}") };
+    let of = if *resource == Resource::Cpu { String::new() } else { format!(" of {resource}") };
     Some(match most >= demand[r] {
         false => format!(
             "no member has {}{of} free: the most available is {}, on {}",
@@ -100,7 +101,7 @@ pub fn lacking(
 }
 
 /// Explains why no other member is eligible for instance `i`.
-pub fn nowhere(p: &Problem<'_>, i: usize) -> String {
+pub fn no_eligible_member(p: &Problem<'_>, i: usize) -> String {
     format!("no other member is eligible for the instance{}", ineligible_members(p, i))
 }
 
@@ -108,20 +109,20 @@ pub fn nowhere(p: &Problem<'_>, i: usize) -> String {
 fn ineligible_members(p: &Problem<'_>, i: usize) -> String {
     let workload = &p.instances[i].workload;
     let roles = InstanceSettings::of(workload).roles;
-    let mut reasons: BTreeMap<Hindrance, Vec<&str>> = BTreeMap::new();
+    let mut reasons: BTreeMap<FilterReason, Vec<&str>> = BTreeMap::new();
     for (m, member) in p.members.iter().enumerate() {
         if m != p.start[i] as usize {
-            let first = problem::hindrances(p.policy, member, workload, &roles).into_iter().next();
-            if let Some(reason) = first.or_else(|| problem::closed(member, workload)) {
+            let first = problem::filter_reasons(p.policy, member, workload, &roles).into_iter().next();
+            if let Some(reason) = first.or_else(|| problem::unschedulable_reason(member, workload)) {
                 reasons.entry(reason).or_default().push(&member.name.0);
             }
         }
     }
-    hindered(&reasons)
+    format_filter_reasons(&reasons)
 }
 
 /// Formats members by reason, such as `; n1, n2, n3 and 7 more: has no pool fast; n4: is offline`.
-pub fn hindered(reasons: &BTreeMap<Hindrance, Vec<&str>>) -> String {
+pub fn format_filter_reasons(reasons: &BTreeMap<FilterReason, Vec<&str>>) -> String {
     reasons
         .iter()
         .map(|(reason, names)| {

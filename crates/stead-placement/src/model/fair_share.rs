@@ -3,7 +3,10 @@
 //! The definitions are in docs/placement.md. All arithmetic uses integers, so that the checker can reproduce the
 //! results exactly.
 
-use crate::model::problem::{Problem, Resource, UNCOUNTED};
+use crate::{
+    model::problem::{Problem, UNTRACKED},
+    resource::Resource,
+};
 
 /// Utilisation is expressed in parts per million of a member's capacity.
 pub const PPM: u128 = 1_000_000;
@@ -17,7 +20,7 @@ const CLASSES: usize = 64;
 
 /// A set of members that can exchange load with each other, but not with any member outside the set.
 #[derive(Debug)]
-pub struct Basin {
+pub struct BalancingSet {
     /// The indices of the members in the set.
     pub members: Vec<u32>,
     /// The weighted mean utilisation of the most used resource, in parts per million. It is 0 if there is no load.
@@ -26,24 +29,24 @@ pub struct Basin {
 
 /// The fair shares of all members.
 #[derive(Debug)]
-pub struct Levels {
+pub struct FairShares {
     /// The balancing sets, ordered by their first member.
-    pub basins: Vec<Basin>,
+    pub sets: Vec<BalancingSet>,
     /// Each member's balancing set, or `None` if the member does not receive instances.
-    pub basin: Vec<Option<u32>>,
+    pub set_of: Vec<Option<u32>>,
     /// Each member's fair share of each resource, in parts per million.
-    pub even_ppm: Vec<u64>,
+    pub share_ppm: Vec<u64>,
     /// The load per member and resource that ends up on that member under any plan.
     fixed: Vec<u64>,
     /// The part of `fixed` that is already on the member and cannot be moved.
-    pub certain: Vec<u64>,
+    pub immovable: Vec<u64>,
     /// For each instance, the member that it ends up on under any plan, if there is only one possibility.
     home: Vec<Option<u32>>,
     /// The weight of each resource, in percent.
     weight: Vec<u64>,
 }
 
-impl Levels {
+impl FairShares {
     /// Computes the fair shares. They stay the same as a plan is applied.
     pub fn new(p: &Problem<'_>) -> Self {
         let (n, width) = (p.members.len(), p.width());
@@ -53,19 +56,19 @@ impl Levels {
         for (i, home) in home.iter().enumerate() {
             let class = p.class[i] as usize;
             if home.is_none() && !std::mem::replace(&mut joined[class], true) {
-                let mut members = p.classes[class].enter.iter();
+                let mut members = p.classes[class].eligible.iter();
                 if let Some(first) = members.next() {
                     members.for_each(|m| union(&mut parent, first as u32, m as u32));
                 }
             }
         }
-        let mut sets: Vec<Basin> = Vec::new();
+        let mut sets: Vec<BalancingSet> = Vec::new();
         let mut set_of = vec![None; n];
         let mut of_root = vec![None; n];
         for m in (0..n).filter(|m| p.receives[*m]) {
             let root = find(&mut parent, m as u32) as usize;
             let d = *of_root[root].get_or_insert_with(|| {
-                sets.push(Basin { members: Vec::new(), scale_ppm: 0 });
+                sets.push(BalancingSet { members: Vec::new(), scale_ppm: 0 });
                 sets.len() as u32 - 1
             });
             sets[d as usize].members.push(m as u32);
@@ -74,16 +77,16 @@ impl Levels {
         let (mut fixed, mut immovable) = (vec![0u64; n * width], vec![0u64; n * width]);
         let mut total = vec![0u128; sets.len() * width];
         for (i, home) in home.iter().enumerate() {
-            let at =
-                home.map_or_else(|| p.classes[p.class[i] as usize].enter.iter().next(), |m| Some(m as usize));
+            let at = home
+                .map_or_else(|| p.classes[p.class[i] as usize].eligible.iter().next(), |m| Some(m as usize));
             let Some(at) = at else { continue };
             for (r, d) in p.demand_of(i).iter().enumerate() {
                 if home.is_some() {
                     fixed[at * width + r] += d;
                     immovable[at * width + r] += if p.fixed[i].is_some() { *d } else { 0 };
                 }
-                if let Some(set_of) = set_of[at] {
-                    total[set_of as usize * width + r] += u128::from(*d);
+                if let Some(set) = set_of[at] {
+                    total[set as usize * width + r] += u128::from(*d);
                 }
             }
         }
@@ -97,23 +100,15 @@ impl Levels {
                 Resource::Disk(_) => w.disk.into(),
             })
             .collect();
-        let mut levels = Self {
-            basins: sets,
-            basin: set_of,
-            even_ppm: vec![0; n * width],
-            fixed,
-            certain: immovable,
-            home,
-            weight,
-        };
-        levels.fill(p, &total);
-        levels
+        let mut shares = Self { sets, set_of, share_ppm: vec![0; n * width], fixed, immovable, home, weight };
+        shares.fill(p, &total);
+        shares
     }
 
     fn fill(&mut self, p: &Problem<'_>, total: &[u128]) {
         let width = p.width();
-        for d in 0..self.basins.len() {
-            let members = std::mem::take(&mut self.basins[d].members);
+        for d in 0..self.sets.len() {
+            let members = std::mem::take(&mut self.sets[d].members);
             let mut scale = 0;
             for r in 0..width {
                 // Skip members on which this resource is not tracked.
@@ -133,23 +128,23 @@ impl Levels {
                 for m in &members {
                     let at = *m as usize * width + r;
                     if counts(p.usable[at]) {
-                        self.even_ppm[at] = level.max(utilisation_ppm(self.fixed[at], p.usable[at]));
+                        self.share_ppm[at] = level.max(utilisation_ppm(self.fixed[at], p.usable[at]));
                     }
                 }
             }
-            self.basins[d].members = members;
-            self.basins[d].scale_ppm = u64::try_from(scale).unwrap_or(u64::MAX);
+            self.sets[d].members = members;
+            self.sets[d].scale_ppm = u64::try_from(scale).unwrap_or(u64::MAX);
         }
     }
 
     /// Returns a member's weighted excess over its fair share when `used` is committed, in parts per million. This is
     /// the maximum over all resources, and is never negative.
-    pub fn overhang_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
+    pub fn excess_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
         let width = p.width();
         (0..width)
             .filter(|r| counts(p.usable[m * width + r]))
             .map(|r| {
-                self.over(r, utilisation_ppm(used[r], p.usable[m * width + r]), self.even_ppm[m * width + r])
+                self.over(r, utilisation_ppm(used[r], p.usable[m * width + r]), self.share_ppm[m * width + r])
             })
             .max()
             .unwrap_or(0)
@@ -158,7 +153,7 @@ impl Levels {
     /// Returns a member's imbalance when `used` is committed. A member outside all balancing sets has the neutral value
     /// [`PPM`].
     pub fn imbalance_ppm(&self, p: &Problem<'_>, m: usize, used: &[u64]) -> u64 {
-        self.basin[m].map_or(PPM as u64, |d| self.in_scale(d as usize, self.overhang_ppm(p, m, used)))
+        self.set_of[m].map_or(PPM as u64, |d| self.in_scale(d as usize, self.excess_ppm(p, m, used)))
     }
 
     /// Returns a resource's weight as a factor, where 1.0 is 100%.
@@ -166,13 +161,13 @@ impl Levels {
         self.weight[r] as f64 / 100.0
     }
 
-    fn over(&self, r: usize, level_ppm: u64, even_ppm: u64) -> u64 {
-        let over = u128::from(self.weight[r]) * u128::from(level_ppm.saturating_sub(even_ppm)) / 100;
+    fn over(&self, r: usize, level_ppm: u64, share_ppm: u64) -> u64 {
+        let over = u128::from(self.weight[r]) * u128::from(level_ppm.saturating_sub(share_ppm)) / 100;
         u64::try_from(over).unwrap_or(u64::MAX)
     }
 
     fn in_scale(&self, d: usize, excess_ppm: u64) -> u64 {
-        match self.basins[d].scale_ppm {
+        match self.sets[d].scale_ppm {
             0 => PPM as u64,
             scale => {
                 u64::try_from(PPM + u128::from(excess_ppm) * PPM / u128::from(scale)).unwrap_or(u64::MAX)
@@ -184,15 +179,15 @@ impl Levels {
     pub fn bound_ppm(&self, p: &Problem<'_>) -> u64 {
         let movable: Vec<usize> = (0..p.instances.len())
             .filter(|i| {
-                self.home[*i].is_none() && self.basin[p.start[*i] as usize].is_some() && !p.must_leave[*i]
+                self.home[*i].is_none() && self.set_of[p.start[*i] as usize].is_some() && !p.must_leave[*i]
             })
             .collect();
-        (0..self.basins.len())
+        (0..self.sets.len())
             .map(|d| {
                 let inside: Vec<usize> = movable
                     .iter()
                     .copied()
-                    .filter(|i| self.basin[p.start[*i] as usize] == Some(d as u32))
+                    .filter(|i| self.set_of[p.start[*i] as usize] == Some(d as u32))
                     .collect();
                 let over = self
                     .large_instance_bound(p, &inside)
@@ -219,13 +214,13 @@ impl Levels {
             });
             for i in &by_size[..keep] {
                 let least = p.classes[p.class[*i] as usize]
-                    .enter
+                    .eligible
                     .iter()
                     .chain([p.start[*i] as usize])
                     .map(|m| {
                         let used: Vec<u64> =
-                            (0..width).map(|r| self.certain[m * width + r] + p.demand_of(*i)[r]).collect();
-                        self.overhang_ppm(p, m, &used)
+                            (0..width).map(|r| self.immovable[m * width + r] + p.demand_of(*i)[r]).collect();
+                        self.excess_ppm(p, m, &used)
                     })
                     .min();
                 most = most.max(least.unwrap_or(0));
@@ -236,7 +231,7 @@ impl Levels {
 
     /// Computes the pigeonhole bound: with more instances than members, some instances must share a member.
     fn pigeonhole_bound(&self, p: &Problem<'_>, d: usize, inside: &[usize]) -> u64 {
-        let (width, members) = (p.width(), &self.basins[d].members);
+        let (width, members) = (p.width(), &self.sets[d].members);
         let mut most = 0;
         for r in 0..width {
             let at = |m: &u32| *m as usize * width + r;
@@ -245,7 +240,7 @@ impl Levels {
             }
             let holes: Vec<&u32> = members.iter().filter(|m| counts(p.usable[at(m)])).collect();
             let largest = holes.iter().map(|m| p.usable[at(m)]).max().unwrap_or(0);
-            let even = holes.iter().map(|m| self.even_ppm[at(m)]).max().unwrap_or(0);
+            let even = holes.iter().map(|m| self.share_ppm[at(m)]).max().unwrap_or(0);
             let mut sizes: Vec<u64> = inside.iter().map(|i| p.demand_of(*i)[r]).filter(|s| *s > 0).collect();
             sizes.sort_unstable_by(|a, b| b.cmp(a));
             for each in 1..=MAX_PER_MEMBER {
@@ -272,8 +267,8 @@ impl Levels {
         }
         let mut most = 0;
         for class in seen.iter().take(CLASSES) {
-            let members = &p.classes[*class].enter;
-            let within: Vec<bool> = p.classes.iter().map(|c| c.enter.within(members)).collect();
+            let members = &p.classes[*class].eligible;
+            let within: Vec<bool> = p.classes.iter().map(|c| c.eligible.is_subset(members)).collect();
             for r in 0..width {
                 if members.iter().any(|m| p.is_shared(m, r)) {
                     continue;
@@ -281,14 +276,14 @@ impl Levels {
                 let slots: Vec<usize> =
                     members.iter().map(|m| m * width + r).filter(|at| counts(p.usable[*at])).collect();
                 let capacity: u128 = slots.iter().map(|at| u128::from(p.usable[*at])).sum();
-                let total: u128 = slots.iter().map(|at| u128::from(self.certain[*at])).sum::<u128>()
+                let total: u128 = slots.iter().map(|at| u128::from(self.immovable[*at])).sum::<u128>()
                     + inside
                         .iter()
-                        .filter(|i| within[p.class[**i] as usize] && members.has(p.start[**i] as usize))
+                        .filter(|i| within[p.class[**i] as usize] && members.contains(p.start[**i] as usize))
                         .map(|i| u128::from(p.demand_of(*i)[r]))
                         .sum::<u128>();
                 let even: u128 =
-                    slots.iter().map(|at| u128::from(p.usable[*at]) * u128::from(self.even_ppm[*at])).sum();
+                    slots.iter().map(|at| u128::from(p.usable[*at]) * u128::from(self.share_ppm[*at])).sum();
                 if capacity == 0 {
                     continue;
                 }
@@ -303,13 +298,13 @@ impl Levels {
 
 /// Returns true if a resource with this capacity takes part in balancing.
 fn counts(usable: u64) -> bool {
-    usable != 0 && usable != UNCOUNTED
+    usable != 0 && usable != UNTRACKED
 }
 
 /// Returns utilisation in parts per million, rounded down.
 pub fn utilisation_ppm(used: u64, usable: u64) -> u64 {
     match usable {
-        0 | UNCOUNTED => 0,
+        0 | UNTRACKED => 0,
         usable => u64::try_from(u128::from(used) * PPM / u128::from(usable)).unwrap_or(u64::MAX),
     }
 }
@@ -320,8 +315,8 @@ fn home(p: &Problem<'_>, i: usize) -> Option<u32> {
     if p.fixed[i].is_some() {
         return Some(p.start[i]);
     }
-    let mut enter = p.classes[p.class[i] as usize].enter.iter();
-    match (enter.next(), enter.next()) {
+    let mut eligible = p.classes[p.class[i] as usize].eligible.iter();
+    match (eligible.next(), eligible.next()) {
         (Some(only), None) if p.must_leave[i] => Some(only as u32),
         _ => None,
     }

@@ -5,75 +5,34 @@
 //! the planner.
 
 use crate::{
-    plan::{Finding, Fixed, Hindrance},
+    plan::{FilterReason, Finding, ImmovableReason},
     policy::{Downtime, GroupMode, GroupStrength, Policy},
+    resource::Resource,
     settings,
     settings::{GroupId, InstanceSettings},
     snapshot::{
-        Bar, Evacuation, Instance, InstanceKind, Member, MemberName, MemberState, Migration, PoolName,
+        Constraint, Evacuation, Instance, InstanceKind, Member, MemberName, MemberState, Migration, PoolName,
         Schedulable, Snapshot, Workload,
     },
 };
-use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The capacity value for a resource that is not tracked: on an offline member, in a shared pool, or in a pool that the
 /// member lacks. A missing pool makes the member ineligible instead of full.
-pub const UNCOUNTED: u64 = u64::MAX;
-
-/// A resource that members provide to instances.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Resource {
-    /// Memory, in MiB.
-    Memory,
-    /// CPU, in millicores (thousandths of a hardware thread).
-    Cpu,
-    /// Space in a storage pool, in MiB.
-    Disk(PoolName),
-}
-
-impl fmt::Display for Resource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Memory => f.write_str("memory"),
-            Self::Cpu => f.write_str("CPU"),
-            Self::Disk(pool) => write!(f, "space in pool {pool}"),
-        }
-    }
-}
-
-impl Resource {
-    /// Formats an amount of this resource, such as `1.5 GiB` or `0.5 CPUs`.
-    pub fn show(&self, amount: u64) -> String {
-        match self {
-            Self::Cpu => format!("{} CPUs", amount as f64 / 1000.0),
-            _ if amount >= 1 << 20 => format!("{} TiB", round(amount, 1 << 20)),
-            _ if amount >= 1 << 10 => format!("{} GiB", round(amount, 1 << 10)),
-            _ => format!("{amount} MiB"),
-        }
-    }
-}
-
-fn round(amount: u64, unit: u64) -> f64 {
-    (amount as f64 / unit as f64 * 100.0).round() / 100.0
-}
+pub const UNTRACKED: u64 = u64::MAX;
 
 /// A bit set of member indices.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Bits(Vec<u64>);
+pub struct MemberSet(Vec<u64>);
 
-impl Bits {
+impl MemberSet {
     fn empty(members: usize) -> Self {
         Self(vec![0; members.div_ceil(64)])
     }
     fn insert(&mut self, m: usize) {
         self.0[m / 64] |= 1 << (m % 64);
     }
-    pub fn has(&self, m: usize) -> bool {
+    pub fn contains(&self, m: usize) -> bool {
         self.0[m / 64] >> (m % 64) & 1 == 1
     }
     pub fn len(&self) -> usize {
@@ -89,10 +48,10 @@ impl Bits {
             .map(move |w| n * 64 + w.trailing_zeros() as usize)
         })
     }
-    pub fn and(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         Self(self.0.iter().zip(&other.0).map(|(a, b)| a & b).collect())
     }
-    pub fn within(&self, other: &Self) -> bool {
+    pub fn is_subset(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).all(|(a, b)| a & !b == 0)
     }
 }
@@ -101,9 +60,9 @@ impl Bits {
 #[derive(Debug, Clone)]
 pub struct Class {
     /// The members that such an instance may be moved to.
-    pub enter: Bits,
+    pub eligible: MemberSet,
     /// The members that such an instance may remain on if it is already there.
-    pub stay: Bits,
+    pub stay: MemberSet,
 }
 
 /// A placement group, with the effective settings derived from its instances.
@@ -182,7 +141,7 @@ pub struct Problem<'a> {
     /// Whether each member can receive instances: it is online, schedulable and not being drained.
     pub receives: Vec<bool>,
     /// The reason each instance cannot be moved, or `None` if it can.
-    pub fixed: Vec<Option<Fixed>>,
+    pub fixed: Vec<Option<ImmovableReason>>,
     /// Whether each instance must leave its initial member.
     pub must_leave: Vec<bool>,
     /// The cost of moving each instance: the MiB to copy, plus a downtime penalty in MiB.
@@ -264,7 +223,7 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns a copy of the problem with `at` as the initial placement.
-    pub fn begun_at(&self, at: &[u32]) -> Self {
+    pub fn with_initial_placement(&self, at: &[u32]) -> Self {
         let mut problem = self.clone();
         problem.start = at.to_vec();
         for i in (0..at.len()).filter(|i| at[*i] != self.start[*i]) {
@@ -298,8 +257,8 @@ impl<'a> Problem<'a> {
     }
 
     /// Returns true if member `m` is eligible for instance `i`, ignoring capacity.
-    pub fn may_enter(&self, i: usize, m: usize) -> bool {
-        self.classes[self.class[i] as usize].enter.has(m)
+    pub fn is_eligible(&self, i: usize, m: usize) -> bool {
+        self.classes[self.class[i] as usize].eligible.contains(m)
     }
 
     /// Returns the downtime that moving instance `i` causes.
@@ -313,45 +272,50 @@ impl<'a> Problem<'a> {
         self.policy.drain.contains(&member.name)
             || (member.state == MemberState::Online
                 && member.schedulable != Schedulable::Manual
-                && !self.classes[self.class[i] as usize].stay.has(m))
+                && !self.classes[self.class[i] as usize].stay.contains(m))
     }
 
-    fn immovable_reason(&self, i: usize, own: &InstanceSettings, must_leave: bool) -> Option<Fixed> {
+    fn immovable_reason(
+        &self,
+        i: usize,
+        own: &InstanceSettings,
+        must_leave: bool,
+    ) -> Option<ImmovableReason> {
         let (instance, m) = (self.instances[i], self.start[i] as usize);
         let member = self.members[m];
         let drained = self.policy.drain.contains(&member.name);
-        let eligible = &self.classes[self.class[i] as usize].enter;
+        let eligible = &self.classes[self.class[i] as usize].eligible;
         match (instance.pinned, own.pinned, instance.migration) {
-            (true, _, _) => return Some(Fixed::Pinned),
-            (_, true, _) => return Some(Fixed::PinnedBySetting),
-            (_, _, Migration::Never) => return Some(Fixed::CannotMigrate),
+            (true, _, _) => return Some(ImmovableReason::Pinned),
+            (_, true, _) => return Some(ImmovableReason::PinnedBySetting),
+            (_, _, Migration::Never) => return Some(ImmovableReason::CannotMigrate),
             _ => {}
         }
         let stopped_for_it = instance.running && instance.migration != Migration::Live;
         match instance.evacuation {
-            _ if instance.ephemeral && stopped_for_it => return Some(Fixed::Ephemeral),
-            Evacuation::Stop => return Some(Fixed::StopsInPlace),
-            Evacuation::LiveOnly if stopped_for_it => return Some(Fixed::OnlyLive),
+            _ if instance.ephemeral && stopped_for_it => return Some(ImmovableReason::Ephemeral),
+            Evacuation::Stop => return Some(ImmovableReason::StopsInPlace),
+            Evacuation::LiveOnly if stopped_for_it => return Some(ImmovableReason::OnlyLive),
             Evacuation::LiveOnly | Evacuation::Move => {}
         }
         match member.state {
             MemberState::Online => {}
             MemberState::Evacuated if drained => {}
-            state => return Some(Fixed::MemberIs(state)),
+            state => return Some(ImmovableReason::MemberIs(state)),
         }
         if member.schedulable == Schedulable::Manual && !drained {
-            return Some(Fixed::ManualMember);
+            return Some(ImmovableReason::ManualMember);
         }
         let downtime = downtime(instance);
         if downtime > self.policy.downtime {
-            return Some(Fixed::Downtime(downtime));
+            return Some(ImmovableReason::Downtime(downtime));
         }
         // The engine's scheduler would not choose this member, so the instance was placed there manually.
-        if !must_leave && !eligible.has(m) {
-            return Some(Fixed::ByHand);
+        if !must_leave && !eligible.contains(m) {
+            return Some(ImmovableReason::ByHand);
         }
-        let elsewhere = eligible.len() - usize::from(eligible.has(m));
-        (elsewhere == 0).then_some(Fixed::NowhereElse)
+        let elsewhere = eligible.len() - usize::from(eligible.contains(m));
+        (elsewhere == 0).then_some(ImmovableReason::NowhereElse)
     }
 
     fn gather_groups(&mut self, settings_of: &[InstanceSettings]) {
@@ -473,7 +437,7 @@ pub fn resources(members: &[&Member]) -> Vec<Resource> {
 /// Returns a member's capacity for a resource, including overcommit.
 pub fn usable(policy: &Policy, m: &Member, resource: &Resource) -> u64 {
     if m.state == MemberState::Offline {
-        return UNCOUNTED;
+        return UNTRACKED;
     }
     let ratio = policy.overcommit_percent;
     let (has, percent) = match resource {
@@ -481,49 +445,55 @@ pub fn usable(policy: &Policy, m: &Member, resource: &Resource) -> u64 {
         Resource::Cpu => (m.cpu_milli, ratio.cpu),
         Resource::Disk(pool) => match m.pools_mib.get(pool) {
             Some(Some(size)) => (*size, ratio.disk),
-            Some(None) | None => return UNCOUNTED,
+            Some(None) | None => return UNTRACKED,
         },
     };
     has.saturating_mul(u64::from(percent)) / 100
 }
 
 /// Returns the reasons that a member is unsuitable for a workload, ignoring capacity and the member's state.
-pub fn hindrances(policy: &Policy, m: &Member, w: &Workload, roles: &BTreeSet<String>) -> Vec<Hindrance> {
+pub fn filter_reasons(
+    policy: &Policy,
+    m: &Member,
+    w: &Workload,
+    roles: &BTreeSet<String>,
+) -> Vec<FilterReason> {
     let mut reasons = Vec::new();
     if !m.architectures.contains(&w.architecture) {
-        reasons.push(Hindrance::Architecture(w.architecture.clone()));
+        reasons.push(FilterReason::Architecture(w.architecture.clone()));
     }
     if w.kind == InstanceKind::VirtualMachine && !m.virtual_machines {
-        reasons.push(Hindrance::VirtualMachines);
+        reasons.push(FilterReason::VirtualMachines);
     }
     reasons.extend(
         w.cluster_group
             .iter()
             .filter(|g| !m.cluster_groups.contains(*g))
             .cloned()
-            .map(Hindrance::ClusterGroup),
+            .map(FilterReason::ClusterGroup),
     );
-    reasons.extend(roles.difference(&m.roles).cloned().map(Hindrance::RoleMissing));
-    reasons.extend(m.roles.intersection(&policy.avoid_roles).cloned().map(Hindrance::RoleAvoided));
-    reasons.extend(w.disk_mib.keys().filter(|p| !m.pools_mib.contains_key(*p)).cloned().map(Hindrance::Pool));
-    reasons.extend(w.networks.difference(&m.networks).cloned().map(Hindrance::Network));
+    reasons.extend(roles.difference(&m.roles).cloned().map(FilterReason::RoleMissing));
+    reasons.extend(m.roles.intersection(&policy.avoid_roles).cloned().map(FilterReason::RoleAvoided));
+    reasons
+        .extend(w.disk_mib.keys().filter(|p| !m.pools_mib.contains_key(*p)).cloned().map(FilterReason::Pool));
+    reasons.extend(w.networks.difference(&m.networks).cloned().map(FilterReason::Network));
     if policy.drain.contains(&m.name) {
-        reasons.push(Hindrance::Drained);
+        reasons.push(FilterReason::Drained);
     }
-    reasons.extend(w.barred.get(&m.name).cloned().map(Hindrance::Barred));
+    reasons.extend(w.barred.get(&m.name).cloned().map(FilterReason::Barred));
     reasons
 }
 
 /// Returns the reason that the member's state or scheduler setting excludes the workload, if any.
-pub fn closed(m: &Member, w: &Workload) -> Option<Hindrance> {
+pub fn unschedulable_reason(m: &Member, w: &Workload) -> Option<FilterReason> {
     match (m.state, m.schedulable) {
         (MemberState::Online, Schedulable::All) => None,
         (MemberState::Online, Schedulable::Group) => match &w.cluster_group {
             Some(group) if m.cluster_groups.contains(group) => None,
-            _ => Some(Hindrance::GroupOnly),
+            _ => Some(FilterReason::GroupOnly),
         },
-        (MemberState::Online, Schedulable::Manual) => Some(Hindrance::Manual),
-        (state, _) => Some(Hindrance::MemberIs(state)),
+        (MemberState::Online, Schedulable::Manual) => Some(FilterReason::Manual),
+        (state, _) => Some(FilterReason::MemberIs(state)),
     }
 }
 
@@ -535,7 +505,7 @@ type ClassKey<'a> = (
     &'a BTreeSet<String>,
     Vec<&'a PoolName>,
     &'a BTreeSet<String>,
-    &'a BTreeMap<MemberName, Bar>,
+    &'a BTreeMap<MemberName, Constraint>,
 );
 
 /// Groups workloads with identical requirements into classes. Returns the classes and each workload's class index.
@@ -559,16 +529,16 @@ pub fn classes<'a>(
         let next = classes.len() as u32;
         let number = *known.entry(key).or_insert(next);
         if number == next {
-            let (mut eligible, mut stay) = (Bits::empty(members.len()), Bits::empty(members.len()));
+            let (mut eligible, mut stay) = (MemberSet::empty(members.len()), MemberSet::empty(members.len()));
             for (n, m) in members.iter().enumerate() {
-                if hindrances(policy, m, w, &own.roles).is_empty() {
+                if filter_reasons(policy, m, w, &own.roles).is_empty() {
                     stay.insert(n);
-                    if closed(m, w).is_none() {
+                    if unschedulable_reason(m, w).is_none() {
                         eligible.insert(n);
                     }
                 }
             }
-            classes.push(Class { enter: eligible, stay });
+            classes.push(Class { eligible, stay });
         }
         of.push(number);
     }

@@ -5,8 +5,8 @@
 
 use crate::{
     model::{
-        fair_share::Levels,
-        problem::{Group, Pairs, Problem, UNCOUNTED},
+        fair_share::FairShares,
+        problem::{Group, Pairs, Problem, UNTRACKED},
     },
     policy::GroupMode,
 };
@@ -23,7 +23,7 @@ pub type Step = (u32, u32, u32);
 #[derive(Debug)]
 pub struct State<'p> {
     pub p: &'p Problem<'p>,
-    pub levels: &'p Levels,
+    pub shares: &'p FairShares,
     /// Each instance's current member.
     pub at: Vec<u32>,
     /// The instances on each member. They are kept sorted, so that decisions depend on the placement and not on how it
@@ -35,9 +35,9 @@ pub struct State<'p> {
     group_counts: Vec<Vec<(u32, u32)>>,
     /// Each member's excess over its fair share, relative to the mean utilisation of its balancing set. Negative if the
     /// member is below its share.
-    pub over: Vec<f64>,
+    pub excess: Vec<f64>,
     /// The members of each balancing set, sorted by excess in parts per billion.
-    pub by_over: Vec<BTreeSet<(i64, u32)>>,
+    pub by_excess: Vec<BTreeSet<(i64, u32)>>,
     /// The excess per member and resource is `used * slope - share`.
     slope: Vec<f64>,
     share: Vec<f64>,
@@ -55,30 +55,30 @@ const FUEL: u32 = 20_000;
 
 impl<'p> State<'p> {
     /// Creates a state with each instance on the member given in `at`.
-    pub fn new(p: &'p Problem<'p>, levels: &'p Levels, at: &[u32]) -> Self {
+    pub fn new(p: &'p Problem<'p>, shares: &'p FairShares, at: &[u32]) -> Self {
         let (n, width) = (p.members.len(), p.width());
         let (mut slope, mut share) = (vec![0.0; n * width], vec![f64::INFINITY; n * width]);
         for m in 0..n {
-            let Some(d) = levels.basin[m] else { continue };
-            let scale = levels.basins[d as usize].scale_ppm as f64;
+            let Some(d) = shares.set_of[m] else { continue };
+            let scale = shares.sets[d as usize].scale_ppm as f64;
             for r in 0..width {
                 let at = m * width + r;
-                let (usable, weight) = (p.usable[at], levels.weight(r));
-                if usable != 0 && usable != UNCOUNTED && weight > 0.0 && scale > 0.0 {
+                let (usable, weight) = (p.usable[at], shares.weight(r));
+                if usable != 0 && usable != UNTRACKED && weight > 0.0 && scale > 0.0 {
                     slope[at] = weight * 1e6 / usable as f64 / scale;
-                    share[at] = weight * levels.even_ppm[at] as f64 / scale;
+                    share[at] = weight * shares.share_ppm[at] as f64 / scale;
                 }
             }
         }
         let mut state = Self {
             p,
-            levels,
+            shares,
             at: at.to_vec(),
             on: vec![Vec::new(); n],
             used: vec![0; n * width],
             group_counts: vec![Vec::new(); p.groups.len()],
-            over: vec![f64::NEG_INFINITY; n],
-            by_over: vec![BTreeSet::new(); levels.basins.len()],
+            excess: vec![f64::NEG_INFINITY; n],
+            by_excess: vec![BTreeSet::new(); shares.sets.len()],
             slope,
             share,
             journal: Vec::new(),
@@ -96,9 +96,9 @@ impl<'p> State<'p> {
             }
         }
         for m in 0..n {
-            state.over[m] = state.over_with(m, None, None);
-            if let Some(d) = levels.basin[m] {
-                state.by_over[d as usize].insert((key(state.over[m]), m as u32));
+            state.excess[m] = state.excess_with(m, None, None);
+            if let Some(d) = shares.set_of[m] {
+                state.by_excess[d as usize].insert((sort_key(state.excess[m]), m as u32));
             }
         }
         state
@@ -110,7 +110,7 @@ impl<'p> State<'p> {
     }
 
     /// Returns the excess that member `m` would have after removing the demand `less` and adding `more`.
-    pub fn over_with(&self, m: usize, less: Option<&[u64]>, more: Option<&[u64]>) -> f64 {
+    pub fn excess_with(&self, m: usize, less: Option<&[u64]>, more: Option<&[u64]>) -> f64 {
         let width = self.p.width();
         let base = m * width;
         let mut most = f64::NEG_INFINITY;
@@ -135,14 +135,14 @@ impl<'p> State<'p> {
     }
 
     /// Returns member `m`'s excess for resource `r`.
-    pub fn over_in(&self, m: u32, r: usize) -> f64 {
+    pub fn excess_in(&self, m: u32, r: usize) -> f64 {
         let at = m as usize * self.p.width() + r;
         self.used[at] as f64 * self.slope[at] - self.share[at]
     }
 
     /// Returns the largest amount of resource `r` that member `m` can have committed without its excess going above
     /// `over`.
-    pub fn most_within(&self, m: u32, r: usize, over: f64) -> u64 {
+    pub fn max_usage_within(&self, m: u32, r: usize, over: f64) -> u64 {
         let at = m as usize * self.p.width() + r;
         match self.slope[at] > 0.0 {
             // Add a margin that covers rounding error but is far below one unit.
@@ -152,7 +152,7 @@ impl<'p> State<'p> {
     }
 
     /// Returns true if `more` fits on member `m` after removing `less`. Resources with zero demand are not checked.
-    pub fn has_room(&self, m: usize, less: Option<&[u64]>, more: &[u64]) -> bool {
+    pub fn has_capacity(&self, m: usize, less: Option<&[u64]>, more: &[u64]) -> bool {
         let base = m * self.p.width();
         more.iter().enumerate().all(|(r, more)| {
             *more == 0 || {
@@ -163,12 +163,12 @@ impl<'p> State<'p> {
     }
 
     /// Counts group `g`'s instances on member `m`.
-    pub fn mates(&self, g: u32, m: u32) -> u32 {
+    pub fn count_on_member(&self, g: u32, m: u32) -> u32 {
         self.group_counts[g as usize].iter().find(|(at, _)| *at == m).map_or(0, |(_, n)| *n)
     }
 
     /// Counts group `g`'s instances in a failure domain.
-    pub fn mates_within(&self, g: u32, domain: u32) -> u32 {
+    pub fn count_in_domain(&self, g: u32, domain: u32) -> u32 {
         let within =
             self.group_counts[g as usize].iter().filter(|(m, _)| self.p.domain[*m as usize] == domain);
         within.map(|(_, n)| n).sum()
@@ -200,11 +200,11 @@ impl<'p> State<'p> {
     pub fn pairs_change(&self, i: u32, to: u32) -> PairsChange {
         let Some((g, group)) = self.group_of(i) else { return (0, 0) };
         let from = self.at[i as usize];
-        let change = i64::from(self.mates(g, to)) - (i64::from(self.mates(g, from)) - 1);
+        let change = i64::from(self.count_on_member(g, to)) - (i64::from(self.count_on_member(g, from)) - 1);
         match group.mode {
             GroupMode::Spread => {
                 let (here, there) = (self.p.domain[from as usize], self.p.domain[to as usize]);
-                let within = |domain| i64::from(self.mates_within(g, domain));
+                let within = |domain| i64::from(self.count_in_domain(g, domain));
                 (if here == there { 0 } else { within(there) - (within(here) - 1) }, change)
             }
             GroupMode::Compact => (0, -change),
@@ -216,32 +216,32 @@ impl<'p> State<'p> {
         let Some((g, group)) = self.group_of(i) else { return true };
         let domain = self.p.domain[to as usize];
         let itself = u32::from(self.p.domain[self.at[i as usize] as usize] == domain);
-        (!group.strictly_spread() || self.mates(g, to) == 0)
-            && (!group.strictly_across_domains() || self.mates_within(g, domain) == itself)
+        (!group.strictly_spread() || self.count_on_member(g, to) == 0)
+            && (!group.strictly_across_domains() || self.count_in_domain(g, domain) == itself)
     }
 
     /// Returns true if the rules allow moving instance `i` to member `to`, ignoring capacity.
-    pub fn may_go(&self, i: u32, to: u32) -> bool {
+    pub fn is_allowed(&self, i: u32, to: u32) -> bool {
         self.p.fixed[i as usize].is_none()
             && self.at[i as usize] != to
-            && self.p.may_enter(i as usize, to as usize)
+            && self.p.is_eligible(i as usize, to as usize)
             && self.group_allows(i, to)
     }
 
     /// Returns true if the move is allowed and the instance fits on member `to` now.
-    pub fn can_go(&self, i: u32, to: u32) -> bool {
-        self.may_go(i, to) && self.has_room(to as usize, None, self.p.demand_of(i as usize))
+    pub fn can_move(&self, i: u32, to: u32) -> bool {
+        self.is_allowed(i, to) && self.has_capacity(to as usize, None, self.p.demand_of(i as usize))
     }
 
     /// Moves an instance and records the move in the journal.
-    pub fn go(&mut self, i: u32, to: u32) {
+    pub fn move_to(&mut self, i: u32, to: u32) {
         let from = self.at[i as usize];
         self.journal.push((i, from, to));
         self.put(i, to);
     }
 
     /// Undoes moves until the journal has `length` entries.
-    pub fn back_to(&mut self, length: usize) {
+    pub fn roll_back_to(&mut self, length: usize) {
         while self.journal.len() > length {
             if let Some((i, from, _)) = self.journal.pop() {
                 self.put(i, from);
@@ -272,13 +272,13 @@ impl<'p> State<'p> {
             self.update_group_count(g, to, 1);
         }
         for m in [a, b] {
-            let over = self.over_with(m, None, None);
-            if let Some(d) = self.levels.basin[m] {
-                let members = &mut self.by_over[d as usize];
-                members.remove(&(key(self.over[m]), m as u32));
-                members.insert((key(over), m as u32));
+            let over = self.excess_with(m, None, None);
+            if let Some(d) = self.shares.set_of[m] {
+                let members = &mut self.by_excess[d as usize];
+                members.remove(&(sort_key(self.excess[m]), m as u32));
+                members.insert((sort_key(over), m as u32));
             }
-            self.over[m] = over;
+            self.excess[m] = over;
         }
     }
 
@@ -297,6 +297,6 @@ impl<'p> State<'p> {
 }
 
 /// Converts an excess to an integer sort key in parts per billion, which is finer than any meaningful difference.
-pub fn key(over: f64) -> i64 {
+pub fn sort_key(over: f64) -> i64 {
     (over * 1e9) as i64
 }

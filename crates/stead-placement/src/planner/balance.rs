@@ -6,11 +6,11 @@
 //! lexicographically.
 
 use crate::{
-    model::state::{State, key},
+    model::state::{State, sort_key},
     planner::{
         branch_and_bound::Search,
         item::{Item, Items, Parts},
-        matching::{Fit, ItemTable, Leaving},
+        matching::{ItemTable, Leaving, Matcher},
     },
 };
 use std::{cmp::Ordering, collections::BTreeSet};
@@ -42,11 +42,11 @@ struct Candidate {
 }
 
 /// The items that may leave a member, and the reusable buffers for matching them.
-type MatchInput<'a> = (&'a Leaving<'a>, &'a mut Fit);
+type MatchInput<'a> = (&'a Leaving<'a>, &'a mut Matcher);
 
 /// Balancing state. A member for which no step was found is skipped until its load changes.
 #[derive(Debug)]
-pub struct Balance {
+pub struct Balancer {
     goal: f64,
     least_gain: f64,
     max_displaced: usize,
@@ -61,7 +61,7 @@ pub struct Balance {
     tables: Vec<(u64, ItemTable)>,
 }
 
-impl Balance {
+impl Balancer {
     pub fn new(state: &State<'_>) -> Self {
         let policy = state.p.policy;
         Self {
@@ -90,18 +90,18 @@ impl Balance {
 
     /// Applies moves and swaps until every member is within the tolerance or cannot be improved.
     pub fn run(&mut self, state: &mut State<'_>) {
-        for d in 0..state.by_over.len() {
-            if state.levels.basins[d].scale_ppm == 0 || state.by_over[d].len() < 2 {
+        for d in 0..state.by_excess.len() {
+            if state.shares.sets[d].scale_ppm == 0 || state.by_excess[d].len() < 2 {
                 continue;
             }
             let mut stuck = BTreeSet::new();
             let mut progress = false;
             loop {
-                let hottest = state.by_over[d]
+                let hottest = state.by_excess[d]
                     .iter()
                     .rev()
                     .map(|(_, m)| *m)
-                    .take_while(|m| state.over[*m as usize] > self.goal)
+                    .take_while(|m| state.excess[*m as usize] > self.goal)
                     .find(|m| !stuck.contains(m));
                 let Some(m) = hottest else {
                     if !std::mem::take(&mut progress) {
@@ -132,32 +132,32 @@ impl Balance {
         }
         let mark = state.journal.len();
         let Some((r, _)) =
-            state.slopes(m).map(|(_, over)| key(over)).enumerate().max_by_key(|(_, over)| *over)
+            state.slopes(m).map(|(_, over)| sort_key(over)).enumerate().max_by_key(|(_, over)| *over)
         else {
             return false;
         };
-        let others = state.levels.basins[d].members.iter().copied().filter(|b| *b != m);
-        let mut coldest: Vec<(i64, u32)> = others.map(|b| (key(state.over_in(b, r)), b)).collect();
+        let others = state.shares.sets[d].members.iter().copied().filter(|b| *b != m);
+        let mut coldest: Vec<(i64, u32)> = others.map(|b| (sort_key(state.excess_in(b, r)), b)).collect();
         let count = MULTI_MOVE_MEMBERS.min(coldest.len());
         coldest.select_nth_unstable(count - 1);
         let members: Vec<u32> = std::iter::once(m).chain(coldest[..count].iter().map(|(_, b)| *b)).collect();
-        let before = state.over[m as usize];
+        let before = state.excess[m as usize];
         let search = Search::new(state, &self.items, &members, |_| self.goal);
         // Verify the gain. Limits are rounded to integer units, so a member can satisfy its limit while still being
         // above the goal.
-        let found =
-            search.any(state, &self.items, MULTI_MOVE_STEPS) && state.over[m as usize] <= before - MIN_GAIN;
+        let found = search.find_any(state, &self.items, MULTI_MOVE_STEPS)
+            && state.excess[m as usize] <= before - MIN_GAIN;
         if found {
             self.touch_since(state, mark);
         } else {
-            state.back_to(mark);
+            state.roll_back_to(mark);
         }
         found
     }
 
     /// Finds the best move or swap between member `m` and one of the least loaded members.
     fn relieve(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
-        let coldest: Vec<u32> = state.by_over[d]
+        let coldest: Vec<u32> = state.by_excess[d]
             .iter()
             .map(|(_, b)| *b)
             .filter(|b| *b != m)
@@ -166,14 +166,14 @@ impl Balance {
         self.refresh_table(state, m);
         coldest.iter().take(SWAP_TARGETS).for_each(|to| self.refresh_table(state, *to));
         let leaving = Leaving::new(state, m, self.table(m), WINDOW, self.threshold(state, m));
-        let mut fit = Fit::default();
+        let mut fit = Matcher::default();
         let mut moved: Option<Candidate> = None;
         for to in coldest.iter().take(MOVE_TARGETS) {
             self.moves(state, *to, (&leaving, &mut fit), &mut moved);
         }
-        let excess = state.over[m as usize] - self.goal;
+        let excess = state.excess[m as usize] - self.goal;
         // Prefer a single move that removes half of the excess over a swap that removes all of it.
-        if let Some(best) = moved.filter(|c| state.over[m as usize] - c.over >= excess / 2.0) {
+        if let Some(best) = moved.filter(|c| state.excess[m as usize] - c.over >= excess / 2.0) {
             return Some(best);
         }
         let mut exchanged: Option<Candidate> = None;
@@ -182,7 +182,7 @@ impl Balance {
         }
         match (moved, exchanged) {
             (Some(a), Some(b)) => {
-                let gain = |c: &Candidate| state.over[m as usize] - c.over;
+                let gain = |c: &Candidate| state.excess[m as usize] - c.over;
                 let better = b.over <= self.goal || gain(&b) > 2.0 * gain(&a);
                 Some(if better { b } else { a })
             }
@@ -195,7 +195,7 @@ impl Balance {
     fn first_improvement(&mut self, state: &State<'_>, d: usize, m: u32) -> Option<Candidate> {
         let tried = self.tried[m as usize];
         let again = self.changed[m as usize] <= tried;
-        let fresh: Vec<u32> = state.by_over[d]
+        let fresh: Vec<u32> = state.by_excess[d]
             .iter()
             .map(|(_, b)| *b)
             .filter(|b| *b != m && (!again || self.changed[*b as usize] > tried))
@@ -206,10 +206,10 @@ impl Balance {
             .then(|| ItemTable::new(state, &self.items, m, usize::MAX));
         let enough = self.threshold(state, m);
         let leaving = Leaving::new(state, m, more.as_ref().unwrap_or(self.table(m)), usize::MAX, enough);
-        let mut fit = Fit::default();
+        let mut fit = Matcher::default();
         let mut found = None;
         // A move only adds load to its target, so members above the threshold cannot be targets.
-        for to in fresh.iter().take_while(|to| state.over[**to as usize] <= enough) {
+        for to in fresh.iter().take_while(|to| state.excess[**to as usize] <= enough) {
             self.moves(state, *to, (&leaving, &mut fit), &mut found);
             if found.is_some() {
                 return found;
@@ -249,7 +249,7 @@ impl Balance {
         fit.singles(state, leaving, to, |item, over| {
             let found = Candidate { item, to, other: None, over, cost: self.items.cost(state.p, item) };
             if self.is_better(&found, best)
-                && self.items.can_go(state, item, to)
+                && self.items.can_move(state, item, to)
                 && self.items.pairs_change(state, item, to) <= (0, 0)
                 && self.affordable(state, &[(item, to)])
             {
@@ -270,7 +270,7 @@ impl Balance {
     ) {
         let p = state.p;
         fit.pairs(state, leaving, to, self.table(to), |item, other, over| {
-            if !self.items.may_go(state, item, to) {
+            if !self.items.is_allowed(state, item, to) {
                 return false;
             }
             let cost = self.items.cost(p, item) + self.items.cost(p, other);
@@ -292,12 +292,12 @@ impl Balance {
         };
         let same_group = group(item).is_some() && group(item) == group(other);
         !same_group
-            && self.items.may_go(state, other, m)
-            && !self.items.tears(state, item, to)
-            && !self.items.tears(state, other, m)
-            && state.has_room(to as usize, Some(back), out)
-            && state.has_room(m as usize, Some(out), back)
-            && (state.has_room(to as usize, None, out) || state.has_room(m as usize, None, back))
+            && self.items.is_allowed(state, other, m)
+            && !self.items.splits_group(state, item, to)
+            && !self.items.splits_group(state, other, m)
+            && state.has_capacity(to as usize, Some(back), out)
+            && state.has_capacity(m as usize, Some(out), back)
+            && (state.has_capacity(to as usize, None, out) || state.has_capacity(m as usize, None, back))
             && {
                 let (a, b) =
                     (self.items.pairs_change(state, item, to), self.items.pairs_change(state, other, m));
@@ -309,13 +309,13 @@ impl Balance {
     fn apply(&mut self, state: &mut State<'_>, step: Candidate) {
         let (from, mark) = (self.items.at(state, step.item), state.journal.len());
         match step.other {
-            Some(other) if !self.items.can_go(state, step.item, step.to) => {
-                self.items.go(state, other, from);
-                self.items.go(state, step.item, step.to);
+            Some(other) if !self.items.can_move(state, step.item, step.to) => {
+                self.items.move_to(state, other, from);
+                self.items.move_to(state, step.item, step.to);
             }
             other => {
-                self.items.go(state, step.item, step.to);
-                other.into_iter().for_each(|o| self.items.go(state, o, from));
+                self.items.move_to(state, step.item, step.to);
+                other.into_iter().for_each(|o| self.items.move_to(state, o, from));
             }
         }
         self.touch_since(state, mark);
@@ -332,7 +332,7 @@ impl Balance {
     /// Returns the highest resulting excess for which a step is worthwhile. The step must either achieve the policy's
     /// minimum gain or bring the member within the tolerance.
     fn threshold(&self, state: &State<'_>, m: u32) -> f64 {
-        let now = state.over[m as usize];
+        let now = state.excess[m as usize];
         (now - self.least_gain).max(self.goal.min(now - MIN_GAIN))
     }
 
@@ -365,7 +365,7 @@ impl Balance {
     fn order(&self, a: &Candidate, b: &Candidate) -> Ordering {
         let within = |c: &Candidate| c.over <= self.goal;
         // Compare rounded values so that floating-point error does not affect the order.
-        let even = key(a.over).cmp(&key(b.over));
+        let even = sort_key(a.over).cmp(&sort_key(b.over));
         let tie = (a.item, a.to, a.other).cmp(&(b.item, b.to, b.other));
         match (within(a), within(b)) {
             (true, true) => a.cost.cmp(&b.cost).then(even).then(tie),
@@ -391,14 +391,14 @@ impl Balance {
         displaced.sort_by_key(|i| (std::cmp::Reverse(p.cost[*i as usize]), *i));
         for i in &displaced {
             let (at, home) = (state.at[*i as usize], p.start[*i as usize]);
-            if at != home && state.can_go(*i, home) && state.pairs_change(*i, home) <= (0, 0) {
+            if at != home && state.can_move(*i, home) && state.pairs_change(*i, home) <= (0, 0) {
                 let demand = p.demand_of(*i as usize);
                 let after = (
-                    state.over_with(at as usize, Some(demand), None),
-                    state.over_with(home as usize, None, Some(demand)),
+                    state.excess_with(at as usize, Some(demand), None),
+                    state.excess_with(home as usize, None, Some(demand)),
                 );
                 if self.no_worse(state, (at, home), after) {
-                    state.go(*i, home);
+                    state.move_to(*i, home);
                 }
             }
         }
@@ -408,7 +408,7 @@ impl Balance {
         }
         for j in displaced {
             let (at, home) = (state.at[j as usize], p.start[j as usize]);
-            if at == home || p.fixed[j as usize].is_some() || !p.may_enter(j as usize, home as usize) {
+            if at == home || p.fixed[j as usize].is_some() || !p.is_eligible(j as usize, home as usize) {
                 continue;
             }
             // `j` moved from `home` to `at`. If some `i` moved onto `home`, send `i` to `at` instead and leave `j`
@@ -419,9 +419,9 @@ impl Balance {
                 .take(WINDOW)
                 .find(|i| state.at[*i as usize] == home && self.can_substitute(state, *i, j));
             if let Some(i) = substitute {
-                let first = if state.can_go(i, at) { (i, at, j, home) } else { (j, home, i, at) };
-                state.go(first.0, first.1);
-                state.go(first.2, first.3);
+                let first = if state.can_move(i, at) { (i, at, j, home) } else { (j, home, i, at) };
+                state.move_to(first.0, first.1);
+                state.move_to(first.2, first.3);
             }
         }
     }
@@ -431,12 +431,12 @@ impl Balance {
         let p = state.p;
         let (home, at) = (state.at[i as usize], state.at[j as usize]);
         let (out, back) = (p.demand_of(i as usize), p.demand_of(j as usize));
-        if p.start[i as usize] == at || !state.may_go(i, at) || !self.can_swap(state, home, i, at, j) {
+        if p.start[i as usize] == at || !state.is_allowed(i, at) || !self.can_swap(state, home, i, at, j) {
             return false;
         }
         let after = (
-            state.over_with(home as usize, Some(out), Some(back)),
-            state.over_with(at as usize, Some(back), Some(out)),
+            state.excess_with(home as usize, Some(out), Some(back)),
+            state.excess_with(at as usize, Some(back), Some(out)),
         );
         self.no_worse(state, (home, at), after)
     }
@@ -444,7 +444,7 @@ impl Balance {
     /// Returns true if the excesses in `after` are within the tolerance, or if the larger one is lower than it is now.
     fn no_worse(&self, state: &State<'_>, members: (u32, u32), after: (f64, f64)) -> bool {
         let clip = |over: f64| over.max(self.goal);
-        let now = clip(state.over[members.0 as usize]).max(clip(state.over[members.1 as usize]));
+        let now = clip(state.excess[members.0 as usize]).max(clip(state.excess[members.1 as usize]));
         let then = clip(after.0).max(clip(after.1));
         then <= self.goal || then < now
     }

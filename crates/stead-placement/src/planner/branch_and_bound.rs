@@ -6,13 +6,13 @@
 //! The search uses its own compact tables. The caller supplies the limits and a step budget.
 
 use crate::{
-    model::state::{State, key},
+    model::state::{State, sort_key},
     planner::item::{Item, Items, Parts},
 };
 use std::collections::HashSet;
 
 /// Maximum number of members in one search, because member sets are stored as `u64` bit masks.
-pub const MEMBERS: usize = 64;
+pub const MAX_MEMBERS: usize = 64;
 /// How many of the best targets are tried for each item.
 const TARGETS: usize = 8;
 
@@ -80,7 +80,7 @@ impl Search {
             let limit = limit(*m);
             for (r, (used, usable)) in used.iter().zip(usable).enumerate() {
                 search.closed |= u64::from(used > usable) << n;
-                search.caps.push((*used.max(usable)).min(state.most_within(*m, r, limit)));
+                search.caps.push((*used.max(usable)).min(state.max_usage_within(*m, r, limit)));
                 search.used.push(*used);
             }
             for item in items.on(state, *m, usize::MAX) {
@@ -94,10 +94,10 @@ impl Search {
                     continue;
                 }
                 let may = |to: &u32| match ungrouped {
-                    true => p.may_enter(first as usize, *to as usize),
+                    true => p.is_eligible(first as usize, *to as usize),
                     false => {
-                        items.may_go(state, item, *to)
-                            && !items.tears(state, item, *to)
+                        items.is_allowed(state, item, *to)
+                            && !items.splits_group(state, item, *to)
                             && items.pairs_change(state, item, *to) <= (0, 0)
                     }
                 };
@@ -121,7 +121,7 @@ impl Search {
 
     /// Searches for a cheaper set of moves than the current one, and applies it if found within `steps` steps. The
     /// search starts with the moved items back on their initial members. Returns true on success.
-    pub fn cheaper(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
+    pub fn find_cheaper(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         for u in 0..self.units.len() {
             if let Some(home) = self.units[u].home.filter(|home| self.units[u].allowed >> home & 1 == 1) {
                 // Keeping the unit on its current member must remain an option.
@@ -135,7 +135,7 @@ impl Search {
 
     /// Applies the first solution found within `steps` steps, in an order in which each move fits. Returns true on
     /// success.
-    pub fn any(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
+    pub fn find_any(mut self, state: &mut State<'_>, items: &Items, steps: u32) -> bool {
         self.cost_bound = u64::MAX;
         self.run(state, items, steps, true)
     }
@@ -150,14 +150,14 @@ impl Search {
         while !left.is_empty() {
             let before = left.len();
             left.retain(|(item, to)| {
-                let can = !any || items.can_go(state, *item, *to);
+                let can = !any || items.can_move(state, *item, *to);
                 if can {
-                    items.go(state, *item, *to);
+                    items.move_to(state, *item, *to);
                 }
                 !can
             });
             if left.len() == before {
-                state.back_to(mark);
+                state.roll_back_to(mark);
                 return false;
             }
         }
@@ -316,7 +316,7 @@ impl Search {
                     above += (full - 1.0).max(0.0);
                     most = most.max(full);
                 }
-                (key(above), key(most), to)
+                (sort_key(above), sort_key(most), to)
             })
             .collect();
         targets.sort_unstable();

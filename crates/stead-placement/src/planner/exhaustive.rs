@@ -5,7 +5,7 @@
 
 use crate::{
     model::state::{State, Step},
-    planner::violations::{Breach, breaches},
+    planner::violations::{ViolationId, find_violations},
 };
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -16,24 +16,24 @@ const MAX_INSTANCES: usize = 16;
 const MAX_MEMBERS: usize = 16;
 
 #[derive(Debug)]
-pub struct Exact {
+pub struct ExhaustiveResult {
     /// The shortest sequence of moves to the best placement.
     pub path: Vec<Step>,
     /// The violations that remain in the best placement.
-    pub left: Vec<Breach>,
+    pub left: Vec<ViolationId>,
     /// The initial violations that at least one reachable placement repairs.
-    pub repairable: HashSet<Breach>,
+    pub repairable: HashSet<ViolationId>,
 }
 
 /// Visits every reachable placement in breadth-first order. Returns `None` if there could be too many.
 ///
 /// The size estimate ignores where instances currently are, so that replanning after a plan cannot find a repair that
 /// the first plan skipped.
-pub fn search(state: &mut State<'_>) -> Option<Exact> {
+pub fn search(state: &mut State<'_>) -> Option<ExhaustiveResult> {
     let p = state.p;
     let movable: Vec<u32> =
         (0..p.instances.len() as u32).filter(|i| p.fixed[*i as usize].is_none()).collect();
-    let places = |i: &u32| match p.classes[p.class[*i as usize] as usize].enter.len() {
+    let places = |i: &u32| match p.classes[p.class[*i as usize] as usize].eligible.len() {
         1 => 1,
         n => n + 1,
     };
@@ -41,8 +41,8 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
     if most > MAX_PLACEMENTS || movable.len() > MAX_INSTANCES || p.members.len() > MAX_MEMBERS {
         return None;
     }
-    let begin = breaches(state);
-    let before: HashMap<Breach, u64> = begin.iter().map(|v| (*v, v.amount(state))).collect();
+    let begin = find_violations(state);
+    let before: HashMap<ViolationId, u64> = begin.iter().map(|v| (*v, v.amount(state))).collect();
     let code = |state: &State<'_>| {
         movable.iter().enumerate().map(|(n, i)| u64::from(state.at[*i as usize]) << (4 * n)).sum::<u64>()
     };
@@ -53,17 +53,17 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
     let mut best = (severity(state, &begin), origin, begin.clone());
     while let Some(now) = queue.pop_front() {
         arrange(state, &movable, now);
-        let left = breaches(state);
+        let left = find_violations(state);
         repairable.extend(begin.iter().filter(|v| !left.contains(v)).cloned());
         // The first placement found with a given severity needs the fewest moves. It must not add or worsen a
         // violation.
-        let no_worse = |v: &Breach| before.get(v).is_some_and(|amount| v.amount(state) <= *amount);
+        let no_worse = |v: &ViolationId| before.get(v).is_some_and(|amount| v.amount(state) <= *amount);
         if left.iter().all(no_worse) && severity(state, &left) < best.0 {
             best = (severity(state, &left), now, left);
         }
         for (n, i) in movable.iter().enumerate() {
-            for to in p.classes[p.class[*i as usize] as usize].enter.iter() {
-                if state.can_go(*i, to as u32) {
+            for to in p.classes[p.class[*i as usize] as usize].eligible.iter() {
+                if state.can_move(*i, to as u32) {
                     let next = now & !(15 << (4 * n)) | (to as u64) << (4 * n);
                     came.entry(next).or_insert_with(|| {
                         queue.push_back(next);
@@ -81,11 +81,11 @@ pub fn search(state: &mut State<'_>) -> Option<Exact> {
         at = *before;
     }
     path.reverse();
-    Some(Exact { path, left: best.2, repairable })
+    Some(ExhaustiveResult { path, left: best.2, repairable })
 }
 
 /// Ranks a set of violations by count, then by total amount.
-fn severity(state: &State<'_>, violations: &[Breach]) -> (usize, u64) {
+fn severity(state: &State<'_>, violations: &[ViolationId]) -> (usize, u64) {
     (violations.len(), violations.iter().map(|a| a.amount(state)).sum())
 }
 

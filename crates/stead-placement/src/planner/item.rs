@@ -6,7 +6,7 @@
 use crate::{
     model::{
         problem::Problem,
-        state::{PairsChange, State, key},
+        state::{PairsChange, State, sort_key},
     },
     policy::GroupMode,
 };
@@ -94,16 +94,16 @@ impl Items {
     }
 
     /// Returns true if the rules allow the item on member `to`, ignoring capacity.
-    pub fn may_go(&self, state: &State<'_>, item: Item, to: u32) -> bool {
+    pub fn is_allowed(&self, state: &State<'_>, item: Item, to: u32) -> bool {
         match self.parts(state.p, item) {
-            Parts::One(i) => state.may_go(i, to),
-            Parts::Group(instances) => instances.iter().all(|i| state.may_go(*i, to)),
+            Parts::One(i) => state.is_allowed(i, to),
+            Parts::Group(instances) => instances.iter().all(|i| state.is_allowed(*i, to)),
         }
     }
 
     /// Returns true if the item is allowed on member `to` and fits there now.
-    pub fn can_go(&self, state: &State<'_>, item: Item, to: u32) -> bool {
-        self.may_go(state, item, to) && state.has_room(to as usize, None, self.demand(state.p, item))
+    pub fn can_move(&self, state: &State<'_>, item: Item, to: u32) -> bool {
+        self.is_allowed(state, item, to) && state.has_capacity(to as usize, None, self.demand(state.p, item))
     }
 
     /// Returns the change in violating pairs that a move would cause. It is zero for a group that moves as a unit.
@@ -114,10 +114,10 @@ impl Items {
         }
     }
 
-    pub fn go(&self, state: &mut State<'_>, item: Item, to: u32) {
+    pub fn move_to(&self, state: &mut State<'_>, item: Item, to: u32) {
         match self.parts(state.p, item) {
-            Parts::One(i) => state.go(i, to),
-            Parts::Group(instances) => instances.iter().for_each(|i| state.go(*i, to)),
+            Parts::One(i) => state.move_to(i, to),
+            Parts::Group(instances) => instances.iter().for_each(|i| state.move_to(*i, to)),
         }
     }
 
@@ -145,26 +145,28 @@ impl Items {
     pub fn best_target(&self, state: &State<'_>, item: Item, not: Option<u32>) -> Option<u32> {
         let p = state.p;
         let first = self.parts(p, item).first()?;
-        let enter = &p.classes[p.class[first as usize] as usize].enter;
+        let eligible = &p.classes[p.class[first as usize] as usize].eligible;
         let score = |m: u32| {
-            (Some(m) != not && self.can_go(state, item, m) && !self.tears(state, item, m)).then(|| {
-                let over = state.over_with(m as usize, None, Some(self.demand(p, item)));
-                (self.pairs_change(state, item, m), key(over), m)
-            })
+            (Some(m) != not && self.can_move(state, item, m) && !self.splits_group(state, item, m)).then(
+                || {
+                    let over = state.excess_with(m as usize, None, Some(self.demand(p, item)));
+                    (self.pairs_change(state, item, m), sort_key(over), m)
+                },
+            )
         };
-        let set = enter.iter().find_map(|m| state.levels.basin[m]);
+        let set = eligible.iter().find_map(|m| state.shares.set_of[m]);
         let grouped = p.group[first as usize].is_some();
         if let (Some(d), false) = (set, grouped) {
-            let near = state.by_over[d as usize].iter().take(NEAREST).filter_map(|(_, m)| score(*m)).min();
+            let near = state.by_excess[d as usize].iter().take(NEAREST).filter_map(|(_, m)| score(*m)).min();
             if let Some((_, _, m)) = near {
                 return Some(m);
             }
         }
-        enter.iter().filter_map(|m| score(m as u32)).min().map(|(_, _, m)| m)
+        eligible.iter().filter_map(|m| score(m as u32)).min().map(|(_, _, m)| m)
     }
 
     /// Returns true if the move would separate an instance from its strictly compact group.
-    pub fn tears(&self, state: &State<'_>, item: Item, to: u32) -> bool {
+    pub fn splits_group(&self, state: &State<'_>, item: Item, to: u32) -> bool {
         match self.parts(state.p, item) {
             Parts::One(i) => {
                 state.group_of(i).is_some_and(|(_, g)| g.strictly_compact())

@@ -6,9 +6,9 @@
 use crate::{
     model::state::State,
     planner::{
-        branch_and_bound::{MEMBERS, Search},
+        branch_and_bound::{MAX_MEMBERS, Search},
         item::{Item, Items},
-        score::BEARABLE,
+        score::ACCEPTABLE_EXCESS,
     },
 };
 
@@ -27,16 +27,16 @@ const MAX_NEIGHBOURHOODS: usize = 2_000;
 const PEAK_BISECTIONS: usize = 6;
 
 /// Lowers the highest excess in each balancing set that is small enough to search in full.
-pub fn lower(state: &mut State<'_>) {
+pub fn lower_peaks(state: &mut State<'_>) {
     let items = Items::new(state);
     let goal = f64::from(state.p.policy.tolerance_percent) / 100.0;
     let gain = (f64::from(state.p.policy.least_gain_percent) / 100.0).max(1e-3);
-    for d in 0..state.by_over.len() {
-        let region = state.levels.basins[d].members.clone();
-        if state.levels.basins[d].scale_ppm == 0 || !(2..=MEMBERS).contains(&region.len()) {
+    for d in 0..state.by_excess.len() {
+        let region = state.shares.sets[d].members.clone();
+        if state.shares.sets[d].scale_ppm == 0 || !(2..=MAX_MEMBERS).contains(&region.len()) {
             continue;
         }
-        let peak = |state: &State<'_>| region.iter().map(|m| state.over[*m as usize]).fold(goal, f64::max);
+        let peak = |state: &State<'_>| region.iter().map(|m| state.excess[*m as usize]).fold(goal, f64::max);
         let (mut low, mut next) = (goal, goal);
         for _ in 0..PEAK_BISECTIONS {
             let high = peak(state);
@@ -44,7 +44,7 @@ pub fn lower(state: &mut State<'_>) {
                 break;
             }
             let steps = FULL_SEARCH_BUDGET / region.len() as u32;
-            if !Search::new(state, &items, &region, |_| next).any(state, &items, steps) {
+            if !Search::new(state, &items, &region, |_| next).find_any(state, &items, steps) {
                 low = next;
             }
             next = (low + peak(state)) / 2.0;
@@ -53,19 +53,19 @@ pub fn lower(state: &mut State<'_>) {
 }
 
 /// Replaces the moves made so far with cheaper ones, keeping each member within its [`limits`].
-pub fn save(state: &mut State<'_>) {
+pub fn reduce_cost(state: &mut State<'_>) {
     let items = Items::new(state);
     let limits = limits(state);
-    for d in 0..state.by_over.len() {
-        let members = state.levels.basins[d].members.clone();
+    for d in 0..state.by_excess.len() {
+        let members = state.shares.sets[d].members.clone();
         if members.len() < 2 {
             continue;
         }
         let save_in = |state: &mut State<'_>, members: &[u32], steps| {
             let search = Search::new(state, &items, members, |m| limits[m as usize]);
-            search.cheaper(state, &items, steps)
+            search.find_cheaper(state, &items, steps)
         };
-        if members.len() <= MEMBERS {
+        if members.len() <= MAX_MEMBERS {
             save_in(state, &members, FULL_SEARCH_BUDGET / members.len() as u32);
         }
         let steps = NEIGHBOURHOOD_STEPS[usize::from(members.len() > MAX_MEMBERS_FOR_TRIPLES)];
@@ -88,17 +88,17 @@ pub fn save(state: &mut State<'_>) {
 fn limits(state: &State<'_>) -> Vec<f64> {
     let policy = state.p.policy;
     let goal = f64::from(policy.tolerance_percent) / 100.0;
-    let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(BEARABLE) };
+    let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(ACCEPTABLE_EXCESS) };
     let peak = |d: u32| {
-        let last = state.by_over[d as usize].last();
-        last.map_or(goal, |(_, m)| state.over[*m as usize].max(goal))
+        let last = state.by_excess[d as usize].last();
+        last.map_or(goal, |(_, m)| state.excess[*m as usize].max(goal))
     };
-    let peaks: Vec<f64> = (0..state.by_over.len() as u32).map(peak).collect();
+    let peaks: Vec<f64> = (0..state.by_excess.len() as u32).map(peak).collect();
     let of = |(m, set): (usize, &Option<u32>)| match set {
         None => f64::INFINITY,
-        Some(d) => peaks[*d as usize].min(acceptable.max(state.over[m])),
+        Some(d) => peaks[*d as usize].min(acceptable.max(state.excess[m])),
     };
-    state.levels.basin.iter().enumerate().map(of).collect()
+    state.shares.set_of.iter().enumerate().map(of).collect()
 }
 
 /// Returns the neighbourhoods to search. Each has one member that instances left, plus the members that received most

@@ -40,7 +40,7 @@ impl Slopes {
     }
 
     /// Returns the excess after adding `times` × `demand`.
-    fn over_with(&self, times: f64, demand: &[Lanes]) -> f64 {
+    fn excess_with(&self, times: f64, demand: &[Lanes]) -> f64 {
         let mut most = [f64::NEG_INFINITY; LANES];
         for ((slope, over), demand) in self.slope.iter().zip(&self.over).zip(demand) {
             for r in 0..LANES {
@@ -51,7 +51,7 @@ impl Slopes {
     }
 
     /// Returns the excess after a swap. With `sign` -1, `out` leaves and `back` arrives; with +1, the reverse.
-    fn over_after(&self, sign: f64, out: &[Lanes], back: &[Lanes]) -> f64 {
+    fn excess_after(&self, sign: f64, out: &[Lanes], back: &[Lanes]) -> f64 {
         let mut most = f64::NEG_INFINITY;
         for (c, (out, back)) in out.iter().zip(back).enumerate() {
             for r in 0..LANES {
@@ -154,7 +154,7 @@ impl<'a> Leaving<'a> {
         let mut least = vec![[f64::INFINITY; LANES]; table.chunks];
         let mut items = Vec::new();
         for (item, out) in table.items().take(limit) {
-            let left = here.over_with(-1.0, out);
+            let left = here.excess_with(-1.0, out);
             if left <= threshold {
                 for (least, out) in least.iter_mut().zip(out) {
                     *least = std::array::from_fn(|r| least[r].min(out[r]));
@@ -169,14 +169,14 @@ impl<'a> Leaving<'a> {
 /// Finds moves and swaps that keep both members' excess within the threshold. It is reused across searches, because
 /// allocating its buffers costs more than a search does.
 #[derive(Debug, Default)]
-pub struct Fit {
+pub struct Matcher {
     there: Slopes,
     /// `least` and `most` bound the incoming demand minus the outgoing demand.
     least: Vec<Lanes>,
     most: Vec<Lanes>,
 }
 
-impl Fit {
+impl Matcher {
     /// Calls `found` for each item that fits on member `to` without a swap, passing the larger of the two resulting
     /// excesses.
     pub fn singles(
@@ -187,11 +187,11 @@ impl Fit {
         mut found: impl FnMut(Item, f64),
     ) {
         self.there.set(state, to);
-        if self.there.over_with(1.0, &leaving.least) > leaving.threshold {
+        if self.there.excess_with(1.0, &leaving.least) > leaving.threshold {
             return;
         }
         for (item, left, out) in &leaving.items {
-            let over = left.max(self.there.over_with(1.0, out));
+            let over = left.max(self.there.excess_with(1.0, out));
             if over <= leaving.threshold {
                 found(*item, over);
             }
@@ -242,7 +242,7 @@ impl Fit {
                 if self.outside(out, back, back) {
                     continue;
                 }
-                let over = here.over_after(-1.0, out, back).max(self.there.over_after(1.0, out, back));
+                let over = here.excess_after(-1.0, out, back).max(self.there.excess_after(1.0, out, back));
                 if over <= threshold && !found(*item, theirs.items[*n as usize], over) {
                     break;
                 }

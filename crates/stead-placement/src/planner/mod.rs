@@ -4,29 +4,29 @@
 //! moves. It repeats them until nothing improves, which guarantees that planning again after a plan is applied yields
 //! no moves. Each phase is implemented in a submodule.
 
-pub(crate) mod balance;
-pub(crate) mod branch_and_bound;
-pub(crate) mod exhaustive;
-pub(crate) mod item;
-pub(crate) mod local_search;
-pub(crate) mod matching;
-pub(crate) mod repair;
-pub(crate) mod schedule;
-pub(crate) mod score;
-pub(crate) mod violations;
+mod balance;
+mod branch_and_bound;
+mod exhaustive;
+mod item;
+mod local_search;
+mod matching;
+mod repair;
+mod schedule;
+mod score;
+mod violations;
 
 use crate::{
     model::{
-        fair_share::{Levels, utilisation_ppm},
-        problem::{Pairs, Problem, UNCOUNTED},
+        fair_share::{FairShares, utilisation_ppm},
+        problem::{Pairs, Problem, UNTRACKED},
         state::{State, Step},
     },
     plan::{Finding, GroupReport, Imbalance, Move, Plan, Reason, Refusal, Report, Verdict},
     planner::{
-        balance::Balance,
-        exhaustive::Exact,
-        score::Standing,
-        violations::{Breach, breaches},
+        balance::Balancer,
+        exhaustive::ExhaustiveResult,
+        score::Score,
+        violations::{ViolationId, find_violations},
     },
     policy::Policy,
     snapshot::{Snapshot, SnapshotError},
@@ -47,30 +47,30 @@ const TRUNCATION_CANDIDATES: usize = 64;
 pub fn plan(snapshot: &Snapshot, policy: &Policy) -> Result<Plan, SnapshotError> {
     snapshot.check()?;
     let p = Problem::new(snapshot, policy);
-    let levels = Levels::new(&p);
-    Ok(Planner { p: &p, levels: &levels, initial_violations: Vec::new(), exact: None }.run())
+    let shares = FairShares::new(&p);
+    Ok(Planner { p: &p, shares: &shares, initial_violations: Vec::new(), exact: None }.run())
 }
 
 /// The state of one planning run.
 #[derive(Debug)]
 struct Planner<'p> {
     p: &'p Problem<'p>,
-    levels: &'p Levels,
+    shares: &'p FairShares,
     /// The violations in the initial placement.
-    initial_violations: Vec<Breach>,
+    initial_violations: Vec<ViolationId>,
     /// The result of the exhaustive search from the initial placement, if it ran.
-    exact: Option<Exact>,
+    exact: Option<ExhaustiveResult>,
 }
 
 impl<'p> Planner<'p> {
     fn run(mut self) -> Plan {
         let p = self.p;
-        self.initial_violations = breaches(&State::new(p, self.levels, &p.start));
+        self.initial_violations = find_violations(&State::new(p, self.shares, &p.start));
         let (mut at, mut steps) = (p.start.clone(), Vec::new());
         for round in 0..MAX_ROUNDS {
             // Plan as if from scratch, because a moved instance may not be movable from its new member.
-            let here = p.begun_at(&at);
-            let Some(more) = run_round(&here, self.levels, (round == 0).then_some(&mut self.exact)) else {
+            let here = p.with_initial_placement(&at);
+            let Some(more) = run_round(&here, self.shares, (round == 0).then_some(&mut self.exact)) else {
                 break;
             };
             more.iter().for_each(|(i, _, to)| at[*i as usize] = *to);
@@ -90,17 +90,17 @@ impl<'p> Planner<'p> {
     /// lead to it.
     fn minimise_moves(&self, at: Vec<u32>, steps: Vec<Step>) -> (Vec<u32>, Vec<Step>) {
         let p = self.p;
-        let begin = || State::new(p, self.levels, &p.start);
+        let begin = || State::new(p, self.shares, &p.start);
         let cost = |steps: &[Step]| -> u64 { steps.iter().map(|(i, ..)| p.cost[*i as usize] + 1).sum() };
-        let mut state = State::new(p, self.levels, &at);
-        let score = Standing::of(&state);
-        local_search::save(&mut state);
+        let mut state = State::new(p, self.shares, &at);
+        let score = Score::new(&state);
+        local_search::reduce_cost(&mut state);
         // If no direct order exists, fall back to the order in which the planner found the moves, which is always
         // valid.
         let steps =
             schedule::schedule(&mut begin(), &at).unwrap_or_else(|| schedule::shorten(&mut begin(), steps));
-        let after = Standing::of(&state);
-        if state.at != at && after.is_as_good(&score) && after.may_follow(&Standing::of(&begin())) {
+        let after = Score::new(&state);
+        if state.at != at && after.is_as_good(&score) && after.may_follow(&Score::new(&begin())) {
             let saved =
                 schedule::schedule(&mut begin(), &state.at).filter(|saved| cost(saved) < cost(&steps));
             if let Some(saved) = saved {
@@ -116,13 +116,13 @@ impl<'p> Planner<'p> {
             return;
         }
         steps.truncate(max);
-        let mut state = State::new(self.p, self.levels, &self.p.start);
-        let (mut best, mut count) = (Standing::of(&state), 0);
+        let mut state = State::new(self.p, self.shares, &self.p.start);
+        let (mut best, mut count) = (Score::new(&state), 0);
         for n in 0..steps.len() {
             let (i, _, to) = steps[n];
             state.put(i, to);
             if n + TRUNCATION_CANDIDATES >= steps.len() && self.is_no_worse(&state) {
-                let now = Standing::of(&state);
+                let now = Score::new(&state);
                 if now.is_better(&best) {
                     (best, count) = (now, n + 1);
                 }
@@ -134,15 +134,15 @@ impl<'p> Planner<'p> {
     /// Returns true if no violation is new or larger than in the initial placement. A strictly compact group may be
     /// split during a plan, but not at its end.
     fn is_no_worse(&self, state: &State<'_>) -> bool {
-        let begin = State::new(self.p, self.levels, &self.p.start);
-        breaches(state)
+        let begin = State::new(self.p, self.shares, &self.p.start);
+        find_violations(state)
             .into_iter()
             .all(|a| self.initial_violations.contains(&a) && a.amount(state) <= a.amount(&begin))
     }
 
     fn report(&self, steps: &[Step]) -> Plan {
         let p = self.p;
-        let mut state = State::new(p, self.levels, &p.start);
+        let mut state = State::new(p, self.shares, &p.start);
         let violations = self.initial_violations.iter().map(|a| a.violation(&state)).collect();
         let pairs = |state: &State<'_>| -> Vec<Pairs> {
             (0..p.groups.len() as u32).map(|g| state.violating_pairs(g)).collect()
@@ -174,7 +174,8 @@ impl<'p> Planner<'p> {
                 after,
             });
         }
-        let refusals = breaches(&state).into_iter().map(|a| self.refusal(&state, a, steps.len())).collect();
+        let refusals =
+            find_violations(&state).into_iter().map(|a| self.refusal(&state, a, steps.len())).collect();
         let groups = pairs_before
             .into_iter()
             .zip(pairs(&state))
@@ -200,7 +201,7 @@ impl<'p> Planner<'p> {
             findings.push(Finding::Terraform { instances: managed.into_iter().map(id).collect() });
         }
         let after_ppm = tracker.imbalance_ppm();
-        let bound_ppm = self.levels.bound_ppm(p);
+        let bound_ppm = self.shares.bound_ppm(p);
         Plan {
             moves,
             report: Report {
@@ -213,7 +214,7 @@ impl<'p> Planner<'p> {
         }
     }
 
-    fn refusal(&self, state: &State<'_>, id: Breach, moves: usize) -> Refusal {
+    fn refusal(&self, state: &State<'_>, id: ViolationId, moves: usize) -> Refusal {
         let proof = self.exact.as_ref().map(|exact| match exact.repairable.contains(&id) {
             true => Verdict::AtOdds,
             false => Verdict::Impossible,
@@ -248,7 +249,7 @@ impl<'p> Planner<'p> {
                 _ => {}
             }
         }
-        let imbalance = |m: u32, used: &[u64]| self.levels.imbalance_ppm(p, m as usize, used);
+        let imbalance = |m: u32, used: &[u64]| self.shares.imbalance_ppm(p, m as usize, used);
         let less: Vec<u64> = state.used_of(from as usize).iter().zip(demand).map(|(u, d)| u - d).collect();
         let more: Vec<u64> = state.used_of(to as usize).iter().zip(demand).map(|(u, d)| u + d).collect();
         let now =
@@ -267,20 +268,24 @@ impl<'p> Planner<'p> {
 ///
 /// If `exact` is given and the heuristics leave violations in a small cluster, the exhaustive search also runs and its
 /// result is stored there.
-fn run_round(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>>) -> Option<Vec<Step>> {
-    let mut state = State::new(p, levels, &p.start);
-    let before = Standing::of(&state);
-    if !breaches(&state).is_empty() {
+fn run_round(
+    p: &Problem<'_>,
+    shares: &FairShares,
+    exact: Option<&mut Option<ExhaustiveResult>>,
+) -> Option<Vec<Step>> {
+    let mut state = State::new(p, shares, &p.start);
+    let before = Score::new(&state);
+    if !find_violations(&state).is_empty() {
         repair::repair(&mut state);
-        let left = breaches(&state);
+        let left = find_violations(&state);
         // Run the exhaustive search only in the first round. Later rounds could not find anything more.
         if let Some(exact) = exact.filter(|_| !left.is_empty()) {
-            let mut small = State::new(p, levels, &p.start);
+            let mut small = State::new(p, shares, &p.start);
             if let Some(found) = exhaustive::search(&mut small) {
-                let amount = |state: &State<'_>, left: &[Breach]| -> (usize, u64) {
+                let amount = |state: &State<'_>, left: &[ViolationId]| -> (usize, u64) {
                     (left.len(), left.iter().map(|a| a.amount(state)).sum())
                 };
-                found.path.iter().for_each(|(i, _, to)| small.go(*i, *to));
+                found.path.iter().for_each(|(i, _, to)| small.move_to(*i, *to));
                 if amount(&small, &found.left) < amount(&state, &left) {
                     state = small;
                 }
@@ -288,14 +293,14 @@ fn run_round(p: &Problem<'_>, levels: &Levels, exact: Option<&mut Option<Exact>>
             }
         }
     }
-    repair::prefer(&mut state);
-    let mut balance = Balance::new(&state);
+    repair::apply_preferences(&mut state);
+    let mut balance = Balancer::new(&state);
     balance.run(&mut state);
     balance.prune(&mut state);
     if p.policy.max_moves.is_none() {
-        local_search::lower(&mut state);
+        local_search::lower_peaks(&mut state);
     }
-    Standing::of(&state).is_better(&before).then_some(state.journal)
+    Score::new(&state).is_better(&before).then_some(state.journal)
 }
 
 /// Returns the utilisation of a member's most used resource, in parts per million.
@@ -303,7 +308,7 @@ fn level_ppm(state: &State<'_>, m: u32) -> u64 {
     let usable = state.p.usable_of(m as usize).iter();
     usable
         .zip(state.used_of(m as usize))
-        .filter(|(usable, _)| **usable != UNCOUNTED)
+        .filter(|(usable, _)| **usable != UNTRACKED)
         .map(|(usable, used)| utilisation_ppm(*used, *usable))
         .max()
         .unwrap_or(0)
@@ -319,7 +324,7 @@ struct ImbalanceTracker {
 impl ImbalanceTracker {
     fn new(state: &State<'_>) -> Self {
         let of: Vec<u64> = (0..state.p.members.len())
-            .map(|m| state.levels.imbalance_ppm(state.p, m, state.used_of(m)))
+            .map(|m| state.shares.imbalance_ppm(state.p, m, state.used_of(m)))
             .collect();
         let largest = of.iter().enumerate().map(|(m, of)| (*of, m as u32)).collect();
         Self { of, largest }
@@ -327,7 +332,7 @@ impl ImbalanceTracker {
 
     fn update(&mut self, state: &State<'_>, members: [u32; 2]) {
         for m in members {
-            let now = state.levels.imbalance_ppm(state.p, m as usize, state.used_of(m as usize));
+            let now = state.shares.imbalance_ppm(state.p, m as usize, state.used_of(m as usize));
             self.largest.remove(&(self.of[m as usize], m));
             self.largest.insert((now, m));
             self.of[m as usize] = now;

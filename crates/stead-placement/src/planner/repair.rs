@@ -72,7 +72,7 @@ fn size(state: &State<'_>, i: u32) -> u64 {
 /// Moves an item to any member except `not`, freeing capacity there if necessary. Returns true on success.
 fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, depth: u32) -> bool {
     if let Some(to) = items.best_target(state, item, not) {
-        items.go(state, item, to);
+        items.move_to(state, item, to);
         return true;
     }
     if depth == 0 || state.fuel == 0 {
@@ -91,12 +91,12 @@ fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, 
         // Check again, because freeing capacity may have moved this item or other instances in its group.
         if free_capacity(state, items, item, to, depth - 1)
             && items.at(state, item) == from
-            && !items.tears(state, item, to)
+            && !items.splits_group(state, item, to)
         {
-            items.go(state, item, to);
+            items.move_to(state, item, to);
             return true;
         }
-        state.back_to(mark);
+        state.roll_back_to(mark);
     }
     false
 }
@@ -104,20 +104,18 @@ fn relocate(state: &mut State<'_>, items: &Items, item: Item, not: Option<u32>, 
 /// Returns true if the item would fit on member `to` after all movable instances were moved off it.
 fn could_fit(state: &State<'_>, items: &Items, item: Item, to: u32) -> bool {
     let p = state.p;
-    let enters = match items.parts(p, item) {
-        crate::planner::item::Parts::One(i) => p.may_enter(i as usize, to as usize),
+    let is_eligible = match items.parts(p, item) {
+        crate::planner::item::Parts::One(i) => p.is_eligible(i as usize, to as usize),
         crate::planner::item::Parts::Group(instances) => {
-            instances.iter().all(|i| p.may_enter(*i as usize, to as usize))
+            instances.iter().all(|i| p.is_eligible(*i as usize, to as usize))
         }
     };
     let base = to as usize * p.width();
-    enters
-        && !items.tears(state, item, to)
-        && items
-            .demand(p, item)
-            .iter()
-            .enumerate()
-            .all(|(r, d)| *d == 0 || state.levels.certain[base + r].saturating_add(*d) <= p.usable[base + r])
+    is_eligible
+        && !items.splits_group(state, item, to)
+        && items.demand(p, item).iter().enumerate().all(|(r, d)| {
+            *d == 0 || state.shares.immovable[base + r].saturating_add(*d) <= p.usable[base + r]
+        })
 }
 
 /// Returns how much capacity member `m` lacks for `demand`, in parts per million, summed over all resources.
@@ -139,7 +137,7 @@ fn shortfall(state: &State<'_>, m: u32, demand: &[u64]) -> u64 {
 fn free_capacity(state: &mut State<'_>, items: &Items, item: Item, to: u32, depth: u32) -> bool {
     let p = state.p;
     for _ in 0..WIDTH {
-        if items.can_go(state, item, to) {
+        if items.can_move(state, item, to) {
             return true;
         }
         // First move the instances that conflict with the item's group rules. If there are none, move the item that
@@ -179,7 +177,7 @@ fn free_capacity(state: &mut State<'_>, items: &Items, item: Item, to: u32, dept
             return false;
         }
     }
-    items.can_go(state, item, to)
+    items.can_move(state, item, to)
 }
 
 /// Returns the movable instances whose group rules prevent the item from being placed on member `to`.
@@ -228,7 +226,7 @@ fn overloads(state: &mut State<'_>) {
                 (enough..leaving.1.len()).take(WIDTH).chain((0..enough).rev().take(2 * WIDTH)).collect();
             let direct = order.iter().copied().find(|n| {
                 let to = items.best_target(state, leaving.1[*n], Some(m));
-                to.inspect(|to| items.go(state, leaving.1[*n], *to)).is_some()
+                to.inspect(|to| items.move_to(state, leaving.1[*n], *to)).is_some()
             });
             if let Some(n) = direct {
                 leaving.1.remove(n);
@@ -283,8 +281,10 @@ fn strict_groups(state: &mut State<'_>) {
                 let items = Items::new(state);
                 for i in cheapest {
                     let at = state.at[i as usize];
-                    let near = || state.mates_within(g, state.p.domain[at as usize]) > 1;
-                    if state.p.fixed[i as usize].is_none() && (state.mates(g, at) > 1 || across && near()) {
+                    let near = || state.count_in_domain(g, state.p.domain[at as usize]) > 1;
+                    if state.p.fixed[i as usize].is_none()
+                        && (state.count_on_member(g, at) > 1 || across && near())
+                    {
                         relocate(state, &items, i, None, DEPTH);
                     }
                 }
@@ -305,7 +305,7 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
             group.instances.iter().all(|i| {
                 stays(i)
                     || (state.at[*i as usize] == *m && !is_misplaced(state, *i as usize))
-                    || p.may_enter(*i as usize, *m as usize)
+                    || p.is_eligible(*i as usize, *m as usize)
             })
         })
         .map(|m| {
@@ -317,7 +317,7 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
             (
                 shortfall(state, m, &demand),
                 coming().map(|i| p.cost[*i as usize]).sum(),
-                crate::model::state::key(state.over[m as usize]),
+                crate::model::state::sort_key(state.excess[m as usize]),
                 m,
             )
         })
@@ -329,21 +329,21 @@ fn gather(state: &mut State<'_>, g: u32) -> bool {
         let items = Items::new(state);
         let together = group.instances.iter().all(|i| {
             state.at[*i as usize] == to
-                || (free_capacity(state, &items, *i, to, DEPTH - 1) && state.can_go(*i, to) && {
-                    state.go(*i, to);
+                || (free_capacity(state, &items, *i, to, DEPTH - 1) && state.can_move(*i, to) && {
+                    state.move_to(*i, to);
                     true
                 })
         });
         if together && group.instances.iter().all(|i| state.at[*i as usize] == to) {
             return true;
         }
-        state.back_to(mark);
+        state.roll_back_to(mark);
     }
     false
 }
 
 /// Applies the preferred (non-strict) group rules where capacity allows.
-pub fn prefer(state: &mut State<'_>) {
+pub fn apply_preferences(state: &mut State<'_>) {
     let p = state.p;
     loop {
         let before = state.journal.len();
@@ -364,7 +364,7 @@ pub fn prefer(state: &mut State<'_>) {
                 if let Some(to) =
                     items.best_target(state, i, None).filter(|to| state.pairs_change(i, *to) < (0, 0))
                 {
-                    state.go(i, to);
+                    state.move_to(i, to);
                 } else if group.mode == GroupMode::Spread && state.fuel > 0 {
                     state.fuel -= 1;
                     swap(state, &items, i);
@@ -381,9 +381,9 @@ pub fn prefer(state: &mut State<'_>) {
 fn swap(state: &mut State<'_>, items: &Items, i: u32) {
     let (p, from) = (state.p, state.at[i as usize]);
     let out = p.demand_of(i as usize);
-    let better = |to: &usize| state.may_go(i, *to as u32) && state.pairs_change(i, *to as u32) < (0, 0);
+    let better = |to: &usize| state.is_allowed(i, *to as u32) && state.pairs_change(i, *to as u32) < (0, 0);
     let mut places: Vec<(u64, u32)> = p.classes[p.class[i as usize] as usize]
-        .enter
+        .eligible
         .iter()
         .filter(better)
         .map(|to| (shortfall(state, to as u32, out), to as u32))
@@ -393,18 +393,18 @@ fn swap(state: &mut State<'_>, items: &Items, i: u32) {
     let fits = |to: u32, other: Item| {
         let back = items.demand(p, other);
         p.group.get(other as usize).is_none_or(|g| *g != p.group[i as usize])
-            && items.can_go(state, other, from)
-            && !items.tears(state, other, from)
+            && items.can_move(state, other, from)
+            && !items.splits_group(state, other, from)
             && items.pairs_change(state, other, from) <= (0, 0)
-            && state.has_room(to as usize, Some(back), out)
+            && state.has_capacity(to as usize, Some(back), out)
     };
     let found = places.into_iter().find_map(|(_, to)| {
         let others = items.on(state, to, usize::MAX).into_iter().filter(|other| fits(to, *other));
         others.min_by_key(|other| (items.cost(p, *other), *other)).map(|other| (to, other))
     });
     if let Some((to, other)) = found {
-        items.go(state, other, from);
-        state.go(i, to);
+        items.move_to(state, other, from);
+        state.move_to(i, to);
     }
 }
 
@@ -414,6 +414,6 @@ fn gather_if_better(state: &mut State<'_>, g: u32) -> bool {
     if gather(state, g) && state.all_violating_pairs() < before {
         return true;
     }
-    state.back_to(mark);
+    state.roll_back_to(mark);
     false
 }

@@ -23,7 +23,7 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
         let from = state.at[i as usize] as usize;
         let base = from * p.width();
         let overloaded = (0..p.width()).any(|r| state.used[base + r] > p.usable[base + r]);
-        let fullness = crate::model::state::key(state.over[from].max(-1.0));
+        let fullness = crate::model::state::sort_key(state.excess[from].max(-1.0));
         (is_misplaced(state, i as usize), overloaded, fullness, std::cmp::Reverse(i))
     };
     let mut ready: BinaryHeap<(Priority, u32)> = pending.iter().map(|i| (urgency(state, *i), *i)).collect();
@@ -32,7 +32,7 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
     let mut detours = pending.len();
     while left > 0 {
         let mover = match ready.pop() {
-            Some((_, i)) if state.can_go(i, goal[i as usize]) => Some((i, goal[i as usize])),
+            Some((_, i)) if state.can_move(i, goal[i as usize]) => Some((i, goal[i as usize])),
             Some((_, i)) => {
                 waiting[goal[i as usize] as usize].push(i);
                 None
@@ -45,7 +45,7 @@ pub fn schedule(state: &mut State<'_>, goal: &[u32]) -> Option<Vec<Step>> {
         };
         if let Some((i, to)) = mover {
             let from = state.at[i as usize];
-            state.go(i, to);
+            state.move_to(i, to);
             left -= usize::from(to == goal[i as usize]);
             for w in std::mem::take(&mut waiting[from as usize]) {
                 ready.push((urgency(state, w), w));
@@ -65,12 +65,14 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
     cheapest.into_iter().filter(|i| wanted.contains(&state.at[*i as usize])).find_map(|i| {
         let class = &p.classes[p.class[i as usize] as usize];
         let third = class
-            .enter
+            .eligible
             .iter()
             .map(|m| m as u32)
             // Prefer a member that no other instance is waiting for.
-            .filter(|m| *m != goal[i as usize] && state.can_go(i, *m))
-            .min_by_key(|m| (wanted.contains(m), crate::model::state::key(state.over[*m as usize]), *m))?;
+            .filter(|m| *m != goal[i as usize] && state.can_move(i, *m))
+            .min_by_key(|m| {
+                (wanted.contains(m), crate::model::state::sort_key(state.excess[*m as usize]), *m)
+            })?;
         Some((i, third))
     })
 }
@@ -117,13 +119,13 @@ fn merge_moves(steps: &[Step], i: u32, late: bool) -> Vec<Step> {
 fn is_possible(state: &mut State<'_>, steps: &[Step]) -> bool {
     let begin = state.journal.len();
     let possible = steps.iter().all(|(i, _, to)| {
-        let can = state.can_go(*i, *to);
+        let can = state.can_move(*i, *to);
         if can {
-            state.go(*i, *to);
+            state.move_to(*i, *to);
         }
         can
     });
-    state.back_to(begin);
+    state.roll_back_to(begin);
     possible
 }
 

@@ -3,21 +3,21 @@
 use crate::{
     model::{
         problem::Pairs,
-        state::{State, key},
+        state::{State, sort_key},
     },
-    planner::violations::breaches,
+    planner::violations::find_violations,
 };
 
 /// If the peak excess cannot be lowered, members with an excess up to this value are left alone. Relieving them would
 /// not be worth the cost of a move.
-pub const BEARABLE: f64 = 0.5;
+pub const ACCEPTABLE_EXCESS: f64 = 0.5;
 
 /// Excesses are compared at a resolution of 0.0001, so smaller differences never cause a move.
 const RESOLUTION: i64 = 100_000;
 
 /// The quality of a placement. Lower values are better.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct Score {
     /// The number of violations, their total amount, and the number of pairs that violate group modes.
     rules: (usize, u64, Pairs),
     /// Two descending lists: the peak excess of each balancing set (raised to at least the tolerance), and all excesses
@@ -27,22 +27,23 @@ pub struct Standing {
     imbalance_ppm: u64,
 }
 
-impl Standing {
-    pub fn of(state: &State<'_>) -> Self {
-        let left = breaches(state);
+impl Score {
+    pub fn new(state: &State<'_>) -> Self {
+        let left = find_violations(state);
         let policy = state.p.policy;
-        let goal = key(f64::from(policy.tolerance_percent) / 100.0);
+        let goal = sort_key(f64::from(policy.tolerance_percent) / 100.0);
         // With `max_moves`, a partial plan counts as progress even if it does not lower the peak.
-        let acceptable = if policy.max_moves.is_some() { goal } else { goal.max(key(BEARABLE)) };
+        let acceptable =
+            if policy.max_moves.is_some() { goal } else { goal.max(sort_key(ACCEPTABLE_EXCESS)) };
         let descending = |mut all: Vec<i64>| {
             all.sort_unstable_by(|a, b| b.cmp(a));
             all
         };
-        let peaks = state.by_over.iter().filter_map(|members| members.last());
-        let crowded = state.by_over.iter().flat_map(|members| {
+        let peaks = state.by_excess.iter().filter_map(|members| members.last());
+        let crowded = state.by_excess.iter().flat_map(|members| {
             members.iter().rev().map(|(over, _)| *over).take_while(|over| *over > acceptable)
         });
-        let imbalance = |m: usize| state.levels.imbalance_ppm(state.p, m, state.used_of(m));
+        let imbalance = |m: usize| state.shares.imbalance_ppm(state.p, m, state.used_of(m));
         Self {
             rules: (left.len(), left.iter().map(|a| a.amount(state)).sum(), state.all_violating_pairs()),
             balance: (

@@ -5,7 +5,7 @@
 use crate::{
     model::{
         explain, problem,
-        problem::{Problem, UNCOUNTED},
+        problem::{Problem, UNTRACKED},
         state::State,
     },
     plan::{Refusal, Verdict, Violation},
@@ -16,7 +16,7 @@ use crate::{
 
 /// Identifies a violation by the indices of its instance, member, resource or group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Breach {
+pub enum ViolationId {
     /// An instance is on a member that it must leave.
     Misplaced(u32),
     /// A member is overcommitted on a resource.
@@ -28,25 +28,25 @@ pub enum Breach {
 }
 
 /// Returns all violations of a placement, sorted.
-pub fn breaches(state: &State<'_>) -> Vec<Breach> {
+pub fn find_violations(state: &State<'_>) -> Vec<ViolationId> {
     let p = state.p;
     let misplaced =
-        (0..p.instances.len()).filter(|i| is_misplaced(state, *i)).map(|i| Breach::Misplaced(i as u32));
+        (0..p.instances.len()).filter(|i| is_misplaced(state, *i)).map(|i| ViolationId::Misplaced(i as u32));
     let width = p.width();
     let overloads = (0..state.used.len())
         .filter(|at| state.used[*at] > p.usable[*at])
-        .map(|at| Breach::Overload((at / width) as u32, (at % width) as u32));
+        .map(|at| ViolationId::Overload((at / width) as u32, (at % width) as u32));
     let strict = |g: &usize| p.groups[*g].strength == crate::policy::GroupStrength::Strict;
     let groups = (0..p.groups.len())
         .filter(|g| strict(g) && state.violating_pairs(*g as u32).member > 0)
-        .map(|g| Breach::Group(g as u32));
+        .map(|g| ViolationId::Group(g as u32));
     let domains = (0..p.groups.len())
         .filter(|g| p.groups[*g].strictly_across_domains() && state.violating_pairs(*g as u32).domain > 0)
-        .map(|g| Breach::Domains(g as u32));
+        .map(|g| ViolationId::Domains(g as u32));
     misplaced.chain(overloads).chain(groups).chain(domains).collect()
 }
 
-impl Breach {
+impl ViolationId {
     /// Returns the size of the violation, for comparing placements.
     pub fn amount(self, state: &State<'_>) -> u64 {
         match self {
@@ -70,7 +70,7 @@ impl Breach {
                 Violation::Misplaced {
                     instance: workload.id.clone(),
                     member: member.name.clone(),
-                    why: problem::hindrances(
+                    why: problem::filter_reasons(
                         p.policy,
                         member,
                         workload,
@@ -113,32 +113,34 @@ impl Breach {
             Self::Misplaced(i) => {
                 if let Some(fixed) = &p.fixed[i as usize] {
                     return Some(match fixed {
-                        crate::plan::Fixed::NowhereElse => explain::nowhere(p, i as usize),
+                        crate::plan::ImmovableReason::NowhereElse => {
+                            explain::no_eligible_member(p, i as usize)
+                        }
                         fixed => fixed.to_string(),
                     });
                 }
-                let enter = &p.classes[p.class[i as usize] as usize].enter;
-                let full = enter.iter().all(|m| !fits(state, m, p.demand_of(i as usize)));
-                full.then(|| explain::no_room(state, i as usize, true))
+                let eligible = &p.classes[p.class[i as usize] as usize].eligible;
+                let full = eligible.iter().all(|m| !fits(state, m, p.demand_of(i as usize)));
+                full.then(|| explain::no_capacity(state, i as usize, true))
             }
             Self::Overload(m, r) => {
                 let at = m as usize * p.width() + r as usize;
-                let (resource, certain) = (&p.resources[r as usize], state.levels.certain[at]);
-                if certain > p.usable[at] {
+                let (resource, immovable) = (&p.resources[r as usize], state.shares.immovable[at]);
+                if immovable > p.usable[at] {
                     return Some(format!(
                         "instances that cannot be moved already use {}",
-                        resource.show(certain)
+                        resource.show(immovable)
                     ));
                 }
                 let stuck = stuck(state, m);
                 let kept: u64 = stuck.iter().map(|i| p.demand_of(*i)[r as usize]).sum();
                 if let Some(largest) = stuck.iter().max_by_key(|i| p.demand_of(**i)[r as usize])
-                    && certain.saturating_add(kept) > p.usable[at]
+                    && immovable.saturating_add(kept) > p.usable[at]
                 {
                     return Some(format!(
                         "{} cannot be moved: {}",
                         p.instances[*largest].workload.id,
-                        explain::no_room(state, *largest, true)
+                        explain::no_capacity(state, *largest, true)
                     ));
                 }
                 let excess = state.used[at] - p.usable[at];
@@ -148,7 +150,7 @@ impl Breach {
                     .filter(|other| *other != m as usize)
                     .map(|other| (other * p.width() + r as usize, begin[other]))
                     .map(|(at, begin)| match p.usable[at] {
-                        UNCOUNTED => u128::from(u64::MAX),
+                        UNTRACKED => u128::from(u64::MAX),
                         usable => usable.max(begin).saturating_sub(state.used[at]).into(),
                     })
                     .sum();
@@ -169,7 +171,7 @@ impl Breach {
     /// Describes the obstacle in the current placement.
     fn hint(self, state: &State<'_>) -> String {
         match self {
-            Self::Misplaced(i) => explain::no_room(state, i as usize, false),
+            Self::Misplaced(i) => explain::no_capacity(state, i as usize, false),
             Self::Overload(m, r) => {
                 let p = state.p;
                 let at = m as usize * p.width() + r as usize;
@@ -192,12 +194,11 @@ impl Breach {
             }
             Self::Group(g) => {
                 let group = &state.p.groups[g as usize];
-                let conflicting = group
-                    .instances
-                    .iter()
-                    .find(|i| group.mode == GroupMode::Compact || state.mates(g, state.at[**i as usize]) > 1);
+                let conflicting = group.instances.iter().find(|i| {
+                    group.mode == GroupMode::Compact || state.count_on_member(g, state.at[**i as usize]) > 1
+                });
                 match (group.mode, conflicting) {
-                    (GroupMode::Spread, Some(i)) => explain::no_room(state, *i as usize, false),
+                    (GroupMode::Spread, Some(i)) => explain::no_capacity(state, *i as usize, false),
                     _ => "no member has enough capacity for the entire group".to_owned(),
                 }
             }
@@ -205,10 +206,10 @@ impl Breach {
                 let group = &state.p.groups[g as usize];
                 let near = |i: &&u32| {
                     let at = state.at[**i as usize] as usize;
-                    state.p.fixed[**i as usize].is_none() && state.mates_within(g, state.p.domain[at]) > 1
+                    state.p.fixed[**i as usize].is_none() && state.count_in_domain(g, state.p.domain[at]) > 1
                 };
                 let near = group.instances.iter().find(near);
-                near.map_or_else(String::new, |i| explain::no_room(state, *i as usize, false))
+                near.map_or_else(String::new, |i| explain::no_capacity(state, *i as usize, false))
             }
         }
     }
@@ -227,7 +228,7 @@ fn initial_usage(p: &Problem<'_>, r: u32) -> Vec<u64> {
 fn fits(state: &State<'_>, m: usize, demand: &[u64]) -> bool {
     let base = m * state.p.width();
     demand.iter().enumerate().all(|(r, d)| {
-        *d == 0 || state.levels.certain[base + r].saturating_add(*d) <= state.p.usable[base + r]
+        *d == 0 || state.shares.immovable[base + r].saturating_add(*d) <= state.p.usable[base + r]
     })
 }
 
@@ -237,8 +238,8 @@ fn stuck(state: &State<'_>, m: u32) -> Vec<usize> {
     (0..p.instances.len())
         .filter(|i| p.start[*i] == m && state.at[*i] == m && p.fixed[*i].is_none())
         .filter(|i| {
-            let enter = &p.classes[p.class[*i] as usize].enter;
-            enter.iter().all(|other| other == m as usize || !fits(state, other, p.demand_of(*i)))
+            let eligible = &p.classes[p.class[*i] as usize].eligible;
+            eligible.iter().all(|other| other == m as usize || !fits(state, other, p.demand_of(*i)))
         })
         .collect()
 }
@@ -249,7 +250,7 @@ fn possible_members<'a>(state: &'a State<'_>, i: u32) -> impl Iterator<Item = us
     let p = state.p;
     let there = [state.at[i as usize] as usize, p.start[i as usize] as usize];
     let movable = p.fixed[i as usize].is_none();
-    (0..p.members.len()).filter(move |m| there.contains(m) || (movable && p.may_enter(i as usize, *m)))
+    (0..p.members.len()).filter(move |m| there.contains(m) || (movable && p.is_eligible(i as usize, *m)))
 }
 
 /// Returns the reason a group cannot be spread across failure domains, if there is one.

@@ -5,7 +5,7 @@ UNITS = [
     ("EB", 1000000000000000000), (" bytes", 1), ("B", 1), ("", 1),
 ]
 
-# A size as text to MiB, rounded up; None if it is invalid.
+# Converts a size string to MiB, rounded up. Returns None if it is invalid.
 def mib(text):
     for suffix, factor in UNITS:
         if text.endswith(suffix):
@@ -14,7 +14,7 @@ def mib(text):
                 return (int(number) * factor + (1 << 20) - 1) // (1 << 20)
     return None
 
-# limits.cpu to thousandths of a thread; None if it is not set.
+# Converts limits.cpu to millicores. Returns None if it is not set.
 def cpu_milli(text):
     if text == "":
         return None
@@ -34,7 +34,7 @@ def cpu_milli(text):
             count = count + max(int(ends[-1]) - int(ends[0]) + 1, 0)
     return count * 1000
 
-# limits.cpu.allowance to thousandths of a thread: a time in each period, or a share of the instance's threads.
+# Converts limits.cpu.allowance to millicores. It is either a time per period or a percentage of the instance's threads.
 def allowance_milli(text, threads):
     if text.endswith("%") and text[:-1].isdigit():
         return (1000 if threads == None else threads) * int(text[:-1]) // 100
@@ -45,7 +45,7 @@ def allowance_milli(text, threads):
             return int(time) * 1000 // int(period)
     return None
 
-# Memory, processor, and pool and MiB of the root disk committed to an instance on a member with this much memory.
+# Returns an instance's commitment: memory in MiB, millicores, and the root disk's pool and size in MiB.
 def committed(kind, config, devices, member_memory_mib):
     default = VIRTUAL_MACHINE if kind == "virtual-machine" else CONTAINER
     text = config.get("limits.memory", "")
@@ -74,7 +74,7 @@ def committed(kind, config, devices, member_memory_mib):
         0 if disk == None else disk,
     )
 
-# Capacity of a member: memory in MiB, thousandths of a thread, and its pools in MiB (None: not counted).
+# Returns a member's memory in MiB, millicores, and pool sizes in MiB. A pool with size None is not tracked.
 def capacity(name):
     if name in MEMBERS:
         return MEMBERS[name]
@@ -85,8 +85,8 @@ def capacity(name):
         pools[pool] = None if pool in SHARED_POOLS else state.storage_pools[pool].space.total // (1 << 20)
     return (resources.memory.total // (1 << 20), resources.cpu.total * 1000, pools)
 
-# The value of a group's setting: the first of `values` that any of its instances sets, else the default.
-def agreed(settings, key, values, default):
+# Resolves a group setting to the first of `values` that any instance in the group sets, or to the default.
+def group_setting(settings, key, values, default):
     for value in values:
         for config in settings:
             if config.get(key, "") == value:
@@ -97,11 +97,11 @@ def group_name(config):
     name = config.get("user.stead.group", "")
     return "" if len(name) > 63 else name
 
-# The failure domain of a member; one of unknown domain is one by itself.
+# Returns a member's failure domain. A member without a known domain forms its own.
 def domain_of(name):
     return DOMAINS.get(name, "member " + name)
 
-# The number at the end of a name, or None.
+# Returns the number at the end of a name, or None.
 def number(name):
     digits = ""
     for n in range(min(len(name), 9)):
@@ -111,7 +111,7 @@ def number(name):
         digits = letter + digits
     return int(digits) if digits != "" else None
 
-# Members in an order in which neighbours are in different failure domains. It is the same for every instance of a group.
+# Orders members so that consecutive ones are in different failure domains. Every instance in a group gets the same order.
 def ring(names):
     count = {}
     places = []
@@ -121,25 +121,25 @@ def ring(names):
         places.append((count[domain], domain, name))
     return [place[2] for place in sorted(places)]
 
-# Why a member is not for an instance, whatever is on it, or None.
-def unsuited(member, pools, roles, pool):
+# Returns the reason a member is not eligible for an instance, regardless of its load, or None.
+def filter_reason(member, pools, roles, pool):
     for role in roles:
         if role not in member.roles:
             return "lacks the role " + role
     for role in member.roles:
         if role in AVOID_ROLES:
-            return "has the role " + role + ", which the policy keeps free of instances"
+            return "has the role " + role + ", which is in the policy's avoid_roles"
     if member.server_name in DRAIN:
         return "is being drained"
     if pool != "" and pool not in pools:
         return "has no pool " + pool
     return None
 
-# Why there is no room, or None if there is.
-def lacking(what, unit, used, asked, usable):
-    if asked == 0 or used + asked <= usable:
+# Describes the shortage of a resource, or returns None if the instance fits.
+def shortage(what, unit, used, demand, usable):
+    if demand == 0 or used + demand <= usable:
         return None
-    return "%d %s of %s needed, %d free" % (asked, unit, what, max(usable - used, 0))
+    return "%d %s of %s needed, %d free" % (demand, unit, what, max(usable - used, 0))
 
 def level(weight, used, usable):
     if usable == 0:
@@ -156,26 +156,26 @@ def instance_placement(request, candidate_members):
     capacities = {}
     for member in candidate_members:
         capacities[member.server_name] = capacity(member.server_name)
-    promised, mates, settings = survey(request, group_name(config), capacities)
+    usage, peers, settings = collect_usage(request, group_name(config), capacities)
 
-    mode = agreed(settings + [config], "user.stead.group.mode", ["spread", "compact"], GROUP_MODE)
-    strength = agreed(settings + [config], "user.stead.group.strength", ["strict", "preferred"], GROUP_STRENGTH)
-    domains = agreed(settings + [config], "user.stead.group.domains", ["strict", "preferred"], GROUP_DOMAINS)
+    mode = group_setting(settings + [config], "user.stead.group.mode", ["spread", "compact"], GROUP_MODE)
+    strength = group_setting(settings + [config], "user.stead.group.strength", ["strict", "preferred"], GROUP_STRENGTH)
+    domains = group_setting(settings + [config], "user.stead.group.domains", ["strict", "preferred"], GROUP_DOMAINS)
     grouped = group_name(config) != ""
     roles = [role.strip() for role in config.get("user.stead.roles", "").split(",") if role.strip() != ""]
 
-    # Instances that are created at the same time do not see each other: those of a strictly spread group that are numbered
-    # each have their own member.
+    # Instances that are created concurrently are not listed yet, so each numbered instance of a strictly spread group
+    # prefers a different member.
     own = None
     if grouped and mode == "spread" and strength == "strict" and number(request.name) != None:
-        suited = []
+        eligible = []
         for member in candidate_members:
             pools = capacities[member.server_name][2]
             pool = committed(request.type, config, request.devices, 0)[2]
-            if unsuited(member, pools, roles, pool) == None:
-                suited.append(member.server_name)
-        if len(suited) > 0:
-            own = ring(suited)[number(request.name) % len(suited)]
+            if filter_reason(member, pools, roles, pool) == None:
+                eligible.append(member.server_name)
+        if len(eligible) > 0:
+            own = ring(eligible)[number(request.name) % len(eligible)]
 
     best = None
     reasons = []
@@ -183,33 +183,33 @@ def instance_placement(request, candidate_members):
         name = member.server_name
         memory_mib, threads_milli, pools = capacities[name]
         memory, cpu, pool, disk = committed(request.type, config, request.devices, memory_mib)
-        used = promised[name]
+        used = usage[name]
         usable_memory = memory_mib * OVERCOMMIT["memory"] // 100
         usable_cpu = threads_milli * OVERCOMMIT["cpu"] // 100
 
-        why = unsuited(member, pools, roles, pool)
-        if why == None:
-            why = lacking("memory", "MiB", used["memory"], memory, usable_memory)
-        if why == None:
-            why = lacking("CPU", "thousandths", used["cpu"], cpu, usable_cpu)
+        reason = filter_reason(member, pools, roles, pool)
+        if reason == None:
+            reason = shortage("memory", "MiB", used["memory"], memory, usable_memory)
+        if reason == None:
+            reason = shortage("CPU", "millicores", used["cpu"], cpu, usable_cpu)
         usable_disk = None
-        if why == None and pool != "" and pools[pool] != None:
+        if reason == None and pool != "" and pools[pool] != None:
             usable_disk = pools[pool] * OVERCOMMIT["disk"] // 100
-            why = lacking("space in pool " + pool, "MiB", used["pools"].get(pool, 0), disk, usable_disk)
-        there = mates.get(name, 0)
+            reason = shortage("space in pool " + pool, "MiB", used["pools"].get(pool, 0), disk, usable_disk)
+        there = peers.get(name, 0)
         near = 0
-        for mate in mates:
-            if domain_of(mate) == domain_of(name):
-                near = near + mates[mate]
-        if why == None and grouped and mode == "spread" and domains == "strict" and near > 0:
-            why = "is in the failure domain of an instance of its group"
-        if why == None and grouped and strength == "strict":
+        for peer in peers:
+            if domain_of(peer) == domain_of(name):
+                near = near + peers[peer]
+        if reason == None and grouped and mode == "spread" and domains == "strict" and near > 0:
+            reason = "shares a failure domain with another instance of the group"
+        if reason == None and grouped and strength == "strict":
             if mode == "spread" and there > 0:
-                why = "has an instance of its strictly spread group"
-            if mode == "compact" and len(mates) > (1 if there > 0 else 0):
-                why = "is not the member of its strictly compact group"
-        if why != None:
-            reasons.append(name + ": " + why)
+                reason = "already has an instance of the strictly spread group"
+            if mode == "compact" and len(peers) > (1 if there > 0 else 0):
+                reason = "does not host the strictly compact group"
+        if reason != None:
+            reasons.append(name + ": " + reason)
             continue
 
         levels = [

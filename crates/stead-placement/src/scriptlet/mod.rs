@@ -81,7 +81,7 @@ pub fn generate(policy: &Policy, snapshot: Option<&Snapshot>, view: View) -> Str
     ] {
         let _ = writeln!(text, "{name} = {value}");
     }
-    text.push_str("# Name: (memory in MiB, thousandths of a thread, pools in MiB).\nMEMBERS = {\n");
+    text.push_str("# Name: (memory in MiB, millicores, pools in MiB).\nMEMBERS = {\n");
     for m in &members {
         let pools: Vec<String> = m
             .pools_mib

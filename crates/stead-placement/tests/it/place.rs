@@ -162,7 +162,7 @@ fn refusal_includes_the_amounts() {
             "name": "i50"
           },
           "verdict": "impossible",
-          "why": "no member has 12 GiB of memory free: the most is 6 GiB, on n0; n3: has no network br0"
+          "why": "no member has 12 GiB of memory free: the most available is 6 GiB, on n0; n3: has no network br0"
         }
       ],
       "findings": []

@@ -153,9 +153,9 @@ fn large_clusters_report_impossible_repairs() {
     let result = planned(&s, &p);
     let reported: Vec<String> = result.report.refusals.iter().map(ToString::to_string).collect();
     insta::assert_snapshot!(reported.join("\n"), @r"
-    i0 should not be on n0, which is being drained: impossible: no member has 17 MiB of memory free: the most is 16 MiB, on n10, even if everything movable were moved away; n1: is being drained
-    i1 should not be on n1, which is being drained: impossible: it is tied to its member
-    n0 has promised 17 MiB of memory but has only 16 MiB: impossible: i0 cannot be moved away: no member has 17 MiB of memory free: the most is 16 MiB, on n10, even if everything movable were moved away; n1: is being drained
+    i0 should not be on n0, which is being drained: impossible: no member has 17 MiB of memory free: the most available is 16 MiB, on n10, even if all movable instances were moved away; n1: is being drained
+    i1 should not be on n1, which is being drained: impossible: the instance is tied to its member
+    n0 has 17 MiB of memory committed but a capacity of only 16 MiB: impossible: i0 cannot be moved: no member has 17 MiB of memory free: the most available is 16 MiB, on n10, even if all movable instances were moved away; n1: is being drained
     ");
     assert!(
         result

@@ -5,7 +5,7 @@ use stead_placement::{
     Plan, Policy, Snapshot, check, plan,
     policy::{Downtime, GroupStrength, Stopped, Unlimited},
     settings,
-    snapshot::{Amounts, Bar, Evacuation, Instance, InstanceKind, MemberState, Migration, PoolName},
+    snapshot::{Amounts, Constraint, Evacuation, Instance, InstanceKind, MemberState, Migration, PoolName},
 };
 
 fn planned(s: &Snapshot, p: &Policy) -> Plan {
@@ -86,8 +86,8 @@ fn swap_uses_a_third_member() {
         s.instances[n].workload.settings.insert(settings::ROLES.to_owned(), role.to_owned());
     }
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
-    refused: i0 should not be on n0, which lacks the role blue: impossible: no member has 8 GiB of memory free: the most is 7 GiB, on n2
-    refused: i1 should not be on n1, which lacks the role red: impossible: no member has 8 GiB of memory free: the most is 7 GiB, on n2
+    refused: i0 should not be on n0, which lacks the role blue: impossible: no member has 8 GiB of memory free: the most available is 7 GiB, on n2
+    refused: i1 should not be on n1, which lacks the role red: impossible: no member has 8 GiB of memory free: the most available is 7 GiB, on n2
     imbalance 1.41 -> 1.41, bound 1.00
     ");
     s.members[2].memory_mib = 9 << 10;
@@ -104,10 +104,10 @@ fn drain_moves_as_much_as_fits() {
     s.instances[1].pinned = true;
     let p = Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() };
     insta::assert_snapshot!(lines(&planned(&s, &p)), @r"
-    i2: n1 -> n2 (makes room)
+    i2: n1 -> n2 (frees capacity)
     i0: n0 -> n1 (must leave its member) after [0]
     i3: n2 -> n1 (balance) after [0]
-    refused: i1 should not be on n0, which is being drained: impossible: it is tied to its member
+    refused: i1 should not be on n0, which is being drained: impossible: the instance is tied to its member
     imbalance 1.00 -> 1.05, bound 1.00
     ");
 }
@@ -128,9 +128,9 @@ fn groups_are_repaired_before_balance() {
         group(&mut s.instances[n], "web", "compact", "preferred");
     }
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
-    refused: instances of the strictly spread group web share a member: impossible: it has 4 instances, but only 3 members may accept them
-    note: group web: i0 and i2 have different values of user.stead.group.mode; that of i0 is used
-    note: group web: i0 and i2 have different values of user.stead.group.strength; that of i0 is used
+    refused: instances of the strictly spread group web share a member: impossible: the group has 4 instances but only 3 eligible members
+    note: group web: i0 and i2 have different values for user.stead.group.mode; using the value from i0
+    note: group web: i0 and i2 have different values for user.stead.group.strength; using the value from i0
     imbalance 1.20 -> 1.20, bound 1.20
     ");
 }
@@ -149,11 +149,11 @@ fn competing_repairs_are_not_reported_as_impossible() {
     let s = cluster(&[8, 8, 12], &[(0, 9), (1, 7), (1, 7), (0, 9), (0, 9)]);
     let result = planned(&s, &Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() });
     insta::assert_snapshot!(lines(&result), @r"
-    i0: n0 -> n2 (must leave its member, too much memory promised)
-    refused: i3 should not be on n0, which is being drained: not possible together with the rest: no member has 9 GiB of memory free: the most is 3 GiB, on n2
-    refused: other/i4 should not be on n0, which is being drained: not possible together with the rest: no member has 9 GiB of memory free: the most is 3 GiB, on n2
-    refused: n0 has promised 18 GiB of memory but has only 8 GiB: impossible: 10 GiB must be moved away, but all other members together have only 3 GiB free
-    refused: n1 has promised 14 GiB of memory but has only 8 GiB: not possible together with the rest: 6 GiB must be moved away, but the most that another member has free is 3 GiB, on n2
+    i0: n0 -> n2 (must leave its member, memory overcommitted)
+    refused: i3 should not be on n0, which is being drained: conflicts with other constraints: no member has 9 GiB of memory free: the most available is 3 GiB, on n2
+    refused: other/i4 should not be on n0, which is being drained: conflicts with other constraints: no member has 9 GiB of memory free: the most available is 3 GiB, on n2
+    refused: n0 has 18 GiB of memory committed but a capacity of only 8 GiB: impossible: 10 GiB must be moved off this member, but the other members have only 3 GiB free in total
+    refused: n1 has 14 GiB of memory committed but a capacity of only 8 GiB: conflicts with other constraints: 6 GiB must be moved off this member, but no other member has more than 3 GiB free (on n2)
     imbalance 1.00 -> 1.00, bound 1.00
     ");
 }
@@ -178,8 +178,8 @@ fn ephemeral_instances_are_moved_only_live() {
     insta::assert_snapshot!(lines(&planned(&s, &drain)), @r"
     i2: n0 -> n1 (must leave its member)
     i3: n0 -> n2 (must leave its member)
-    refused: i0 should not be on n0, which is being drained: impossible: it is ephemeral: stopping it for a move would delete it
-    refused: i1 should not be on n0, which is being drained: impossible: it is ephemeral: stopping it for a move would delete it
+    refused: i0 should not be on n0, which is being drained: impossible: the instance is ephemeral, so stopping it for a move would delete it
+    refused: i1 should not be on n0, which is being drained: impossible: the instance is ephemeral, so stopping it for a move would delete it
     imbalance 1.00 -> 1.00, bound 1.00
     ");
 
@@ -212,7 +212,7 @@ fn drain_respects_evacuation_settings() {
     insta::assert_snapshot!(lines(&planned(&s, &drain)), @r"
     i0: n0 -> n2 (must leave its member)
     i2: n0 -> n1 (must leave its member)
-    refused: i1 should not be on n0, which is being drained: impossible: its cluster.evacuate has it stay on its member
+    refused: i1 should not be on n0, which is being drained: impossible: the instance's cluster.evacuate setting keeps it on its member
     imbalance 1.00 -> 1.33, bound 1.00
     ");
     // The same settings apply when balancing without a drain.
@@ -232,7 +232,7 @@ fn excluded_member_is_avoided() {
     let mut s = cluster(&[16, 16, 16], &[(0, 8), (0, 8), (2, 2)]);
     let n1 = s.members[1].name.clone();
     for i in &mut s.instances[..2] {
-        i.workload.barred.insert(n1.clone(), Bar::LeftOver(PoolName::from("local")));
+        i.workload.barred.insert(n1.clone(), Constraint::LeftOver(PoolName::from("local")));
     }
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
     i0: n0 -> n2 (balance)
@@ -240,15 +240,15 @@ fn excluded_member_is_avoided() {
     imbalance 2.67 -> 1.33, bound 1.33
     ");
     let n2 = s.members[2].name.clone();
-    s.instances[0].workload.barred.insert(n2.clone(), Bar::Parent("br7".to_owned()));
+    s.instances[0].workload.barred.insert(n2.clone(), Constraint::Parent("br7".to_owned()));
     s.instances[1]
         .workload
         .barred
-        .insert(n2, Bar::Volume { pool: PoolName::from("local"), name: "data".to_owned() });
+        .insert(n2, Constraint::Volume { pool: PoolName::from("local"), name: "data".to_owned() });
     let drain = Policy { drain: [s.members[0].name.clone()].into(), ..Policy::default() };
     insta::assert_snapshot!(lines(&planned(&s, &drain)), @r"
-    refused: i0 should not be on n0, which is being drained: impossible: no other member may accept it; n1: has a left-over volume of its name in pool local; n2: has no interface br7
-    refused: i1 should not be on n0, which is being drained: impossible: no other member may accept it; n1: has a left-over volume of its name in pool local; n2: has no volume data in pool local
+    refused: i0 should not be on n0, which is being drained: impossible: no other member is eligible for the instance; n1: has a leftover volume with the instance's name in pool local; n2: has no interface br7
+    refused: i1 should not be on n0, which is being drained: impossible: no other member is eligible for the instance; n1: has a leftover volume with the instance's name in pool local; n2: has no volume data in pool local
     imbalance 2.00 -> 2.00, bound 2.00
     ");
 }
@@ -261,15 +261,15 @@ fn offline_member_is_reported_and_skipped() {
     (s.members[2].cpu_milli, s.members[2].pools_mib) = (0, Default::default());
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
     i0: n0 -> n1 (balance)
-    note: n2 is offline: its 2 instances stay, and are not counted
+    note: n2 is offline, so its 2 instances are neither moved nor counted
     imbalance 2.00 -> 1.00, bound 1.00
     ");
     let drain = Policy { drain: [s.members[2].name.clone()].into(), ..Policy::default() };
     insta::assert_snapshot!(lines(&planned(&s, &drain)), @r"
     i0: n0 -> n1 (balance)
-    refused: i2 should not be on n2, which has no pool local and is being drained: impossible: its member is offline
-    refused: i3 should not be on n2, which has no pool local and is being drained: impossible: its member is offline
-    note: n2 is offline: its 2 instances stay, and are not counted
+    refused: i2 should not be on n2, which has no pool local and is being drained: impossible: the instance's member is offline
+    refused: i3 should not be on n2, which has no pool local and is being drained: impossible: the instance's member is offline
+    note: n2 is offline, so its 2 instances are neither moved nor counted
     imbalance 2.00 -> 1.00, bound 1.00
     ");
 }
@@ -304,7 +304,7 @@ fn groups_are_spread_across_failure_domains_first() {
     p.group.domains = GroupStrength::Strict;
     insta::assert_snapshot!(lines(&planned(&s, &p)), @r"
     i1: n1 -> n2 (group web, balance)
-    refused: instances of group web share a failure domain, which it forbids: impossible: it has 3 instances, but the members that may accept them are in only 2 failure domains
+    refused: instances of group web share a failure domain, but the group requires separate domains: impossible: the group has 3 instances, but its eligible members span only 2 failure domains
     imbalance 2.00 -> 1.00, bound 1.00
     ");
 }
@@ -346,7 +346,7 @@ fn full_members_swap_instances_to_spread_a_group() {
         s.instances.push(full);
     }
     insta::assert_snapshot!(lines(&planned(&s, &Policy::default())), @r"
-    i2: n2 -> n0 (makes room)
+    i2: n2 -> n0 (frees capacity)
     i0: n0 -> n2 (group web across domains) after [0]
     imbalance 1.00 -> 1.14, bound 1.00
     ");

@@ -10,7 +10,7 @@ use stead_placement::{
     },
     settings,
     snapshot::{
-        Amounts, Bar, Evacuation, Instance, InstanceId, InstanceKind, Member, MemberName, MemberState,
+        Amounts, Constraint, Evacuation, Instance, InstanceId, InstanceKind, Member, MemberName, MemberState,
         Migration, PoolName, Schedulable, Workload,
     },
 };
@@ -188,7 +188,12 @@ pub fn snapshot(
                         let (ephemeral, resumes, evacuation, barred) = rest;
                         let bar = barred.filter(|n| n % members.len() != at % members.len());
                         workload.barred = bar
-                            .map(|n| (members[n % members.len()].name.clone(), Bar::Parent("br1".to_owned())))
+                            .map(|n| {
+                                (
+                                    members[n % members.len()].name.clone(),
+                                    Constraint::Parent("br1".to_owned()),
+                                )
+                            })
                             .into_iter()
                             .collect();
                         if pin {
@@ -488,7 +493,7 @@ impl<'a> Oracle<'a> {
         all
     }
 
-    fn can_go(&self, at: &[usize], i: usize, to: usize) -> bool {
+    fn can_move(&self, at: &[usize], i: usize, to: usize) -> bool {
         let (used, usable, d) = (self.used(at, to), self.usable(to), self.demand(i));
         self.movable(i)
             && at[i] != to
@@ -513,7 +518,7 @@ impl<'a> Oracle<'a> {
         while let Some(at) = queue.pop_front() {
             for i in 0..at.len() {
                 for to in 0..self.members.len() {
-                    if self.can_go(&at, i, to) {
+                    if self.can_move(&at, i, to) {
                         let mut next = at.clone();
                         next[i] = to;
                         if !seen.contains_key(&next) {
