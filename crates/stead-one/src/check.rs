@@ -4,7 +4,8 @@
 
 use crate::{
     context::Context,
-    engine::{Driver, Engine, EngineError},
+    driver::Driver,
+    engine::{Engine, EngineError},
     lxdrc::Lxdrc,
 };
 use serde::Serialize;

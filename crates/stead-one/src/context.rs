@@ -3,7 +3,7 @@
 //!
 //! The caller fills in a [`Context`]. This module does not read environment variables.
 
-use crate::engine::{self, Driver};
+use crate::{driver, driver::Driver};
 use std::{fs, path::PathBuf};
 
 /// The environment in which a driver script runs.
@@ -28,13 +28,13 @@ impl Context {
     pub fn driver(&self) -> Driver {
         self.script_path
             .as_deref()
-            .and_then(engine::parse_script_path)
+            .and_then(driver::parse_script_path)
             .map_or(Driver::Lxd, |(_, driver)| driver)
     }
     /// Returns the directory that holds OpenNebula's remote scripts on this host.
     pub fn remotes(&self) -> PathBuf {
         let found =
-            self.script_path.as_deref().and_then(engine::parse_script_path).map(|(remotes, _)| remotes);
+            self.script_path.as_deref().and_then(driver::parse_script_path).map(|(remotes, _)| remotes);
         found.unwrap_or_else(|| PathBuf::from("/var/tmp/one"))
     }
     /// Returns the path of the driver's configuration file.

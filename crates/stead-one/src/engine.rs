@@ -15,7 +15,7 @@ use base64::Engine as _;
 use serde_json::Value;
 use std::{
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_incus::{
     Client, Dialect, Endpoint, Error, Scope, Tagged,
@@ -24,6 +24,7 @@ use stead_incus::{
     requests::instances::{Detail, InstanceSource, NewInstance, StateAction, list},
     types::{Config, Devices, Instance, OperationStatus},
 };
+use stead_os::poll::Poller;
 
 /// The engine project for all instances. OpenNebula has no equivalent of projects.
 pub const PROJECT: &str = "default";
@@ -41,33 +42,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// How many log errors to report. The first few usually show the cause.
 const MAX_LOG_ERRORS: usize = 5;
-
-/// The driver name under which a script was invoked. It determines which engine's socket is tried first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Driver {
-    /// The scripts in `vmm/lxd`.
-    Lxd,
-    /// The scripts in `vmm/incus`.
-    Incus,
-}
-
-impl Driver {
-    /// Returns the driver's directory name, which is also the host's HYPERVISOR value.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Lxd => "lxd",
-            Self::Incus => "incus",
-        }
-    }
-    /// Returns the socket paths to try: first those of the driver's own engine, then those of the other engine.
-    pub fn sockets(self) -> impl Iterator<Item = &'static str> {
-        let dialects = match self {
-            Self::Lxd => [Dialect::Lxd, Dialect::Incus],
-            Self::Incus => [Dialect::Incus, Dialect::Lxd],
-        };
-        dialects.into_iter().flat_map(|d| d.facts().sockets).copied()
-    }
-}
 
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
@@ -214,7 +188,7 @@ impl Engine {
     /// # Errors
     /// Fails with [`EngineError::MemberDown`] if the instance is on an offline member.
     pub async fn instance(&self, name: &InstanceName) -> Result<Option<Tagged<Instance>>, EngineError> {
-        let deadline = Instant::now() + READY_TIMEOUT;
+        let poller = Poller::new(READY_TIMEOUT, POLL_INTERVAL);
         loop {
             let down = async {
                 loop {
@@ -234,9 +208,7 @@ impl Engine {
                 Err(e) => match self.offline_member_of(name).await {
                     Some(member) => return Err(EngineError::MemberDown { name: name.clone(), member }),
                     // The instance's member is starting, or has just failed and is not yet marked offline.
-                    None if e.is_unready() && Instant::now() < deadline => {
-                        tokio::time::sleep(POLL_INTERVAL).await
-                    }
+                    None if e.is_unready() && poller.wait().await => {}
                     None => return Err(e.into()),
                 },
             }
@@ -256,7 +228,7 @@ impl Engine {
     /// can still change the instance's state. Gives up without an error after the shutdown timeout plus
     /// [`BUSY_TIMEOUT`].
     pub async fn wait_for_operations(&self, name: &InstanceName) -> Result<(), EngineError> {
-        let deadline = Instant::now() + self.shutdown_timeout + BUSY_TIMEOUT;
+        let poller = Poller::new(self.shutdown_timeout + BUSY_TIMEOUT, POLL_INTERVAL);
         let path = format!("/1.0/instances/{name}");
         loop {
             let all = self.with_quorum(self.client.operations(Scope::Project(PROJECT))).await??;
@@ -267,10 +239,9 @@ impl Engine {
                     && o.is_at_work()
                     && paths.any(|p| p.split_once('?').map_or(p.as_str(), |(path, _)| path) == path)
             };
-            if !all.iter().any(is_pending) || Instant::now() > deadline {
+            if !all.iter().any(is_pending) || !poller.wait().await {
                 return Ok(());
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     /// Returns the host names to try for reaching another member: its member name, then its cluster address.
@@ -391,14 +362,12 @@ impl Engine {
         // The engine briefly reports an instance as running after it stops or fails to start.
         let still_running =
             |e: &Error| matches!(e, Error::Api { message, .. } if message.ends_with("is running"));
-        let deadline = Instant::now() + DELETE_TIMEOUT;
+        let poller = Poller::new(DELETE_TIMEOUT, POLL_INTERVAL);
         loop {
             let deleted =
                 retry_while_busy(async || self.client.delete_instance(PROJECT, name.as_str()).await);
             match self.with_quorum(deleted).await? {
-                Err(e) if still_running(&e) && Instant::now() < deadline => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
+                Err(e) if still_running(&e) && poller.wait().await => {}
                 Err(e) if !e.is_not_found() => return Err(e.into()),
                 _ => return Ok(()),
             }
@@ -428,12 +397,12 @@ async fn require_database(client: &Client, fingerprint: String, cache: &Path) ->
 
 /// Retries a request for up to [`READY_TIMEOUT`] while the engine is starting or its cluster is electing a leader.
 async fn retry_until_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, EngineError> {
-    let deadline = Instant::now() + READY_TIMEOUT;
+    let poller = Poller::new(READY_TIMEOUT, POLL_INTERVAL);
     loop {
         match request().await {
             Err(e) if !e.is_unready() => return Err(e.into()),
-            Err(e) if Instant::now() > deadline => return Err(EngineError::NotReady(e)),
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(e) if !poller.wait().await => return Err(EngineError::NotReady(e)),
+            Err(_) => {}
             Ok(answer) => return Ok(answer),
         }
     }
@@ -442,10 +411,10 @@ async fn retry_until_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Re
 /// Retries a request while the engine reports the instance as busy. That happens shortly after a stop completes and
 /// during cleanup after a failed start. Neither phase is an operation that a client can wait for.
 async fn retry_while_busy<T>(request: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
-    let deadline = Instant::now() + BUSY_TIMEOUT;
+    let poller = Poller::new(BUSY_TIMEOUT, POLL_INTERVAL);
     loop {
         match request().await {
-            Err(e) if e.is_busy() && Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(e) if e.is_busy() && poller.wait().await => {}
             other => return other,
         }
     }
@@ -481,28 +450,6 @@ pub fn stored_document(
     Ok(Some(read))
 }
 
-/// Derives the remotes directory and the driver from a script's path.
-///
-/// Scripts are at `<remotes>/vmm/<driver>/<script>` and probes are under `<remotes>/im/<driver>-probes.d`. OpenNebula's
-/// monitoring client invokes probes through `<remotes>/im/<driver>.d/..`.
-pub fn parse_script_path(script: &Path) -> Option<(PathBuf, Driver)> {
-    let mut parts: Vec<&std::ffi::OsStr> = Vec::new();
-    for part in script {
-        if part == ".." {
-            parts.pop();
-        } else {
-            parts.push(part);
-        }
-    }
-    let at = parts.iter().rposition(|p| *p == "vmm" || *p == "im").filter(|at| at + 1 < parts.len())?;
-    let name = parts[at + 1].to_str()?;
-    let driver = match name.strip_suffix("-probes.d").unwrap_or(name) {
-        "incus" => Driver::Incus,
-        _ => Driver::Lxd,
-    };
-    Some((parts[..at].iter().collect(), driver))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -528,22 +475,5 @@ mod tests {
         assert_eq!(host_of("https://10.0.0.2:8443"), Some("10.0.0.2"));
         assert_eq!(host_of("https://[fd00::2]:8443"), Some("fd00::2"));
         assert_eq!(host_of(""), None);
-    }
-
-    #[test]
-    fn driver_is_derived_from_script_path() {
-        let found =
-            |path: &str| parse_script_path(Path::new(path)).map(|(r, d)| (r.display().to_string(), d.name()));
-        assert_eq!(found("/var/tmp/one/vmm/lxd/deploy"), Some(("/var/tmp/one".into(), "lxd")));
-        assert_eq!(found("/var/tmp/one/vmm/incus/deploy"), Some(("/var/tmp/one".into(), "incus")));
-        assert_eq!(
-            found("/var/tmp/one/im/incus-probes.d/vm/status/x.sh"),
-            Some(("/var/tmp/one".into(), "incus"))
-        );
-        for driver in ["incus", "lxd"] {
-            let path = format!("/var/tmp/one/im/{driver}.d/../{driver}-probes.d/vm/status/x.sh");
-            assert_eq!(found(&path), Some(("/var/tmp/one".into(), driver)));
-        }
-        assert_eq!(found("deploy"), None);
     }
 }

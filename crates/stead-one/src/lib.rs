@@ -12,13 +12,15 @@
 
 pub mod check;
 pub mod console;
-pub mod context;
+mod context;
 pub mod disks;
 pub mod document;
-pub mod engine;
-pub mod ids;
+mod driver;
+mod engine;
+mod ids;
 pub mod install;
 pub mod instance;
+mod lock;
 pub mod log;
 pub mod lxdrc;
 pub mod monitor;

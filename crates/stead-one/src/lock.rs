@@ -2,7 +2,6 @@
 //!
 //! Monitoring also checks these locks, so that it does not report an instance's transient state during a script.
 
-use super::ScriptError;
 use crate::ids::InstanceName;
 use rustix::{
     fs::{FlockOperation, flock},
@@ -14,33 +13,39 @@ use std::{
     fs::File,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, SystemTime},
 };
-use stead_os::{PathContext, PathError};
+use stead_os::{PathContext, PathError, poll::Poller};
 
 /// The lock directory, relative to `/run/stead-one`.
 const LOCKS: &str = "locks";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+#[derive(Debug, thiserror::Error)]
+pub enum LockError {
+    #[error("instance {0} is locked by another driver script on this host")]
+    Timeout(InstanceName),
+    #[error(transparent)]
+    File(#[from] PathError),
+}
+
 /// Locks an instance until the returned file is closed. Without a `timeout`, waits indefinitely.
 ///
 /// # Errors
 /// Fails if the timeout expires or the lock file cannot be created.
-pub(super) fn lock(run: &Path, name: &InstanceName, timeout: Option<Duration>) -> Result<File, ScriptError> {
+pub(crate) fn lock(run: &Path, name: &InstanceName, timeout: Option<Duration>) -> Result<File, LockError> {
     let (file, path) = open(run, name)?;
     match timeout {
         None => flock(&file, FlockOperation::LockExclusive).at("lock", &path)?,
         Some(timeout) => {
-            let deadline = Instant::now() + timeout;
+            let poller = Poller::new(timeout, POLL_INTERVAL);
             while let Err(error) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 if error != Errno::WOULDBLOCK {
                     return Err(PathError::new("lock", &path)(error).into());
                 }
-                if Instant::now() > deadline {
-                    return Err(ScriptError::Locked(name.clone()));
+                if !poller.wait_blocking() {
+                    return Err(LockError::Timeout(name.clone()));
                 }
-                thread::sleep(POLL_INTERVAL);
             }
         }
     }
@@ -109,7 +114,7 @@ mod tests {
         let name = "one-7".parse().unwrap();
         let held = lock(run.path(), &name, None).unwrap();
         let refused = lock(run.path(), &name, Some(Duration::from_millis(60))).unwrap_err();
-        assert!(matches!(refused, ScriptError::Locked(_)), "{refused}");
+        assert!(matches!(refused, LockError::Timeout(_)), "{refused}");
         drop(held);
         lock(run.path(), &name, Some(Duration::ZERO)).unwrap();
     }

@@ -251,10 +251,10 @@ mod tests {
     #[test]
     fn invalid_values_are_reported() {
         let error = |text: &str| parse("lxdrc", text).unwrap_err().to_string();
-        insta::assert_snapshot!(error(":vnc:\n  :width: wide\n"), @r#"lxdrc: :vnc.width: is "wide", not pixels, 80 to 4096"#);
-        insta::assert_snapshot!(error(":datastore_location: ../x\n"), @r#"lxdrc: :datastore_location: is "../x", not an absolute path without .."#);
-        insta::assert_snapshot!(error(":filesystem: ntfs\n"), @r#"lxdrc: :filesystem: is "ntfs", not ext4, xfs or btrfs"#);
-        insta::assert_snapshot!(error("- a\n"), @r#"lxdrc: :: is ["a"], not a map of keys"#);
+        insta::assert_snapshot!(error(":vnc:\n  :width: wide\n"), @r#"lxdrc: invalid value "wide" for :vnc.width: (expected 80 to 4096 pixels)"#);
+        insta::assert_snapshot!(error(":datastore_location: ../x\n"), @r#"lxdrc: invalid value "../x" for :datastore_location: (expected an absolute path without ".." components)"#);
+        insta::assert_snapshot!(error(":filesystem: ntfs\n"), @r#"lxdrc: invalid value "ntfs" for :filesystem: (expected ext4, xfs or btrfs)"#);
+        insta::assert_snapshot!(error("- a\n"), @r#"lxdrc: invalid value ["a"] for :: (expected a mapping)"#);
         assert!(error(":vnc: [\n").starts_with("lxdrc is not valid YAML"));
     }
 

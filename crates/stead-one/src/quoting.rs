@@ -1,13 +1,14 @@
 //! Quotes text for shell commands and sudoers rules.
 
-use std::path::Path;
+use std::{borrow::Cow, path::Path};
 
 /// Quotes text as one word of a POSIX shell, unless it needs no quotes.
 pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) { text.to_owned() } else { single_quoted(text) }
+    // shlex rejects only NUL bytes. Those fail later anyway, because no command can take them as an argument.
+    shlex::try_quote(text).map_or_else(|_| single_quoted(text), Cow::into_owned)
 }
 
+/// Quotes text even if it is a plain word. Installed stubs use this form, and are compared byte for byte.
 pub(crate) fn single_quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }

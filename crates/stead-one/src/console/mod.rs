@@ -5,8 +5,8 @@
 //! could be stale. See [`rfb`] for the protocol, [`screen`] for terminal emulation and rendering, and [`keys`] for
 //! keyboard input.
 
-pub mod keys;
-pub mod rfb;
+mod keys;
+mod rfb;
 pub mod screen;
 mod serve;
 
@@ -29,14 +29,14 @@ use std::{
     os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_incus::Endpoint;
 use stead_model::{
     Failure, format,
     format::{Format, Stored},
 };
+use stead_os::poll::poll_until_blocking;
 
 /// How long to wait for a new console to start listening or report an error.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -102,19 +102,30 @@ pub enum ConsoleError {
     },
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "console disabled: {listen}:{port} would accept remote connections without a password (set \
+     GRAPHICS/PASSWD or LISTEN=127.0.0.1 in the template, or :allow_no_password: in lxdrc)"
+)]
+struct PasswordRequired {
+    listen: IpAddr,
+    port: u16,
+}
+
 /// Builds the console configuration from the VM's GRAPHICS section and lxdrc.
 ///
 /// # Errors
 /// Fails if the console would accept remote connections without a password and lxdrc does not allow that.
-pub fn spec(rc: &Lxdrc, socket: &Path, name: &InstanceName, graphics: &Graphics) -> Result<Spec, String> {
+fn spec(
+    rc: &Lxdrc,
+    socket: &Path,
+    name: &InstanceName,
+    graphics: &Graphics,
+) -> Result<Spec, PasswordRequired> {
     let listen = graphics.listen.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     let password = graphics.password.clone();
     if password.is_none() && !listen.is_loopback() && !rc.vnc.allow_no_password {
-        return Err(format!(
-            "console disabled: {listen}:{} would accept remote connections without a password (set \
-             GRAPHICS/PASSWD or LISTEN=127.0.0.1 in the template, or :allow_no_password: in lxdrc)",
-            graphics.port
-        ));
+        return Err(PasswordRequired { listen, port: graphics.port });
     }
     let command = graphics.command.as_deref().unwrap_or(&rc.vnc.command);
     Ok(Spec {
@@ -146,7 +157,7 @@ pub fn start(
     let Endpoint::Unix(socket) = engine.client.endpoint() else { return Ok(Vec::new()) };
     let spec = match spec(rc, socket, name, graphics) {
         Ok(spec) => spec,
-        Err(reason) => return Ok(vec![reason]),
+        Err(reason) => return Ok(vec![reason.to_string()]),
     };
     let directory = directory(paths, name);
     let prepare_error = |source| ConsoleError::Prepare { path: directory.clone(), source };
@@ -171,6 +182,7 @@ pub fn start(
         .stdout(Stdio::piped())
         .stderr(log)
         .process_group(0);
+    tracing::debug!("running {} one console {}", context.program.display(), directory.display());
     let mut child = command.spawn().map_err(spawn_error)?;
     let mut ready = [0; 1];
     let mut stdout = child.stdout.take();
@@ -201,20 +213,12 @@ fn wait_readable(fd: &impl std::os::fd::AsFd, limit: Duration) -> bool {
 pub fn stop(paths: &HostPaths, name: &InstanceName) {
     let directory = directory(paths, name);
     let lock = directory.join("lock");
-    let deadline = Instant::now() + STOP_TIMEOUT;
-    let mut signalled = false;
-    while let Some(pid) = lock_holder(&lock) {
-        let signal = if Instant::now() > deadline { Signal::KILL } else { Signal::TERM };
-        if (!signalled || signal == Signal::KILL)
-            && let Some(process) = Pid::from_raw(pid)
-        {
+    for signal in [Signal::TERM, Signal::KILL] {
+        let Some(pid) = lock_holder(&lock) else { break };
+        if let Some(process) = Pid::from_raw(pid) {
             let _ = kill_process(process, signal);
-            signalled = true;
         }
-        if Instant::now() > deadline + STOP_TIMEOUT {
-            break;
-        }
-        thread::sleep(POLL_INTERVAL);
+        poll_until_blocking(STOP_TIMEOUT, POLL_INTERVAL, || lock_holder(&lock).is_none().then_some(()));
     }
     let _ = fs::remove_dir_all(&directory);
 }

@@ -14,12 +14,13 @@ use std::{
     cell::Cell,
     fs,
     fs::File,
-    io,
+    future, io,
     io::Write,
     path::Path,
     rc::Rc,
     time::{Duration, Instant},
 };
+use stead_http::server::accept_loop;
 use stead_incus::{Client, Endpoint, exec::Exec, requests::exec::Command};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -136,18 +137,10 @@ async fn accept(
 ) -> io::Result<()> {
     let clients = Rc::new(Cell::new(0_usize));
     let penalty = Rc::new(Cell::new(Duration::ZERO));
-    loop {
-        let (socket, _) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(e) => {
-                // Accept fails if the process is out of file descriptors or the client has already disconnected.
-                stead_os::note(format_args!("cannot accept a VNC connection: {e}"));
-                sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
+    // The client tasks share `Rc` state, so they are spawned on this thread instead of by the accept loop.
+    let start_client = |socket, _| {
         if clients.get() >= MAX_CLIENTS {
-            continue;
+            return future::ready(());
         }
         clients.set(clients.get() + 1);
         let (clients, penalty) = (Rc::clone(&clients), Rc::clone(&penalty));
@@ -159,7 +152,9 @@ async fn accept(
             }
             clients.set(clients.get() - 1);
         });
-    }
+        future::ready(())
+    };
+    match accept_loop(&listener, usize::MAX, start_client).await {}
 }
 
 async fn serve_client(

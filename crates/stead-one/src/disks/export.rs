@@ -7,11 +7,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::{
     fs,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_os::{
     PathContext, PathError, command,
+    poll::poll_until_blocking,
     qmp::{BlockResize, Qmp, QmpError},
 };
 
@@ -73,9 +73,7 @@ pub(super) fn start(
     });
     let control = control.display().to_string();
     if control.contains(',') {
-        return Err(DiskError::Unexpected(format!(
-            "invalid control socket path {control}: QEMU does not accept a comma in it"
-        )));
+        return Err(DiskError::ControlSocketPath(control));
     }
     let pidfile = pidfile.display().to_string();
     let arguments = [
@@ -101,20 +99,16 @@ pub(super) fn start(
 pub(super) fn stop(pidfile: &Path, at: &Path) -> Result<(), DiskError> {
     let pid = fs::read_to_string(pidfile).ok().and_then(|t| t.trim().parse::<i32>().ok());
     // The PID may have been reused, so check the process's command line.
-    let ours = |pid: i32| {
+    let is_daemon = |pid: i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         String::from_utf8_lossy(&line).contains(&*at.to_string_lossy())
     };
-    if let Some(pid) = pid.filter(|pid| ours(*pid))
+    if let Some(pid) = pid.filter(|pid| is_daemon(*pid))
         && let Some(process) = Pid::from_raw(pid)
     {
-        let deadline = Instant::now() + STOP_TIMEOUT;
         let _ = kill_process(process, Signal::TERM);
-        while ours(pid) {
-            if Instant::now() > deadline {
-                let _ = kill_process(process, Signal::KILL);
-            }
-            thread::sleep(POLL_INTERVAL);
+        while poll_until_blocking(STOP_TIMEOUT, POLL_INTERVAL, || (!is_daemon(pid)).then_some(())).is_none() {
+            let _ = kill_process(process, Signal::KILL);
         }
     }
     mounts::detach(at)?;

@@ -52,8 +52,7 @@ pub(super) fn grow(filesystem: &str, at: &Path) -> Result<(), DiskError> {
         "xfs" => program("xfs_growfs").arg("-d").arg(at).run()?,
         "btrfs" => program("btrfs").args(["filesystem", "resize", "max"]).arg(at).run()?,
         _ => {
-            let mount = mounts::topmost(at)?
-                .ok_or_else(|| DiskError::Unexpected(format!("{} is not mounted", at.display())))?;
+            let mount = mounts::topmost(at)?.ok_or_else(|| DiskError::NotAMountPoint(at.to_owned()))?;
             program("resize2fs").arg(mount.source).run()?
         }
     };

@@ -23,10 +23,11 @@ use std::{
     fs,
     os::unix::fs::FileTypeExt,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use stead_os::{LoopDevice, PathContext, PathError, command, loop_device, loop_device::Options};
+use stead_os::{
+    LoopDevice, PathContext, PathError, command, loop_device, loop_device::Options, poll::Poller,
+};
 
 /// How long to wait for the kernel to release a loop device after an unmount.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,9 +120,7 @@ impl<'a> Mapper<'a> {
         let (offer, lock) = program.map(|p| self.reserve_device(p)).transpose()?.unwrap_or_default();
         if let Some(step) = plan::expose(self.paths, &self.name, disk, &bytes, format, &offer)? {
             let exposed = self.perform(disk.id, &step, None)?;
-            bytes = exposed.map(|device| device.path().to_owned()).ok_or_else(|| {
-                DiskError::Unexpected(format!("disk {} was mapped but no device appeared", disk.id))
-            })?;
+            bytes = exposed.map(|device| device.path().to_owned()).ok_or(DiskError::NoDevice(disk.id))?;
         }
         drop(lock);
         let kind = fs::metadata(&bytes).at("stat", &bytes)?.file_type();
@@ -279,7 +278,7 @@ impl<'a> Mapper<'a> {
         (self.observer)(disk, step);
         let need = || {
             let device = device.map(Device::path);
-            device.ok_or_else(|| DiskError::Unexpected(format!("disk {disk} is not attached to a device")))
+            device.ok_or(DiskError::NoDevice(disk))
         };
         match step {
             Step::Export { image, at, pidfile, control, cache, readonly } => {
@@ -372,17 +371,16 @@ fn attach(window: &Extent, read_only: bool) -> Result<LoopDevice, DiskError> {
 
 /// Fails if the file is still attached to a writable loop device after [`RELEASE_TIMEOUT`].
 fn require_unused(bytes: &Path, offset_bytes: u64) -> Result<(), DiskError> {
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let poller = Poller::new(RELEASE_TIMEOUT, POLL_INTERVAL);
     loop {
         let attached = loop_device::find(bytes)?;
         let Some(other) = attached.into_iter().find(|a| !a.read_only && a.offset_bytes == offset_bytes)
         else {
             return Ok(());
         };
-        if Instant::now() > deadline {
+        if !poller.wait_blocking() {
             return Err(DiskError::InUse { file: bytes.to_owned(), device: other.device });
         }
-        thread::sleep(POLL_INTERVAL);
     }
 }
 

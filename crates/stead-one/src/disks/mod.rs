@@ -11,27 +11,23 @@
 mod export;
 mod filesystem;
 pub mod fstab;
-pub mod idmap;
+pub(crate) mod idmap;
 pub mod journal;
 mod map;
 mod mounts;
-pub mod nbd;
-pub mod paths;
-pub mod plan;
-pub mod probe;
+mod nbd;
+pub(crate) mod paths;
+pub(crate) mod plan;
+mod probe;
 pub mod qcow2;
 mod resize;
-pub mod step;
+mod step;
 
+use crate::ids::DiskId;
 pub use map::{Mapped, Mapper};
 pub use paths::HostPaths;
-use std::{
-    io,
-    path::PathBuf,
-    thread,
-    time::{Duration, Instant},
-};
-use stead_os::{CommandError, PathError, Program};
+use std::{io, path::PathBuf, time::Duration};
+use stead_os::{CommandError, PathError, Program, poll::Poller};
 
 /// Timeout for disk tools. It is generous because checking or growing a filesystem takes longer on large disks, and
 /// OpenNebula applies its own timeout to scripts.
@@ -39,6 +35,7 @@ const TOOL_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
 /// How long to wait for a process that was just stopped to close its files.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prepares a command for a disk tool, with [`TOOL_TIMEOUT`] applied.
 pub(crate) fn program(name: &str) -> Program {
@@ -56,16 +53,15 @@ pub fn is_mounted(at: &std::path::Path) -> bool {
 /// The engine would detach a busy disk anyway, and the process would keep writing to it while OpenNebula copies the
 /// disk or assigns it to another VM.
 pub fn require_idle(at: &std::path::Path) -> Result<(), DiskError> {
-    let deadline = Instant::now() + IDLE_TIMEOUT;
+    let poller = Poller::new(IDLE_TIMEOUT, POLL_INTERVAL);
     loop {
         let users = mounts::users(at);
         if users.is_empty() {
             return Ok(());
         }
-        if Instant::now() > deadline {
+        if !poller.wait_blocking() {
             return Err(DiskError::Busy { at: at.to_owned(), users });
         }
-        thread::sleep(Duration::from_millis(100));
     }
 }
 
@@ -134,9 +130,20 @@ pub enum DiskError {
         /// The loop device that the file is attached to.
         device: PathBuf,
     },
-    /// The host is not in the state that a step requires or should have produced.
-    #[error("{0}")]
-    Unexpected(String),
+    #[error("disk {0} is not mounted on this host")]
+    NotMounted(DiskId),
+    #[error("{} is not mounted", .0.display())]
+    NotAMountPoint(PathBuf),
+    #[error("disk {0} is not attached to a device")]
+    NoDevice(DiskId),
+    #[error("cannot grow disk {disk}: {reason}")]
+    OnlineResizeUnsupported { disk: DiskId, reason: &'static str },
+    #[error("invalid control socket path {0}: QEMU does not accept a comma in it")]
+    ControlSocketPath(String),
+    #[error("timed out waiting for {} to report the size of its image", .0.display())]
+    SizeTimeout(PathBuf),
+    #[error("timed out waiting for qemu-nbd (PID {pid}) to close {}", .image.display())]
+    DisconnectTimeout { pid: u32, image: PathBuf },
     /// One or more undo actions failed. Holds the full message of each error.
     #[error("disk cleanup is incomplete: {}", .0.join("; "))]
     Undo(Vec<String>),

@@ -13,13 +13,13 @@ use std::{
     io::Read,
     os::fd::{AsRawFd, OwnedFd},
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use stead_os::{PathContext, mountinfo, mountinfo::Mount};
+use stead_os::{PathContext, mountinfo, mountinfo::Mount, poll::Poller};
 
 /// How long to retry a busy unmount. A stopped instance can take a moment to release its mounts.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of processes to list in a "busy" error.
 const MAX_USERS: usize = 5;
 
@@ -75,7 +75,7 @@ pub(super) fn remove_guard_mount(at: &Path) -> Result<(), DiskError> {
 /// Fails if a mount stays busy. A lazy unmount would be unsafe, because the filesystem could keep writing to a disk
 /// that the next deploy mounts or that OpenNebula copies.
 pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
-    let deadline = Instant::now() + BUSY_TIMEOUT;
+    let poller = Poller::new(BUSY_TIMEOUT, POLL_INTERVAL);
     // Flush explicitly: another mount namespace may hold a copy of the mount, in which case unmounting does not write
     // the VM's data to disk.
     if is_mountpoint(at)?
@@ -86,9 +86,7 @@ pub(super) fn detach(at: &Path) -> Result<(), DiskError> {
     while is_mountpoint(at)? {
         match unmount(at, UnmountFlags::NOFOLLOW) {
             Ok(()) => {}
-            Err(rustix::io::Errno::BUSY) if Instant::now() < deadline => {
-                thread::sleep(Duration::from_millis(100));
-            }
+            Err(rustix::io::Errno::BUSY) if poller.wait_blocking() => {}
             Err(e) => {
                 return Err(DiskError::Unmount { at: at.to_owned(), users: users(at), source: e.into() });
             }

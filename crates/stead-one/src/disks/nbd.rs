@@ -7,10 +7,9 @@ use super::{DiskError, program, step::Cache};
 use std::{
     fs,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
-use stead_os::{PathContext, command};
+use stead_os::{PathContext, command, poll::Poller};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to wait for a device to report its size after it is connected or its image is grown.
@@ -135,15 +134,11 @@ pub(super) fn connect(
 
 /// Waits until the device reports at least `size_bytes`.
 fn wait_for_size(device: &Path, size_bytes: u64) -> Result<(), DiskError> {
-    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    let poller = Poller::new(CONNECT_TIMEOUT, POLL_INTERVAL);
     while device_size(device) < size_bytes {
-        if Instant::now() > deadline {
-            return Err(DiskError::Unexpected(format!(
-                "timed out waiting for {} to report the size of its image",
-                device.display()
-            )));
+        if !poller.wait_blocking() {
+            return Err(DiskError::SizeTimeout(device.to_owned()));
         }
-        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }
@@ -170,15 +165,11 @@ pub(super) fn disconnect(device: &Path, image: &Path) -> Result<(), DiskError> {
     }
     program("qemu-nbd").arg("--disconnect").arg(device).run()?;
     // Wait for qemu-nbd to exit, so that the transfer driver or the next deploy finds the image flushed and unlocked.
-    let deadline = Instant::now() + DISCONNECT_TIMEOUT;
+    let poller = Poller::new(DISCONNECT_TIMEOUT, POLL_INTERVAL);
     while serves_image() {
-        if Instant::now() > deadline {
-            return Err(DiskError::Unexpected(format!(
-                "timed out waiting for qemu-nbd (PID {process}) to close {}",
-                image.display()
-            )));
+        if !poller.wait_blocking() {
+            return Err(DiskError::DisconnectTimeout { pid: process, image: image.to_owned() });
         }
-        thread::sleep(POLL_INTERVAL);
     }
     Ok(())
 }

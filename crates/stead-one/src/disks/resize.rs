@@ -21,11 +21,11 @@ impl Mapper<'_> {
             return Err(PlanError::Partitioned(disk).into());
         }
         let Some(mount) = mounts::topmost(at)? else {
-            return Err(DiskError::Unexpected(format!("disk {disk} is not mounted on this host")));
+            return Err(DiskError::NotMounted(disk));
         };
         // Check this first, so that the disk is not grown when its filesystem cannot be.
         if let Some(reason) = filesystem::online_resize_blocker(&mount.filesystem) {
-            return Err(DiskError::Unexpected(format!("cannot grow disk {disk}: {reason}")));
+            return Err(DiskError::OnlineResizeUnsupported { disk, reason });
         }
         for undo in self.undos(disk) {
             match undo {
@@ -36,10 +36,8 @@ impl Mapper<'_> {
                     export::grow(&export::control_socket(pidfile), size_mib << 20).await?;
                 }
                 Undo::DisconnectNbd { .. } => {
-                    return Err(DiskError::Unexpected(format!(
-                        "cannot grow disk {disk}: qemu-nbd does not support resizing a qcow2 image that is \
-                         in use: power off the VM first"
-                    )));
+                    let reason = "qemu-nbd does not support resizing a qcow2 image that is in use: power off the VM first";
+                    return Err(DiskError::OnlineResizeUnsupported { disk, reason });
                 }
                 Undo::DetachLoop { bytes, .. } => extend_file(bytes, size_mib << 20)?,
                 _ => {}

@@ -2,7 +2,7 @@
 //! uninstall removes them.
 
 use super::{InstallError, LXDRC, Step, write};
-use crate::engine::Driver;
+use crate::driver::Driver;
 use std::{
     fs,
     path::{Path, PathBuf},

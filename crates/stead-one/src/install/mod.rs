@@ -10,7 +10,7 @@
 
 mod legacy;
 
-use crate::{engine::Driver, monitor::Probe, quoting::single_quoted, scripts::SCRIPTS};
+use crate::{driver::Driver, monitor::Probe, quoting::single_quoted, scripts::SCRIPTS};
 use serde::Serialize;
 use std::{
     fs, io,

@@ -1,7 +1,7 @@
 //! Reads the host's properties and resource usage from /proc and /sys.
 
 use super::report::{quoted, value};
-use crate::engine::Driver;
+use crate::driver::Driver;
 use std::{fmt::Write as _, fs, thread, time::Duration};
 
 /// The sampling interval for CPU usage.

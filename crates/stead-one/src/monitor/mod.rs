@@ -9,19 +9,17 @@ mod host;
 mod rate;
 mod report;
 
-pub use host::{host_system, host_usage};
-pub use report::{InstanceReport, State, import_template, poll_line, status};
-
 use crate::{
     context::Context,
     engine::{Engine, EngineError, PROJECT},
     ids::InstanceName,
     instance::Visibility,
-    log::Log,
+    lock::Locks,
     lxdrc::Lxdrc,
-    scripts::{Locks, clear_remains},
 };
+use host::{host_system, host_usage};
 use rate::Readings;
+use report::{InstanceReport, poll_line, status};
 use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 use stead_incus::{
     Scope,
@@ -68,22 +66,17 @@ impl Probe {
     }
 }
 
-/// Runs a probe and returns its output.
+/// Returns the output of a probe. [`Probe::Cleanup`] has none, and its work is done in [`crate::scripts`].
 ///
 /// # Errors
 /// Fails if the engine is unavailable. OpenNebula then discards the output of the entire probe group.
-pub async fn probe(
-    probe: Probe,
-    context: &Context,
-    rc: &Lxdrc,
-    log: &mut Log<'_>,
-) -> Result<String, EngineError> {
+pub async fn probe(probe: Probe, context: &Context, rc: &Lxdrc) -> Result<String, EngineError> {
     if probe == Probe::Usage {
         return Ok(host_usage(context.driver()));
     }
     let engine = Engine::connect(context, rc).await?;
     match probe {
-        Probe::Usage => Ok(String::new()),
+        Probe::Usage | Probe::Cleanup => Ok(String::new()),
         Probe::System => {
             let mut out = host_system(context.driver());
             let profiles = engine.client.profiles(PROJECT).await?;
@@ -98,13 +91,16 @@ pub async fn probe(
             let listing = list_local(&engine, context, Detail::Settings).await?;
             Ok(status(&listing.reports(None), &listing.busy))
         }
-        Probe::Cleanup => {
-            let listing = list_local(&engine, context, Detail::Settings).await?;
-            clear_remains(context, rc, &engine, &listing.instances, log).await;
-            Ok(String::new())
-        }
         Probe::Monitor => Ok(report::monitor_lines(&usage(&engine, context).await?)),
     }
+}
+
+/// Lists the containers on this host's cluster member, without their usage.
+pub(crate) async fn local_instances(
+    engine: &Engine,
+    context: &Context,
+) -> Result<Vec<Instance>, EngineError> {
+    Ok(list_local(engine, context, Detail::Settings).await?.instances)
 }
 
 /// Implements `poll <id>`, which reports one instance on one line.

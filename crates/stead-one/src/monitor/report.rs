@@ -1,7 +1,8 @@
 //! Formats monitoring data in the syntax that OpenNebula parses.
 
 use crate::{
-    engine::{Driver, stored_document},
+    driver::Driver,
+    engine::stored_document,
     ids::{InstanceName, VmId},
     instance::{DOCUMENT_KEY, Visibility},
 };

@@ -3,13 +3,14 @@
 //!
 //! Scripts for different VMs run concurrently. They block each other only while searching for a free device.
 
-use super::{ScriptError, lock::lock};
+use super::ScriptError;
 use crate::{
     context::Context,
     disks::{HostPaths, Mapper},
     document::{DocumentError, Vm},
     engine::Engine,
     ids::{DiskId, InstanceName, VmId},
+    lock::lock,
     log::Log,
     lxdrc,
     lxdrc::Lxdrc,

@@ -3,7 +3,7 @@
 //! This happens when a guest powers itself off and the VM is terminated later: OpenNebula deletes the VM's directory,
 //! but the stopped instance and its mounts remain. This module detects such VMs, and [`Job::tear_down`] removes them.
 
-use super::{Job, ScriptError, lock::lock};
+use super::{Job, ScriptError};
 use crate::{
     context::Context,
     disks::HostPaths,
@@ -11,8 +11,10 @@ use crate::{
     engine::{Engine, EngineError, PROJECT, stored_document},
     ids::InstanceName,
     instance::DATASTORE_KEY,
+    lock::lock,
     log::Log,
     lxdrc::Lxdrc,
+    monitor,
 };
 use std::{fs, path::Path, time::Duration};
 use stead_incus::types::Instance;
@@ -24,16 +26,17 @@ const MARKER_DIR: &str = "gone";
 /// datastore.
 const GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// Removes those `instances` whose VMs have been terminated. Failures are logged and retried on the next probe run.
-pub(crate) async fn remove_terminated(
+/// Removes the local instances whose VMs have been terminated. A failed removal is logged and retried on the next
+/// probe run.
+pub(super) async fn remove_terminated(
     context: &Context,
     rc: &Lxdrc,
-    engine: &Engine,
-    instances: &[Instance],
     log: &mut Log<'_>,
-) {
+) -> Result<(), EngineError> {
+    let engine = &Engine::connect(context, rc).await?;
+    let instances = monitor::local_instances(engine, context).await?;
     let paths = HostPaths { run: context.run.clone(), datastores: rc.datastore_location.clone() };
-    let stopped = instances.iter().filter(|i| i.status == "Stopped" && engine.is_local(i));
+    let stopped = instances.iter().filter(|i| i.status == "Stopped");
     let gone: Vec<(InstanceName, Vm)> = stopped.filter_map(|i| deleted_vm(&paths, i)).collect();
     let markers = paths.run.join(MARKER_DIR);
     prune_markers(&markers, &gone);
@@ -46,6 +49,7 @@ pub(crate) async fn remove_terminated(
             log.error(format_args!("{name}: {}", stead_os::chain(&error)));
         }
     }
+    Ok(())
 }
 
 /// Returns the VM of a stopped instance if OpenNebula has deleted the VM's directory.

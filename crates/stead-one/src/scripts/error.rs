@@ -5,7 +5,7 @@ use crate::{
     disks::DiskError,
     document::DocumentError,
     engine::EngineError,
-    ids::{IdError, InstanceName},
+    ids::{IdError, InstanceName, SnapshotName},
     instance::InstanceError,
     lxdrc::LxdrcError,
     payload::PayloadError,
@@ -51,9 +51,8 @@ pub enum ScriptError {
         #[source]
         source: Box<EngineError>,
     },
-    /// A script called by another host timed out waiting for the VM's lock.
-    #[error("instance {0} is locked by another driver script on this host")]
-    Locked(InstanceName),
+    #[error(transparent)]
+    Lock(#[from] crate::lock::LockError),
     #[error("instance {0} not found on this host")]
     NotFound(InstanceName),
     /// The action requires disks that OpenNebula manages, and an imported instance has none.
@@ -124,8 +123,27 @@ pub enum ScriptError {
         /// The checkpoint file that records the destination.
         checkpoint: PathBuf,
     },
-    #[error("{0}")]
-    Refused(String),
+    #[error(
+        "cannot migrate instance {0}: an imported instance can only move within a cluster, and this engine is not \
+         clustered"
+    )]
+    NotClustered(InstanceName),
+    #[error("cannot migrate instance {name}: {destination} is not a member of the engine's cluster")]
+    NotAMember { name: InstanceName, destination: String },
+    #[error(
+        "cannot pass path {0:?} to another host: it may contain only letters, digits and the characters ./_-"
+    )]
+    UnsafePath(String),
+    #[error("bridge {0} not found on this host")]
+    NoBridge(String),
+    /// A `release` reached the wrong host. `actual` is `None` if this host is not clustered.
+    #[error(
+        "expected to reach cluster member {expected:.80}, but this host is {}",
+        .actual.as_ref().map_or("not in a cluster".to_owned(), |name| format!("member {name}"))
+    )]
+    WrongMember { expected: String, actual: Option<String> },
+    #[error("instance {name} has no snapshot {snapshot}")]
+    NoSnapshot { name: InstanceName, snapshot: SnapshotName },
     #[error(transparent)]
     Console(#[from] crate::console::ConsoleError),
 }

@@ -142,12 +142,8 @@ impl Job<'_, '_> {
     }
 
     async fn move_imported(&mut self, destination: &HostName) -> Result<(), ScriptError> {
-        let refused =
-            |reason: &str| ScriptError::Refused(format!("cannot migrate instance {}: {reason}", self.name));
         if self.engine.member.is_none() {
-            return Err(refused(
-                "an imported instance can only move within a cluster, and this engine is not clustered",
-            ));
+            return Err(ScriptError::NotClustered(self.name.clone()));
         }
         let client = &self.engine.client;
         let members = client.members().await.map_err(EngineError::from)?;
@@ -157,7 +153,10 @@ impl Job<'_, '_> {
             .find(|m| m.server_name == destination.as_str())
             .or_else(|| members.iter().find(|m| short(&m.server_name) == short(destination.as_str())))
             .map(|m| m.server_name.clone())
-            .ok_or_else(|| refused(&format!("{destination} is not a member of the engine's cluster")))?;
+            .ok_or_else(|| ScriptError::NotAMember {
+                name: self.name.clone(),
+                destination: destination.to_string(),
+            })?;
         let instance = self.instance().await?;
         self.require_persistent(&instance, "migrating")?;
         let running = instance.status == "Running";

@@ -11,7 +11,6 @@ mod context_disk;
 mod deploy;
 mod error;
 mod hotplug;
-mod lock;
 mod migrate;
 mod peer;
 mod poll;
@@ -34,8 +33,6 @@ use crate::{
     payload,
 };
 use call::{Call, Job};
-pub(crate) use cleanup::remove_terminated as clear_remains;
-pub(crate) use lock::Locks;
 use std::{
     fmt,
     fmt::Write as _,
@@ -415,9 +412,10 @@ fn run_probe(
     stderr: impl Write,
 ) -> ScriptStatus {
     let mut log = Log::new(name, stderr);
-    let result = lxdrc::load(&context.lxdrc())
-        .map_err(ScriptError::from)
-        .and_then(|(rc, _)| block_on(monitor::probe(probe, context, &rc, &mut log)));
+    let result = lxdrc::load(&context.lxdrc()).map_err(ScriptError::from).and_then(|(rc, _)| match probe {
+        Probe::Cleanup => block_on(cleanup::remove_terminated(context, &rc, &mut log)).map(no_output),
+        _ => block_on(monitor::probe(probe, context, &rc)),
+    });
     match result {
         Ok(text) if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_ok() => {
             ScriptStatus::Success
@@ -558,7 +556,7 @@ mod tests {
         }
         insta::assert_snapshot!(
             describe("shutdown one-7").unwrap_err(),
-            @"shutdown takes 4 arguments (deploy id, host, vm id, host), not 1"
+            @"shutdown expects 4 arguments (deploy id, host, vm id, host), but got 1"
         );
     }
 

@@ -37,9 +37,7 @@ pub(super) fn shell_safe_path(path: &Path) -> Result<String, ScriptError> {
     if text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
         Ok(text)
     } else {
-        Err(ScriptError::Refused(format!(
-            "cannot pass path {text:?} to another host: it may contain only letters, digits and the characters ./_-"
-        )))
+        Err(ScriptError::UnsafePath(text))
     }
 }
 
@@ -95,6 +93,7 @@ pub(super) fn run_on_peer(
     if let Some(agent) = &context.ssh_agent {
         command.env("SSH_AUTH_SOCK", agent);
     }
+    tracing::debug!("running {}", line.join(" "));
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -166,7 +165,7 @@ impl Job<'_, '_> {
         self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {
-            Some(bridge) => Err(ScriptError::Refused(format!("bridge {bridge} not found on this host"))),
+            Some(bridge) => Err(ScriptError::NoBridge(bridge.clone())),
             None => Ok(()),
         }
     }
@@ -174,10 +173,10 @@ impl Job<'_, '_> {
     async fn release(&mut self, member: &str) -> Result<(), ScriptError> {
         let own = self.engine.member.as_deref();
         if member != ANY_MEMBER && own != Some(member) {
-            return Err(ScriptError::Refused(format!(
-                "expected to reach cluster member {member:.80}, but this host is {}",
-                own.map_or_else(|| "not in a cluster".to_owned(), |own| format!("member {own}")),
-            )));
+            return Err(ScriptError::WrongMember {
+                expected: member.to_owned(),
+                actual: own.map(str::to_owned),
+            });
         }
         if let Some(instance) = self.find().await? {
             return self.remove_stale(&instance).await;

@@ -51,7 +51,7 @@ impl Job<'_, '_> {
         let client = &self.engine.client;
         let snapshots = client.snapshots(PROJECT, self.name.as_str()).await.map_err(EngineError::from)?;
         if !snapshots.iter().any(|s| s.name == snapshot.as_str()) {
-            return Err(ScriptError::Refused(format!("instance {} has no snapshot {snapshot}", self.name)));
+            return Err(ScriptError::NoSnapshot { name: self.name.clone(), snapshot: snapshot.clone() });
         }
         self.require_persistent(&before, "reverting to a snapshot")?;
         // Mount the disks first. After a host reboot, the engine would otherwise restore the files into the empty mount

@@ -9,11 +9,9 @@ use crate::{
     ids::InstanceName,
     instance::{IDMAP_KEY, Visibility},
 };
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::{fs, time::Duration};
 use stead_incus::{requests::instances::StateAction, types::Instance};
+use stead_os::poll::Poller;
 
 /// How long to wait for the engine to report an instance as stopped after its guest powers off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -127,13 +125,13 @@ impl Job<'_, '_> {
     ///
     /// Fails if it keeps running, because the caller is about to unmount its disks.
     pub(super) async fn wait_until_stopped(&self) -> Result<Instance, ScriptError> {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let poller = Poller::new(STOP_TIMEOUT, POLL_INTERVAL);
         loop {
             let instance = self.instance().await?;
             if instance.status == "Stopped" {
                 return Ok(instance);
             }
-            if Instant::now() > deadline {
+            if !poller.wait().await {
                 return Err(match self.engine.is_local(&instance) {
                     true => ScriptError::Running(self.name.clone()),
                     false => ScriptError::RunningOnOtherMember {
@@ -143,7 +141,6 @@ impl Job<'_, '_> {
                     },
                 });
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -5,7 +5,6 @@ use std::path::Path;
 use stead_incus::{Dialect, Endpoint, requests::instances::NewInstance};
 use stead_one::{
     Context,
-    log::Log,
     lxdrc::Lxdrc,
     monitor::{Probe, probe},
 };
@@ -15,7 +14,7 @@ use stead_testkit::{
 };
 
 async fn run_probe(which: Probe, context: &Context, rc: &Lxdrc) -> String {
-    probe(which, context, rc, &mut Log::new(which.name(), std::io::sink())).await.unwrap()
+    probe(which, context, rc).await.unwrap()
 }
 
 fn context(run: &Path) -> Context {

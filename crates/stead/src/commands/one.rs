@@ -241,6 +241,7 @@ fn run_script(context: &Context, output: &Output, call: Call) -> Result<Exit> {
     let script = Script::find(&call.name);
     let needs_root = !script.is_some_and(|s| s.on_frontend);
     if needs_root && !context.is_root {
+        tracing::debug!("running {} again through sudo", call.name);
         let error = Command::new("sudo").args(sudo_arguments(&caller, &call.name, &call.arguments)).exec();
         // Report the failure in OpenNebula's log format, like any other script error.
         Log::new(script.map_or("stead one", |s| s.name), output.err()).failure(&NoSudo(error));

@@ -27,7 +27,7 @@ pub fn build(w: &World, driver: &str) -> String {
     let recipe = recipe.replacen(&format!("name: {base}\n"), &format!("name: {image}\n"), 1);
     let recipe = recipe.replacen("    packages:\n", &format!("    packages:\n{packages}"), 1);
     let built = w.stead(&["image", "build", &w.file(&image, &recipe), "--stead-node", program]);
-    if built.code == 1 && built.stderr.contains("mirror cannot be reached") {
+    if built.code == 1 && built.stderr.contains("cannot reach the Debian mirror") {
         skip(Skip::Unreachable("the Debian mirror".into()));
     }
     assert!(built.code == 0, "{}\n{}", built.stdout, built.stderr);

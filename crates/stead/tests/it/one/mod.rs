@@ -126,9 +126,9 @@ fn deploy_concurrently(host: &Host<'_>) -> Duration {
     // Time the monitor probe. Run it twice, because the first run has no saved reading and takes longer.
     let probe = ["bash", "-c", "time -p /var/tmp/one/im/incus-probes.d/vm/monitor/stead-vm-monitor.sh"];
     host.run(&probe, "");
-    let told = host.run(&probe, "");
-    assert_eq!(told.stdout.lines().count(), 17, "{}", told.stdout);
-    println!("monitoring 17 running instances, including process startup: {}", told.stderr);
+    let timed = host.run(&probe, "");
+    assert_eq!(timed.stdout.lines().count(), 17, "{}", timed.stdout);
+    println!("monitoring 17 running instances, including process startup: {}", timed.stderr);
     // Each VM has its own disk.
     for id in MANY.filter(|id| !broken(*id)) {
         assert_eq!(host.inside(&format!("one-{id}"), "cat /mine"), format!("{id}\n"));

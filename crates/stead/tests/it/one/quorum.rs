@@ -59,7 +59,10 @@ fn member_failure_does_not_block_deploys() {
     assert_eq!(refused.code, 1, "{}", refused.stderr);
     let mut offline = [leader.node, third.node];
     offline.sort_unstable();
-    let expected = format!("1 answers, and 2 are needed; {} do not answer", offline.join(", "));
+    let expected = format!(
+        "1 of 3 database voters is reachable, but 2 are required; {} are unreachable",
+        offline.join(", ")
+    );
     assert!(
         refused.stderr.contains("the cluster has no quorum") && refused.stderr.contains(&expected),
         "{}",
