@@ -1,4 +1,5 @@
-//! The functions of the fuzz targets: each accepts any bytes, must return, and asserts properties of the parsed value.
+//! The fuzz targets. Each one accepts arbitrary bytes, must not panic or hang, and asserts properties of any value that
+//! it parses.
 
 use bytes::BytesMut;
 use std::{
@@ -62,10 +63,9 @@ use tokio_tungstenite::tungstenite::{
     protocol::{Role, WebSocketConfig},
 };
 
-/// A fuzz target.
 pub type Target = fn(&[u8]);
 
-/// Every target by name; its seeds are in `seeds/<name>/`.
+/// All fuzz targets by name. The seeds for each are in `seeds/<name>/`.
 pub const TARGETS: &[(&str, Target)] = &[
     ("agent_files", agent_files),
     ("agent_frames", agent_frames),
@@ -103,8 +103,8 @@ pub const TARGETS: &[(&str, Target)] = &[
     ("tftp_packets", tftp_packets),
 ];
 
-/// A policy, a line `---` and a snapshot. They are refused, or (for a small cluster) the plan passes the checker, a second
-/// plan is empty, and copies of the instances get a member or a reason.
+/// Parses a policy and a snapshot separated by `---`. For a small valid cluster, the plan must pass the checker, a
+/// second plan must be empty, and each new instance must get a member or a reason.
 pub fn placement(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Some((policy, snapshot)) = text.split_once("\n---\n") else { return };
@@ -134,7 +134,7 @@ pub fn placement(data: &[u8]) {
     }
 }
 
-/// A recipe is refused, or round-trips through JSON.
+/// A valid recipe must round-trip through JSON.
 pub fn recipe(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match Recipe::from_yaml("recipe.yaml", text) {
@@ -147,20 +147,20 @@ pub fn recipe(data: &[u8]) {
     }
 }
 
-/// A cluster file is refused, or each of its nodes has a name and unique hardware addresses.
+/// In a valid cluster file, every node must have a name and unique MAC addresses.
 pub fn cluster_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match ClusterSpec::from_yaml("cluster.yaml", text) {
         Ok(cluster) => {
             let nodes = cluster.resolve();
             assert_eq!(nodes.len(), cluster.node_names().len());
-            // Bonds and VLANs have the address of their link.
+            // Bonds and VLANs share the MAC address of their underlying link.
             let wires = nodes.iter().flat_map(|n| &n.nics).filter(|i| i.is_physical());
             let mut macs: Vec<_> = wires.map(|i| i.mac).collect();
             let all = macs.len();
             macs.sort();
             macs.dedup();
-            assert_eq!(macs.len(), all, "two interfaces have the same hardware address");
+            assert_eq!(macs.len(), all, "two interfaces have the same MAC address");
             if let Ok(topology) = stead_model::Topology::from_spec(&cluster) {
                 assert_eq!(topology.nodes.len(), nodes.len());
             }
@@ -169,7 +169,7 @@ pub fn cluster_file(data: &[u8]) {
     }
 }
 
-/// A machine file is refused, or what is written of it means the same machine.
+/// A valid machine file must round-trip through JSON.
 pub fn machine_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match MachineFile::from_yaml("machine.yaml", text) {
@@ -184,7 +184,7 @@ pub fn machine_file(data: &[u8]) {
     }
 }
 
-/// A pod file is refused with its name, or can be written and read again.
+/// A valid pod file must round-trip through JSON, and an error must name the file.
 pub fn pod_file(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match PodFile::from_yaml("pod.yaml", text) {
@@ -197,7 +197,7 @@ pub fn pod_file(data: &[u8]) {
     }
 }
 
-/// Documents for kubeadm are translated into such that need no translation.
+/// Translating kubeadm documents must be idempotent.
 pub fn kubeadm_documents(data: &[u8]) {
     let documents =
         serde_json::Deserializer::from_slice(data).into_iter::<serde_json::Value>().map_while(Result::ok);
@@ -207,7 +207,7 @@ pub fn kubeadm_documents(data: &[u8]) {
     assert!(twice.notes.is_empty(), "{:?}", twice.notes);
 }
 
-/// A node spec is refused, or round-trips through JSON.
+/// A valid node spec must round-trip through JSON.
 pub fn node_spec(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match NodeSpec::from_json("node.json", text) {
@@ -220,22 +220,22 @@ pub fn node_spec(data: &[u8]) {
     }
 }
 
-/// The frames of an exec stream do not depend on how the stream is cut into pieces, and they round-trip.
+/// Exec stream frames must round-trip, and must not depend on how the stream is chunked.
 pub fn agent_frames(data: &[u8]) {
     let whole = frames(data, data.len().max(1));
     let cut = data.first().map_or(1, |n| usize::from(*n) % 7 + 1);
-    assert_eq!(whole, frames(data, cut), "frames depend on how the stream is cut");
+    assert_eq!(whole, frames(data, cut), "frames depend on how the stream is chunked");
     for frame in whole.0 {
         let mut written = BytesMut::new();
         frame::encode(&frame, &mut written).expect("a frame that was read can be written");
-        // Empty data is not sent at all.
+        // Empty data frames are not encoded.
         if let Some(again) = frame::decode(&mut written).expect("a written frame can be read") {
             assert_eq!(frame, again);
         }
     }
 }
 
-/// Decodes a stream in pieces; returns its frames and the error that ends it, if any.
+/// Decodes a stream in chunks of `piece` bytes. Returns the frames and the final error, if any.
 fn frames(data: &[u8], piece: usize) -> (Vec<Frame>, Option<String>) {
     let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
     for piece in data.chunks(piece) {
@@ -251,15 +251,16 @@ fn frames(data: &[u8], piece: usize) -> (Vec<Frame>, Option<String>) {
     (frames, None)
 }
 
-/// A request of the agent API: the line `METHOD PATH`, then the body. Accepted paths are absolute and bodies round-trip.
+/// Parses an agent API request: a `METHOD PATH` line, then the body. Accepted paths must be absolute, and bodies must
+/// round-trip.
 pub fn agent_requests(data: &[u8]) {
     let mut parts = data.splitn(2, |b| *b == b'\n');
     let line = parts.next().unwrap_or_default();
     let body = parts.next().unwrap_or_default();
     let Ok(line) = std::str::from_utf8(line) else { return };
     let (method, path) = line.split_once(' ').unwrap_or((line, ""));
-    let Ok(asked) = route(method, path) else { return };
-    match asked {
+    let Ok(request) = route(method, path) else { return };
+    match request {
         Route::GetFiles { path } | Route::PutFiles { path } => {
             assert!(path.starts_with('/') && !path.contains('\0'), "{path:?} was accepted");
         }
@@ -281,18 +282,18 @@ pub fn agent_requests(data: &[u8]) {
     }
 }
 
-/// A body is refused, or round-trips through JSON.
+/// Asserts that a body round-trips through JSON if it parses.
 fn read<T: serde::de::DeserializeOwned + serde::Serialize + PartialEq + std::fmt::Debug>(body: &[u8]) {
     let Ok(value) = serde_json::from_slice::<T>(body) else { return };
     let json = serde_json::to_vec(&value).expect("a message can be written");
     assert_eq!(value, serde_json::from_slice::<T>(&json).expect("a written message can be read"));
 }
 
-/// A tar sent to a node is refused, or unpacked below its target directory; no file appears outside of it.
+/// Unpacking a tar archive on a node must never create a file outside the target directory.
 pub fn agent_files(data: &[u8]) {
     let outside = tempfile::tempdir().expect("a temporary directory");
     let inside = outside.path().join("inside");
-    fs::create_dir(&inside).expect("a directory in it");
+    fs::create_dir(&inside).expect("the target directory can be created");
     let target = unpack::Target::open(inside).expect("the directory can be opened");
     let _ = target.unpack(&mut &*data, unpack::Top::Kept);
     assert_eq!(names(outside.path()), ["inside"], "an entry was written outside the directory");
@@ -303,13 +304,16 @@ fn names(dir: &Path) -> Vec<String> {
     entries.map(|e| e.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
-/// An overlay's tar is refused, or each of its entries stays below the root and is not a device.
+/// Every accepted entry of an overlay archive must stay under the root and must not be a device.
 pub fn tar_overlay(data: &[u8]) {
     for policy in [TarPolicy::OVERLAY, TarPolicy::BASE, TarPolicy::OCI] {
         let _ = walk(data, &policy, |entry, contents| {
             let path = String::from_utf8_lossy(&entry.path).into_owned();
             assert!(!path.starts_with('/'), "{path:?} is absolute");
-            assert!(!path.split('/').any(|part| part == ".." || part == "."), "{path:?} climbs");
+            assert!(
+                !path.split('/').any(|part| part == ".." || part == "."),
+                "{path:?} contains a . or .. component"
+            );
             assert!(path.is_empty() || !path.split('/').any(str::is_empty), "{path:?} has an empty part");
             assert!(entry.mode & !0o7777 == 0, "{path:?} has a mode of {:o}", entry.mode);
             io::copy(contents, &mut io::sink()).map(drop).map_err(TarError::Read)
@@ -317,12 +321,12 @@ pub fn tar_overlay(data: &[u8]) {
     }
 }
 
-/// Compressed data is refused, or unpacks to bytes that do not depend on the size of the reads.
+/// Decompressed output must not depend on the size of the reads.
 pub fn compressed(data: &[u8]) {
-    /// Limit on the unpacked length: a few bytes may unpack to very many.
-    const MOST: u64 = 4 << 20;
+    /// Limits the output, because a small input can expand enormously.
+    const MAX_BYTES: u64 = 4 << 20;
     let unpacked = |piece: usize| -> io::Result<Vec<u8>> {
-        let mut reader = decompressed(io::Cursor::new(data.to_vec()))?.take(MOST);
+        let mut reader = decompressed(io::Cursor::new(data.to_vec()))?.take(MAX_BYTES);
         let (mut out, mut buf) = (Vec::new(), vec![0; piece]);
         loop {
             match reader.read(&mut buf)? {
@@ -338,7 +342,7 @@ pub fn compressed(data: &[u8]) {
     }
 }
 
-/// A file of an image, searched for private keys: a key is also found after other lines.
+/// Searches an image file for private keys. A key must still be found when other lines precede it.
 pub fn private_keys(data: &[u8]) {
     if let Some(kind) = secrets::private_key(data)
         && kind != "PuTTY"
@@ -348,8 +352,8 @@ pub fn private_keys(data: &[u8]) {
     }
 }
 
-/// The JSON documents of an OCI layout or a Docker archive, separated by lines `---`: the first is the index, a
-/// descriptor's size selects among the others. At most one image is chosen.
+/// Parses the JSON documents of an OCI layout or Docker archive, separated by `---` lines. The first is the index, and
+/// a descriptor's size selects one of the others. At most one image may be chosen.
 pub fn oci_layout(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let documents: Vec<&[u8]> = text.split("\n---\n").map(str::as_bytes).collect();
@@ -361,10 +365,10 @@ pub fn oci_layout(data: &[u8]) {
         Ok(others[usize::try_from(at).unwrap_or(0)].to_vec())
     };
     for reference in [None, Some("v1".to_owned())] {
-        let wanted = oci::Selector { architecture: "amd64".into(), reference };
+        let selector = oci::Selector { architecture: "amd64".into(), reference };
         let chosen = [
-            oci::choose(index, &wanted, &|descriptor| any(descriptor.size).map(Some)),
-            oci::choose_docker(index, &wanted, &|name| any(name.len() as u64)),
+            oci::choose(index, &selector, &|descriptor| any(descriptor.size).map(Some)),
+            oci::choose_docker(index, &selector, &|name| any(name.len() as u64)),
         ];
         for result in chosen {
             match result {
@@ -375,7 +379,7 @@ pub fn oci_layout(data: &[u8]) {
     }
 }
 
-/// An answer of an engine, or a token from one, is refused or parsed.
+/// Parses an engine response or token. Valid tokens must round-trip.
 pub fn engine_envelope(data: &[u8]) {
     if let Ok(Envelope::Async { operation, .. }) = envelope::parse(data) {
         assert!(!operation.is_empty(), "an operation without a path was accepted");
@@ -389,7 +393,7 @@ pub fn engine_envelope(data: &[u8]) {
     }
 }
 
-/// A document of OpenNebula is refused, or every path, name and argument from it is harmless.
+/// Every path, name and argument taken from a valid OpenNebula document must be safe to use.
 pub fn one_document(data: &[u8]) {
     let Ok(text) = payload::decode(data.to_vec()) else { return };
     let _ = disks::fstab::parse(&text);
@@ -408,14 +412,14 @@ pub fn one_document(data: &[u8]) {
         assert!(nic.bridge.iter().chain(&nic.target).all(|n| plain(n) && !n.starts_with('-')));
     }
     let facts = instance::Facts { pool: "default".into(), ..Default::default() };
-    if let Ok((wanted, _)) = instance::build_spec(&vm, &kept, &facts) {
-        assert_eq!(wanted.config.get(instance::STATUS_KEY).map(String::as_str), Some("0"));
-        let (again, _) = document::read(&kept).expect("what is kept of a document can be read");
+    if let Ok((spec, _)) = instance::build_spec(&vm, &kept, &facts) {
+        assert_eq!(spec.config.get(instance::STATUS_KEY).map(String::as_str), Some("0"));
+        let (again, _) = document::read(&kept).expect("the stored document can be parsed");
         assert_eq!(again, vm);
     }
 }
 
-/// The OpenNebula driver's configuration is refused, or its values are within bounds.
+/// All values in a valid lxdrc must be in range.
 pub fn one_lxdrc(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     match lxdrc::parse("lxdrc", text) {
@@ -427,14 +431,13 @@ pub fn one_lxdrc(data: &[u8]) {
     }
 }
 
-/// A template's RAW text is refused or parsed as settings.
+/// Parses the RAW section of an OpenNebula template.
 pub fn one_raw(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let _ = raw::parse(text);
 }
 
-/// An object of an engine: the line with its kind, then its JSON. It is refused, or the body of a `PUT` of it can be
-/// serialised.
+/// Parses an engine object: a line with its kind, then its JSON. The `PUT` body of a valid object must be serialisable.
 pub fn engine_objects(data: &[u8]) {
     let mut parts = data.splitn(2, |b| *b == b'\n');
     let kind = parts.next().unwrap_or_default();
@@ -444,7 +447,7 @@ pub fn engine_objects(data: &[u8]) {
     }
     fn written(put: Option<impl serde::Serialize>) {
         if let Some(put) = put {
-            serde_json::to_string(&put).expect("what can be changed can be written");
+            serde_json::to_string(&put).expect("the writable fields can be serialised");
         }
     }
     match kind {
@@ -457,7 +460,7 @@ pub fn engine_objects(data: &[u8]) {
             let instance = read::<Instance>(json);
             written(instance.as_ref().map(Instance::writable));
             let addresses = instance.map(|i| i.global_addresses()).unwrap_or_default();
-            assert!(addresses.len() <= json.len(), "addresses came from nowhere");
+            assert!(addresses.len() <= json.len(), "there are more addresses than input bytes");
         }
         b"state" => drop(read::<InstanceState>(json)),
         b"member" => written(read::<Member>(json).map(|m| m.writable())),
@@ -480,7 +483,7 @@ pub fn engine_objects(data: &[u8]) {
     }
 }
 
-/// An operation of an engine is refused, or its progress and secrets can be read.
+/// Parses an engine operation and reads its progress and secrets.
 pub fn engine_operations(data: &[u8]) {
     let Ok(operation) = serde_json::from_slice::<OperationStatus>(data) else { return };
     let _ = operation.outcome();
@@ -488,11 +491,11 @@ pub fn engine_operations(data: &[u8]) {
         assert!(progress.percent.is_none_or(|p| p <= 100), "{progress:?}");
     }
     for (name, secret) in operation.secrets() {
-        assert!(data.len() >= name.len().max(secret.len()), "a secret came from nowhere");
+        assert!(data.len() >= name.len().max(secret.len()), "a secret is longer than the input");
     }
 }
 
-/// The bytes a server sends on a websocket, with events as messages. Each event is refused or has a single kind.
+/// Parses a server's WebSocket stream of events. Each valid event must have exactly one kind.
 pub fn engine_events(data: &[u8]) {
     let config = WebSocketConfig::default().max_message_size(Some(1 << 16)).max_frame_size(Some(1 << 16));
     let mut socket = WebSocket::from_raw_socket(OneWay(data), Role::Client, Some(config));
@@ -513,7 +516,7 @@ fn event(json: &[u8]) {
     assert!(event.lifecycle().is_none() || event.kind == EventKind::Lifecycle);
 }
 
-/// A stream that reads from the bytes and discards all writes.
+/// A stream that reads from a byte slice and discards all writes.
 struct OneWay<'d>(&'d [u8]);
 
 impl Read for OneWay<'_> {
@@ -530,13 +533,14 @@ impl Write for OneWay<'_> {
     }
 }
 
-/// What members print of heartbeats and kernels, the note of an evacuation, and a segment of a member's database.
+/// Parses the data that fleet commands read from members: heartbeat and kernel output, evacuation records, and database
+/// segments.
 pub fn fleet_answers(data: &[u8]) {
     let mut log = Log::default();
     log.add("open-1", data).unwrap();
-    // An entry has 24 bytes at least.
+    // An entry is at least 24 bytes long.
     assert!(log.end().unwrap().is_none_or(|end| end.entry <= data.len() as u64 / 16));
-    // The same bytes as a raft log, as a raft snapshot, and as the pages of an SQLite file.
+    // Also parse the bytes as a raft log, a raft snapshot and SQLite pages.
     for names in [&["open-1"][..], &["snapshot-1-1-1", "snapshot-1-1-1.meta"]] {
         let files = names.iter().map(|name| ((*name).to_owned(), data.to_vec())).collect();
         let _ = replay(&files).and_then(|database| database.select("nodes", &["id", "name"]));
@@ -549,7 +553,7 @@ pub fn fleet_answers(data: &[u8]) {
     assert!(ages.len() <= text.lines().count());
     let _ = age_in_message(&text);
     if let Some(kernels) = HostKernels::parse(&text) {
-        // What runs is not newer than itself.
+        // A version must not be newer than itself.
         let same = HostKernels { newest: Some(kernels.running.clone()), running: kernels.running };
         assert!(!same.is_outdated());
     }
@@ -557,7 +561,8 @@ pub fn fleet_answers(data: &[u8]) {
     let _ = EvacuationRecord::read(&Member { config, ..Member::default() });
 }
 
-/// A metrics text is refused with the number of the bad line, or each of its lines is a sample or a comment.
+/// Parses a metrics text. Every line of a valid text must be a sample or a comment, and an error must give the line
+/// number.
 pub fn engine_metrics(data: &[u8]) {
     let lines = data.split(|b| *b == b'\n').count();
     match metrics::parse(data) {
@@ -570,8 +575,8 @@ pub fn engine_metrics(data: &[u8]) {
     }
 }
 
-/// A mount table: each line gives at most one mount, a mount's fields come from its line, and the mount that holds a mount
-/// point is mounted there.
+/// Parses a mount table. Each line yields at most one mount, whose fields must come from that line. Looking up a mount
+/// point must return a mount at that path.
 pub fn mountinfo(data: &[u8]) {
     let mounts = mountinfo::parse(data);
     assert!(mounts.len() <= data.split(|b| *b == b'\n').count());
@@ -582,7 +587,7 @@ pub fn mountinfo(data: &[u8]) {
     }
 }
 
-/// A program or a go.mod. An interpreter is a path out of the file; versions are those that the text has.
+/// Parses an executable or a go.mod file. Any interpreter path or version that is returned must occur in the input.
 pub fn program_files(data: &[u8]) {
     if let Some(interpreter) = elf::identify(data).interpreter() {
         assert!(interpreter.len() <= 3 * data.len());
@@ -601,7 +606,7 @@ pub fn program_files(data: &[u8]) {
     }
 }
 
-/// Lines from QEMU's machine protocol. The fields of events and errors come from the line.
+/// Parses QMP lines. The fields of events and errors must come from the input line.
 pub fn qmp(data: &[u8]) {
     for line in data.split(|b| *b == b'\n') {
         match qmp::parse(line) {
@@ -617,7 +622,7 @@ pub fn qmp(data: &[u8]) {
     }
 }
 
-/// The configuration of a kernel, wherever it is: what is written of it is read as the same, and it is judged.
+/// Extracts a kernel configuration in any supported form, checks that it round-trips, and validates it.
 pub fn kernel_config(data: &[u8]) {
     let Ok(config) = Config::read(data) else { return };
     let again = Config::parse(&config.to_string()).expect("a written configuration can be read");
@@ -625,12 +630,12 @@ pub fn kernel_config(data: &[u8]) {
     assert!(!requirements::check(&config, &requirements::Purpose::ALL).is_empty());
 }
 
-/// The frames of a machine's stream do not depend on how the stream is cut into pieces, and they are written as they were read.
-/// A tunnel finds the same ends and errors. A switch takes them all, and what comes by a trunk does not leave by another.
+/// A machine's frames must round-trip, and must not depend on how the stream is chunked. A tunnel must find the same
+/// frame boundaries and errors. A switch must accept every frame, and must not forward from one trunk to another.
 pub fn switch_frames(data: &[u8]) {
     let whole = switched(data, data.len().max(1));
     let cut = data.first().map_or(1, |n| usize::from(*n) % 7 + 1);
-    assert_eq!(whole, switched(data, cut), "frames depend on how the stream is cut");
+    assert_eq!(whole, switched(data, cut), "frames depend on how the stream is chunked");
     let written: Vec<u8> =
         whole.0.iter().flat_map(|frame| [&length_prefix(frame)[..], frame].concat()).collect();
     assert!(data.starts_with(&written));
@@ -649,7 +654,7 @@ pub fn switch_frames(data: &[u8]) {
     }
 }
 
-/// Reads a machine's stream in pieces; returns its frames and the error that ends it, if any.
+/// Reads a machine's stream in chunks of `piece` bytes. Returns the frames and the final error, if any.
 fn switched(data: &[u8], piece: usize) -> (Vec<Vec<u8>>, Option<TooLong>) {
     let (mut reader, mut frames) = (FrameReader::default(), Vec::new());
     let mut pieces = data.chunks(piece);
@@ -657,8 +662,8 @@ fn switched(data: &[u8], piece: usize) -> (Vec<Vec<u8>>, Option<TooLong>) {
     (frames, error)
 }
 
-/// The memory of a guest whose frames a switch takes from there, behind a byte that says which features it has; and the same bytes as a
-/// message of its QEMU.
+/// Treats the input as a feature byte followed by guest memory from which the switch reads frames. Also parses the same
+/// bytes as a vhost-user message.
 pub fn switch_memory(data: &[u8]) {
     if let Some((head, body)) = data.split_first_chunk()
         && let Some(header) = message::Header::parse(head)
@@ -675,14 +680,15 @@ pub fn switch_memory(data: &[u8]) {
     for (header, frame) in frames {
         assert!(frame.len() <= MAX_FRAME_BYTES);
         switch.receive_offloaded(0, &header, &frame, Duration::ZERO);
-        // The other port has a socket, and gets whole packets.
+        // The other port is a socket, and must receive only complete packets.
         let mut stream = Vec::new();
-        switch.outbox(1).write_to(&mut stream).expect("memory takes everything");
+        switch.outbox(1).write_to(&mut stream).expect("writing to a buffer cannot fail");
         assert_eq!(switched(&stream, stream.len().max(1)).1, None);
     }
 }
 
-/// Lines that a switch is asked by. It answers each, and frames pass or are lost as its faults want it.
+/// Sends control requests to a switch. It must respond to each, and must forward or drop frames according to its
+/// faults.
 pub fn switch_requests(data: &[u8]) {
     let mut switch = Switch::new(2, 1);
     (0..2).for_each(|_| assert!(switch.plug(Machine::default()).is_some()));
@@ -696,22 +702,22 @@ pub fn switch_requests(data: &[u8]) {
     }
 }
 
-/// What a guest asks the metadata service, in pieces, and what Firecracker answers.
+/// Feeds the input in chunks to the metadata service as a guest request, and also parses it as a Firecracker response.
 pub fn machine_words(data: &[u8]) {
-    const LONGEST: usize = 512;
+    const MAX_BYTES: usize = 512;
     let mut service = MetadataService::new(serde_json::json!({ "a": { "b": ["c"] } }));
-    for end in 0..=data.len().min(LONGEST) {
-        if let Some(answer) = service.handle(&data[..end], LONGEST) {
+    for end in 0..=data.len().min(MAX_BYTES) {
+        if let Some(answer) = service.handle(&data[..end], MAX_BYTES) {
             assert!(answer.starts_with(b"HTTP/1.1 "));
             break;
         }
-        // It never waits for more than there may be.
-        assert!(end < LONGEST);
+        // The parser must not wait for more input than its size limit allows.
+        assert!(end < MAX_BYTES);
     }
     assert!(firecracker_refusal("400", data).len() <= 4 + 3 * data.len());
 }
 
-/// What firmware asks for by TFTP, and the same bytes as its answers to the blocks that it gets.
+/// Parses a TFTP request, and also treats the same bytes as the client's acknowledgements.
 pub fn tftp_packets(data: &[u8]) {
     let usual = Request { file: String::new(), block: None, wants_size: false };
     let request = Request::parse(data).unwrap_or(usual);
@@ -725,7 +731,7 @@ pub fn tftp_packets(data: &[u8]) {
     }
 }
 
-/// What firmware asks for by DHCP. An answer is to the question, and as long as firmware wants it.
+/// Parses a PXE DHCP request. A reply must match the request and have the length that firmware requires.
 pub fn dhcp_messages(data: &[u8]) {
     let offer = Offer { server: [10, 0, 0, 1].into(), script: "http://10.0.0.1:8080/boot.ipxe".to_owned() };
     if let Some((_, _, answer)) = dhcp::answer(data, dhcp::BOOT_SERVER_PORT, &offer) {
@@ -733,7 +739,7 @@ pub fn dhcp_messages(data: &[u8]) {
     }
 }
 
-/// A partition table is refused, or written as it was read; the same of a choice between images.
+/// A valid partition table or A/B slot selection must round-trip.
 pub fn disk_tables(data: &[u8]) {
     if let Ok(table) = Table::parse(data) {
         assert_eq!(Table::parse(&table.primary()).as_ref(), Ok(&table));

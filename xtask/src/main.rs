@@ -10,28 +10,28 @@ use std::{path::PathBuf, process::ExitCode};
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Developer tasks")]
 enum Task {
-    /// Measure, print a table, write target/bench.json.
+    /// Run the benchmarks, print a table and write target/bench.json.
     Bench(bench::Options),
-    /// Build and run the tests: each in its own process, the longest first.
+    /// Build and run the tests, each in its own process, starting with the longest.
     Test(test::Options),
-    /// Measure the planner in this process, print JSON; the benchmark `placement` calls it.
+    /// Measure the planner and print the results as JSON (used by the placement benchmark).
     Placement {
-        /// Folder of recorded snapshots.
+        /// Directory of recorded cluster snapshots.
         #[arg(long, default_value = "bench/snapshots")]
         recorded: PathBuf,
-        /// How often the large plan is made.
+        /// How many times to plan the large cluster.
         #[arg(long, default_value_t = 5)]
         runs: usize,
     },
 }
 
 fn main() -> ExitCode {
-    let done = match Task::parse() {
+    let result = match Task::parse() {
         Task::Bench(options) => bench::run(&options),
         Task::Test(options) => test::run(&options),
         Task::Placement { recorded, runs } => placement::run(&recorded, runs).map(|()| ExitCode::SUCCESS),
     };
-    done.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         eprintln!("xtask: {error:#}");
         ExitCode::FAILURE
     })

@@ -1,4 +1,4 @@
-//! Running and timing programs.
+//! Helpers for running commands and timing them.
 
 use anyhow::{Context, Result, bail};
 use std::{
@@ -6,45 +6,36 @@ use std::{
     time::Instant,
 };
 
-/// Runs a program to its end and returns its output; if it fails, the error has its output.
-///
-/// # Errors
-/// It cannot be started, or exits with anything but 0.
+/// Runs a command and returns its stdout. If it fails, the error includes the last 15 lines of its stderr.
 pub fn output(command: &mut Command) -> Result<String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let args: Vec<_> = command.get_args().map(|a| a.to_string_lossy().into_owned()).collect();
-    let done = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
-    if !done.status.success() {
-        let said = String::from_utf8_lossy(&done.stderr);
-        let tail: Vec<&str> = said.lines().rev().take(15).collect();
+    let result = command.stdin(Stdio::null()).output().with_context(|| format!("cannot run {program}"))?;
+    if !result.status.success() {
+        let stderr = String::from_utf8_lossy(&result.stderr);
+        let tail: Vec<&str> = stderr.lines().rev().take(15).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
-        bail!("{program} {} ({}): {}", args.join(" "), done.status, tail.join("\n"));
+        bail!("{program} {} ({}): {}", args.join(" "), result.status, tail.join("\n"));
     }
-    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    Ok(String::from_utf8_lossy(&result.stdout).into_owned())
 }
 
-/// Duration of `f` in seconds.
-///
-/// # Errors
-/// Those of `f`.
+/// Runs `f` and returns how long it took, in seconds.
 pub fn seconds<T>(f: impl FnOnce() -> Result<T>) -> Result<f64> {
-    let began = Instant::now();
+    let started = Instant::now();
     f()?;
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }
 
-/// Medians of two measurements, (first, second), taken in turns so that other load on the machine affects both.
-///
-/// # Errors
-/// Those of the two.
-pub fn in_turns(
+/// Returns the medians of two measurements. The runs are interleaved, so that background load affects both equally.
+pub fn interleaved(
     runs: usize,
     mut first: impl FnMut() -> Result<f64>,
     mut second: impl FnMut() -> Result<f64>,
 ) -> Result<(f64, f64)> {
     let (mut a, mut b) = (Vec::with_capacity(runs), Vec::with_capacity(runs));
     for run in 0..runs {
-        // The order alternates, because the second one finds warm caches.
+        // Alternate the order, because the second measurement benefits from warm caches.
         if run % 2 == 0 {
             a.push(first()?);
             b.push(second()?);
@@ -57,15 +48,12 @@ pub fn in_turns(
     Ok((median(a), median(b)))
 }
 
-/// Median of repeated measurements.
-///
-/// # Errors
-/// Those of `f`.
+/// Runs a measurement `runs` times and returns the median.
 pub fn repeated(runs: usize, mut f: impl FnMut() -> Result<f64>) -> Result<f64> {
     Ok(median((0..runs).map(|_| f()).collect::<Result<_>>()?))
 }
 
-/// The middle value, or the mean of the two middle ones; NaN for no values.
+/// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let n = values.len();
@@ -88,9 +76,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_shows_the_programs_output() {
+    fn error_includes_stderr() {
         let error =
-            output(Command::new("sh").args(["-c", "echo no room >&2; exit 3"])).unwrap_err().to_string();
-        assert!(error.contains("exit status: 3") && error.contains("no room"), "{error}");
+            output(Command::new("sh").args(["-c", "echo disk full >&2; exit 3"])).unwrap_err().to_string();
+        assert!(error.contains("exit status: 3") && error.contains("disk full"), "{error}");
     }
 }

@@ -1,6 +1,7 @@
-//! The benchmarks: rows, each measured against its floor in the same run, a table and `target/bench.json`.
+//! Runs the benchmarks, prints a table and writes `target/bench.json`.
 //!
-//! Owns the form of rows and how they are run and shown. The measurements are in `rows`.
+//! Most results are compared with a floor: a baseline without Stead that is measured in the same run. The benchmarks
+//! themselves are in [`rows`].
 
 mod measure;
 mod row;
@@ -15,36 +16,35 @@ use std::{
     process::ExitCode,
 };
 
-/// Options of `cargo xtask bench`.
 #[derive(Debug, Args)]
 pub struct Options {
-    /// Only this benchmark; --list names them.
+    /// Run only this benchmark (see --list).
     #[arg(long)]
     only: Option<String>,
-    /// How often short benchmarks (seconds) are measured; the median counts. Long ones are measured half as often.
+    /// Number of runs for short benchmarks; the median is reported. Long benchmarks run half as often.
     #[arg(long, default_value_t = 5)]
     runs: usize,
-    /// Only print the benchmarks' names.
+    /// List the benchmarks and exit.
     #[arg(long)]
     list: bool,
-    /// The `stead` to measure, with `stead-node` beside it.
+    /// The stead binary to measure. stead-node must be in the same directory.
     #[arg(long, default_value = "build/stead")]
     stead: PathBuf,
 }
 
-/// Context of a benchmark.
+/// The settings shared by all benchmarks.
 #[derive(Debug)]
 pub struct Bench {
-    /// Top of the repository.
+    /// The repository root.
     root: PathBuf,
-    /// The `stead` to measure.
+    /// The `stead` binary to measure.
     stead: PathBuf,
-    /// How often a benchmark that takes seconds is measured.
+    /// The number of runs for benchmarks that take seconds.
     runs: usize,
 }
 
 impl Bench {
-    /// How often a benchmark that takes minutes is measured.
+    /// Returns the number of runs for benchmarks that take minutes.
     fn slow_runs(&self) -> usize {
         self.runs.div_ceil(2)
     }
@@ -54,123 +54,128 @@ impl Bench {
     }
 }
 
-/// A benchmark: its name for `--only`, what it measures, and its function.
+/// An entry in [`BENCHMARKS`]. `name` is the value for `--only`.
 struct Benchmark {
     name: &'static str,
-    what: &'static str,
+    description: &'static str,
     run: fn(&Bench) -> Result<Vec<Row>>,
 }
 
 const BENCHMARKS: &[Benchmark] = &[
     Benchmark {
         name: "warm-up",
-        what: "up of three namespace nodes with Incus, images there",
+        description: "up of three namespace nodes with Incus, with cached images",
         run: rows::warm_up::run,
     },
     Benchmark {
         name: "joins",
-        what: "up of 1, 3, 6 and 12 namespace nodes with Incus",
+        description: "up of 1, 3, 6 and 12 namespace nodes with Incus",
         run: rows::joins::run,
     },
     Benchmark {
         name: "kubernetes",
-        what: "up of Kubernetes on 3 and 21 namespace nodes, one more, a reboot, idle nodes",
+        description: "up of Kubernetes on 3 and 21 namespace nodes; adding a node, rebooting, idle usage",
         run: rows::kubernetes::run,
     },
-    Benchmark { name: "rebuild", what: "image build when nothing changed", run: rows::rebuild::run },
+    Benchmark { name: "rebuild", description: "image build when nothing changed", run: rows::rebuild::run },
     Benchmark {
         name: "overlay",
-        what: "one overlay file changed to all nodes healthy again",
+        description: "time from an overlay change until all nodes are healthy",
         run: rows::overlay::run,
     },
-    Benchmark { name: "cold-build", what: "image build into an empty store", run: rows::cold_build::run },
-    Benchmark { name: "qemu-boot", what: "qemu power-on to agent ready", run: rows::qemu_boot::run },
+    Benchmark {
+        name: "cold-build",
+        description: "image build into an empty store",
+        run: rows::cold_build::run,
+    },
+    Benchmark { name: "qemu-boot", description: "qemu power-on to agent ready", run: rows::qemu_boot::run },
     Benchmark {
         name: "forks",
-        what: "machines from a template against machines that boot",
+        description: "forks of a boot snapshot compared with cold boots",
         run: rows::forks::run,
     },
     Benchmark {
         name: "kernel-boot",
-        what: "qemu power-on to agent ready on Debian's kernel and on ours",
+        description: "qemu power-on to agent ready on Debian's kernel and on the minimal kernel",
         run: rows::kernel_boot::run,
     },
     Benchmark {
         name: "supervisor",
-        what: "from `stead machine run` to QEMU, and the memory that stays",
+        description: "startup latency and memory of `stead machine run`",
         run: rows::supervisor::run,
     },
     Benchmark {
         name: "switch",
-        what: "two machines on the switch, on taps and on multicast sockets",
+        description: "two machines on the switch, on taps and on multicast sockets",
         run: rows::switch::run,
     },
-    Benchmark { name: "pods", what: "a pod's start, memory and LAN, emulated", run: rows::pods::run },
-    Benchmark { name: "agent", what: "the agent's memory and size", run: rows::agent::run },
-    Benchmark { name: "moves", what: "downtime of a container that is moved", run: rows::moves::run },
-    Benchmark { name: "monitor", what: "OpenNebula's probe of 500 instances", run: rows::monitor::run },
+    Benchmark { name: "pods", description: "a pod's start, memory and LAN, emulated", run: rows::pods::run },
+    Benchmark { name: "agent", description: "the agent's memory and size", run: rows::agent::run },
+    Benchmark { name: "moves", description: "downtime of a container during a move", run: rows::moves::run },
+    Benchmark {
+        name: "monitor",
+        description: "OpenNebula's probe of 500 instances",
+        run: rows::monitor::run,
+    },
     Benchmark {
         name: "placement",
-        what: "a plan for 1000 members and 20000 instances; other rules",
+        description: "a plan for 1000 members and 20000 instances; comparison with baselines",
         run: rows::placement::run,
     },
-    Benchmark { name: "ci", what: "the last `make test`, by step", run: rows::ci::run },
+    Benchmark { name: "ci", description: "the last `make test`, by step", run: rows::ci::run },
     Benchmark {
         name: "thousand",
-        what: "1000 base namespace nodes: up, status, down",
+        description: "1000 base namespace nodes: up, status, down",
         run: rows::thousand::run,
     },
     Benchmark {
         name: "lab",
-        what: "500 namespace nodes behind 20 routers: up, faults of links",
+        description: "500 namespace nodes behind 20 routers: up, link faults",
         run: rows::lab::run,
     },
     Benchmark {
         name: "turn-around",
-        what: "one overlay file changed, against xcluster's way",
+        description: "time to apply an overlay change, compared with xcluster's method",
         run: rows::turn_around::run,
     },
     Benchmark {
         name: "ten-thousand",
-        what: "members and plans for 10000 machines, without an engine",
+        description: "placement and plans for 10000 machines, without an engine",
         run: rows::ten_thousand::run,
     },
 ];
 
-/// Runs the chosen benchmarks. Fails when one fails or a goal is missed.
-///
-/// # Errors
-/// There is no such benchmark, nothing to measure, or the results cannot be written.
+/// Runs the selected benchmarks. The exit code is 1 if any benchmark fails or misses its goal.
 pub fn run(options: &Options) -> Result<ExitCode> {
     if options.list {
         for b in BENCHMARKS {
-            println!("{:<12} {}", b.name, b.what);
+            println!("{:<12} {}", b.name, b.description);
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let chosen: Vec<&Benchmark> =
+    let selected: Vec<&Benchmark> =
         BENCHMARKS.iter().filter(|b| options.only.as_ref().is_none_or(|name| name == b.name)).collect();
-    ensure!(!chosen.is_empty(), "no benchmark has this name; --list names them");
+    ensure!(!selected.is_empty(), "unknown benchmark; run with --list to see the names");
     ensure!(options.runs > 0, "--runs must be at least 1");
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
     let stead = std::path::absolute(&options.stead)?;
-    // The planner is measured in this program, and what CI took is read.
+    // These two do not need the binary: `placement` runs in xtask, and `ci` reads recorded timings.
     ensure!(
-        stead.exists() || chosen.iter().all(|b| ["placement", "ci"].contains(&b.name)),
-        "{} is not there; `make build` makes it",
+        stead.exists() || selected.iter().all(|b| ["placement", "ci"].contains(&b.name)),
+        "{} not found; run `make build` first",
         stead.display()
     );
     let bench = Bench { root, stead, runs: options.runs };
 
-    let (mut rows, mut broken) = (Vec::new(), false);
-    for b in chosen {
-        eprintln!("bench: {}: {}", b.name, b.what);
+    let (mut rows, mut failed) = (Vec::new(), false);
+    for b in selected {
+        eprintln!("bench: {}: {}", b.name, b.description);
         match (b.run)(&bench) {
             Ok(measured) => rows.extend(measured),
             Err(error) => match error.downcast_ref::<Skip>() {
                 Some(Skip(reason)) => eprintln!("SKIP {}: {reason}", b.name),
                 None => {
-                    broken = true;
+                    failed = true;
                     eprintln!("bench: {} failed: {error:#}", b.name);
                 }
             },
@@ -179,9 +184,9 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     print!("{}", row::table(&rows));
     let file = bench.root.join("target/bench.json");
     let json = serde_json::to_string_pretty(&rows)?;
-    // With a target directory elsewhere there is none here yet.
+    // The directory does not exist if Cargo's target directory is elsewhere.
     std::fs::create_dir_all(bench.root.join("target"))?;
     std::fs::write(&file, json + "\n").with_context(|| format!("cannot write {}", file.display()))?;
-    eprintln!("bench: {} rows in {}", rows.len(), file.display());
-    Ok(if broken || rows.iter().any(|r| !r.holds) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    eprintln!("bench: wrote {} rows to {}", rows.len(), file.display());
+    Ok(if failed || rows.iter().any(|r| !r.holds) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

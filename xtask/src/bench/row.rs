@@ -1,9 +1,9 @@
-//! A row of the results, and the table of them.
+//! Benchmark results and their table format.
 
 use serde::Serialize;
 use std::fmt::Write;
 
-/// A benchmark that cannot be run here, with the reason.
+/// An error that marks a benchmark as skipped on this machine, with the reason.
 #[derive(Debug)]
 pub struct Skip(pub String);
 
@@ -14,27 +14,26 @@ impl std::fmt::Display for Skip {
 }
 impl std::error::Error for Skip {}
 
-/// One measured thing.
+/// One benchmark result.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Row {
-    /// What was measured.
     pub name: String,
-    /// The median.
+    /// The median of all runs.
     pub measured: f64,
-    /// `s` or `MiB`; empty for a plain number.
+    /// The unit, such as `s` or `MiB`. Empty for a plain number.
     pub unit: &'static str,
-    /// The floor's median, from the same run.
+    /// The baseline's median, measured in the same run.
     pub floor: Option<f64>,
     /// `measured / floor`.
     pub ratio: Option<f64>,
-    /// The largest acceptable ratio or, for a row without a floor, the largest acceptable `measured`. `None`: no goal.
+    /// The highest acceptable `ratio` or, if there is no floor, the highest acceptable `measured`.
     pub goal: Option<f64>,
-    /// Whether the goal is met; true without a goal.
+    /// True if the goal is met or there is no goal.
     pub holds: bool,
 }
 
 impl Row {
-    /// A row whose ratio to a floor must not exceed `goal`.
+    /// Creates a row whose ratio to `floor` must not exceed `goal`.
     pub fn against(
         name: impl Into<String>,
         unit: &'static str,
@@ -50,22 +49,22 @@ impl Row {
             floor: Some(rounded(floor)),
             ratio: Some(rounded(ratio)),
             goal: Some(goal),
-            // NaN and infinity (from a floor of zero) do not meet the goal.
+            // A zero floor gives NaN or infinity, neither of which meets the goal.
             holds: ratio <= goal,
         }
     }
 
-    /// A row with its ratio to a floor, for information only.
-    pub fn beside(name: impl Into<String>, unit: &'static str, measured: f64, floor: f64) -> Self {
+    /// Creates a row that reports a ratio but has no goal.
+    pub fn compared(name: impl Into<String>, unit: &'static str, measured: f64, floor: f64) -> Self {
         Self { goal: None, holds: true, ..Self::against(name, unit, measured, floor, 0.0) }
     }
 
-    /// A row whose value must not exceed `goal`.
+    /// Creates a row whose value must not exceed `goal`.
     pub fn limited(name: impl Into<String>, unit: &'static str, measured: f64, goal: f64) -> Self {
         Self { holds: measured <= goal, goal: Some(goal), ..Self::without_goal(name, unit, measured) }
     }
 
-    /// A row for information only.
+    /// Creates a row that has neither a floor nor a goal.
     pub fn without_goal(name: impl Into<String>, unit: &'static str, measured: f64) -> Self {
         Self {
             name: name.into(),
@@ -79,12 +78,12 @@ impl Row {
     }
 }
 
-/// Rounds to milliseconds or thousandths of a MiB: a run is not more precise.
+/// Rounds to three decimal places, which is the most precision that a run provides.
 fn rounded(x: f64) -> f64 {
     (x * 1000.0).round() / 1000.0
 }
 
-/// The table that is printed.
+/// Formats the rows as an aligned table.
 pub fn table(rows: &[Row]) -> String {
     let head = ["what", "measured", "floor", "ratio", "goal", "holds"].map(str::to_owned);
     let mut cells = vec![head];
@@ -126,10 +125,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_hold_or_not() {
+    fn goals_are_evaluated() {
         assert!(Row::against("a", "s", 2.0, 1.9, 1.5).holds);
         assert!(!Row::against("a", "s", 3.0, 1.9, 1.5).holds);
-        assert!(!Row::against("a", "s", 1.0, 0.0, 1.5).holds, "a floor of nothing proves nothing");
+        assert!(!Row::against("a", "s", 1.0, 0.0, 1.5).holds, "a zero floor must not meet the goal");
         assert!(!Row::limited("a", "MiB", 8.5, 8.0).holds);
         let json = serde_json::to_value(Row::without_goal("a", "s", 1.23456)).unwrap();
         assert_eq!(

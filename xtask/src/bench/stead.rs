@@ -1,4 +1,4 @@
-//! Runs `stead` for the benchmarks: writes cluster files, and takes each cluster down at the end of its benchmark.
+//! Runs `stead` for the benchmarks, and manages their temporary clusters.
 
 use super::{
     Bench,
@@ -13,7 +13,7 @@ use std::{
     process::Command,
 };
 
-/// A cluster of a benchmark; taken down when dropped.
+/// A benchmark cluster. It is taken down when dropped.
 #[derive(Debug)]
 pub struct Cluster<'a> {
     bench: &'a Bench,
@@ -22,42 +22,35 @@ pub struct Cluster<'a> {
 }
 
 impl Bench {
-    /// A call of `stead`.
+    /// Builds a `stead` command that runs in the repository root.
     pub fn stead<I: AsRef<std::ffi::OsStr>>(&self, args: impl IntoIterator<Item = I>) -> Command {
         let mut command = Command::new(&self.stead);
         command.args(args).current_dir(&self.root);
         command
     }
 
-    /// Builds an image unless it exists.
-    ///
-    /// # Errors
-    /// The build fails.
+    /// Builds an image, unless it is already up to date.
     pub fn image(&self, name: &str) -> Result<()> {
         output(self.stead(["image", "build"]).arg(self.recipe(name))).map(drop)
     }
 
-    /// The file of an image's artifact: `vmlinux`, `layer base`, ….
-    ///
-    /// # Errors
-    /// There is no such image or artifact.
+    /// Returns the names and paths of an image's artifacts, such as `vmlinux` and `layer base`.
     pub fn artifacts(&self, image: &str) -> Result<Vec<(String, PathBuf)>> {
         let text = output(&mut self.stead(["image", "show", image, "--json"]))?;
-        let shown: Value = serde_json::from_str(&text).context("stead image show --json printed no JSON")?;
+        let shown: Value =
+            serde_json::from_str(&text).context("stead image show --json printed invalid JSON")?;
         let paths = shown["paths"].as_object().context("stead image show --json lists no paths")?;
         Ok(paths
             .iter()
-            .filter_map(|(what, path)| Some((what.clone(), PathBuf::from(path.as_str()?))))
+            .filter_map(|(name, path)| Some((name.clone(), PathBuf::from(path.as_str()?))))
             .collect())
     }
 
-    /// The root layers of an image, lowest first.
-    ///
-    /// # Errors
-    /// There is no such image.
+    /// Returns the paths of an image's root filesystem layers, lowest first.
     pub fn layers(&self, image: &str) -> Result<Vec<PathBuf>> {
         let text = output(&mut self.stead(["image", "show", image, "--json"]))?;
-        let shown: Value = serde_json::from_str(&text).context("stead image show --json printed no JSON")?;
+        let shown: Value =
+            serde_json::from_str(&text).context("stead image show --json printed invalid JSON")?;
         let layers = shown["manifest"]["layers"].as_array().context("the manifest has no layers")?;
         layers
             .iter()
@@ -69,13 +62,11 @@ impl Bench {
             .collect()
     }
 
-    /// A cluster from the text of its file, not started yet; a leftover one of the same name is taken down.
-    ///
-    /// # Errors
-    /// Without root; if files cannot be written; if the leftover cannot be taken down.
+    /// Writes a cluster file without starting the cluster, and takes down any leftover cluster with the same name.
+    /// Skips the benchmark if it is not running as root.
     pub fn cluster(&self, name: &'static str, file: &str) -> Result<Cluster<'_>> {
         needs_root()?;
-        let dir = tempfile::tempdir().context("cannot make a temporary directory")?;
+        let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
         fs::write(dir.path().join("cluster.yaml"), format!("name: {name}\n{file}"))
             .context("cannot write the cluster file")?;
         let cluster = Cluster { bench: self, name, dir };
@@ -84,10 +75,7 @@ impl Bench {
     }
 }
 
-/// Skips a benchmark that needs root.
-///
-/// # Errors
-/// [`Skip`].
+/// Returns a [`Skip`] error unless the process is running as root.
 pub fn needs_root() -> Result<()> {
     let status = fs::read_to_string("/proc/self/status").context("cannot read /proc/self/status")?;
     let root = status
@@ -97,56 +85,41 @@ pub fn needs_root() -> Result<()> {
     Ok(())
 }
 
-/// Skips a benchmark whose program is not installed.
-///
-/// # Errors
-/// [`Skip`].
+/// Returns a [`Skip`] error unless `program` is in PATH.
 pub fn needs_program(program: &str) -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let there = std::env::split_paths(&path).any(|dir| dir.join(program).exists());
-    ensure!(there, Skip(format!("{program} is not installed; `make deps` installs it")));
+    let found = std::env::split_paths(&path).any(|dir| dir.join(program).exists());
+    ensure!(found, Skip(format!("{program} is not installed; run `make deps` to install it")));
     Ok(())
 }
 
 impl Cluster<'_> {
-    /// The directory of the cluster file; overlays named in it by relative path are here.
+    /// Returns the directory of the cluster file, against which relative overlay paths are resolved.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Seconds that `stead up` takes.
-    ///
-    /// # Errors
-    /// It fails.
+    /// Runs `stead up` and returns its duration in seconds.
     pub fn up(&self) -> Result<f64> {
         seconds(|| output(self.bench.stead(["up"]).arg(self.dir.path().join("cluster.yaml"))))
     }
 
-    /// Seconds that `stead down` takes.
-    ///
-    /// # Errors
-    /// It fails.
+    /// Runs `stead down` and returns its duration in seconds.
     pub fn down(&self) -> Result<f64> {
         seconds(|| output(&mut self.bench.stead(["down", self.name, "--if-exists"])))
     }
 
-    /// `stead status --json`.
-    ///
-    /// # Errors
-    /// It fails.
+    /// Returns the parsed output of `stead status --json`.
     pub fn status(&self) -> Result<Value> {
         let text = output(&mut self.bench.stead(["status", self.name, "--json"]))?;
-        serde_json::from_str(&text).context("stead status --json printed no JSON")
+        serde_json::from_str(&text).context("stead status --json printed invalid JSON")
     }
 
-    /// Fails unless the cluster has `nodes` nodes, all running, each with its engine, if any, online.
-    ///
-    /// # Errors
-    /// The cluster is not healthy.
+    /// Fails unless the cluster has exactly `nodes` running nodes whose engines, if any, are online.
     pub fn check_healthy(&self, nodes: usize) -> Result<()> {
         let status = self.status()?;
         let list = status["nodes"].as_array().context("stead status --json has no nodes")?;
-        ensure!(list.len() == nodes, "{} nodes instead of {nodes}", list.len());
+        ensure!(list.len() == nodes, "expected {nodes} nodes, found {}", list.len());
         for node in list {
             ensure!(node["phase"] == "running", "{} is {}", node["name"], node["phase"]);
             let engine = &node["engine"];
@@ -164,7 +137,7 @@ impl Cluster<'_> {
 impl Drop for Cluster<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.down() {
-            eprintln!("bench: cluster {} is left: {error:#}", self.name);
+            eprintln!("bench: cannot take down cluster {}: {error:#}", self.name);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Baselines for comparison: the rule by which engines place instances, a script that moves instances to random
-//! members, and the automatic rebalancing of Incus.
+//! Baseline placement rules to compare the planner with: the engines' default scheduler, random placement, and Incus'
+//! automatic rebalancing.
 //!
-//! Owns these rules. Like the originals, they ignore free space and groups. They never do what a server would refuse,
-//! such as starting an instance on a member without its pool.
+//! Like the originals, they ignore free capacity and groups. They never do anything that a server would reject, such as
+//! placing an instance on a member without its pool.
 
 use super::workloads::Random;
 use std::collections::BTreeMap;
@@ -11,15 +11,14 @@ use stead_placement::{
     snapshot::{Instance, Member, MemberName, MemberState, Schedulable},
 };
 
-/// A rule: from a cluster to the cluster after it.
+/// A placement rule, which returns the rearranged cluster.
 type Rule = fn(&Snapshot, &Policy) -> Snapshot;
 
-/// The rules by name.
 pub const RULES: [(&str, Rule); 3] =
     [("fewest instances", fewest), ("random", shuffled), ("incus rebalance", incus)];
 
-/// Members on which the server would place an instance.
-fn open<'a>(s: &'a Snapshot, policy: &Policy, i: &Instance) -> Vec<&'a Member> {
+/// Returns the members on which the server would accept an instance.
+fn eligible<'a>(s: &'a Snapshot, policy: &Policy, i: &Instance) -> Vec<&'a Member> {
     s.members
         .iter()
         .filter(|m| {
@@ -33,13 +32,13 @@ fn open<'a>(s: &'a Snapshot, policy: &Policy, i: &Instance) -> Vec<&'a Member> {
         .collect()
 }
 
-/// All instances recreated one after the other, each on the member with the fewest.
+/// Recreates each instance in turn on the member with the fewest instances.
 fn fewest(s: &Snapshot, policy: &Policy) -> Snapshot {
     let mut after = s.clone();
     let mut count: BTreeMap<&MemberName, usize> = s.members.iter().map(|m| (&m.name, 0)).collect();
     s.instances.iter().filter(|i| i.pinned).for_each(|i| *count.entry(&i.member).or_default() += 1);
     for (n, i) in s.instances.iter().enumerate().filter(|(_, i)| !i.pinned) {
-        if let Some(m) = open(s, policy, i).into_iter().min_by_key(|m| count[&m.name]) {
+        if let Some(m) = eligible(s, policy, i).into_iter().min_by_key(|m| count[&m.name]) {
             after.instances[n].member = m.name.clone();
             *count.entry(&m.name).or_default() += 1;
         }
@@ -47,28 +46,29 @@ fn fewest(s: &Snapshot, policy: &Policy) -> Snapshot {
     after
 }
 
-/// Each instance moved to a random member.
+/// Moves each instance to a random member.
 fn shuffled(s: &Snapshot, policy: &Policy) -> Snapshot {
     let mut after = s.clone();
     let mut random = Random(3);
     for (n, i) in s.instances.iter().enumerate().filter(|(_, i)| !i.pinned) {
-        let open = open(s, policy, i);
-        if !open.is_empty() {
-            after.instances[n].member = open[random.below(open.len())].name.clone();
+        let eligible = eligible(s, policy, i);
+        if !eligible.is_empty() {
+            after.instances[n].member = eligible[random.below(eligible.len())].name.clone();
         }
     }
     after
 }
 
-/// Default of `cluster.rebalance.threshold`: the least difference of scores, in per cent of the larger.
+/// The default `cluster.rebalance.threshold`: the minimum score difference, as a percentage of the higher score.
 const THRESHOLD: i64 = 20;
-/// The most runs of the task; each moves one instance (`cluster.rebalance.batch`).
+/// The maximum number of rebalancing runs. Each moves one instance (`cluster.rebalance.batch`).
 const RUNS: usize = 5000;
 
-/// Incus' automatic rebalancing, run until it does nothing more. The real one moves only virtual machines that migrate
-/// live; here every instance counts as one. Usage is the committed amount. Two of its traits are kept: an instance's
-/// memory is added to the CPU load and its CPUs to the memory, and scores have eight bits. An instance that was moved
-/// is not moved again (`cluster.rebalance.cooldown`).
+/// Simulates Incus' automatic rebalancing until it stops moving instances.
+///
+/// The real task moves only live-migratable VMs, but here every instance qualifies, and its usage is its commitment.
+/// Two quirks of the original are reproduced: an instance's memory is added to the CPU load and vice versa, and scores
+/// have eight bits. Each instance moves at most once (`cluster.rebalance.cooldown`).
 fn incus(s: &Snapshot, policy: &Policy) -> Snapshot {
     let mut after = s.clone();
     let mut moved = vec![false; s.instances.len()];
@@ -77,7 +77,7 @@ fn incus(s: &Snapshot, policy: &Policy) -> Snapshot {
         ((c.memory_mib << 20) as f64, c.cpu_milli as f64 / 1000.0)
     };
     let score = |m: &Member, (memory, cpu): (f64, f64)| -> u8 {
-        // A conversion that overflows keeps the lowest eight bits.
+        // On overflow, keep the low eight bits, as the original does.
         let eight_bits = |x: f64| x as i64 as u8;
         let memory = eight_bits(memory * 100.0 / (m.memory_mib << 20) as f64);
         let cpu = eight_bits(cpu * 100.0 / (m.cpu_milli / 1000) as f64);
@@ -110,7 +110,7 @@ fn incus(s: &Snapshot, policy: &Policy) -> Snapshot {
             i.member == most.1.name
                 && !moved[*n]
                 && !i.pinned
-                && open(s, policy, i).iter().any(|m| m.name == least.1.name)
+                && eligible(s, policy, i).iter().any(|m| m.name == least.1.name)
                 && least.0 < target
                 && score(least.1, (least.2.0 + cpu.trunc(), least.2.1 + memory)) < target
         });

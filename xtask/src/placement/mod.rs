@@ -1,6 +1,7 @@
-//! Compares the planner with other rules, on synthetic and on recorded clusters: `cargo xtask placement`, in release.
+//! Implements `cargo xtask placement`, which compares the planner with baseline rules on synthetic and recorded
+//! clusters. Run it in release mode.
 //!
-//! Owns the measurements. Does not own the goals, which are in the row of `bench`.
+//! The goals for these measurements are in the `placement` benchmark.
 
 mod baselines;
 pub mod workloads;
@@ -10,63 +11,54 @@ use serde::{Deserialize, Serialize};
 use std::{fs, path::Path, time::Instant};
 use stead_placement::{Plan, Policy, Snapshot, check, plan};
 
-/// Result of a rule on one cluster.
+/// The result of one rule on one cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Outcome {
-    /// The rule.
     pub rule: String,
-    /// Imbalance divided by a proven lower bound: 1 is optimal.
+    /// The imbalance divided by its proven lower bound, so 1 is optimal.
     pub over_bound: f64,
-    /// Violations of the policy after it.
+    /// The number of violations that remain.
     pub violations: usize,
-    /// Pairs of instances placed against their groups' preference.
+    /// The number of instance pairs that violate their group's mode.
     pub pairs: u64,
-    /// Number of moves.
     pub moves: usize,
 }
 
-/// Results of the rules on one cluster.
+/// The results of all rules on one cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Comparison {
-    /// The cluster.
     pub cluster: String,
-    /// The initial state, then the result of each rule.
+    /// The initial state, followed by the result of each rule.
     pub outcomes: Vec<Outcome>,
 }
 
-/// Seconds for one cluster, one of each for each run.
+/// The planning and checking times for one cluster, with one entry per run.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Seconds {
-    /// For a plan.
     pub plan: Vec<f64>,
-    /// For its check.
     pub check: Vec<f64>,
 }
 
-/// All measurements.
+/// The output of `cargo xtask placement`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Measured {
-    /// For 1,000 members and 20,000 instances.
+    /// Timings for 1,000 members and 20,000 instances.
     pub large: Seconds,
-    /// For 3,000 members and 60,000 instances.
+    /// Timings for 3,000 members and 60,000 instances.
     pub huge: Seconds,
-    /// The imbalance after it; 1 is even.
+    /// The imbalance of the 1,000-member cluster after its plan. 1 is perfectly balanced.
     pub imbalance: f64,
     /// A proven lower bound on the imbalance.
     pub bound: f64,
-    /// Comparisons, one for each cluster.
     pub comparisons: Vec<Comparison>,
 }
 
-/// As strict as the goal for imbalance, so that the search is exercised.
+/// Returns a policy whose tolerance matches the imbalance goal, so that the search is exercised.
 fn policy() -> Policy {
     Policy { tolerance_percent: 2, least_gain_percent: 0, ..Policy::default() }
 }
 
-/// Measures, and prints as JSON.
-///
-/// # Errors
-/// A recorded snapshot cannot be read; a plan does not pass the checker.
+/// Runs the measurements and prints them as JSON. Fails if any plan does not pass the checker.
 pub fn run(recorded: &Path, runs: usize) -> Result<()> {
     let policy = policy();
     let (large, last) = timed(&workloads::large(1000), &policy, runs)?;
@@ -93,29 +85,29 @@ pub fn run(recorded: &Path, runs: usize) -> Result<()> {
     Ok(())
 }
 
-/// Plans and checks so many times; returns the seconds and the plan.
+/// Plans and checks a cluster `runs` times. Returns the timings and the plan.
 fn timed(snapshot: &Snapshot, policy: &Policy, runs: usize) -> Result<(Seconds, Plan)> {
     let mut seconds = Seconds::default();
     let mut last = None;
     for _ in 0..runs {
-        let began = Instant::now();
-        let made = plan(snapshot, policy)?;
-        seconds.plan.push(began.elapsed().as_secs_f64());
-        let began = Instant::now();
-        checked("a large cluster", snapshot, policy, &made)?;
-        seconds.check.push(began.elapsed().as_secs_f64());
-        last = Some(made);
+        let started = Instant::now();
+        let result = plan(snapshot, policy)?;
+        seconds.plan.push(started.elapsed().as_secs_f64());
+        let started = Instant::now();
+        checked("a large cluster", snapshot, policy, &result)?;
+        seconds.check.push(started.elapsed().as_secs_f64());
+        last = Some(result);
     }
     Ok((seconds, last.context("--runs must be at least 1")?))
 }
 
-/// Recorded clusters, in order; empty when the folder does not exist.
-fn snapshots(folder: &Path) -> Result<Vec<std::path::PathBuf>> {
-    if !folder.exists() {
+/// Returns the recorded snapshot files, sorted by name. A missing directory yields an empty list.
+fn snapshots(dir: &Path) -> Result<Vec<std::path::PathBuf>> {
+    if !dir.exists() {
         return Ok(Vec::new());
     }
-    let mut files: Vec<_> = fs::read_dir(folder)
-        .with_context(|| format!("cannot read {}", folder.display()))?
+    let mut files: Vec<_> = fs::read_dir(dir)
+        .with_context(|| format!("cannot read {}", dir.display()))?
         .map(|entry| entry.map(|e| e.path()))
         .collect::<std::io::Result<_>>()?;
     files.retain(|f| f.extension().is_some_and(|e| e == "json"));
@@ -123,20 +115,20 @@ fn snapshots(folder: &Path) -> Result<Vec<std::path::PathBuf>> {
     Ok(files)
 }
 
-fn checked(name: &str, snapshot: &Snapshot, policy: &Policy, made: &Plan) -> Result<()> {
-    check(snapshot, policy, made).map_err(|faults| {
+fn checked(name: &str, snapshot: &Snapshot, policy: &Policy, result: &Plan) -> Result<()> {
+    check(snapshot, policy, result).map_err(|faults| {
         let faults: Vec<String> = faults.iter().take(5).map(ToString::to_string).collect();
-        anyhow::anyhow!("the plan of {name} does not pass the checker: {}", faults.join("; "))
+        anyhow::anyhow!("the plan for {name} does not pass the checker: {}", faults.join("; "))
     })
 }
 
 fn compare(name: &str, snapshot: &Snapshot, policy: &Policy) -> Result<Comparison> {
-    let made = plan(snapshot, policy)?;
-    checked(name, snapshot, policy, &made)?;
-    let after = snapshot.with_moves(made.moves.iter().map(|m| (&m.instance, &m.to)));
-    let mut outcomes = vec![outcome("as it is", snapshot, snapshot, policy)?];
+    let result = plan(snapshot, policy)?;
+    checked(name, snapshot, policy, &result)?;
+    let after = snapshot.with_moves(result.moves.iter().map(|m| (&m.instance, &m.to)));
+    let mut outcomes = vec![outcome("unchanged", snapshot, snapshot, policy)?];
     outcomes.push(outcome("stead", snapshot, &after, policy)?);
-    outcomes[1].moves = made.moves.len();
+    outcomes[1].moves = result.moves.len();
     for (rule, place) in baselines::RULES {
         outcomes.push(outcome(rule, snapshot, &place(snapshot, policy), policy)?);
     }

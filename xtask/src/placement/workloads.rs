@@ -1,4 +1,4 @@
-//! Generates clusters of ten shapes, the same in each run.
+//! Generates deterministic synthetic clusters for the placement benchmarks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use stead_placement::{
@@ -9,7 +9,7 @@ use stead_placement::{
     },
 };
 
-/// Pseudo-random numbers from a fixed seed (SplitMix64).
+/// A seeded SplitMix64 generator.
 pub struct Random(pub u64);
 
 impl Random {
@@ -20,18 +20,18 @@ impl Random {
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^ (z >> 31)
     }
-    /// A number below `n`.
+    /// Returns a number in `0..n`.
     pub fn below(&mut self, n: usize) -> usize {
         (self.next() % n as u64) as usize
     }
-    /// One of the given values.
+    /// Picks one of the values at random.
     fn of<T: Copy>(&mut self, these: &[T]) -> T {
         these[self.below(these.len())]
     }
 }
 
 const GIB: u64 = 1024;
-/// Usual sizes of instances, in MiB of memory and thousandths of a CPU thread.
+/// Typical instance sizes, as MiB of memory and millicores.
 const SIZES: [(u64, u64); 7] = [
     (GIB / 2, 500),
     (GIB, 500),
@@ -86,8 +86,8 @@ fn instance(n: usize, on: usize, (memory_mib, cpu_milli): (u64, u64), disk_gib: 
     }
 }
 
-/// `instances` instances of usual sizes, each on one of the first `on` members.
-fn usual(random: &mut Random, instances: usize, on: usize) -> Vec<Instance> {
+/// Generates instances with typical sizes, each on one of the first `on` members.
+fn typical(random: &mut Random, instances: usize, on: usize) -> Vec<Instance> {
     (0..instances)
         .map(|n| {
             let (at, size, disk) = (random.below(on), random.of(&SIZES), random.of(&[8, 16, 32, 64]));
@@ -100,11 +100,12 @@ fn even_members(n: usize) -> Vec<Member> {
     (0..n).map(|n| member(n, 128, 32)).collect()
 }
 
-/// A cluster of the goals: 20 instances for each member, each on a random one. Racks have 20 members, and a fifth of the instances
-/// are in spread groups of three.
+/// Generates the cluster that the timing goals apply to. It has 20 randomly placed instances per member, racks of 20
+/// members, and a fifth of the instances in spread groups of three.
 pub fn large(members: usize) -> Snapshot {
     let random = &mut Random(1);
-    let mut s = Snapshot { members: even_members(members), instances: usual(random, 20 * members, members) };
+    let mut s =
+        Snapshot { members: even_members(members), instances: typical(random, 20 * members, members) };
     for (n, m) in s.members.iter_mut().enumerate() {
         m.domain = Some(format!("rack{}", n / 20));
     }
@@ -114,7 +115,8 @@ pub fn large(members: usize) -> Snapshot {
     s
 }
 
-/// Empty members in racks of 20, and the machines of clusters that are to run on them, each cluster a group as `backend: incus` makes it.
+/// Generates empty members in racks of 20, and the machines to place on them. Each Stead cluster's machines form one
+/// group, as with `backend: incus`.
 pub fn tenants(members: usize, clusters: usize, machines: usize) -> (Snapshot, Vec<Workload>) {
     let snapshot = Snapshot { instances: Vec::new(), ..large(members) };
     let machine = |n: usize| {
@@ -134,7 +136,7 @@ fn group(i: &mut Instance, name: &str, mode: &str, strength: &str) {
     }
 }
 
-/// Ten clusters: name, snapshot, members to be emptied.
+/// Generates ten clusters with different shapes, as `(name, snapshot, members to drain)`.
 pub fn ten() -> Vec<(String, Snapshot, BTreeSet<MemberName>)> {
     let random = &mut Random(2);
     let mut all = Vec::new();
@@ -142,10 +144,10 @@ pub fn ten() -> Vec<(String, Snapshot, BTreeSet<MemberName>)> {
         let drain = drain.iter().map(|n| members[*n].name.clone()).collect();
         all.push((name.to_owned(), Snapshot { members, instances }, drain));
     };
-    add("piled on one", even_members(20), usual(random, 400, 1), &[]);
+    add("piled on one", even_members(20), typical(random, 400, 1), &[]);
 
     let members = (0..50).map(|n| member(n, [32, 64, 128, 256][n % 4], [16, 16, 48, 64][n % 4])).collect();
-    add("unlike members", members, usual(random, 800, 50), &[]);
+    add("mixed member sizes", members, typical(random, 800, 50), &[]);
 
     let small = (0..3000)
         .map(|n| {
@@ -165,7 +167,7 @@ pub fn ten() -> Vec<(String, Snapshot, BTreeSet<MemberName>)> {
         .collect();
     add("few big", even_members(50), big, &[]);
 
-    let mut grouped = usual(random, 800, 50);
+    let mut grouped = typical(random, 800, 50);
     for (n, i) in grouped.iter_mut().enumerate().take(600) {
         let (mode, strength) =
             [("spread", "strict"), ("spread", "preferred"), ("compact", "strict"), ("compact", "preferred")]
@@ -174,7 +176,7 @@ pub fn ten() -> Vec<(String, Snapshot, BTreeSet<MemberName>)> {
     }
     add("groups of three", even_members(50), grouped, &[]);
 
-    let mut pinned = usual(random, 800, 50);
+    let mut pinned = typical(random, 800, 50);
     pinned.iter_mut().enumerate().for_each(|(n, i)| i.pinned = n % 3 == 0);
     for (n, i) in pinned.iter_mut().enumerate().take(60) {
         i.member = MemberName(format!("member{:04}", n % 4));
@@ -191,11 +193,11 @@ pub fn ten() -> Vec<(String, Snapshot, BTreeSet<MemberName>)> {
         .collect();
     add("hot CPU, cold memory", even_members(50), lopsided, &[]);
 
-    add("five members added", even_members(50), usual(random, 800, 45), &[]);
-    add("three members drained", even_members(50), usual(random, 800, 50), &[3, 17, 41]);
+    add("five members added", even_members(50), typical(random, 800, 45), &[]);
+    add("three members drained", even_members(50), typical(random, 800, 50), &[3, 17, 41]);
 
     let members = (0..50).map(|n| member(n, [64, 128, 256][n % 3], [16, 32, 64][n % 3])).collect();
-    let mut mixed = usual(random, 900, 40);
+    let mut mixed = typical(random, 900, 40);
     for (n, i) in mixed.iter_mut().enumerate() {
         i.pinned = n % 11 == 0;
         if n % 10 < 4 {

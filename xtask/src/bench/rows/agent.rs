@@ -1,12 +1,12 @@
-//! Resident memory of the agent on a node with an engine, and the size of its program.
+//! Measures the agent's resident memory on a node with an engine, and the size of `stead-node`.
 
 use crate::bench::{Bench, row::Row};
 use anyhow::{Context, Result};
 use std::fs;
 
-/// Limit on the agent's memory, which every node spends.
+/// The goal for the agent's memory, which every node pays for.
 const MEMORY_GOAL_MIB: f64 = 10.0;
-/// Limit on the program's size, which every initrd contains.
+/// The goal for the binary's size, which is part of every initrd.
 const SIZE_GOAL_MIB: f64 = 8.0;
 const MIB: f64 = 1048576.0;
 
@@ -14,11 +14,11 @@ const CLUSTER: &str = "image: incus-node\nnodes: 1\nmachine: { backend: namespac
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let program = bench.stead.with_file_name("stead-node");
-    let size = fs::metadata(&program).with_context(|| format!("cannot see {}", program.display()))?.len();
+    let size = fs::metadata(&program).with_context(|| format!("cannot stat {}", program.display()))?.len();
     let cluster = bench.cluster("bench-agent", CLUSTER)?;
     bench.image("incus-node")?;
     cluster.up()?;
-    // Measured after it has served a few connections, so that memory it keeps counts too.
+    // Serve a few connections first, so that retained memory is included.
     for _ in 0..10 {
         cluster.status()?;
     }

@@ -1,4 +1,4 @@
-//! The last `make test` of this checkout, by step, against its goals.
+//! Reports the duration of each step of the last `make test` in this checkout.
 
 use crate::bench::{
     Bench,
@@ -7,9 +7,9 @@ use crate::bench::{
 use anyhow::{Context, Result};
 use std::{fs, io};
 
-/// Goal for the whole run on two CPUs, with nothing compiled or built before.
+/// The goal for a full run on two CPUs with no cached builds.
 const COLD_GOAL_S: f64 = 45.0 * 60.0;
-/// Goal for the whole run when an earlier one left third-party crates and images.
+/// The goal for a full run with third-party crates and images cached.
 const WARM_GOAL_S: f64 = 20.0 * 60.0;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -23,13 +23,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     }
 }
 
-/// Rows from lines `STEP SECONDS EXIT`; the last step is `all-cold` or `all-warm`.
+/// Parses lines of the form `STEP SECONDS EXIT`. The last step is `all-cold` or `all-warm`.
 fn rows(steps: &str) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for line in steps.lines() {
         let mut words = line.split(' ');
         let (Some(step), Some(Ok(seconds))) = (words.next(), words.next().map(str::parse::<f64>)) else {
-            anyhow::bail!("build/test/steps has a line {line:?}");
+            anyhow::bail!("invalid line in build/test/steps: {line:?}");
         };
         let name = format!("ci: {step}");
         rows.push(match step {
@@ -50,11 +50,11 @@ mod tests {
 
     #[test]
     fn steps_are_listed_and_their_sum_has_a_goal() {
-        let made = rows("deps 3 0\ntests 700 0\nall-warm 1201 0\n").unwrap();
-        let told: Vec<(&str, f64, Option<f64>, bool)> =
-            made.iter().map(|r| (r.name.as_str(), r.measured, r.goal, r.holds)).collect();
+        let parsed = rows("deps 3 0\ntests 700 0\nall-warm 1201 0\n").unwrap();
+        let actual: Vec<(&str, f64, Option<f64>, bool)> =
+            parsed.iter().map(|r| (r.name.as_str(), r.measured, r.goal, r.holds)).collect();
         assert_eq!(
-            told,
+            actual,
             [
                 ("ci: deps", 3.0, None, true),
                 ("ci: tests", 700.0, None, true),

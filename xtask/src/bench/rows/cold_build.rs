@@ -1,8 +1,8 @@
-//! `image build` into an empty store, against mmdebstrap and mksquashfs of the same packages alone.
+//! Compares `image build` into an empty store with running mmdebstrap and mksquashfs on the same packages.
 
 use crate::bench::{
     Bench,
-    measure::{in_turns, output, seconds},
+    measure::{interleaved, output, seconds},
     row::{Row, Skip},
     stead::{needs_program, needs_root},
 };
@@ -13,7 +13,7 @@ use stead_model::{
     recipe::{Base, Debian},
 };
 
-/// Limit on the ratio: what kernel, initrd, manifest and overlays may add to packages and squashfs.
+/// The maximum ratio. The margin covers the kernel, initrd, manifest and overlays.
 const GOAL: f64 = 1.2;
 const IMAGE: &str = "incus-node";
 
@@ -32,11 +32,11 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         seconds(|| output(bench.stead(["image", "build"]).arg(&file).env("STEAD_STATE_DIR", state.path())))
     };
     let floor = || by_hand(&debian);
-    let (measured, floor) = in_turns(bench.slow_runs(), measured, floor)?;
+    let (measured, floor) = interleaved(bench.slow_runs(), measured, floor)?;
     Ok(vec![Row::against(format!("cold build of {IMAGE}"), "s", measured, floor, GOAL)])
 }
 
-/// The two commands that a person would type, with the same packages, the same variant and the same compression.
+/// Times the equivalent manual commands, with the same packages, variant and compression.
 fn by_hand(debian: &Debian) -> Result<f64> {
     let work = tempfile::tempdir()?;
     let (tree, squashfs) = (work.path().join("tree"), work.path().join("root.squashfs"));

@@ -1,11 +1,10 @@
-//! Writes newc cpio archives, as far as an initrd of three files needs.
+//! A minimal newc cpio writer for building benchmark initrds.
 
-/// Permissions and kinds, as in `st_mode`.
+/// File types and permissions, encoded as in `st_mode`.
 const DIRECTORY: u32 = 0o040_755;
 const PROGRAM: u32 = 0o100_755;
 const CHARACTER_DEVICE: u32 = 0o020_600;
 
-/// An archive being written.
 #[derive(Debug, Default)]
 pub struct Archive {
     bytes: Vec<u8>,
@@ -13,7 +12,6 @@ pub struct Archive {
 }
 
 impl Archive {
-    /// Adds a directory.
     pub fn directory(&mut self, name: &str) {
         self.entry(name, DIRECTORY, (0, 0), &[]);
     }
@@ -28,7 +26,7 @@ impl Archive {
         self.entry(name, CHARACTER_DEVICE, (5, 1), &[]);
     }
 
-    /// The whole archive.
+    /// Appends the trailer and returns the archive's bytes.
     pub fn finish(mut self) -> Vec<u8> {
         self.entry("TRAILER!!!", 0, (0, 0), &[]);
         self.bytes
@@ -51,7 +49,7 @@ impl Archive {
         self.pad();
     }
 
-    /// Names and contents end at multiples of four.
+    /// Pads to the four-byte alignment that the format requires after names and contents.
     fn pad(&mut self) {
         self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
     }

@@ -1,17 +1,17 @@
-//! Machines that go on from a template, against machines that start their kernel: how soon three of them answer, what one more
-//! costs, and the memory of each.
+//! Compares forks of a boot snapshot with cold boots: the time until three machines are ready, the time per additional
+//! machine, and the memory per machine.
 
-use crate::bench::{Bench, measure::in_turns, row::Row, stead::needs_root};
+use crate::bench::{Bench, measure::interleaved, row::Row, stead::needs_root};
 use anyhow::{Context, Result};
 use std::fs;
 
-/// Limit for three forks to answer, in seconds.
+/// The goal for three forks to become ready, in seconds.
 const THREE_GOAL_S: f64 = 1.2;
-/// Limit for each more, in seconds.
+/// The goal for each additional fork, in seconds.
 const MORE_GOAL_S: f64 = 0.3;
-/// Limit on a fork's memory, against that of a machine that started its kernel.
+/// The maximum ratio of a fork's memory to that of a cold-booted machine.
 const MEMORY_GOAL: f64 = 0.35;
-/// How many are told of together.
+/// The number of forks in the large run.
 const MANY: usize = 100;
 
 fn file(nodes: usize, fork: bool) -> String {
@@ -31,7 +31,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         cluster.down()?;
         Ok((took, memory))
     };
-    // One run to make the template.
+    // The first run creates the boot snapshot.
     up("bench-forks", 1, true)?;
     let (mut forked, mut cold) = (0.0, 0.0);
     let mut fork = || {
@@ -44,18 +44,18 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         cold = memory;
         Ok(took)
     };
-    let (forks, booted) = in_turns(bench.runs, &mut fork, &mut boot)?;
+    let (forks, booted) = interleaved(bench.runs, &mut fork, &mut boot)?;
     let (many, of_many) = up("bench-forks", MANY, true)?;
     Ok(vec![
-        Row::limited("3 forks answering", "s", forks, THREE_GOAL_S),
-        Row::without_goal("3 machines that start their kernel", "s", booted),
-        Row::limited("each more fork", "s", (many - forks) / (MANY - 3) as f64, MORE_GOAL_S),
+        Row::limited("3 forks ready", "s", forks, THREE_GOAL_S),
+        Row::without_goal("3 cold-booted machines ready", "s", booted),
+        Row::limited("each additional fork", "s", (many - forks) / (MANY - 3) as f64, MORE_GOAL_S),
         Row::against("memory of a fork", "MiB", forked, cold, MEMORY_GOAL),
-        Row::without_goal(format!("memory of each of {MANY}"), "MiB", of_many),
+        Row::without_goal(format!("memory per fork with {MANY} forks"), "MiB", of_many),
     ])
 }
 
-/// Memory of a cluster's machines, each page shared by several counted in parts.
+/// Returns the total proportional set size (PSS) of a cluster's machines, which splits shared pages between processes.
 fn memory_mib(cluster: &str) -> Result<f64> {
     let name = format!("stead:{cluster}/");
     let mut kib = 0.0;

@@ -1,11 +1,12 @@
-//! How the cost of an Incus cluster grows with its nodes: `up` of 1, 3, 6 and 12, and what the twelfth member costs.
+//! Measures how `up` of an Incus cluster scales with 1, 3, 6 and 12 nodes, and how long the twelfth member takes to
+//! join.
 
 use crate::bench::{Bench, measure::median, row::Row, stead::needs_root};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 const SIZES: [usize; 4] = [1, 3, 6, 12];
-/// What the last member may cost, in seconds, from the moment at which the one before it was online.
+/// The goal for the time between the last two members coming online, in seconds.
 const GOAL: f64 = 0.5;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -13,7 +14,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     bench.image("incus-node")?;
     let mut took: Vec<Vec<f64>> = vec![Vec::new(); SIZES.len()];
     let mut last = Vec::new();
-    // By turns, so that whatever else the machine does falls on all sizes.
+    // Interleave the sizes, so that background load affects all of them equally.
     for run in 0..bench.slow_runs() {
         for (size, took) in SIZES.iter().zip(&mut took) {
             let file = format!(
@@ -40,22 +41,22 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Seconds between the moments at which the last two members were online.
+/// Returns the seconds between the last two members coming online.
 fn cost_of_last(status: &Value) -> Result<f64> {
     let nodes = status["nodes"].as_array().context("stead status --json has no nodes")?;
-    // Before the moment at which the nodes were asked, which is the same for all within milliseconds.
+    // The ages are comparable because all nodes were queried within milliseconds of each other.
     let mut ago = nodes.iter().map(|n| member_for(&n["agent"])).collect::<Result<Vec<f64>>>()?;
     ago.sort_by(f64::total_cmp);
-    ensure!(ago.len() > 1, "fewer than two members");
+    ensure!(ago.len() > 1, "the cluster has fewer than two members");
     Ok((ago[1] - ago[0]) / 1000.0)
 }
 
-/// For how many milliseconds a node has been a member.
+/// Returns how long ago a node joined the cluster, in milliseconds.
 fn member_for(agent: &Value) -> Result<f64> {
     let timeline = agent["timeline"].as_array().context("a node reports no timeline")?;
-    // The last that a node notes of its engine while it comes up is that it is a member.
+    // Joining is the last engine event that a node records during startup.
     let joined = timeline.iter().rfind(|e| e["kind"] == "engine");
-    let joined = joined.and_then(|e| e["at_ms"].as_f64()).context("a node does not say when it joined")?;
+    let joined = joined.and_then(|e| e["at_ms"].as_f64()).context("a node's timeline has no join event")?;
     Ok(agent["uptime_ms"].as_f64().context("a node reports no uptime")? - joined)
 }
 
@@ -65,12 +66,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_last_member_costs_what_passed_since_the_one_before() {
+    fn last_join_is_measured_from_the_previous_one() {
         let node = |uptime: u32, joined: u32| {
             let timeline = json!([{ "at_ms": 900, "kind": "engine" }, { "at_ms": joined, "kind": "engine" }, { "at_ms": joined + 1, "kind": "service" }]);
             json!({ "agent": { "uptime_ms": uptime, "timeline": timeline } })
         };
-        // They joined 4000, 3100 and 3500 ms ago.
+        // The nodes joined 4000, 3100 and 3500 ms ago.
         let status = json!({ "nodes": [node(5000, 1000), node(4100, 1000), node(4400, 900)] });
         assert_eq!(cost_of_last(&status).unwrap(), 0.4);
         assert!(cost_of_last(&json!({ "nodes": [node(1, 0)] })).is_err());

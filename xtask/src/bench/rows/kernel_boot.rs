@@ -1,4 +1,4 @@
-//! Power-on to agent ready in QEMU: the node `base` on a kernel of ours, against Debian's.
+//! Compares the time from QEMU power-on to a ready agent on the minimal kernel and on Debian's kernel.
 
 use crate::bench::{
     Bench,
@@ -9,10 +9,10 @@ use crate::bench::{
 };
 use anyhow::Result;
 
-/// The floor's image, and the same on a kernel of ours.
+/// The baseline image, and the same image with the minimal kernel.
 const IMAGES: [&str; 2] = ["base", "base-minimal"];
 const CLUSTER_NAME: &str = "bench-kernel";
-/// At least 1.7 times as fast.
+/// The minimal kernel must boot at least 1.7 times as fast.
 const GOAL: f64 = 0.59;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -30,8 +30,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             cluster.check_healthy(1)?;
             cluster.down()?;
         }
-        eprintln!("bench:   run {} of {runs}: {:.2}, ours {:.2}", run + 1, seconds[0][run], seconds[1][run]);
+        eprintln!(
+            "bench:   run {} of {runs}: {:.2}, minimal kernel {:.2}",
+            run + 1,
+            seconds[0][run],
+            seconds[1][run]
+        );
     }
-    let [debian, ours] = seconds.map(median);
-    Ok(vec![Row::against("qemu power-on to agent ready, minimal kernel", "s", ours, debian, GOAL)])
+    let [debian, minimal] = seconds.map(median);
+    Ok(vec![Row::against("qemu power-on to agent ready, minimal kernel", "s", minimal, debian, GOAL)])
 }

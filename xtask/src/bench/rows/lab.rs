@@ -1,4 +1,5 @@
-//! A large lab in namespaces: zones of nodes, each behind its router. How long it takes to come up, and a link to get a fault.
+//! Benchmarks a large namespace lab in which each zone of nodes is behind its own router. Measures `up` and the latency
+//! of link faults.
 
 use crate::bench::{
     Bench,
@@ -22,10 +23,10 @@ const FAULT_GOAL_MS: f64 = 50.0;
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let cluster = bench.cluster(NAME, &file())?;
     bench.image("base")?;
-    // Once: it takes so long that chance matters little.
+    // A single run is enough, because it takes long enough to average out noise.
     let up = cluster.up()?;
     cluster.check_healthy(ZONES * (NODES_IN_A_ZONE + 1))?;
-    // The exit code says whether the packet has passed both routers.
+    // The trace fails unless the packet passes through both routers.
     output(&mut bench.stead(["net", "trace", NAME, "a0-n1", &format!("a{}-n1", ZONES - 1)]))?;
     let nodes = ZONES * NODES_IN_A_ZONE;
     let mut rows = vec![Row::limited(format!("{nodes} nodes behind {ZONES} routers up"), "s", up, UP_GOAL_S)];
@@ -39,16 +40,16 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         rows.push(Row::limited(format!("net fault {}", fault.join(" ")), "ms", median(times), FAULT_GOAL_MS));
     }
     let mut graph = bench.stead(["graph", NAME, "--serve"]).stdout(Stdio::piped()).spawn()?;
-    let shown = on_the_page(bench, &mut graph);
+    let shown = page_latency(bench, &mut graph);
     graph.kill().and_then(|()| graph.wait())?;
-    rows.push(Row::without_goal("a fault until it is on the live page", "s", shown?));
+    rows.push(Row::without_goal("a fault to its event on the live page", "s", shown?));
     Ok(rows)
 }
 
-/// Seconds from the command to the page's event.
-fn on_the_page(bench: &Bench, graph: &mut Child) -> Result<f64> {
+/// Returns the seconds from a fault command until its event reaches the live page.
+fn page_latency(bench: &Bench, graph: &mut Child) -> Result<f64> {
     let mut url = String::new();
-    BufReader::new(graph.stdout.take().context("it is piped")?).read_line(&mut url)?;
+    BufReader::new(graph.stdout.take().context("stdout is not piped")?).read_line(&mut url)?;
     let (address, path) =
         url.trim().trim_start_matches("http://").split_once('/').context("graph printed no address")?;
     let mut socket = TcpStream::connect(address)?;
@@ -56,8 +57,9 @@ fn on_the_page(bench: &Bench, graph: &mut Child) -> Result<f64> {
     write!(socket, "GET /{path}events HTTP/1.1\r\nhost: {address}\r\n\r\n")?;
     let mut events =
         BufReader::new(socket).lines().map_while(Result::ok).filter(|line| line.starts_with("data:"));
-    let mut until =
-        |is_down: bool| events.find(|event| event.contains("down") == is_down).context("the page has ended");
+    let mut until = |is_down: bool| {
+        events.find(|event| event.contains("down") == is_down).context("the event stream closed")
+    };
     repeated(bench.runs, || {
         output(&mut bench.stead(["net", "heal", NAME]))?;
         until(false)?;
@@ -67,7 +69,8 @@ fn on_the_page(bench: &Bench, graph: &mut Child) -> Result<f64> {
     })
 }
 
-/// The cluster file, without its name. Zone 3 has the nodes `a3-n1`, … and the router `a3-r1`.
+/// Returns the cluster file without its name. For example, zone 3 has the nodes `a3-n1`, `a3-n2`, … and the router
+/// `a3-r1`.
 fn file() -> String {
     let all = |each: fn(usize) -> String| (0..ZONES).map(each).collect::<Vec<_>>().join(", ");
     format!(

@@ -1,4 +1,4 @@
-//! The measurements, one benchmark a file.
+//! The benchmarks, one per file.
 
 pub mod agent;
 pub mod ci;

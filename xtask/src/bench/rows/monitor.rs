@@ -1,4 +1,4 @@
-//! The OpenNebula driver's monitoring of 500 instances on the in-memory engine: the cost of the driver itself.
+//! Measures the OpenNebula driver's own overhead when monitoring 500 instances, using the in-memory engine.
 
 use crate::bench::{
     Bench,
@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use stead_incus::{Dialect, Endpoint, requests::instances::NewInstance};
 use stead_one::{
     Context as Caller,
-    log::Log,
     lxdrc::Lxdrc,
     monitor::{Probe, probe},
 };
@@ -18,15 +17,15 @@ use stead_testkit::{
     fake::{Fake, Usage},
 };
 
-/// Goal, in seconds: oned polls its hosts every few seconds.
+/// The goal in seconds. oned polls its hosts every few seconds.
 const GOAL_S: f64 = 1.0;
 const INSTANCES: usize = 500;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let _inside = runtime.enter();
+    let _guard = runtime.enter();
     let fake = Fake::server(Dialect::Incus).start();
-    let run = tempfile::tempdir().context("a directory for the readings and the kernel's counters")?;
+    let run = tempfile::tempdir().context("cannot create a temporary directory")?;
     let sys = run.path().join("sys");
     for id in 0..INSTANCES {
         let (name, interface) = (format!("one-{id}"), format!("one-{id}-0"));
@@ -45,18 +44,21 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         ssh_agent: None,
     };
     let rc = Lxdrc { socket: Some(socket), ..Lxdrc::default() };
-    let ask = || {
-        let mut log = Log::new("bench", std::io::stderr());
-        let told = runtime.block_on(probe(Probe::Monitor, &caller, &rc, &mut log))?;
-        ensure!(told.lines().count() == INSTANCES, "the probe reported {} instances", told.lines().count());
+    let run_probe = || {
+        let output = runtime.block_on(probe(Probe::Monitor, &caller, &rc))?;
+        ensure!(
+            output.lines().count() == INSTANCES,
+            "the probe reported {} instances",
+            output.lines().count()
+        );
         Ok(())
     };
-    // The first call has no earlier reading of CPU time, so it reads twice.
-    ask()?;
+    // Warm up: the first call has no saved CPU reading, so it takes two.
+    run_probe()?;
     std::thread::sleep(std::time::Duration::from_millis(200));
     let measured = repeated(bench.runs, || {
         std::thread::sleep(std::time::Duration::from_millis(200));
-        seconds(ask)
+        seconds(run_probe)
     })?;
     Ok(vec![Row::limited("OpenNebula probe of 500 instances", "s", measured, GOAL_S)])
 }

@@ -1,11 +1,12 @@
-//! One file of a boot overlay changes; `up` makes every node healthy again. Against restarts of the daemons alone, by hand.
+//! Measures how long `up` takes to make all nodes healthy after a boot overlay changes, compared with restarting the
+//! daemons manually.
 
 use super::warm_up::floor;
-use crate::bench::{Bench, measure::in_turns, row::Row};
+use crate::bench::{Bench, measure::interleaved, row::Row};
 use anyhow::{Context, Result};
 use std::{cell::Cell, fs};
 
-/// Limit on the ratio to the daemons' own restarts. They go one after the other, so that the cluster keeps its quorum.
+/// The maximum ratio to the manual restarts. Nodes restart one at a time, so that the cluster keeps its quorum.
 const GOAL: f64 = 1.0;
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine:\n  backend: namespace\n  \
                        disks: [{ name: data, size: 2GiB, role: data }]\nengine: incus\noverlays: [overlay]\n";
@@ -17,7 +18,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let version = Cell::new(0);
     let change = || {
         version.set(version.get() + 1);
-        fs::create_dir_all(file.parent().context("the file has a directory")?)?;
+        fs::create_dir_all(file.parent().context("the overlay file has no parent directory")?)?;
         fs::write(&file, format!("version {}\n", version.get())).context("cannot write the overlay")
     };
     change()?;
@@ -29,10 +30,10 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         Ok(took)
     };
     let by_hand = || {
-        // Not in /tmp, which the nodes cover.
+        // Avoid /tmp, because the nodes mount over it.
         let state = tempfile::tempdir_in(bench.root.join("target"))?;
         floor(bench, Some(state.path()))
     };
-    let (measured, by_hand) = in_turns(bench.runs, restarted, by_hand)?;
+    let (measured, by_hand) = interleaved(bench.runs, restarted, by_hand)?;
     Ok(vec![Row::against("overlay changed, 3 Incus nodes healthy again", "s", measured, by_hand, GOAL)])
 }

@@ -1,5 +1,5 @@
-//! The planner: its time for large clusters with that of the checker, the imbalance after its plan, and a comparison with other rules on ten
-//! synthetic and the recorded clusters.
+//! Benchmarks the planner: planning and checking time for large clusters, the resulting imbalance, and a comparison
+//! with baselines on ten synthetic clusters and the recorded ones.
 
 use crate::{
     bench::{Bench, measure::median, measure::output, row::Row},
@@ -8,38 +8,38 @@ use crate::{
 use anyhow::{Context, Result, ensure};
 use std::process::Command;
 
-/// Limits on the time of a plan and its check for 1,000 and 3,000 members: their user is waiting.
+/// The goals for planning and checking 1,000 and 3,000 members. Both run interactively.
 const SECONDS_GOALS: [f64; 2] = [1.0, 5.0];
-/// Limit on the imbalance, as a multiple of the bound.
+/// The maximum imbalance, as a multiple of the lower bound.
 const IMBALANCE_GOAL: f64 = 1.02;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     ensure!(!cfg!(debug_assertions), "the planner must be measured in release, as `make bench` does");
-    // A separate process; the planner has only one thread.
-    let said = output(
+    // Measure in a separate process. The planner is single-threaded.
+    let stdout = output(
         Command::new(std::env::current_exe()?)
             .args(["placement", "--runs"])
             .arg(bench.runs.to_string())
             .current_dir(&bench.root),
     )?;
-    let measured: Measured = serde_json::from_str(&said).context("xtask placement printed no JSON")?;
+    let measured: Measured = serde_json::from_str(&stdout).context("xtask placement printed invalid JSON")?;
     print!("{}", table(&measured));
     let both = |s: &Seconds| median(s.plan.iter().zip(&s.check).map(|(plan, check)| plan + check).collect());
     let of = |members: usize| format!("plan and check, {members} members, {} instances", 20 * members);
     Ok(vec![
         Row::limited(of(1000), "s", both(&measured.large), SECONDS_GOALS[0]),
         Row::limited(of(3000), "s", both(&measured.huge), SECONDS_GOALS[1]),
-        Row::against("imbalance after it", "", measured.imbalance, measured.bound, IMBALANCE_GOAL),
+        Row::against("imbalance after the plan", "", measured.imbalance, measured.bound, IMBALANCE_GOAL),
     ])
 }
 
-/// Imbalance over the bound, violations and moves, by cluster and rule.
+/// Formats the relative imbalance, violations and moves for each cluster and rule.
 fn table(measured: &Measured) -> String {
     let rules: Vec<&str> = measured
         .comparisons
         .first()
         .map_or(Vec::new(), |c| c.outcomes.iter().map(|o| o.rule.as_str()).collect());
-    let mut out = format!("{:<24}", "imbalance/amiss/moves");
+    let mut out = format!("{:<24}", "imbalance/violated/moves");
     rules.iter().for_each(|rule| out += &format!("{rule:>20}"));
     out.push('\n');
     for c in &measured.comparisons {

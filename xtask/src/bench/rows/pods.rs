@@ -1,4 +1,4 @@
-//! Pods with Incus, emulated, against a machine of the same image and their own network.
+//! Benchmarks emulated Incus pods against a plain machine with the same image, and against the pods' own network.
 
 use crate::bench::{
     Bench,
@@ -9,15 +9,15 @@ use crate::bench::{
 use anyhow::{Context, Result};
 use std::{collections::BTreeMap, process::Command};
 
-/// Limit on the time from a pod's start to an online member, against a machine that is no pod's.
+/// The maximum ratio of a pod's time to an online member to that of a plain machine.
 const ONLINE_GOAL: f64 = 1.15;
-/// Limit on the memory of a pod's processes besides QEMU, in MiB.
+/// The goal for the memory of a pod's processes other than QEMU, in MiB.
 const MEMORY_GOAL_MIB: f64 = 24.0;
-/// Limit on the size of the image with Incus: 350 MB.
+/// The goal for the size of the Incus pod image: 350 MB.
 const IMAGE_GOAL_MIB: f64 = 350e6 / MIB;
 const MIB: f64 = (1 << 20) as f64;
 const CLUSTER: &str = "image: incus-node\nnodes: 1\nmachine: { backend: qemu, cpus: 1, memory: 1GiB, disks: [{ name: data, size: 4GiB, role: data }, { name: storage, size: 16GiB, role: storage }] }\n";
-/// Sent from one node to the other.
+/// The amount of data sent between the two nodes.
 const AMOUNT_MIB: u32 = 64;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -26,10 +26,10 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         needs_program(program)?;
     }
     bench.image("incus-node")?;
-    let (mut alone, mut pods, mut taps) = (Vec::new(), Found::default(), Found::default());
+    let (mut plain, mut pods, mut taps) = (Vec::new(), Samples::default(), Samples::default());
     for _ in 0..bench.slow_runs() {
         let cluster = bench.cluster("bench-no-pod", CLUSTER)?;
-        alone.push(cluster.up()?);
+        plain.push(cluster.up()?);
         cluster.down()?;
         pods.measure(bench, "emulate")?;
         taps.measure(bench, "emulate-tap")?;
@@ -39,7 +39,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             "a pod's start to its member online, against a machine",
             "s",
             pods.median("online")?,
-            median(alone),
+            median(plain),
             ONLINE_GOAL,
         ),
         Row::limited(
@@ -48,19 +48,19 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
             pods.median("memory")?,
             MEMORY_GOAL_MIB,
         ),
-        Row::without_goal("with their programs' pages", "MiB", pods.median("pages")?),
-        Row::beside(
+        Row::without_goal("including their binaries' pages", "MiB", pods.median("pages")?),
+        Row::compared(
             format!("{AMOUNT_MIB} MiB between pods' nodes by tunnel, against the pods' own network"),
             "s",
             pods.median("lan")?,
             pods.median("network")?,
         ),
-        Row::beside("the same by VXLAN", "s", taps.median("lan")?, taps.median("network")?),
+        Row::compared("the same transfer over VXLAN", "s", taps.median("lan")?, taps.median("network")?),
         Row::limited("size of the pod's image, compressed", "MiB", image_mib(bench)?, IMAGE_GOAL_MIB),
     ])
 }
 
-/// Size of the archive of the pod's image, whose layers are compressed.
+/// Returns the size of the pod's exported image, whose layers are compressed.
 fn image_mib(bench: &Bench) -> Result<f64> {
     bench.image("pod")?;
     let dir = tempfile::tempdir()?;
@@ -69,17 +69,17 @@ fn image_mib(bench: &Bench) -> Result<f64> {
     Ok(archive.metadata()?.len() as f64 / MIB)
 }
 
-/// What `bench/pods.sh` has printed, by name.
+/// The measurements that `bench/pods.sh` printed, by name.
 #[derive(Debug, Default)]
-struct Found(BTreeMap<String, Vec<f64>>);
+struct Samples(BTreeMap<String, Vec<f64>>);
 
-impl Found {
+impl Samples {
     fn measure(&mut self, bench: &Bench, mode: &str) -> Result<()> {
         let mut pods = Command::new("unshare");
         pods.args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash"]);
         pods.arg(bench.root.join("bench/pods.sh")).arg(&bench.stead).args([mode, &AMOUNT_MIB.to_string()]);
-        let said = output(pods.current_dir(&bench.root))?;
-        for line in said.lines() {
+        let stdout = output(pods.current_dir(&bench.root))?;
+        for line in stdout.lines() {
             let (name, number) = line.split_once(' ').with_context(|| format!("pods.sh printed {line}"))?;
             self.0.entry(name.to_owned()).or_default().push(number.parse()?);
         }

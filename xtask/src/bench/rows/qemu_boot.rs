@@ -1,6 +1,8 @@
-//! Power-on to agent ready in QEMU, against a busybox init on the same kernel, and against a Debian with systemd and
-//! the same packages. Both get the machine, CPUs, memory and kernel parameters of Stead's own running QEMU; busybox
-//! also gets its drives, network card and random number generator, so that only what follows the kernel differs.
+//! Measures the time from QEMU power-on to a ready agent. The baselines are a busybox init on the same kernel, and
+//! Debian with systemd and the same packages.
+//!
+//! Both baselines use the machine type, CPUs, memory and kernel parameters that Stead gave its QEMU. Busybox also gets
+//! the same drives, NIC and random number generator, so that only user space differs.
 
 use crate::bench::{
     Bench,
@@ -22,27 +24,27 @@ use std::{
 };
 use stead_model::{Recipe, recipe::Base};
 
-/// Limit on the ratio to an init that does nothing.
+/// The maximum ratio to an init that does nothing.
 const BUSYBOX_GOAL: f64 = 1.05;
-/// Limit on the ratio to systemd.
+/// The maximum ratio to systemd.
 const SYSTEMD_GOAL: f64 = 0.18;
 const IMAGE: &str = "base";
 const CLUSTER_NAME: &str = "bench-qemu";
 const CLUSTER: &str = "image: base\nnodes: 1\nmachine: { backend: qemu }\nengine: none\n";
 const FORKED: &str = "image: base\nnodes: 1\nmachine: { backend: qemu, fork: true }\nengine: none\n";
-/// Printed on the console by the compared systems once they are up.
+/// The marker that the baselines print on the console once they are up.
 pub const READY: &str = "STEAD-BENCH-READY";
-/// Under emulation a full systemd takes half a minute, on a loaded machine several times that.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// The last message of a kernel that panics.
+/// Under emulation, systemd takes about 30 s to boot, and several times that on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// Identifies a kernel panic in the console output.
 const PANIC: &str = "Kernel panic - not syncing";
-/// How often a system whose kernel panics is booted again.
+/// How many times to retry a boot that ends in a kernel panic.
 const RETRIES: usize = 2;
-/// Size of the replacement for the node spec's drive, which ends with the machine.
+/// The size of the placeholder for the node spec drive, which is deleted with the machine.
 const SPEC_DRIVE_BYTES: u64 = 64 << 10;
-/// Free space in the Debian's filesystem.
+/// The free space to leave in the Debian filesystem.
 const SLACK_BYTES: u64 = 256 << 20;
-/// Ticks per second in /proc/PID/stat: always 100 in user space.
+/// The unit of times in /proc/PID/stat, which is always 100 Hz in user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -64,10 +66,10 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let debian = Debian::build(bench, work.path())?;
 
     let forked = bench.cluster(CLUSTER_NAME, FORKED)?;
-    // The first start makes the template.
+    // The first start creates the boot snapshot.
     forked.up()?;
     forked.down()?;
-    let (mut ours, mut forks, mut busybox, mut systemd) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let (mut stead, mut forks, mut busybox, mut systemd) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let runs = bench.slow_runs();
     for run in 0..runs {
         let forked = bench.cluster(CLUSTER_NAME, FORKED)?;
@@ -78,7 +80,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         let cluster = bench.cluster(CLUSTER_NAME, CLUSTER)?;
         cluster.up()?;
         let machine = Qemu::running(CLUSTER_NAME, &spec_drive)?;
-        ours.push(machine.age_s);
+        stead.push(machine.age_s);
         cluster.check_healthy(1)?;
         cluster.down()?;
         busybox.push(machine.boot(&vmlinux, &initrd, &machine.devices, "")?);
@@ -88,32 +90,30 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         eprintln!(
             "bench:   run {} of {runs}: {:.2}, from a template {:.2}, busybox {:.2}, systemd {:.2}",
             run + 1,
-            ours[run],
+            stead[run],
             forks[run],
             busybox[run],
             systemd[run]
         );
     }
     let (busybox, systemd) = (median(busybox), median(systemd));
-    let ways = [("", median(ours)), (" from a template", median(forks))];
+    let methods = [("", median(stead)), (" from a template", median(forks))];
     let others = [("busybox", busybox, BUSYBOX_GOAL), ("systemd", systemd, SYSTEMD_GOAL)];
-    let rows = ways.into_iter().flat_map(|(way, ours)| {
+    let rows = methods.into_iter().flat_map(|(method, stead)| {
         others.map(|(other, floor, goal)| {
-            Row::against(format!("qemu{way} to agent ready, against {other}"), "s", ours, floor, goal)
+            Row::against(format!("qemu{method} to agent ready, against {other}"), "s", stead, floor, goal)
         })
     });
     Ok(rows.collect())
 }
 
-/// How long the QEMU of a cluster has been running, in seconds, right after `up` reported its agent ready.
-///
-/// # Errors
-/// There is none.
+/// Returns how long a cluster's QEMU has been running, in seconds. Called right after `up`, this is the time to a ready
+/// agent.
 pub fn age_s(cluster: &str) -> Result<f64> {
     Ok(Qemu::running(cluster, Path::new(""))?.age_s)
 }
 
-/// The QEMU of Stead's machine: the options to give to the others, and how long it has been running.
+/// The options of a Stead machine's QEMU, which the baselines reuse, and the age of its process.
 #[derive(Debug)]
 pub struct Qemu {
     program: String,
@@ -124,13 +124,13 @@ pub struct Qemu {
 }
 
 impl Qemu {
-    /// Finds the QEMU of a cluster, right after `up` reported its agent ready.
+    /// Finds a cluster's running QEMU process and reads its options.
     pub fn running(cluster: &str, spec_drive: &Path) -> Result<Self> {
         let uptime = fs::read_to_string("/proc/uptime").context("cannot read /proc/uptime")?;
         let now: f64 =
-            uptime.split(' ').next().unwrap_or_default().parse().context("/proc/uptime has no number")?;
+            uptime.split(' ').next().unwrap_or_default().parse().context("cannot parse /proc/uptime")?;
         for entry in fs::read_dir("/proc").context("cannot list /proc")?.flatten() {
-            // Processes come and go.
+            // The process may have exited since the directory was listed.
             let Ok(bytes) = fs::read(entry.path().join("cmdline")) else { continue };
             let text = String::from_utf8_lossy(&bytes);
             let argv: Vec<&str> = text.split_terminator('\0').collect();
@@ -139,12 +139,12 @@ impl Qemu {
                 continue;
             }
             let Ok(stat) = fs::read_to_string(entry.path().join("stat")) else { continue };
-            return Ok(Self { age_s: now - started_s(&stat)?, ..Self::of_argv(&argv, spec_drive)? });
+            return Ok(Self { age_s: now - started_s(&stat)?, ..Self::from_argv(&argv, spec_drive)? });
         }
         bail!("no QEMU of cluster {cluster} is running")
     }
 
-    fn of_argv(argv: &[&str], spec_drive: &Path) -> Result<Self> {
+    fn from_argv(argv: &[&str], spec_drive: &Path) -> Result<Self> {
         let value =
             |option: &str| argv.iter().position(|a| *a == option).and_then(|i| argv.get(i + 1).copied());
         let is_memory = |pair: &&[&str]| pair[0] == "-object" && pair[1].starts_with("memory-backend");
@@ -160,9 +160,9 @@ impl Qemu {
             .filter(|pair| {
                 ["-object", "-blockdev", "-netdev", "-device"].contains(&pair[0]) && !is_memory(pair)
             })
-            .flat_map(|pair| [pair[0].to_owned(), stand_in(pair[1], spec_drive)])
+            .flat_map(|pair| [pair[0].to_owned(), replace_resources(pair[1], spec_drive)])
             .collect();
-        // The paths of init and console differ; the other parameters make the kernel boot fast.
+        // Drop the init and console parameters, which are specific to Stead. Keep the others, which speed up the boot.
         let parameters = value("-append")
             .unwrap_or_default()
             .split_whitespace()
@@ -171,17 +171,19 @@ impl Qemu {
             })
             .collect::<Vec<_>>()
             .join(" ");
-        let program = (*argv.first().context("an empty command line")?).to_owned();
+        let program = (*argv.first().context("QEMU's command line is empty")?).to_owned();
         Ok(Self { program, options, devices, parameters, age_s: 0.0 })
     }
 
-    /// Seconds from starting QEMU until its system reports that it is up. A kernel that panics is booted again: under
-    /// emulation with several CPUs one in some dozens does, and that is not compared here.
+    /// Boots a baseline and returns the seconds until it prints [`READY`]. Retries after a kernel panic, which happens
+    /// once in a few dozen boots under multi-CPU emulation and is not what is being measured.
     pub fn boot(&self, kernel: &Path, initrd: &Path, more: &[String], parameters: &str) -> Result<f64> {
         let mut last = self.boot_once(kernel, initrd, more, parameters);
         for _ in 0..RETRIES {
             match &last {
-                Err(e) if e.to_string().contains(PANIC) => eprintln!("bench:   again: {e}"),
+                Err(e) if e.to_string().contains(PANIC) => {
+                    eprintln!("bench:   retrying after a kernel panic: {e}")
+                }
                 _ => break,
             }
             last = self.boot_once(kernel, initrd, more, parameters);
@@ -190,7 +192,7 @@ impl Qemu {
     }
 
     fn boot_once(&self, kernel: &Path, initrd: &Path, more: &[String], parameters: &str) -> Result<f64> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut child = Command::new(&self.program)
             .args(&self.options)
             .args(["-nodefaults", "-display", "none", "-serial", "stdio", "-no-reboot"])
@@ -205,27 +207,27 @@ impl Qemu {
             .stderr(Stdio::inherit())
             .spawn()
             .with_context(|| format!("cannot run {}", self.program))?;
-        let console = BufReader::new(child.stdout.take().context("the console is piped")?);
-        let (say, hear) = mpsc::channel();
+        let console = BufReader::new(child.stdout.take().context("the console is not piped")?);
+        let (sender, receiver) = mpsc::channel();
         let reader = thread::spawn(move || {
             let mut last = Vec::new();
             for line in console.split(b'\n').map_while(Result::ok) {
                 let line = String::from_utf8_lossy(&line).into_owned();
                 if line.contains(READY) {
-                    let _ = say.send(Instant::now());
+                    let _ = sender.send(Instant::now());
                 }
                 last.push(line);
             }
             last.split_off(last.len().saturating_sub(60)).join("\n")
         });
-        let ready = hear.recv_timeout(PATIENCE);
+        let ready = receiver.recv_timeout(TIMEOUT);
         let _ = child.kill();
         let _ = child.wait();
         let console = reader.join().unwrap_or_default();
         match ready {
-            Ok(at) => Ok((at - began).as_secs_f64()),
+            Ok(at) => Ok((at - started).as_secs_f64()),
             Err(_) => bail!(
-                "{} with {} did not come up; its console ends with:\n{console}",
+                "{} with {} did not boot; its last console output was:\n{console}",
                 self.program,
                 initrd.display()
             ),
@@ -233,8 +235,8 @@ impl Qemu {
     }
 }
 
-/// The value of a device's option, with the parts of the ended machine (its tap, its spec drive) replaced.
-fn stand_in(value: &str, spec_drive: &Path) -> String {
+/// Rewrites a device option to replace the tap and spec drive, which no longer exist once the machine has stopped.
+fn replace_resources(value: &str, spec_drive: &Path) -> String {
     if let Some(tap) = value.strip_prefix("tap,") {
         let id = tap.split(',').find(|o| o.starts_with("id=")).unwrap_or_default();
         return format!("user,restrict=on,{id}");
@@ -248,20 +250,21 @@ fn stand_in(value: &str, spec_drive: &Path) -> String {
     }
 }
 
-/// Start of a process, in seconds since boot: field 22 of its stat, counted after the name, which may contain anything.
+/// Returns a process's start time in seconds since boot. This is field 22 of its stat file, counted from the end of the
+/// name because the name may contain spaces.
 fn started_s(stat: &str) -> Result<f64> {
-    let (_, rest) = stat.rsplit_once(')').context("a stat without a name")?;
-    let ticks: f64 = rest.split_whitespace().nth(19).context("a truncated stat")?.parse()?;
+    let (_, rest) = stat.rsplit_once(')').context("the stat file has no process name")?;
+    let ticks: f64 = rest.split_whitespace().nth(19).context("the stat file is truncated")?.parse()?;
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// The program.
+/// Reads the busybox binary.
 pub fn busybox() -> Result<Vec<u8>> {
     let busybox = ["/bin/busybox", "/usr/bin/busybox"].into_iter().find(|p| Path::new(p).exists());
     Ok(fs::read(busybox.ok_or_else(|| anyhow!(Skip("busybox is not installed".to_owned())))?)?)
 }
 
-/// An initrd with only busybox, whose init mounts what every init mounts and reports that it is up.
+/// Builds a busybox-only initrd whose init mounts the standard filesystems and prints [`READY`].
 fn busybox_initrd() -> Result<Vec<u8>> {
     const INIT: &str = "#!/bin/busybox sh\n\
         /bin/busybox mount -t proc proc /proc\n\
@@ -280,7 +283,7 @@ fn busybox_initrd() -> Result<Vec<u8>> {
     Ok(archive.finish())
 }
 
-/// A Debian with the image's packages, systemd, and the image's kernel package for its modules and initrd.
+/// A Debian system with the image's packages, systemd, and the image's kernel package for modules and an initrd.
 #[derive(Debug)]
 struct Debian {
     disk: PathBuf,
@@ -321,19 +324,23 @@ impl Debian {
             .flatten()
             .map(|e| e.path())
             .find(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with("initrd.img-")))
-            .context("the Debian has no initrd in /boot")?;
-        let kept = work.join("debian.initrd");
-        fs::copy(&initrd, &kept)?;
-        fs::set_permissions(&kept, fs::Permissions::from_mode(0o600))?;
+            .context("the Debian system has no initrd in /boot")?;
+        let copy = work.join("debian.initrd");
+        fs::copy(&initrd, &copy)?;
+        fs::set_permissions(&copy, fs::Permissions::from_mode(0o600))?;
 
         let used = output(Command::new("du").args(["--summarize", "--block-size=1"]).arg(&tree))?;
-        let used: u64 =
-            used.split_whitespace().next().unwrap_or_default().parse().context("du printed no number")?;
+        let used: u64 = used
+            .split_whitespace()
+            .next()
+            .unwrap_or_default()
+            .parse()
+            .context("cannot parse the output of du")?;
         let disk = work.join("debian.raw");
         fs::File::create(&disk)?.set_len(used + used / 4 + SLACK_BYTES)?;
         output(Command::new("mkfs.ext4").args(["-q", "-F", "-d"]).arg(&tree).arg(&disk))?;
         fs::remove_dir_all(&tree)?;
-        Ok(Self { disk, initrd: kept })
+        Ok(Self { disk, initrd: copy })
     }
 }
 
@@ -342,7 +349,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_others_get_the_same_machine() {
+    fn baselines_get_the_same_machine() {
         let argv = [
             "/usr/bin/qemu-system-x86_64",
             "-name",
@@ -360,7 +367,7 @@ mod tests {
             "-append",
             "console=hvc0 mitigations=off rdinit=/init nokaslr",
         ];
-        let q = Qemu::of_argv(&argv, Path::new("/empty")).unwrap();
+        let q = Qemu::from_argv(&argv, Path::new("/empty")).unwrap();
         assert_eq!(q.options, ["-machine", "pc,accel=tcg", "-m", "2048"]);
         let drive = r#"{"driver":"file","filename":"/empty"}"#;
         let network = "user,restrict=on,id=net0";

@@ -1,4 +1,4 @@
-//! `image build` when nothing changed.
+//! Measures `image build` when nothing has changed.
 
 use crate::bench::{
     Bench,
@@ -8,7 +8,7 @@ use crate::bench::{
 };
 use anyhow::Result;
 
-/// Goal: short enough to run before every `up`.
+/// A no-op build must be fast enough to run before every `up`.
 const GOAL_S: f64 = 0.3;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {

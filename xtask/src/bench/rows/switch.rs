@@ -1,5 +1,5 @@
-//! Two virtual machines beside each other: on `stead switch`, on taps of a bridge, and on QEMU's multicast sockets. What they send, they
-//! send by the same programs, so only the way between them differs.
+//! Compares the network between two VMs on `stead switch`, on bridged taps and on QEMU's multicast sockets. The guests
+//! run the same commands in each case, so only the transport differs.
 
 use crate::bench::{
     Bench,
@@ -17,53 +17,57 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-/// Limit on the time that data take on the switch, against taps.
+/// The maximum ratio of the transfer time on the switch to that on taps.
 const THROUGHPUT_GOAL: f64 = 1.0;
-/// Limit on the round trip on the switch, against taps.
+/// The maximum ratio of the round-trip time on the switch to that on taps.
 const ROUND_TRIP_GOAL: f64 = 1.2;
 const BUSYBOX: &str = "/usr/bin/busybox";
 const CLUSTER: &str = "bench-taps";
 const MACHINES: [&str; 2] = ["bench-plug1", "bench-plug2"];
-/// Sent at once, MiB.
+/// The size of one transfer, in MiB.
 const AMOUNT_MIB: u32 = 128;
 const PINGS: u32 = 200;
-/// Takes a connection to its end, and says how many bytes there were.
-const TAKE: &str = "$s = IO::Socket::INET->new(LocalPort => 5001, Listen => 1, ReuseAddr => 1); $c = $s->accept; \
+/// A Perl script that reads one connection to EOF and replies with the byte count.
+const RECEIVE: &str = "$s = IO::Socket::INET->new(LocalPort => 5001, Listen => 1, ReuseAddr => 1); $c = $s->accept; \
     while ($n = sysread($c, $b, 1 << 20)) { $t += $n } print $c $t";
-/// Sends so many MiB there, and prints how many bytes the other end says it has.
-const GIVE: &str = "$s = IO::Socket::INET->new(\"$ARGV[0]:5001\"); $b = \"x\" x (1 << 20); \
+/// A Perl script that sends the given number of MiB and prints the receiver's byte count.
+const SEND: &str = "$s = IO::Socket::INET->new(\"$ARGV[0]:5001\"); $b = \"x\" x (1 << 20); \
     for (1 .. $ARGV[1]) { for ($o = 0; $o < length $b;) { $o += syswrite($s, $b, 1 << 20, $o) } } \
     shutdown($s, 1); $t = <$s>; print $t";
 const MULTICAST: &str = "230.0.0.1:4321";
 
-/// What was measured on one way.
+/// The measurements for one transport.
 #[derive(Debug, Default)]
-struct Way {
+struct Transport {
     seconds: Vec<f64>,
     round_trips_ms: Vec<f64>,
 }
 
-/// Runs a program in the first or second machine.
+/// Runs a shell command in machine 0 or 1.
 type Exec<'a> = &'a dyn Fn(usize, &str) -> Result<String>;
 
-impl Way {
-    /// The second machine has this address.
+impl Transport {
+    /// Measures throughput and latency from machine 0 to machine 1, which has `address`.
     fn measure(&mut self, exec: Exec<'_>, address: &str) -> Result<()> {
-        exec(1, &format!("perl -MIO::Socket::INET -e '{TAKE}' >/dev/null 2>&1 </dev/null & sleep 0.3"))?;
-        let said = exec(
+        exec(1, &format!("perl -MIO::Socket::INET -e '{RECEIVE}' >/dev/null 2>&1 </dev/null & sleep 0.3"))?;
+        let stdout = exec(
             0,
             &format!(
-                "s=$(date +%s%N); perl -MIO::Socket::INET -e '{GIVE}' {address} {AMOUNT_MIB}; echo \" $(( $(date +%s%N) - s ))\""
+                "s=$(date +%s%N); perl -MIO::Socket::INET -e '{SEND}' {address} {AMOUNT_MIB}; echo \" $(( $(date +%s%N) - s ))\""
             ),
         )?;
-        let (got, took) = said.trim().split_once(' ').context("the machine printed no numbers")?;
-        ensure!(got == (u64::from(AMOUNT_MIB) << 20).to_string(), "{got} bytes have arrived");
+        let (got, took) = stdout.trim().split_once(' ').context("cannot parse the transfer result")?;
+        ensure!(
+            got == (u64::from(AMOUNT_MIB) << 20).to_string(),
+            "the transfer is incomplete: {got} bytes arrived"
+        );
         self.seconds.push(took.parse::<f64>()? / 1e9);
-        let said = exec(0, &format!("/root/busybox ping -A -c {PINGS} -q {address}"))?;
+        let stdout = exec(0, &format!("/root/busybox ping -A -c {PINGS} -q {address}"))?;
         // round-trip min/avg/max = 0.4/0.5/1.9 ms
         let average =
-            said.rsplit_once('=').and_then(|(_, numbers)| numbers.trim().split('/').nth(1)?.parse().ok());
-        self.round_trips_ms.push(average.with_context(|| format!("ping said: {said}"))?);
+            stdout.rsplit_once('=').and_then(|(_, numbers)| numbers.trim().split('/').nth(1)?.parse().ok());
+        self.round_trips_ms
+            .push(average.with_context(|| format!("cannot parse the output of ping: {stdout}"))?);
         Ok(())
     }
 
@@ -78,7 +82,8 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         needs_program(program)?;
     }
     bench.image("base")?;
-    let (mut taps, mut switch, mut multicast) = (Way::default(), Way::default(), Way::default());
+    let (mut taps, mut switch, mut multicast) =
+        (Transport::default(), Transport::default(), Transport::default());
     let cluster = bench
         .cluster(CLUSTER, "image: base\nnodes: 2\nengine: none\nmachine: { backend: qemu, cpus: 1 }\n")?;
     cluster.up()?;
@@ -92,10 +97,10 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let found = on_taps(1, "ip -4 -o addr show scope global")?;
     let address =
         found.split_whitespace().find_map(|word| word.split_once('/')).context("node2 has no address")?.0;
-    let plugs = Plugs::new(bench)?;
-    let in_machine = |machine: usize, script: &str| plugs.exec(machine, script);
-    plugs.plug(false)?;
-    plugs.plug(true)?;
+    let pair = SwitchedPair::new(bench)?;
+    let in_machine = |machine: usize, script: &str| pair.exec(machine, script);
+    pair.plug(false)?;
+    pair.plug(true)?;
     for _ in 0..bench.runs {
         taps.measure(&on_taps, address)?;
         switch.measure(&in_machine, "10.77.0.2")?;
@@ -118,14 +123,14 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     ])
 }
 
-/// Two machines, and a switch. All end with this.
-struct Plugs<'a> {
+/// Two machines connected to a switch. All three are stopped when this is dropped.
+struct SwitchedPair<'a> {
     bench: &'a Bench,
     dir: tempfile::TempDir,
     switch: Child,
 }
 
-impl<'a> Plugs<'a> {
+impl<'a> SwitchedPair<'a> {
     fn new(bench: &'a Bench) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let socket = dir.path().join("switch");
@@ -135,22 +140,22 @@ impl<'a> Plugs<'a> {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        let plugs = Self { bench, dir, switch };
+        let pair = Self { bench, dir, switch };
         for machine in MACHINES {
             let _ = output(&mut bench.stead(["machine", "rm", "--force", machine]));
             let nic = format!("switch:{}", socket.display());
             output(&mut bench.stead(["machine", "run", "-d", "base", "--nic", &nic, "--name", machine]))?;
             output(bench.stead(["machine", "cp", BUSYBOX]).arg(format!("{machine}:/root/")))?;
         }
-        ensure!(socket.exists(), "the switch does not start");
-        Ok(plugs)
+        ensure!(socket.exists(), "the switch failed to start");
+        Ok(pair)
     }
 
     fn exec(&self, machine: usize, script: &str) -> Result<String> {
         output(&mut self.bench.stead(["machine", "exec", MACHINES[machine], "--", "sh", "-c", script]))
     }
 
-    /// Gives both an address on the switch, or an interface on multicast sockets with one.
+    /// Assigns addresses to both machines, either on the switch or on a newly hotplugged multicast interface.
     fn plug(&self, is_multicast: bool) -> Result<()> {
         for (at, machine) in MACHINES.into_iter().enumerate() {
             if !is_multicast {
@@ -163,43 +168,49 @@ impl<'a> Plugs<'a> {
             let before = links()?;
             self.plug_multicast(machine, at)?;
             self.exec(at, "sleep 1")?;
-            let new = links()?.into_iter().find(|link| !before.contains(link)).context("no new interface")?;
+            let new = links()?
+                .into_iter()
+                .find(|link| !before.contains(link))
+                .context("the hotplugged interface did not appear")?;
             self.exec(at, &format!("ip addr add 10.78.0.{}/24 dev {new} && ip link set {new} up", at + 1))?;
         }
         Ok(())
     }
 
-    /// Stead has no such interfaces: QEMU is told itself.
+    /// Hotplugs a multicast interface directly through QMP, because Stead does not support this type.
     fn plug_multicast(&self, machine: &str, at: usize) -> Result<()> {
         let shown: Value =
             serde_json::from_str(&output(&mut self.bench.stead(["machine", "inspect", machine]))?)?;
         let dir = shown["directory"].as_str().context("the machine has no directory")?;
-        // Its path may be too long for a socket.
+        // Connect through a short symlink, because the real path may exceed the socket path limit.
         let short = self.dir.path().join(format!("m{at}"));
         std::os::unix::fs::symlink(dir, &short)?;
-        let socket =
-            UnixStream::connect(Path::new(&short).join("control.sock")).context("cannot speak to QEMU")?;
+        let socket = UnixStream::connect(Path::new(&short).join("control.sock"))
+            .context("cannot connect to QEMU's control socket")?;
         let mut lines = BufReader::new(socket.try_clone()?).lines();
-        let mut tell = |command: &str, arguments: Value| -> Result<()> {
+        let mut execute = |command: &str, arguments: Value| -> Result<()> {
             writeln!(&socket, "{}", json!({ "execute": command, "arguments": arguments }))?;
             for line in lines.by_ref() {
                 let line: Value = serde_json::from_str(&line?)?;
-                ensure!(line.get("error").is_none(), "QEMU refused {command}: {line}");
+                ensure!(line.get("error").is_none(), "QEMU rejected {command}: {line}");
                 if line.get("return").is_some() {
                     return Ok(());
                 }
             }
-            anyhow::bail!("QEMU has hung up")
+            anyhow::bail!("QEMU closed the connection")
         };
-        tell("qmp_capabilities", json!({}))?;
+        execute("qmp_capabilities", json!({}))?;
         let netdev = json!({ "type": "socket", "id": "cast", "mcast": MULTICAST, "localaddr": "127.0.0.1" });
-        tell("netdev_add", netdev)?;
+        execute("netdev_add", netdev)?;
         let mac = format!("02:00:00:00:78:0{}", at + 1);
-        tell("device_add", json!({ "driver": "virtio-net-pci", "netdev": "cast", "mac": mac, "romfile": "" }))
+        execute(
+            "device_add",
+            json!({ "driver": "virtio-net-pci", "netdev": "cast", "mac": mac, "romfile": "" }),
+        )
     }
 }
 
-impl Drop for Plugs<'_> {
+impl Drop for SwitchedPair<'_> {
     fn drop(&mut self) {
         for machine in MACHINES {
             let _ = output(&mut self.bench.stead(["machine", "rm", "--force", machine]));

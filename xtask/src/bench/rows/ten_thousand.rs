@@ -1,5 +1,5 @@
-//! Ten thousand machines without any engine: where they would run on a cluster of 500 members, and the plans that start them. They are ten
-//! clusters, each as large as one may be.
+//! Measures placing 10,000 machines on 500 members and planning their startup, without an engine. The machines form ten
+//! clusters of the maximum size.
 
 use crate::{
     bench::{Bench, measure::seconds, row::Row},
@@ -15,28 +15,28 @@ const MEMBERS: usize = 500;
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let (snapshot, machines) = workloads::tenants(MEMBERS, CLUSTERS, MAX_NODES as usize);
-    // From here on.
-    fs::write("/proc/self/clear_refs", "5").context("cannot reset the peak of memory")?;
+    // Reset this process's peak RSS, so that it excludes the setup.
+    fs::write("/proc/self/clear_refs", "5").context("cannot reset the peak RSS")?;
     let mut placed = 0;
     let placing = seconds(|| {
         placed = stead_placement::place(&snapshot, &Policy::default(), &machines)?.placed.len();
         Ok(())
     })?;
-    ensure!(placed == machines.len(), "only {placed} machines have a member");
-    let memory = peak_mib(std::process::id()).context("this process has no peak of memory")?;
+    ensure!(placed == machines.len(), "only {placed} machines were placed");
+    let memory = peak_mib(std::process::id()).context("cannot read this process's peak RSS")?;
 
     bench.image("base")?;
     let file = format!(
         "image: base\nnodes: {MAX_NODES}\nmachine: {{backend: namespace}}\nnetworks: [{{name: lan, ipv4: 10.88.0.0/16}}]\n"
     );
     let cluster = bench.cluster("bench-plans", &file)?;
-    let mut most = 0.0_f64;
+    let mut peak = 0.0_f64;
     let planning = seconds(|| {
         for _ in 0..CLUSTERS {
             let mut up = bench.stead(["up", "--dry-run"]);
             let mut child = up.arg(cluster.dir().join("cluster.yaml")).stdout(Stdio::null()).spawn()?;
             while child.try_wait()?.is_none() {
-                most = most.max(peak_mib(child.id()).unwrap_or(0.0));
+                peak = peak.max(peak_mib(child.id()).unwrap_or(0.0));
                 thread::sleep(Duration::from_millis(2));
             }
             ensure!(child.wait()?.success(), "stead up --dry-run failed");
@@ -45,13 +45,13 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     })?;
     Ok(vec![
         Row::without_goal(format!("{placed} machines placed on {MEMBERS} members"), "s", placing),
-        Row::without_goal("memory for that", "MiB", memory),
-        Row::without_goal(format!("plans of their {CLUSTERS} clusters, one after the other"), "s", planning),
-        Row::without_goal("memory for one", "MiB", most),
+        Row::without_goal("peak memory of the placement", "MiB", memory),
+        Row::without_goal(format!("plans of their {CLUSTERS} clusters, sequentially"), "s", planning),
+        Row::without_goal("peak memory of one plan", "MiB", peak),
     ])
 }
 
-/// The most resident memory that a process has had.
+/// Returns a process's peak resident memory.
 fn peak_mib(pid: u32) -> Option<f64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let kib = status

@@ -1,16 +1,18 @@
-//! A thousand nodes of the smallest image in namespaces: what each costs, and how long `status` and `down` of them take.
-//! Processor time and memory are the whole host's, so that the kernel's part counts; nothing else may run.
+//! Benchmarks 1,000 namespace nodes with the smallest image: the cost per node, and the duration of `status` and
+//! `down`.
+//!
+//! CPU time and memory are measured host-wide to include the kernel's share, so the host must be otherwise idle.
 
 use crate::bench::{Bench, measure::seconds, row::Row};
 use anyhow::{Context, Result};
 use std::fs;
 
 const NODES: usize = 1000;
-/// Processor time of the whole `up` for each node, in milliseconds.
+/// The goal for the CPU time of `up` per node, in milliseconds.
 const CPU_GOAL_MS: f64 = 8.0;
-/// Memory of each node, in MiB.
+/// The goal for the memory per node, in MiB.
 const MEMORY_GOAL_MIB: f64 = 2.0;
-/// Limits on `status` and `down` of all, in seconds.
+/// The goals for `status` and `down` of the entire cluster, in seconds.
 const STATUS_GOAL_S: f64 = 1.0;
 const DOWN_GOAL_S: f64 = 5.0;
 
@@ -18,7 +20,7 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let file = format!("image: base\nnodes: {NODES}\nmachine: {{ backend: namespace }}\nengine: none\n");
     let cluster = bench.cluster("bench-thousand", &file)?;
     bench.image("base")?;
-    // Once: it takes so long that chance matters little.
+    // A single run is enough, because it takes long enough to average out noise.
     let (busy, available) = (busy_ms()?, available_mib()?);
     let up = cluster.up()?;
     let (cpu, memory) = (busy_ms()? - busy, available - available_mib()?);
@@ -27,16 +29,16 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     let down = cluster.down()?;
     let each = NODES as f64;
     Ok(vec![
-        Row::without_goal(format!("{NODES} base nodes up and answering"), "s", up),
-        Row::limited("processor time for each", "ms", cpu / each, CPU_GOAL_MS),
-        Row::limited("memory of each", "MiB", memory / each, MEMORY_GOAL_MIB),
+        Row::without_goal(format!("{NODES} base nodes up and ready"), "s", up),
+        Row::limited("CPU time per node", "ms", cpu / each, CPU_GOAL_MS),
+        Row::limited("memory per node", "MiB", memory / each, MEMORY_GOAL_MIB),
         Row::limited("status of all", "s", status, STATUS_GOAL_S),
         Row::limited("down of all", "s", down, DOWN_GOAL_S),
     ])
 }
 
-/// Processor time that was used since the host's start, in milliseconds: all of the first line of /proc/stat but idling and
-/// waiting for disks, in hundredths of a second (proc_stat(5)).
+/// Returns the host's CPU time since boot in milliseconds, excluding idle and iowait. /proc/stat counts in hundredths
+/// of a second (proc_stat(5)).
 fn busy_ms() -> Result<f64> {
     let stat = fs::read_to_string("/proc/stat").context("cannot read /proc/stat")?;
     let line = stat.lines().next().unwrap_or_default();

@@ -1,5 +1,7 @@
-//! One file of an overlay changes, until three nodes are up with it. Against xcluster's way, restated: the overlay is packed, put on a CD,
-//! and all machines boot again, with busybox as their init, which unpacks it.
+//! Measures the time from changing an overlay file until three nodes are running with it.
+//!
+//! The baseline reimplements xcluster's method: pack the overlay, put it on a CD, and reboot all machines into a
+//! busybox init that unpacks it.
 
 use super::{
     cpio,
@@ -14,7 +16,7 @@ use crate::bench::{
 use anyhow::{Context, Result, anyhow, ensure};
 use std::{fs, path::Path, process::Command, thread};
 
-/// Five times as fast.
+/// Stead must be at least five times as fast.
 const GOAL: f64 = 0.2;
 const NAME: &str = "bench-turn";
 const NODES: usize = 3;
@@ -27,15 +29,16 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
     bench.image("base")?;
     let file =
         |machine: &str| format!("image: base\nnodes: {NODES}\nmachine: {machine}\noverlays: [overlay]\n");
-    let ours = |machine: &str| {
+    let with_stead = |machine: &str| {
         let cluster = bench.cluster(NAME, &file(machine))?;
         turn(bench, &cluster, 0)?;
         let times = (1..=bench.slow_runs()).map(|version| turn(bench, &cluster, version));
         anyhow::Ok(median(times.collect::<Result<_>>()?))
     };
-    let (in_namespaces, as_forks) = (ours("{backend: namespace}")?, ours("{backend: qemu, fork: true}")?);
+    let (in_namespaces, as_forks) =
+        (with_stead("{backend: namespace}")?, with_stead("{backend: qemu, fork: true}")?);
 
-    // Its machines are like ours.
+    // Give the baseline the same QEMU options as a Stead machine.
     let cluster = bench.cluster(NAME, "image: base\nnodes: 1\nmachine: {backend: qemu, memory: 256MiB}\n")?;
     cluster.up()?;
     let qemu = Qemu::running(NAME, Path::new(""))?;
@@ -45,15 +48,15 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         artifacts.iter().find(|(name, _)| name == what).with_context(|| format!("base has no {what}"))
     };
     let (kernel, initrd) = (&artifact("vmlinux")?.1, cluster.dir().join("initrd"));
-    fs::write(&initrd, their_initrd(&artifact("layer kernel")?.1, cluster.dir())?)?;
-    let theirs = |version| {
+    fs::write(&initrd, xcluster_initrd(&artifact("layer kernel")?.1, cluster.dir())?)?;
+    let baseline = |version| {
         change(cluster.dir(), version)?;
-        seconds(|| their_turn(&qemu, kernel, &initrd, cluster.dir()))
+        seconds(|| xcluster_turn(&qemu, kernel, &initrd, cluster.dir()))
     };
-    let theirs = median((1..=bench.slow_runs()).map(theirs).collect::<Result<_>>()?);
+    let baseline = median((1..=bench.slow_runs()).map(baseline).collect::<Result<_>>()?);
     Ok(vec![
-        Row::against("overlay changed, 3 nodes up again", "s", in_namespaces, theirs, GOAL),
-        Row::beside("the same with forks in QEMU", "s", as_forks, theirs),
+        Row::against("overlay changed, 3 nodes up again", "s", in_namespaces, baseline, GOAL),
+        Row::compared("overlay changed, 3 QEMU forks up again", "s", as_forks, baseline),
     ])
 }
 
@@ -66,13 +69,16 @@ fn change(dir: &Path, version: usize) -> Result<()> {
 fn turn(bench: &Bench, cluster: &Cluster<'_>, version: usize) -> Result<f64> {
     change(cluster.dir(), version)?;
     let took = cluster.up()?;
-    let said = output(&mut bench.stead(["exec", NAME, "--all", "--", "cat", &format!("/{FILE}")]))?;
-    ensure!(said.matches(&format!("{READY} {version}")).count() == NODES, "the nodes have: {said}");
+    let stdout = output(&mut bench.stead(["exec", NAME, "--all", "--", "cat", &format!("/{FILE}")]))?;
+    ensure!(
+        stdout.matches(&format!("{READY} {version}")).count() == NODES,
+        "not all nodes have the new overlay: {stdout}"
+    );
     Ok(took)
 }
 
-/// A machine is up when it has printed the overlay's file.
-fn their_turn(qemu: &Qemu, kernel: &Path, initrd: &Path, dir: &Path) -> Result<()> {
+/// Runs one iteration of xcluster's method. A machine counts as up once it has printed the overlay file.
+fn xcluster_turn(qemu: &Qemu, kernel: &Path, initrd: &Path, dir: &Path) -> Result<()> {
     output(Command::new("tar").args(["-cf", "overlay.tar", "-C", "overlay", "."]).current_dir(dir))?;
     output(
         Command::new("xorriso")
@@ -92,16 +98,16 @@ fn their_turn(qemu: &Qemu, kernel: &Path, initrd: &Path, dir: &Path) -> Result<(
     })
 }
 
-fn their_initrd(modules: &Path, dir: &Path) -> Result<Vec<u8>> {
+fn xcluster_initrd(modules: &Path, dir: &Path) -> Result<Vec<u8>> {
     let tree = dir.join("modules");
     output(Command::new("unsquashfs").args(["-quiet", "-no-progress", "-dest"]).arg(&tree).arg(modules))?;
     let mut archive = cpio::Archive::default();
-    for folder in ["bin", "dev", "cd"] {
-        archive.directory(folder);
+    for directory in ["bin", "dev", "cd"] {
+        archive.directory(directory);
     }
     let mut init =
         "#!/bin/busybox sh\n/bin/busybox --install -s /bin\nmount -t devtmpfs dev /dev\n".to_owned();
-    // What the kernel has built in is not found.
+    // A driver that is built into the kernel has no module file, so skip it.
     for name in ["virtio_blk", "cdrom", "isofs"] {
         let found = output(Command::new("find").arg(&tree).args(["-name", &format!("{name}.ko*")]))?;
         if let Some(file) = found.lines().next() {

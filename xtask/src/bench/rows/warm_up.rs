@@ -1,18 +1,18 @@
-//! `up` of three namespace nodes with Incus, against a script that starts the same daemons in bare namespaces and joins
-//! them by hand.
+//! Compares `up` of three Incus namespace nodes with a script that starts the same daemons in plain namespaces and
+//! joins them.
 
 use crate::bench::{
     Bench,
-    measure::{in_turns, output},
+    measure::{interleaved, output},
     row::Row,
     stead::needs_root,
 };
 use anyhow::{Context, Result};
 use std::{path::Path, process::Command};
 
-/// Limit on the ratio of `up` to the floor, which is the daemons' own work without needless waiting.
+/// The maximum ratio of `up` to the floor, which is the daemons' own work without any unnecessary waiting.
 const GOAL: f64 = 0.75;
-// No disks: the floor has its storage in a directory too.
+// The nodes have no disks, because the floor script also uses directory storage.
 const CLUSTER: &str = "image: incus-node\nnodes: 3\nmachine: { backend: namespace }\nengine: incus\n";
 
 pub fn run(bench: &Bench) -> Result<Vec<Row>> {
@@ -26,14 +26,15 @@ pub fn run(bench: &Bench) -> Result<Vec<Row>> {
         Ok(took)
     };
     let floor = || floor(bench, None);
-    // One run to fill the page cache.
+    // Run both once to warm the page cache.
     floor()?;
     measured()?;
-    let (measured, floor) = in_turns(bench.runs, measured, floor)?;
+    let (measured, floor) = interleaved(bench.runs, measured, floor)?;
     Ok(vec![Row::against("warm up, 3 Incus nodes", "s", measured, floor, GOAL)])
 }
 
-/// Runs the floor's script. With a directory for the daemons' state, the seconds are those of restarting them.
+/// Runs the floor script and returns its seconds. If a `state` directory is given, it measures restarting the daemons
+/// instead.
 pub(super) fn floor(bench: &Bench, state: Option<&Path>) -> Result<f64> {
     let script = bench.root.join("bench/floor-incus.sh");
     let mut command = Command::new(bench.root.join("bench/in-image.sh"));
@@ -41,7 +42,9 @@ pub(super) fn floor(bench: &Bench, state: Option<&Path>) -> Result<f64> {
     if let Some(state) = state {
         command.env("STATE", state);
     }
-    let said = output(&mut command)?;
-    let last = said.lines().last().unwrap_or_default();
-    last.trim().parse().with_context(|| format!("{} said {last:?}, no seconds", script.display()))
+    let stdout = output(&mut command)?;
+    let last = stdout.lines().last().unwrap_or_default();
+    last.trim()
+        .parse()
+        .with_context(|| format!("{} printed {last:?} instead of a number of seconds", script.display()))
 }
