@@ -259,8 +259,8 @@ impl Layout {
             .map(|(file, probe)| (PathBuf::from(file), probe))
             .into(),
             Self::Grouped => {
-                let ours = Probe::ALL.into_iter();
-                ours.map(|(_, dir, name)| (Path::new(dir).join(format!("stead-{name}.sh")), name)).collect()
+                let probes = Probe::ALL.into_iter();
+                probes.map(|(_, dir, name)| (Path::new(dir).join(format!("stead-{name}.sh")), name)).collect()
             }
         }
     }

@@ -579,10 +579,11 @@ mod tests {
     #[test]
     fn docs_explain_how_to_add_a_script() {
         let page = include_str!("../../../../docs/extending.md");
-        let (_, part) =
-            page.split_once("\n## A script\n").expect("docs/extending.md must have a section on scripts");
+        let (_, part) = page
+            .split_once("\n## An OpenNebula script\n")
+            .expect("docs/extending.md must have a section on scripts");
         let part = part.split("\n## ").next().unwrap_or_default();
-        for place in ["crates/stead-one/src/scripts/", "SCRIPTS", "CALLS", "Work"] {
+        for place in ["crates/stead-one/src/scripts/", "SCRIPTS", "CALLS", "Action"] {
             assert!(part.contains(place), "docs/extending.md does not mention {place}");
         }
     }

@@ -108,10 +108,10 @@ pub(super) fn run_on_peer(
     if output.status.success() {
         return Ok(PeerOutcome::Succeeded);
     }
-    let said = failure_message(&String::from_utf8_lossy(&output.stderr));
+    let reason = failure_message(&String::from_utf8_lossy(&output.stderr));
     Ok(match output.status.code() {
-        Some(SSH_FAILED) => PeerOutcome::Unreachable(said),
-        _ => PeerOutcome::Failed(said),
+        Some(SSH_FAILED) => PeerOutcome::Unreachable(reason),
+        _ => PeerOutcome::Failed(reason),
     })
 }
 
@@ -202,12 +202,14 @@ impl Job<'_, '_> {
     ) -> Result<(), ScriptError> {
         match self.request_release(host, ANY_MEMBER, vm)? {
             PeerOutcome::Succeeded => Ok(()),
-            PeerOutcome::Unreachable(said) | PeerOutcome::Failed(said) => Err(ScriptError::MaybeMigrated {
-                name: self.name.clone(),
-                host: host.to_string(),
-                reason: said,
-                checkpoint: checkpoint.to_owned(),
-            }),
+            PeerOutcome::Unreachable(reason) | PeerOutcome::Failed(reason) => {
+                Err(ScriptError::MaybeMigrated {
+                    name: self.name.clone(),
+                    host: host.to_string(),
+                    reason,
+                    checkpoint: checkpoint.to_owned(),
+                })
+            }
         }
     }
 
@@ -216,20 +218,21 @@ impl Job<'_, '_> {
     pub(super) async fn release_on_member(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
         self.log
             .info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
-        let mut said = String::new();
+        let mut last_error = String::new();
         for host in self.engine.member_hosts(member).await? {
             // A member name need not be a valid host name. If it is not, try the member's address next.
             let Ok(host) = host.parse::<HostName>() else { continue };
             match self.request_release(&host, member, vm)? {
                 PeerOutcome::Succeeded if self.find().await?.is_none() => return Ok(()),
                 PeerOutcome::Succeeded => {
-                    said = format!("release succeeded on {host}, but the instance still exists in the engine")
+                    last_error =
+                        format!("release succeeded on {host}, but the instance still exists in the engine")
                 }
-                PeerOutcome::Failed(why) => {
-                    said = why;
+                PeerOutcome::Failed(reason) => {
+                    last_error = reason;
                     break;
                 }
-                PeerOutcome::Unreachable(why) => said = why,
+                PeerOutcome::Unreachable(reason) => last_error = reason,
             }
         }
         let script = self.context.remotes().join("vmm").join(self.context.driver().name()).join("release");
@@ -238,7 +241,7 @@ impl Job<'_, '_> {
         Err(ScriptError::NotReleased {
             name: self.name.clone(),
             member: member.to_owned(),
-            reason: said,
+            reason: last_error,
             command,
         })
     }

@@ -61,8 +61,8 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
     let p = state.p;
     let mut cheapest: Vec<u32> = waiting.collect();
     cheapest.sort_by_key(|i| (p.cost[*i as usize], *i));
-    let wanted: std::collections::BTreeSet<u32> = cheapest.iter().map(|i| goal[*i as usize]).collect();
-    cheapest.into_iter().filter(|i| wanted.contains(&state.at[*i as usize])).find_map(|i| {
+    let targets: std::collections::BTreeSet<u32> = cheapest.iter().map(|i| goal[*i as usize]).collect();
+    cheapest.into_iter().filter(|i| targets.contains(&state.at[*i as usize])).find_map(|i| {
         let class = &p.classes[p.class[i as usize] as usize];
         let third = class
             .eligible
@@ -71,7 +71,7 @@ fn detour(state: &State<'_>, goal: &[u32], waiting: impl Iterator<Item = u32>) -
             // Prefer a member that no other instance is waiting for.
             .filter(|m| *m != goal[i as usize] && state.can_move(i, *m))
             .min_by_key(|m| {
-                (wanted.contains(m), crate::model::state::sort_key(state.excess[*m as usize]), *m)
+                (targets.contains(m), crate::model::state::sort_key(state.excess[*m as usize]), *m)
             })?;
         Some((i, third))
     })
