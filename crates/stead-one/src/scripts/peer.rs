@@ -37,9 +37,7 @@ pub(super) fn shell_safe_path(path: &Path) -> Result<String, ScriptError> {
     if text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-".contains(&b)) {
         Ok(text)
     } else {
-        Err(ScriptError::Refused(format!(
-            "cannot pass path {text:?} to another host: it may contain only letters, digits and the characters ./_-"
-        )))
+        Err(ScriptError::UnsafePath(text))
     }
 }
 
@@ -95,6 +93,7 @@ pub(super) fn run_on_peer(
     if let Some(agent) = &context.ssh_agent {
         command.env("SSH_AUTH_SOCK", agent);
     }
+    tracing::debug!("running {}", line.join(" "));
     let mut child = command
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -109,10 +108,10 @@ pub(super) fn run_on_peer(
     if output.status.success() {
         return Ok(PeerOutcome::Succeeded);
     }
-    let said = failure_message(&String::from_utf8_lossy(&output.stderr));
+    let reason = failure_message(&String::from_utf8_lossy(&output.stderr));
     Ok(match output.status.code() {
-        Some(SSH_FAILED) => PeerOutcome::Unreachable(said),
-        _ => PeerOutcome::Failed(said),
+        Some(SSH_FAILED) => PeerOutcome::Unreachable(reason),
+        _ => PeerOutcome::Failed(reason),
     })
 }
 
@@ -166,7 +165,7 @@ impl Job<'_, '_> {
         self.check_deployable(vm, document).await?;
         let missing = |bridge: &&String| !self.context.sys.join("class/net").join(bridge).exists();
         match vm.nics.iter().filter_map(|n| n.bridge.as_ref()).find(missing) {
-            Some(bridge) => Err(ScriptError::Refused(format!("bridge {bridge} not found on this host"))),
+            Some(bridge) => Err(ScriptError::NoBridge(bridge.clone())),
             None => Ok(()),
         }
     }
@@ -174,10 +173,10 @@ impl Job<'_, '_> {
     async fn release(&mut self, member: &str) -> Result<(), ScriptError> {
         let own = self.engine.member.as_deref();
         if member != ANY_MEMBER && own != Some(member) {
-            return Err(ScriptError::Refused(format!(
-                "expected to reach cluster member {member:.80}, but this host is {}",
-                own.map_or_else(|| "not in a cluster".to_owned(), |own| format!("member {own}")),
-            )));
+            return Err(ScriptError::WrongMember {
+                expected: member.to_owned(),
+                actual: own.map(str::to_owned),
+            });
         }
         if let Some(instance) = self.find().await? {
             return self.remove_stale(&instance).await;
@@ -203,12 +202,14 @@ impl Job<'_, '_> {
     ) -> Result<(), ScriptError> {
         match self.request_release(host, ANY_MEMBER, vm)? {
             PeerOutcome::Succeeded => Ok(()),
-            PeerOutcome::Unreachable(said) | PeerOutcome::Failed(said) => Err(ScriptError::MaybeMigrated {
-                name: self.name.clone(),
-                host: host.to_string(),
-                reason: said,
-                checkpoint: checkpoint.to_owned(),
-            }),
+            PeerOutcome::Unreachable(reason) | PeerOutcome::Failed(reason) => {
+                Err(ScriptError::MaybeMigrated {
+                    name: self.name.clone(),
+                    host: host.to_string(),
+                    reason,
+                    checkpoint: checkpoint.to_owned(),
+                })
+            }
         }
     }
 
@@ -217,20 +218,21 @@ impl Job<'_, '_> {
     pub(super) async fn release_on_member(&mut self, vm: VmId, member: &str) -> Result<(), ScriptError> {
         self.log
             .info(format_args!("instance {} is stopped on member {member}; releasing it there", self.name));
-        let mut said = String::new();
+        let mut last_error = String::new();
         for host in self.engine.member_hosts(member).await? {
             // A member name need not be a valid host name. If it is not, try the member's address next.
             let Ok(host) = host.parse::<HostName>() else { continue };
             match self.request_release(&host, member, vm)? {
                 PeerOutcome::Succeeded if self.find().await?.is_none() => return Ok(()),
                 PeerOutcome::Succeeded => {
-                    said = format!("release succeeded on {host}, but the instance still exists in the engine")
+                    last_error =
+                        format!("release succeeded on {host}, but the instance still exists in the engine")
                 }
-                PeerOutcome::Failed(why) => {
-                    said = why;
+                PeerOutcome::Failed(reason) => {
+                    last_error = reason;
                     break;
                 }
-                PeerOutcome::Unreachable(why) => said = why,
+                PeerOutcome::Unreachable(reason) => last_error = reason,
             }
         }
         let script = self.context.remotes().join("vmm").join(self.context.driver().name()).join("release");
@@ -239,7 +241,7 @@ impl Job<'_, '_> {
         Err(ScriptError::NotReleased {
             name: self.name.clone(),
             member: member.to_owned(),
-            reason: said,
+            reason: last_error,
             command,
         })
     }
