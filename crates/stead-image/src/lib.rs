@@ -5,14 +5,26 @@
 //!
 //! Every file tree (a Debian bootstrap, a tar, OCI layers, a directory or a script's output) is streamed into
 //! mksquashfs as validated entries. Untrusted archives are never unpacked on the build host.
+//!
+//! The modules form layers, and each uses only those below it:
+//!
+//! | modules | job |
+//! |---|---|
+//! | `build`, `boot_media` | plan and run a recipe; write a disk, an ISO or network boot files |
+//! | `kernel`, `overlay` | kernels, their configuration and the initrd; overlays and their scripts |
+//! | `debian`, `oci`, `programs`, `layer` | sources of files, and packing them into a layer |
+//! | `archive`, `secrets` | tar, cpio, squashfs and merging; private keys and host identities |
+//! | `store` | blobs, image names and the step cache |
+//! | `error`, `digest`, `tools` | errors, hashes and external programs |
 
 pub mod archive;
 pub mod boot_media;
 pub mod build;
-pub mod debian;
+mod debian;
 pub mod digest;
-pub mod error;
+mod error;
 pub mod kernel;
+mod layer;
 pub mod oci;
 pub mod overlay;
 pub mod programs;
@@ -20,14 +32,23 @@ pub mod secrets;
 pub mod store;
 #[cfg(test)]
 mod testing;
-pub mod tools;
+mod tools;
 
 pub use build::{
     BuildOutcome, build,
-    plan::{BuildPlan, BuildRequest, PlanStep, plan},
+    plan::{BuildPlan, BuildRequest, plan},
 };
-pub use error::{ImageError, Result};
+pub use error::{ImageError, MissingTool, RejectedOption, Result};
 pub use store::{
     GcReport, ImageSummary, Store, VerifyReport,
-    steps::{Progress, StepReport},
+    steps::{PlanStep, Progress, StepReport},
 };
+
+/// Returns the Debian name of the host's architecture. Images are always built for the host.
+pub fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}

@@ -2,7 +2,7 @@
 
 pub mod compression;
 pub mod cpio;
-pub mod directory;
+pub(crate) mod directory;
 pub mod merge;
-pub mod squashfs;
+pub(crate) mod squashfs;
 pub mod tarball;

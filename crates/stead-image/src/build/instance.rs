@@ -7,8 +7,7 @@ use crate::{
         tarball::{Entry, Kind, Writer},
     },
     error::{IoContext, Result},
-    overlay,
-    overlay::LayerParts,
+    layer::{self, LayerParts},
     programs,
     programs::ProgramParts,
     store::{Scratch, Store},
@@ -111,7 +110,7 @@ pub(crate) fn pack(
     let merged = Merged::new(sources)?;
     crate::store::space::check(store.dir(), merged.summary().bytes)?;
     let LayerParts { artifact: rootfs, mut warnings } =
-        overlay::pack(store, scratch, "rootfs", &merged, sources)?;
+        layer::pack(store, scratch, "rootfs", &merged, sources)?;
     warnings.extend(programs::missing_interpreters(&recipe.programs, programs, |path| Ok(merged.has(path)))?);
     let unified = if unified {
         let path = scratch.path("unified.tar.gz");

@@ -1,13 +1,14 @@
 //! Runs an image build. Each step is taken from the cache or executed, and the manifest is published last.
 
-pub mod container;
-pub(crate) mod embedded;
-pub mod files;
+mod container;
+mod embedded;
+mod files;
 pub mod images;
-pub mod instance;
-pub mod plan;
+mod instance;
+pub(crate) mod plan;
 
 use crate::{
+    architecture,
     archive::{
         merge::{Merged, Source},
         squashfs,
@@ -16,15 +17,14 @@ use crate::{
     build::{
         container::ContainerParts,
         instance::InstanceParts,
-        plan::{BaseParts, BuildRequest, Job, architecture, existing},
+        plan::{BaseParts, BuildRequest, Job, existing},
     },
     debian,
     error::{ImageError, IoContext, Result},
     kernel,
     kernel::{KernelParts, initrd},
-    oci, overlay,
-    overlay::LayerParts,
-    programs,
+    layer::{self, LayerParts},
+    oci, overlay, programs,
     programs::ProgramParts,
     secrets,
     store::{
@@ -301,13 +301,13 @@ impl Builder<'_> {
 
     fn programs_layer(&self, parts: &[ProgramParts]) -> Result<Option<(Artifact, Digest)>> {
         let Some(key) = self.job.programs_key() else { return Ok(None) };
-        let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
-        let packed = self.steps.step("programs", "all programs", &key, false, blobs, |scratch| {
-            let sources = [programs::tree(self.store, &self.job.recipe.programs, parts)?];
-            let merged = Merged::new(&sources)?;
-            space::check(self.store.dir(), merged.summary().bytes)?;
-            overlay::pack(self.store, scratch, "programs", &merged, &sources)
-        })?;
+        let packed =
+            self.steps.step("programs", "all programs", &key, false, LayerParts::blobs, |scratch| {
+                let sources = [programs::tree(self.store, &self.job.recipe.programs, parts)?];
+                let merged = Merged::new(&sources)?;
+                space::check(self.store.dir(), merged.summary().bytes)?;
+                layer::pack(self.store, scratch, "programs", &merged, &sources)
+            })?;
         self.steps.warn(&packed.warnings);
         Ok(Some((packed.artifact, key)))
     }
@@ -339,12 +339,12 @@ impl Builder<'_> {
 
     fn files_layer(&self, base: &BaseParts) -> Result<(Artifact, Digest)> {
         let key = self.job.files_layer_key(Some(base)).expect("the base has been built");
-        let blobs = |parts: &LayerParts| vec![parts.artifact.digest.clone()];
-        let parts = self.steps.step("files", "the recipe's files", &key, false, blobs, |scratch| {
-            let recipe = secrets::with_steps(&self.job.recipe, &base.left_out);
-            let sources = [files::tree(&recipe, &self.job.dir)?];
-            overlay::pack(self.store, scratch, "files", &Merged::new(&sources)?, &sources)
-        })?;
+        let parts =
+            self.steps.step("files", "the recipe's files", &key, false, LayerParts::blobs, |scratch| {
+                let recipe = secrets::with_steps(&self.job.recipe, &base.left_out);
+                let sources = [files::tree(&recipe, &self.job.dir)?];
+                layer::pack(self.store, scratch, "files", &Merged::new(&sources)?, &sources)
+            })?;
         self.steps.warn(&parts.warnings);
         Ok((parts.artifact, key))
     }
@@ -528,7 +528,16 @@ impl Builder<'_> {
         let parts: ContainerParts =
             self.steps.step("rootfs", "OCI layout", &key, false, ContainerParts::blobs, |scratch| {
                 let sources = self.sources(&base, &programs, scratch)?;
-                container::pack(self.store, scratch, job, &sources, &programs)
+                let embedded = job.embedded.tree();
+                container::pack(
+                    self.store,
+                    scratch,
+                    &job.recipe,
+                    &sources,
+                    &programs,
+                    &embedded,
+                    job.uncompressed,
+                )
             })?;
         self.steps.warn(&parts.warnings);
         Ok((Manifest { container: Some(parts.image), ..self.flat_manifest(base) }, self.keys_with_root(key)))

@@ -1,21 +1,21 @@
 //! Builds a kernel from Debian's signed source package.
 //!
-//! A [`KernelRequest`] is resolved into a [`Job`], which holds every input that affects the output. Only the options in
-//! the config fragments and their dependencies are enabled; see [`super::configure`].
+//! A [`KernelRequest`] is resolved into a `Job`, which holds every input that affects the output. Only the options in
+//! the config fragments and their dependencies are enabled.
 //!
 //! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. So does the build directory of an
 //! interrupted build, which the next build resumes.
 
 use super::{KernelParts, config::Config, configure, configure::BuildDir, kernel_blobs, modules_layer};
 use crate::{
+    architecture,
     archive::tarball::{Devices, TarError, TarPolicy, walk},
-    build::plan::{PlanStep, architecture},
     debian::apt,
     digest::Key,
-    error::{ImageError, IoContext, Result},
+    error::{ImageError, IoContext, MissingTool, Result},
     store::{
         Scratch, Store, space, steps,
-        steps::{Progress, Steps},
+        steps::{PlanStep, Progress, Steps},
     },
     tools,
     tools::{DPKG_DEB, TAR, Tool},
@@ -43,16 +43,6 @@ pub const FULL: &str = include_str!("../../../../kernels/full.config");
 const PACKAGE: &str = "linux-source";
 /// Disk space for the source tree (1.7 GB) and one build directory (0.7 GB), in bytes.
 const SPACE_NEEDED: u64 = 3 << 30;
-/// Fixed build metadata, for reproducibility. By default a kernel records the build host, user and time.
-const REPRODUCIBLE_ENV: [(&str, &str); 5] = [
-    ("KBUILD_BUILD_HOST", "stead"),
-    ("KBUILD_BUILD_TIMESTAMP", "Wed Jan  1 00:00:00 UTC 2025"),
-    ("KBUILD_BUILD_USER", "stead"),
-    ("KBUILD_BUILD_VERSION", "1"),
-    // Setting this, even to an empty string, stops kbuild from adding the state of an enclosing git repository to the
-    // release.
-    ("LOCALVERSION", ""),
-];
 
 /// Tools that a kernel build requires.
 const TOOLS: [Tool; 9] = [
@@ -153,9 +143,11 @@ impl Job {
                 "kernel builds are supported only on amd64 hosts, for amd64",
             ));
         }
-        let mut missing: Vec<Tool> = TOOLS.into_iter().filter(|tool| find(tool.name).is_none()).collect();
+        let missing = TOOLS.into_iter().filter(|tool| find(tool.name).is_none());
+        let mut missing: Vec<_> =
+            missing.map(|Tool { name, package }| MissingTool { name, package }).collect();
         if !Path::new(HEADER.0).exists() {
-            missing.push(Tool { name: HEADER.0, package: HEADER.1 });
+            missing.push(MissingTool { name: HEADER.0, package: HEADER.1 });
         }
         if !missing.is_empty() {
             return Err(ImageError::ToolsMissing { missing, task: "building a kernel" });
@@ -285,21 +277,12 @@ impl Job {
     }
 
     fn compile(&self, tree: &Path, out: &Path, cache: &Path) -> Program {
-        let mut make = make(tree, out).arg(format!("-j{}", self.jobs));
+        let mut make = configure::make(tree, out).arg(format!("-j{}", self.jobs));
         if self.ccache {
             make = make.args(["CC=ccache gcc", "HOSTCC=ccache gcc"]).env("CCACHE_DIR", cache);
         }
         make.arg("bzImage")
     }
-}
-
-/// Returns a make command for an out-of-tree kernel build. It does not inherit the caller's environment.
-pub(super) fn make(tree: &Path, out: &Path) -> Program {
-    let make = Program::new(tools::MAKE.name).package(tools::MAKE.package).arg("--no-print-directory");
-    let make = make.arg("-C").arg(tree).arg(format!("O={}", out.display())).arg("ARCH=x86");
-    // Allow extra time, because the first run compiles the Kconfig tools and the host may be busy.
-    let make = make.timeout(tools::TIMEOUT);
-    REPRODUCIBLE_ENV.into_iter().fold(make, |make, (name, value)| make.env(name, value))
 }
 
 /// Runs a long-running command and calls `each` for every line of its stdout.
@@ -448,7 +431,7 @@ impl Draft {
     /// Fails if the ncurses headers are not installed.
     pub fn menu(&self) -> Result<Command> {
         if !Path::new(MENU_HEADER.0).exists() {
-            let missing = vec![Tool { name: MENU_HEADER.0, package: MENU_HEADER.1 }];
+            let missing = vec![MissingTool { name: MENU_HEADER.0, package: MENU_HEADER.1 }];
             return Err(ImageError::ToolsMissing { missing, task: "menuconfig" });
         }
         Ok(self.build_dir.menu().command()?)

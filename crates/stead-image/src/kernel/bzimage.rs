@@ -1,26 +1,8 @@
 //! Extracts the uncompressed ELF kernel from a bzImage, following the Linux x86 boot protocol. Does no I/O.
 
-use std::{io, io::Read};
+pub use crate::error::BzImageError;
 
-/// An error in a kernel image.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum BzImageError {
-    #[error("not a bzImage: {0}")]
-    NotBzImage(&'static str),
-    #[error("unknown kernel compression format (first bytes: {0:02x?})")]
-    Compression(Vec<u8>),
-    #[error("cannot decompress the kernel")]
-    Decompress(#[source] io::Error),
-    #[error("the decompressed kernel is larger than {MAX_VMLINUX_BYTES} bytes")]
-    TooLarge,
-    #[error("the decompressed kernel has {found} bytes, but its trailer specifies {expected}")]
-    Length { found: u64, expected: u64 },
-    #[error("not a 64-bit little-endian ELF kernel: {0}")]
-    NotElf(&'static str),
-    #[error("no Xen PVH note (the kernel was built without CONFIG_PVH)")]
-    NoPvh,
-}
+use std::io::{self, Read};
 
 /// Size limit for a decompressed kernel. The largest distribution kernels are under 100 MiB.
 pub const MAX_VMLINUX_BYTES: u64 = 512 << 20;
@@ -119,7 +101,7 @@ fn unpack_lz4(mut blocks: &[u8]) -> Result<Vec<u8>, BzImageError> {
         let packed = packed.ok_or_else(|| broken("LZ4 block is truncated".into()))?;
         let n = lz4_flex::block::decompress_into(packed, &mut block).map_err(|e| broken(e.to_string()))?;
         if (out.len() + n) as u64 > MAX_VMLINUX_BYTES {
-            return Err(BzImageError::TooLarge);
+            return Err(BzImageError::TooLarge { limit: MAX_VMLINUX_BYTES });
         }
         out.extend_from_slice(&block[..n]);
         blocks = &blocks[4 + length..];
@@ -130,7 +112,11 @@ fn unpack_lz4(mut blocks: &[u8]) -> Result<Vec<u8>, BzImageError> {
 fn read_bounded(reader: impl Read) -> Result<Vec<u8>, BzImageError> {
     let mut out = Vec::new();
     reader.take(MAX_VMLINUX_BYTES + 1).read_to_end(&mut out).map_err(BzImageError::Decompress)?;
-    if out.len() as u64 > MAX_VMLINUX_BYTES { Err(BzImageError::TooLarge) } else { Ok(out) }
+    if out.len() as u64 > MAX_VMLINUX_BYTES {
+        Err(BzImageError::TooLarge { limit: MAX_VMLINUX_BYTES })
+    } else {
+        Ok(out)
+    }
 }
 
 /// Returns the PVH entry point of an ELF kernel, if it has one.

@@ -4,17 +4,16 @@
 //! requested option, [`super::kconfig`] supplies the reason for the error.
 
 use super::{
-    build::make,
     config::{Config, Setting},
     kconfig::Options,
 };
 use crate::{
-    error::{ImageError, IoContext, Result},
+    error::{ImageError, IoContext, RejectedOption, Result},
     tools,
 };
 use std::{
     collections::BTreeSet,
-    fmt, fs,
+    fs,
     path::{Path, PathBuf},
 };
 use stead_os::Program;
@@ -25,25 +24,16 @@ const ENABLED_BY_DEFAULT: &str = "MITIGATION_";
 /// Maximum number of passes that look for options missing from a minimized fragment. One pass was enough for every
 /// configuration tested.
 const MAX_PASSES: usize = 3;
-
-/// A requested option that Kconfig dropped or changed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RejectedOption {
-    /// The option name, without `CONFIG_`.
-    pub option: String,
-    pub requested: Setting,
-    pub reason: String,
-}
-
-impl fmt::Display for RejectedOption {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let requested = match &self.requested {
-            Setting::No => "n".to_owned(),
-            set => set.to_string(),
-        };
-        write!(f, "CONFIG_{}={requested}: {}", self.option, self.reason)
-    }
-}
+/// Fixed build metadata, for reproducibility. By default a kernel records the build host, user and time.
+const REPRODUCIBLE_ENV: [(&str, &str); 5] = [
+    ("KBUILD_BUILD_HOST", "stead"),
+    ("KBUILD_BUILD_TIMESTAMP", "Wed Jan  1 00:00:00 UTC 2025"),
+    ("KBUILD_BUILD_USER", "stead"),
+    ("KBUILD_BUILD_VERSION", "1"),
+    // Setting this, even to an empty string, stops kbuild from adding the state of an enclosing git repository to the
+    // release.
+    ("LOCALVERSION", ""),
+];
 
 /// Returns the requested options that the resolved configuration does not honor. `y` satisfies `m`, since these kernels
 /// have no modules.
@@ -58,10 +48,19 @@ pub fn rejected_options(requested: &Config, found: &Config, options: &Options) -
         .filter(|(name, _)| !options.has(name) || options.has_prompt(name))
         .map(|(name, setting)| RejectedOption {
             option: name.to_owned(),
-            requested: setting.clone(),
+            requested: if *setting == Setting::No { "n".to_owned() } else { setting.to_string() },
             reason: options.reason(name, found),
         })
         .collect()
+}
+
+/// Returns a make command for an out-of-tree kernel build. It does not inherit the caller's environment.
+pub(super) fn make(tree: &Path, out: &Path) -> Program {
+    let make = Program::new(tools::MAKE.name).package(tools::MAKE.package).arg("--no-print-directory");
+    let make = make.arg("-C").arg(tree).arg(format!("O={}", out.display())).arg("ARCH=x86");
+    // Allow extra time, because the first run compiles the Kconfig tools and the host may be busy.
+    let make = make.timeout(tools::TIMEOUT);
+    REPRODUCIBLE_ENV.into_iter().fold(make, |make, (name, value)| make.env(name, value))
 }
 
 /// Returns the `make allnoconfig` command that resolves the requested options.
@@ -132,8 +131,8 @@ impl BuildDir {
     pub fn resolve(&self, requested: &Config) -> Result<Config> {
         let found = self.expand(requested)?;
         match rejected_options(requested, &found, &self.options) {
-            lost if lost.is_empty() => Ok(found),
-            lost => Err(ImageError::KernelOptions { lost }),
+            rejected if rejected.is_empty() => Ok(found),
+            rejected => Err(ImageError::KernelOptions { rejected }),
         }
     }
 
@@ -146,8 +145,8 @@ impl BuildDir {
         let changed: BTreeSet<&str> = before.differences(edited).into_iter().map(|(name, ..)| name).collect();
         let requested = edited.clone().filtered(|name, _| changed.contains(name));
         match rejected_options(&requested, &found, &self.options) {
-            lost if lost.is_empty() => Ok(found),
-            lost => Err(ImageError::KernelOptions { lost }),
+            rejected if rejected.is_empty() => Ok(found),
+            rejected => Err(ImageError::KernelOptions { rejected }),
         }
     }
 

@@ -7,10 +7,10 @@
 pub mod build;
 pub mod bzimage;
 pub mod config;
-pub mod configure;
-pub mod initrd;
-pub mod kconfig;
-pub mod modules;
+mod configure;
+pub(crate) mod initrd;
+mod kconfig;
+mod modules;
 pub mod requirements;
 
 use crate::{
@@ -129,6 +129,16 @@ pub(crate) fn from_image(
         store.copy_in(&from.blob(blob), scratch)?;
     }
     Ok(parts)
+}
+
+/// Returns `/boot/config-RELEASE` from an image's kernel layer, or `None` if the image has no such layer. The result is
+/// empty if the layer does not contain the file.
+pub fn read_config_file(store: &Store, image: &Manifest) -> Result<Option<Vec<u8>>> {
+    let release = image.boot.as_ref().and_then(|boot| boot.kernel_release.as_ref());
+    let layer = image.layers.iter().find(|layer| layer.name == KernelParts::LAYER);
+    let (Some(release), Some(layer)) = (release, layer) else { return Ok(None) };
+    let cat = tools::UNSQUASHFS.program().arg("-cat").arg(store.blob(&layer.artifact.digest));
+    Ok(Some(tools::output(&cat.arg(format!("boot/config-{release}")))?.stdout))
 }
 
 /// Size limit for a user-supplied kernel file. A kernel with full debug information is close to 1 GB.

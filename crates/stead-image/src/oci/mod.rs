@@ -6,7 +6,9 @@
 //! images.
 
 pub mod export;
+pub(crate) mod pull;
 pub mod registry;
+pub(crate) mod writer;
 
 use crate::{
     archive::{

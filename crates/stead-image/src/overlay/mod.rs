@@ -2,22 +2,21 @@
 //!
 //! An overlay is a directory, a tar archive, or an xcluster-style directory with an executable `tar` script.
 
-pub(crate) mod script;
-pub(crate) mod script_programs;
+mod script;
+mod script_programs;
 
 use crate::{
     archive::{
         merge::{Merged, Source},
-        squashfs,
         tarball::TarPolicy,
     },
     digest::Key,
     error::{ImageError, IoContext, Result},
-    programs, secrets,
+    layer::{self, LayerParts},
+    programs,
     store::{Scratch, Store, inputs::Inputs},
     tools,
 };
-use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
@@ -28,15 +27,14 @@ use std::{
     process::Stdio,
 };
 use stead_model::{
-    Artifact, Digest,
+    Digest,
     manifest::{FlatArtifact, Layer},
     recipe::OverlayOptions,
 };
 use stead_os::Program;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum OverlayKind {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OverlayKind {
     Directory,
     Tar,
     /// A directory with an executable `tar` script.
@@ -44,8 +42,8 @@ pub enum OverlayKind {
 }
 
 /// An overlay whose inputs have been resolved and hashed.
-#[derive(Debug, Clone, Serialize)]
-pub struct Observed {
+#[derive(Debug, Clone)]
+pub(crate) struct Observed {
     /// The last path component, used in messages and in the layer's name.
     pub name: String,
     /// The absolute path.
@@ -54,14 +52,11 @@ pub struct Observed {
     /// The cache key.
     pub inputs: Digest,
     /// Digest of the declared inputs. Under this key, the store records which other overlays the script read.
-    #[serde(skip)]
     pub declared: Digest,
     /// Directories in which xcluster scripts look up other overlays.
-    #[serde(skip)]
     pub search: Vec<PathBuf>,
     /// The programs to provide to the script.
-    #[serde(skip)]
-    pub(crate) programs: Vec<programs::Observed>,
+    pub programs: Vec<programs::Observed>,
 }
 
 impl Observed {
@@ -71,17 +66,8 @@ impl Observed {
     }
 }
 
-/// The cached result of packing a layer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LayerParts {
-    /// The squashfs image.
-    pub artifact: Artifact,
-    /// Warnings about the layer's contents.
-    pub warnings: Vec<String>,
-}
-
 /// Resolves an overlay and hashes its inputs.
-pub fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Observed> {
+pub(crate) fn observe(store: &Store, options: &OverlayOptions, base_dir: &Path) -> Result<Observed> {
     let path = base_dir.join(&options.path);
     let shown = || path.display().to_string();
     let meta = match fs::metadata(&path) {
@@ -214,7 +200,7 @@ pub(crate) fn build_layer_locked(
     let sources = [source];
     let merged = Merged::new(&sources)?;
     crate::store::space::check(store.dir(), merged.summary().bytes)?;
-    let parts = pack(store, &scratch, &observed.name, &merged, &sources)?;
+    let parts = layer::pack(store, &scratch, &observed.name, &merged, &sources)?;
     // Hash the inputs again. If a file changed during the build, the layer would be cached under the wrong key.
     let again = observe(store, options, base_dir)?;
     if again.declared != observed.declared {
@@ -225,25 +211,8 @@ pub(crate) fn build_layer_locked(
         });
     }
     // `again` also covers the other overlays that the script read.
-    store.put_cached(&again.inputs, vec![parts.artifact.digest.clone()], &parts)?;
+    store.put_cached(&again.inputs, parts.blobs(), &parts)?;
     Ok(built(parts, false))
-}
-
-/// Packs merged sources into a squashfs and scans them for private keys.
-pub(crate) fn pack(
-    store: &Store,
-    scratch: &Scratch,
-    name: &str,
-    merged: &Merged,
-    sources: &[Source],
-) -> Result<LayerParts> {
-    let mut warnings = merged.warnings().to_vec();
-    let artifact = squashfs::pack(store, scratch, name, |sink| {
-        merged.write(sources, &mut |entry, data| {
-            secrets::inspect(entry, data, &mut warnings, &mut |entry, data| sink.put(entry, data))
-        })
-    })?;
-    Ok(LayerParts { artifact, warnings })
 }
 
 /// Returns the overlay as a source to merge. For a script overlay, this runs the script.
@@ -352,7 +321,7 @@ fn xcluster_environment(
     }
     symlink(&bin, workspace.join("bin")).at("link", &workspace)?;
     let path = [bin.as_os_str(), OsStr::new(stead_os::command::PATH)].join(OsStr::new(":"));
-    fs::write(&program, include_str!("../xcluster.sh")).at("write", &program)?;
+    fs::write(&program, include_str!("xcluster.sh")).at("write", &program)?;
     fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).at("write", &program)?;
     let dirs: Vec<&OsStr> = observed.search.iter().map(|dir| dir.as_os_str()).collect();
     Ok(BTreeMap::from([

@@ -5,8 +5,8 @@
 //! controls only where modules are fetched from and cached (GOPROXY, GOSUMDB, GOMODCACHE, GOCACHE and so on).
 
 use crate::{
+    architecture,
     archive::{directory, tarball::Kind},
-    build::plan::architecture,
     digest,
     digest::Key,
     error::{ImageError, IoContext, Result},

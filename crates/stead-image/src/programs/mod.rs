@@ -4,9 +4,9 @@
 //! programs of all sources. Names, links and directories are applied only in the last step, so renaming a program does
 //! not rebuild it.
 
-pub mod download;
+mod download;
 pub mod elf;
-pub mod go;
+mod go;
 pub mod gomod;
 
 use crate::{
@@ -112,7 +112,7 @@ pub(crate) fn observe(programs: &Programs, base_dir: &Path, inputs: &mut Inputs)
     let members: Vec<String> =
         programs.members.iter().map(|m| image_path("", &m.path)[1..].to_owned()).collect();
     let mut key = Key::new("program-files-1");
-    key.text(crate::build::plan::architecture());
+    key.text(crate::architecture());
     if let (Some(url), Some(sum)) = (&programs.url, &programs.sha256) {
         let sha256: Digest = format!("sha256:{sum}")
             .parse()

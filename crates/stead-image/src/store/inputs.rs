@@ -141,6 +141,7 @@ impl Inputs {
     }
 
     /// Returns the number of files that had to be read because of a cache miss.
+    #[cfg(test)]
     pub fn hashed(&self) -> u64 {
         self.hashed
     }

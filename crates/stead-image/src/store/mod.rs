@@ -14,9 +14,9 @@
 //!
 //! A blob is written under `tmp`, synced and then renamed, so the store never contains a partial blob.
 
-pub mod inputs;
+pub(crate) mod inputs;
 pub mod space;
-pub mod steps;
+pub(crate) mod steps;
 
 use crate::{
     digest,
@@ -374,7 +374,7 @@ impl Store {
             .prefix("w")
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir_in(&root)
-            .at("make a directory in", &root)?
+            .at("create a directory in", &root)?
             .keep();
         let held = File::open(&dir).at("open", &dir)?;
         flock(&held, FlockOperation::LockExclusive).at("lock", &dir)?;

@@ -9,6 +9,23 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::{sync::mpsc, thread, time::Instant};
 use stead_model::Digest;
 
+/// One step of a build plan.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct PlanStep {
+    /// `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`, `overlay:<name>`, `initrd`,
+    /// `stead-node`, `rootfs`, `metadata`.
+    pub name: String,
+    /// A human-readable description.
+    pub what: String,
+    /// The cache key, or `None` if it depends on the result of an earlier step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<Digest>,
+    pub cached: bool,
+    /// The command that the step runs, if any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub argv: Vec<String>,
+}
+
 /// A progress event from a running build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]

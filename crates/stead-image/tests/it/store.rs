@@ -706,7 +706,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 }
 /// Returns the Go names of the host's architecture and of a different one.
 fn architectures() -> (&'static str, &'static str) {
-    if stead_image::build::plan::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
+    if stead_image::architecture() == "amd64" { ("amd64", "arm64") } else { ("arm64", "amd64") }
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]

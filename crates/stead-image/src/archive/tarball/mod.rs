@@ -1,45 +1,17 @@
 //! Validates the entries of untrusted tar archives, and writes validated entries as a reproducible tar.
 //!
 //! Nothing here touches the disk. Layers are built by streaming entries into mksquashfs, so a malicious archive is
-//! never extracted to a filesystem. [`crate::archive::tarball::members`] parses the tar format.
+//! never extracted to a filesystem. `members` parses the tar format.
 
-pub mod members;
+pub(crate) mod members;
+
+pub use crate::error::TarError;
 
 use crate::archive::{
     compression::DecompressError,
     tarball::members::{Member, Members},
 };
 use std::{collections::BTreeMap, io, io::Read};
-
-/// An error from reading or validating a tar archive.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TarError {
-    /// An entry violates the policy.
-    #[error("entry {entry:?} {reason}")]
-    Rejected {
-        /// The entry's name as stored in the archive.
-        entry: String,
-        /// A phrase that follows the name, such as "is a device node".
-        reason: String,
-    },
-    /// The archive exceeds a size limit.
-    #[error("the archive has more than {limit} {unit}")]
-    TooLarge {
-        /// The unit of the limit, such as `entries` or `bytes`.
-        unit: &'static str,
-        limit: u64,
-    },
-    /// The archive is not a well-formed tar.
-    #[error("{detail}")]
-    Malformed { detail: String },
-    /// Reading or decompressing the archive failed.
-    #[error("cannot read the archive")]
-    Read(#[source] io::Error),
-    /// The consumer of the entries failed.
-    #[error("cannot write the archive's entries")]
-    Write(#[source] io::Error),
-}
 
 /// How to handle device nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

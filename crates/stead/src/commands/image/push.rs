@@ -9,8 +9,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use std::{path::PathBuf, sync::Arc};
 use stead_cluster::alone::container;
 use stead_image::{
-    build::plan::architecture,
-    oci,
+    architecture, oci,
     oci::{
         RawImage, registry,
         registry::{Access, Event},

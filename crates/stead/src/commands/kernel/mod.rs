@@ -15,10 +15,7 @@ use clap::{Args, ValueHint};
 use std::{collections::BTreeMap, fs, os::unix::fs::FileTypeExt, path::Path};
 use stead_agent::Event;
 use stead_cluster::access::remote;
-use stead_image::{
-    kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config},
-    tools,
-};
+use stead_image::kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config, read_config_file};
 use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
 
 /// The running kernel's configuration, if it was built with `CONFIG_IKCONFIG_PROC`.
@@ -151,13 +148,9 @@ async fn node_config(app: &App, cluster: &ClusterName, node: &str) -> Result<Con
 fn image_config(app: &App, image: &ImageName) -> Result<Config> {
     let store = app.host.store()?;
     let (_, manifest) = store.manifest(image)?;
-    let release = manifest.boot.as_ref().and_then(|boot| boot.kernel_release.as_ref());
-    let layer = manifest.layers.iter().find(|layer| layer.name == "kernel");
-    let (Some(release), Some(layer)) = (release, layer) else {
+    let Some(bytes) = read_config_file(&store, &manifest)? else {
         return Err(Error::bad_input(format!("image {image} does not include a kernel")));
     };
-    let read = tools::UNSQUASHFS.program().arg("-cat").arg(store.blob(&layer.artifact.digest));
-    let bytes = tools::output(&read.arg(&boot_config_path(release)[1..]))?.stdout;
     if bytes.is_empty() {
         return Err(Error::failed(format!("image {image} does not include its kernel's configuration")));
     }

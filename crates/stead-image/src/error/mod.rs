@@ -1,10 +1,13 @@
 //! Errors from building and storing images, with their hints.
 
-use crate::{
-    archive::tarball::TarError,
-    kernel::{bzimage::BzImageError, configure::RejectedOption},
-    tools::Tool,
+mod kernel;
+mod tar;
+
+pub use self::{
+    kernel::{BzImageError, RejectedOption},
+    tar::TarError,
 };
+
 use std::{io, path::PathBuf};
 use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
@@ -54,13 +57,13 @@ pub enum ImageError {
     /// Several required tools or headers are not installed.
     #[error("{task} requires {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
     ToolsMissing {
-        missing: Vec<Tool>,
+        missing: Vec<MissingTool>,
         /// The task that requires them.
         task: &'static str,
     },
     /// Kconfig dropped or changed some of the requested options.
-    #[error("some kernel options could not be set{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
-    KernelOptions { lost: Vec<RejectedOption> },
+    #[error("some kernel options could not be set{}", .rejected.iter().map(|option| format!("\n  {option}")).collect::<String>())]
+    KernelOptions { rejected: Vec<RejectedOption> },
     #[error("{tool} failed ({status}){}", detail_suffix(.stderr))]
     ToolFailed {
         /// The command line.
@@ -121,6 +124,13 @@ pub enum ImageError {
     /// A file in the store is missing or has the wrong contents.
     #[error("the image store is corrupt: {detail}")]
     Corrupt { detail: String },
+}
+
+/// A program or header that is not installed, and the Debian package that provides it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissingTool {
+    pub name: &'static str,
+    pub package: &'static str,
 }
 
 fn detail_suffix(text: &str) -> String {

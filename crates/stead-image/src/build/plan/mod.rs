@@ -1,17 +1,21 @@
 //! Resolves a recipe into a build plan. `--dry-run` prints the plan, and `build` executes it.
 
+pub(super) mod images;
+
 use crate::{
-    build::{embedded::EmbeddedImages, files, images},
+    architecture,
+    build::{embedded::EmbeddedImages, files},
     debian,
     digest::Key,
     error::{ImageError, IoContext, Result},
     kernel,
     kernel::{KernelParts, build::KernelRequest},
+    layer::LayerParts,
     overlay,
     overlay::Observed,
     programs,
     programs::ProgramParts,
-    store::{Store, inputs::Inputs},
+    store::{Store, inputs::Inputs, steps::PlanStep},
 };
 use serde::{Deserialize, Serialize};
 use std::{
@@ -82,23 +86,6 @@ impl BuildRequest {
     }
 }
 
-/// One step of a build plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct PlanStep {
-    /// `base`, `kernel`, `programs:<source>`, `programs`, `image:<name>`, `images`, `files`, `overlay:<name>`, `initrd`,
-    /// `stead-node`, `rootfs`, `metadata`.
-    pub name: String,
-    /// A human-readable description.
-    pub what: String,
-    /// The cache key, or `None` if it depends on the result of an earlier step.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub inputs: Option<Digest>,
-    pub cached: bool,
-    /// The command that the step runs, if any.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub argv: Vec<String>,
-}
-
 /// The steps that a build would run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BuildPlan {
@@ -122,7 +109,7 @@ impl BuildPlan {
 
 /// The cached result of the base step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BaseParts {
+pub(crate) struct BaseParts {
     /// A squashfs for nodes. For other kinds it is a zstd tar, which is merged into the root filesystem later.
     pub artifact: Artifact,
     /// Installed packages and their versions.
@@ -158,15 +145,6 @@ pub(crate) struct Job {
     pub embedded: EmbeddedImages,
     /// Warnings about unused keys and skipped files.
     pub warnings: Vec<String>,
-}
-
-/// Returns the Debian name of the host's architecture. Images are always built for the host.
-pub fn architecture() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 impl Job {
@@ -370,7 +348,7 @@ impl Job {
             step(&p.step, p.description.clone(), Some(p.inputs.clone()), cached, p.argv.clone());
         }
         if let Some(key) = self.programs_key().filter(|_| self.recipe.kind == RecipeKind::Node) {
-            let cached = store.cached::<overlay::LayerParts>(&key).is_some();
+            let cached = store.cached::<LayerParts>(&key).is_some();
             step("programs", "pack the programs".into(), Some(key), cached, Vec::new());
         }
         for image in &self.images {
@@ -386,7 +364,7 @@ impl Job {
         if !self.images.is_empty() {
             let built: Option<Vec<_>> = self.images.iter().map(|image| image.cached(store)).collect();
             let key = built.map(|built| images::layer_key("", &built));
-            let cached = key.as_ref().is_some_and(|k| store.cached::<overlay::LayerParts>(k).is_some());
+            let cached = key.as_ref().is_some_and(|k| store.cached::<LayerParts>(k).is_some());
             step(images::LAYER, "pack the container images".into(), key, cached, Vec::new());
         }
         for (_, o) in &self.overlays {
@@ -396,7 +374,7 @@ impl Job {
                 overlay::OverlayKind::Script => "run ./tar and pack the output of",
             };
             let cached = if self.recipe.kind == RecipeKind::Node {
-                store.cached::<overlay::LayerParts>(&o.inputs).is_some()
+                store.cached::<LayerParts>(&o.inputs).is_some()
             } else {
                 // The overlay is part of the rootfs step, which reports whether it is cached.
                 true
@@ -425,7 +403,7 @@ impl Job {
             step("rootfs", what, key, cached, Vec::new());
         } else {
             let key = self.files_layer_key(base.as_ref());
-            let cached = key.as_ref().is_some_and(|k| store.cached::<overlay::LayerParts>(k).is_some());
+            let cached = key.as_ref().is_some_and(|k| store.cached::<LayerParts>(k).is_some());
             let what = format!("pack the system spec and {} files", self.recipe.files.len());
             step("files", what, key, cached, Vec::new());
             if let Some(node) = &self.node_digest {
