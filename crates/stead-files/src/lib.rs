@@ -13,9 +13,10 @@ use std::{
     io::{Read, Seek, SeekFrom, Write},
     os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt},
     path::Path,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::{format, format::Stored};
+use stead_os::poll::Poller;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -145,13 +146,11 @@ impl Lock {
     /// Acquires the lock. Returns `None` if another process still holds it after `timeout`.
     pub fn take(path: &Path, timeout: Duration) -> io::Result<Option<Self>> {
         let file = open_lock(path)?;
-        let deadline = Instant::now() + timeout;
+        let poller = Poller::new(timeout, LOCK_POLL_INTERVAL);
         loop {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => return Ok(Some(Self(file))),
-                Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => {
-                    std::thread::sleep(LOCK_POLL_INTERVAL);
-                }
+                Err(rustix::io::Errno::WOULDBLOCK) if poller.wait_blocking() => {}
                 Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(e) => return Err(e.into()),

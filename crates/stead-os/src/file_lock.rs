@@ -27,16 +27,14 @@ mod tests {
     use super::*;
     use std::process::{Command, Stdio};
 
-    #[test]
-    fn only_the_locks_of_others_count() {
+    #[stead_testkit::stead_test(files, programs("python3"))]
+    fn only_locks_of_other_processes_are_reported() {
         let file = tempfile::NamedTempFile::new().unwrap();
         assert!(!is_locked(file.as_file(), 100).unwrap());
         let script = "import fcntl,sys; f=open(sys.argv[1],'r+'); fcntl.lockf(f,fcntl.LOCK_EX,1,100); print(1,flush=True); sys.stdin.read()";
         let mut other = Command::new("python3");
         other.args(["-c", script]).arg(file.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let Ok(mut other) = other.spawn() else {
-            return println!("skipped only_the_locks_of_others_count: no python3");
-        };
+        let mut other = other.spawn().unwrap();
         io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut [0]).unwrap();
         assert_eq!([99, 100, 101].map(|byte| is_locked(file.as_file(), byte).unwrap()), [false, true, false]);
         drop(other.stdin.take());

@@ -102,8 +102,8 @@ impl Table {
         let mut blank = header.to_vec();
         blank[16..20].fill(0);
         let entries = copy.get(SECTOR as usize..PRIMARY_BYTES).ok_or(GptError::Corrupt)?;
-        if u64::from(crc32(&blank)) != number(header, 16, 4)
-            || u64::from(crc32(entries)) != number(header, 88, 4)
+        if u64::from(crc32fast::hash(&blank)) != number(header, 16, 4)
+            || u64::from(crc32fast::hash(entries)) != number(header, 88, 4)
         {
             return Err(GptError::Corrupt);
         }
@@ -188,8 +188,8 @@ impl Table {
         put(72, &entries_at.to_le_bytes());
         put(80, &(ENTRIES as u32).to_le_bytes());
         put(84, &(ENTRY as u32).to_le_bytes());
-        put(88, &crc32(entries).to_le_bytes());
-        let sum = crc32(&header[..HEADER]);
+        put(88, &crc32fast::hash(entries).to_le_bytes());
+        let sum = crc32fast::hash(&header[..HEADER]);
         header[16..20].copy_from_slice(&sum.to_le_bytes());
         header
     }
@@ -217,13 +217,6 @@ fn guid(bytes: &[u8], at: usize) -> Guid {
     Guid(std::array::from_fn(|i| bytes[at + i]))
 }
 
-/// CRC-32 as used by Ethernet and gzip.
-fn crc32(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(u32::MAX, |sum, byte| {
-        (0..8).fold(sum ^ u32::from(*byte), |sum, _| sum >> 1 ^ (0xedb8_8320 & (sum & 1).wrapping_neg()))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,11 +233,6 @@ mod tests {
         };
         let partitions = vec![part(1, 2048, 4095, "one"), part(3, 4096, 8191, "drei ü")];
         Table { disk: Guid::from_random([7; 16]), sectors, partitions }
-    }
-
-    #[test]
-    fn crc32_matches_the_check_value() {
-        assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
     }
 
     #[test]

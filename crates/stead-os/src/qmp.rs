@@ -84,10 +84,10 @@ pub struct Done {}
 
 /// Implements [`Command`] from a table of command types, protocol names and response types.
 macro_rules! commands {
-    ($($command:ident: $name:literal => $answer:ty,)+) => {
+    ($($command:ident: $name:literal => $response:ty,)+) => {
         $(impl Command for $command {
             const NAME: &'static str = $name;
-            type Response = $answer;
+            type Response = $response;
         })+
     };
 }
@@ -373,7 +373,7 @@ pub fn parse(line: &[u8]) -> Message {
         #[serde(default)]
         data: Value,
         #[serde(default, rename = "return", deserialize_with = "present")]
-        answer: Option<Value>,
+        response: Option<Value>,
         error: Option<ErrorResponse>,
     }
     /// Distinguishes `"return": null` from a missing key.
@@ -382,10 +382,10 @@ pub fn parse(line: &[u8]) -> Message {
     }
     let Ok(line) = serde_json::from_slice::<Line>(line) else { return Message::Unknown };
     let id = line.id.as_ref().and_then(Value::as_u64);
-    match (line.event, line.error, line.answer) {
+    match (line.event, line.error, line.response) {
         (Some(name), _, _) => Message::Event(Event { name, data: line.data }),
         (None, Some(refusal), _) => Message::Response { id, result: Err(refusal) },
-        (None, None, Some(answer)) => Message::Response { id, result: Ok(answer) },
+        (None, None, Some(response)) => Message::Response { id, result: Ok(response) },
         (None, None, None) if line.greeting.is_some() => Message::Greeting,
         (None, None, None) => Message::Unknown,
     }
@@ -455,34 +455,34 @@ impl Qmp {
         command: &C,
         time_limit: Duration,
     ) -> Result<C::Response, QmpError> {
-        let answer = match timeout(time_limit, self.request(command)).await {
-            Ok(answer) => answer?,
+        let response = match timeout(time_limit, self.request(command)).await {
+            Ok(response) => response?,
             Err(_) => return Err(QmpError::TimedOut { command: C::NAME, after: time_limit }),
         };
-        serde_json::from_value(answer)
+        serde_json::from_value(response)
             .map_err(|source| QmpError::InvalidResponse { command: C::NAME, source })
     }
 
     async fn request<C: Command>(&self, command: &C) -> Result<Value, QmpError> {
         let closed = || QmpError::Closed { command: C::NAME };
-        let (id, answer) = {
+        let (id, response) = {
             let mut state = self.shared.lock();
             if state.closed {
                 return Err(closed());
             }
-            let (sender, answer) = oneshot::channel();
+            let (sender, response) = oneshot::channel();
             let id = state.next_id;
             state.next_id += 1;
             state.waiting.insert(id, sender);
-            (id, answer)
+            (id, response)
         };
         // Unregister the command even if the caller drops this future.
         let _pending = PendingGuard { shared: &self.shared, id };
         let mut line = json!({ "execute": C::NAME, "arguments": command, "id": id }).to_string();
         line.push('\n');
         self.writer.lock().await.write_all(line.as_bytes()).await.map_err(|_| closed())?;
-        match answer.await {
-            Ok(Ok(answer)) => Ok(answer),
+        match response.await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(refusal)) => Err(QmpError::Rejected { command: C::NAME, refusal }),
             Err(_) => Err(closed()),
         }
@@ -599,9 +599,9 @@ mod tests {
             parse(br#"{"event": "STOP"}"#),
             Message::Event(Event { name: "STOP".into(), data: Value::Null })
         );
-        let answer = |id, value| Message::Response { id, result: Ok(value) };
-        assert_eq!(parse(br#"{"return": {}, "id": 3}"#), answer(Some(3), json!({})));
-        assert_eq!(parse(br#"{"return": null}"#), answer(None, Value::Null));
+        let response = |id, value| Message::Response { id, result: Ok(value) };
+        assert_eq!(parse(br#"{"return": {}, "id": 3}"#), response(Some(3), json!({})));
+        assert_eq!(parse(br#"{"return": null}"#), response(None, Value::Null));
         let refusal = ErrorResponse { class: "GenericError".into(), desc: "no".into() };
         assert_eq!(refusal.to_string(), "no (GenericError)");
         assert_eq!(
@@ -700,13 +700,13 @@ mod tests {
         let late = qmp.execute(&SystemPowerdown {}, Duration::from_millis(20)).await.unwrap_err();
         assert!(matches!(late, QmpError::TimedOut { command: "system_powerdown", .. }), "{late:?}");
         let request = peer.receive().await;
-        let (answer, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
+        let (response, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
             let again = peer.receive().await;
             let error = json!({"class": "GenericError", "desc": "late"});
             peer.send(&format!("{}\n", json!({"error": error, "id": request["id"]}))).await;
             peer.send(&format!("{}\n", json!({"return": {}, "id": again["id"]}))).await;
         });
-        assert_eq!(answer.unwrap(), Done {});
+        assert_eq!(response.unwrap(), Done {});
         let (closed, ()) = tokio::join!(qmp.execute(&SystemPowerdown {}, TIMEOUT), async {
             peer.receive().await;
             drop(peer);
@@ -728,8 +728,8 @@ mod tests {
         done.unwrap();
         assert_eq!(qmp.event().await.unwrap().name, "E10");
         let endless = async {
-            let piece = vec![b' '; 64 << 10];
-            while peer.writer.write_all(&piece).await.is_ok() {}
+            let chunk = vec![b' '; 64 << 10];
+            while peer.writer.write_all(&chunk).await.is_ok() {}
         };
         let events = async { while qmp.event().await.is_some() {} };
         tokio::join!(endless, events);
@@ -747,11 +747,11 @@ mod tests {
             [("HTTP/1.1 400\n", "unexpected first line"), ("{\"QMP\"", "the connection closed")]
         {
             let listener = UnixListener::bind(&socket).unwrap();
-            let (answer, ()) = tokio::join!(Qmp::connect(&socket, TIMEOUT), async {
+            let (response, ()) = tokio::join!(Qmp::connect(&socket, TIMEOUT), async {
                 listener.accept().await.unwrap().0.write_all(reply.as_bytes()).await.unwrap();
             });
             assert_eq!(
-                answer.unwrap_err().to_string(),
+                response.unwrap_err().to_string(),
                 format!("did not receive a QMP greeting from QEMU: {reason}")
             );
             std::fs::remove_file(&socket).unwrap();

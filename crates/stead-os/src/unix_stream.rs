@@ -1,11 +1,9 @@
 //! Connects to the Unix socket of a program that has only just started.
 
+use crate::poll::Poller;
 use rustix::fs::{Mode, OFlags};
 use std::{io, os::fd::AsRawFd, path::Path, time::Duration};
-use tokio::{
-    net::UnixStream,
-    time::{Instant, sleep},
-};
+use tokio::{net::UnixStream, time::Instant};
 
 /// Delay between attempts. Programs create their sockets within milliseconds of starting.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -20,11 +18,11 @@ pub async fn connect(socket: &Path, deadline: Instant) -> io::Result<UnixStream>
     // Going through /proc/self/fd keeps the path short.
     let dir = rustix::fs::open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let path = Path::new("/proc/self/fd").join(dir.as_raw_fd().to_string()).join(name);
+    let poller = Poller::new(deadline.saturating_duration_since(Instant::now()), RETRY_DELAY);
     loop {
-        match UnixStream::connect(&path).await {
-            Ok(stream) => return Ok(stream),
-            Err(e) if Instant::now() >= deadline => return Err(e),
-            Err(_) => sleep(RETRY_DELAY).await,
+        let result = UnixStream::connect(&path).await;
+        if result.is_ok() || !poller.wait().await {
+            return result;
         }
     }
 }

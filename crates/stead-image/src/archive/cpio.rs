@@ -27,6 +27,14 @@ pub struct Archive {
     entries: BTreeMap<String, Entry>,
 }
 
+/// A malformed entry in a cpio archive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("malformed cpio entry at offset {offset}: {reason}")]
+pub struct CpioError {
+    pub offset: usize,
+    pub reason: &'static str,
+}
+
 /// Name of the entry that marks the end of an archive.
 const TRAILER: &str = "TRAILER!!!";
 const S_IFDIR: u32 = 0o040_000;
@@ -69,44 +77,42 @@ impl Archive {
         out
     }
 
-    /// Parses an archive.
-    ///
-    /// # Errors
-    /// Returns the offset and description of the first malformed entry.
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, (usize, &'static str)> {
+    /// Parses an archive, stopping at the first malformed entry.
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, CpioError> {
         let mut archive = Self::default();
         let mut at = 0;
         loop {
-            let header = bytes.get(at..at + HEADER_BYTES).ok_or((at, "header is truncated"))?;
+            let malformed = move |reason| CpioError { offset: at, reason };
+            let header = bytes.get(at..at + HEADER_BYTES).ok_or(malformed("header is truncated"))?;
             if &header[..6] != b"070701" {
-                return Err((at, "wrong magic"));
+                return Err(malformed("wrong magic"));
             }
             let field = |i: usize| {
                 std::str::from_utf8(&header[6 + 8 * i..14 + 8 * i])
                     .ok()
                     .and_then(|t| u32::from_str_radix(t, 16).ok())
-                    .ok_or((at, "field is not hexadecimal"))
+                    .ok_or(malformed("field is not hexadecimal"))
             };
             let (mode, size, name_len) = (field(1)?, field(6)? as usize, field(11)? as usize);
             let name_at = at + HEADER_BYTES;
-            let name_end = name_at.checked_add(name_len).ok_or((at, "name is too long"))?;
-            let name = bytes.get(name_at..name_end).ok_or((at, "name is truncated"))?;
+            let name_end = name_at.checked_add(name_len).ok_or(malformed("name is too long"))?;
+            let name = bytes.get(name_at..name_end).ok_or(malformed("name is truncated"))?;
             let name = name
                 .strip_suffix(b"\0")
                 .and_then(|n| std::str::from_utf8(n).ok())
-                .ok_or((at, "invalid file name"))?;
+                .ok_or(malformed("invalid file name"))?;
             let data_at = name_end.next_multiple_of(4);
-            let data_end = data_at.checked_add(size).ok_or((at, "data is too long"))?;
+            let data_end = data_at.checked_add(size).ok_or(malformed("data is too long"))?;
             if name == TRAILER {
                 return Ok(archive);
             }
-            let data = bytes.get(data_at..data_end).ok_or((at, "data is truncated"))?;
+            let data = bytes.get(data_at..data_end).ok_or(malformed("data is truncated"))?;
             let node = match mode & 0o170_000 {
                 S_IFDIR => Node::Directory,
                 S_IFREG => Node::File(data.to_vec()),
                 S_IFLNK => Node::Symlink(String::from_utf8_lossy(data).into_owned()),
                 S_IFCHR => Node::CharDevice { major: field(9)?, minor: field(10)? },
-                _ => return Err((at, "unknown file type")),
+                _ => return Err(malformed("unknown file type")),
             };
             archive.entries.insert(name.to_owned(), Entry { mode: mode & 0o7777, node });
             at = data_end.next_multiple_of(4);
@@ -176,10 +182,10 @@ mod tests {
 
     #[test]
     fn file_contents_can_be_streamed() {
-        let mut pieces = file_header("layer0", 0o400, 5);
-        pieces.extend(b"bytes\0\0\0");
-        pieces.extend(trailer());
-        let archive = Archive::from_bytes(&pieces).unwrap();
+        let mut bytes = file_header("layer0", 0o400, 5);
+        bytes.extend(b"bytes\0\0\0");
+        bytes.extend(trailer());
+        let archive = Archive::from_bytes(&bytes).unwrap();
         assert_eq!(archive.entries()["layer0"], Entry { mode: 0o400, node: Node::File(b"bytes".to_vec()) });
     }
 
@@ -213,7 +219,7 @@ mod tests {
 
     /// Compares the listing with that of `busybox cpio`.
     #[stead_test(files)]
-    fn other_programs_read_it() {
+    fn busybox_cpio_lists_the_archive() {
         use std::{
             io::Write,
             process::{Command, Stdio},

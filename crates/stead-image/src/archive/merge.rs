@@ -613,8 +613,11 @@ mod tests {
                 entries.insert(0, file("d", "f"));
             }
             let e = Merged::new(&[below, over(entries)]).unwrap_err();
-            let why = std::error::Error::source(&e).unwrap().to_string();
-            assert!(e.is_bad_input() && why.starts_with("entry \"y\" is a hard link to"), "{what}: {why}");
+            let reason = std::error::Error::source(&e).unwrap().to_string();
+            assert!(
+                e.is_bad_input() && reason.starts_with("entry \"y\" is a hard link to"),
+                "{what}: {reason}"
+            );
         }
     }
 

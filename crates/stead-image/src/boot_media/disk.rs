@@ -196,7 +196,7 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
     new_file(to, is_secret, |file| {
         file.set_len(layout.size.0)?;
         let (second_at, second) = table.backup();
-        let pieces: [(u64, &[u8]); 8] = [
+        let chunks: [(u64, &[u8]); 8] = [
             (0, &boot),
             (446, &table.protective_mbr()),
             (SECTOR, &table.primary()),
@@ -206,7 +206,7 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
             (layout.start(Partition::Spec), spec),
             (second_at * SECTOR, &second),
         ];
-        for (at, bytes) in pieces {
+        for (at, bytes) in chunks {
             write_sparse(file, at, bytes)?;
         }
         file.seek(SeekFrom::Start(layout.start(Partition::A)))?;
@@ -218,9 +218,9 @@ pub fn write(store: &Store, image: &BootImage, options: &Options, to: &Path) -> 
 /// Writes `bytes` at offset `at`, skipping all-zero chunks so that the file stays sparse.
 fn write_sparse(file: &File, at: u64, bytes: &[u8]) -> io::Result<()> {
     const CHUNK: usize = 64 << 10;
-    for (n, piece) in (0..).zip(bytes.chunks(CHUNK)) {
-        if piece.iter().any(|byte| *byte != 0) {
-            file.write_all_at(piece, at + n * CHUNK as u64)?;
+    for (n, chunk) in (0..).zip(bytes.chunks(CHUNK)) {
+        if chunk.iter().any(|byte| *byte != 0) {
+            file.write_all_at(chunk, at + n * CHUNK as u64)?;
         }
     }
     Ok(())

@@ -187,11 +187,11 @@ impl Builder<'_> {
             }
             Base::Oci(oci) => {
                 let full = existing(&self.job.dir, &oci.path, "base.oci")?;
-                let wanted = oci::Selector {
+                let selector = oci::Selector {
                     architecture: architecture().to_owned(),
                     reference: oci.reference.clone(),
                 };
-                let sources = oci::layers(&full, &wanted)?;
+                let sources = oci::layers(&full, &selector)?;
                 self.merged_base(scratch, &sources)
             }
         }

@@ -121,6 +121,13 @@ pub enum ImageError {
         #[source]
         source: stead_model::format::NewerFormat,
     },
+    /// The manifest that an image name points to is missing or corrupt.
+    #[error("cannot read the manifest of image \"{name}\"")]
+    UnreadableImage {
+        name: ImageName,
+        #[source]
+        source: Box<ImageError>,
+    },
     /// A file in the store is missing or has the wrong contents.
     #[error("the image store is corrupt: {detail}")]
     Corrupt { detail: String },
@@ -149,6 +156,9 @@ impl Failure for ImageError {
             Self::NoImage { name } => Some(format!(
                 "run `stead image build images/{name}.yaml` to build it, or `stead image ls` to list the \
                  available images"
+            )),
+            Self::UnreadableImage { name, .. } => Some(format!(
+                "delete the image with `stead image rm {name}` and `stead image gc`, then build it again"
             )),
             Self::ToolMissing { package, .. } => Some(format!("install it with `apt-get install {package}`")),
             Self::ToolsMissing { missing, .. } => {

@@ -170,13 +170,20 @@ pub enum BlobRef {
     File(String, String),
 }
 
+#[derive(Debug, thiserror::Error)]
+enum PlatformError {
+    #[error("no platform specified")]
+    Missing,
+    #[error("{} in the configuration, but {} in the index", .0[0], .0[1])]
+    Conflict(Box<[Platform; 2]>),
+}
+
 impl Candidate {
-    /// Returns the image's platform, or a description of the problem if it is missing or the index and configuration
-    /// disagree.
-    fn platform(&self) -> Result<Platform, String> {
+    /// Returns the image's platform, combining its configuration and its index entry.
+    fn platform(&self) -> Result<Platform, PlatformError> {
         let config = self.config.platform.normalized();
         let Some(indexed) = self.indexed.as_ref().map(Platform::normalized).filter(|p| !p.is_empty()) else {
-            return if config.is_empty() { Err("no platform specified".into()) } else { Ok(config) };
+            return if config.is_empty() { Err(PlatformError::Missing) } else { Ok(config) };
         };
         if config.is_empty() {
             return Ok(indexed);
@@ -186,7 +193,7 @@ impl Candidate {
             || differ(&config.architecture, &indexed.architecture)
             || differ(&config.variant, &indexed.variant)
         {
-            return Err(format!("{config} in the configuration, but {indexed} in the index"));
+            return Err(PlatformError::Conflict(Box::new([config, indexed])));
         }
         let or = |a: String, b: String| if a.is_empty() { b } else { a };
         Ok(Platform {
@@ -197,7 +204,7 @@ impl Candidate {
     }
 
     fn describe(&self) -> String {
-        let platform = self.platform().map_or_else(|reason| reason, |p| p.to_string());
+        let platform = self.platform().map_or_else(|e| e.to_string(), |p| p.to_string());
         let tags: Vec<String> = self.tags.iter().map(|t| format!("{t:?}")).collect();
         if tags.is_empty() {
             // Show the full digest, because it is the only way to select this image.
@@ -247,8 +254,8 @@ pub fn choose(index: &[u8], selector: &Selector, read: &ReadBlob<'_>) -> Result<
     })
 }
 
-fn invalid(reason: impl Into<String>) -> ImageError {
-    ImageError::input("layout", reason)
+fn invalid(reason: impl ToString) -> ImageError {
+    ImageError::input("layout", reason.to_string())
 }
 
 fn missing(blob: &Descriptor) -> ImageError {
@@ -927,16 +934,13 @@ mod tests {
         fn index(&self, manifests: &[Value]) -> Value {
             self.put(INDEX, &json!({ "schemaVersion": 2, "manifests": manifests }))
         }
-        fn choose(&self, manifests: &[Value], reference: Option<&str>) -> Result<String, String> {
+        fn choose(&self, manifests: &[Value], reference: Option<&str>) -> Result<String> {
             let selector = Selector { architecture: "amd64".into(), reference: reference.map(str::to_owned) };
             let index = json!({ "schemaVersion": 2, "manifests": manifests }).to_string();
             let read = |d: &Descriptor| Ok(self.0.borrow().get(&d.digest).cloned());
-            match choose(index.as_bytes(), &selector, &read) {
-                Ok(chosen) => match &chosen.layers[..] {
-                    [BlobRef::Blob(d)] => Ok(d.digest.clone()),
-                    other => panic!("{other:?}"),
-                },
-                Err(e) => Err(e.to_string()),
+            match &choose(index.as_bytes(), &selector, &read)?.layers[..] {
+                [BlobRef::Blob(d)] => Ok(d.digest.clone()),
+                other => panic!("{other:?}"),
             }
         }
     }
@@ -968,7 +972,7 @@ mod tests {
         let nested = b.index(&[b.index(&listed), on(arm.clone(), "linux/arm64")]);
         assert_eq!(b.choose(from_ref(&nested), None).unwrap(), "amd");
         let deep = b.index(&[b.index(&[nested])]);
-        assert!(b.choose(&[deep], None).unwrap_err().contains("nested deeper than 4"));
+        assert!(b.choose(&[deep], None).unwrap_err().to_string().contains("nested deeper than 4"));
         // Architecture aliases and the default variant are accepted.
         assert_eq!(b.choose(&[b.image("Linux/x86_64/v1", "x")], None).unwrap(), "x");
         // Two tags for the same image are not ambiguous.
@@ -980,35 +984,40 @@ mod tests {
         let b = Blobs::default();
         let (one, two) =
             (tagged(b.image("linux/amd64", "1"), "one"), tagged(b.image("linux/amd64", "2"), "two"));
-        let e = b.choose(&[one.clone(), two.clone()], None).unwrap_err();
+        let e = b.choose(&[one.clone(), two.clone()], None).unwrap_err().to_string();
         assert!(e.contains("found 2 images for linux/amd64; set \"ref\""), "{e}");
         assert!(e.contains("\"one\" (linux/amd64, sha256:") && e.contains("\"two\" ("), "{e}");
         assert_eq!(b.choose(&[one.clone(), two.clone()], Some("two")).unwrap(), "2");
         let digest = two["digest"].as_str().unwrap();
         assert_eq!(b.choose(&[one.clone(), two.clone()], Some(digest)).unwrap(), "2");
-        let e = b.choose(&[one.clone(), two], Some("three")).unwrap_err();
+        let e = b.choose(&[one.clone(), two], Some("three")).unwrap_err().to_string();
         assert!(e.contains("image \"three\" not found; available images: \"one\" ("), "{e}");
-        let e = b.choose(&[b.image("linux/arm64", "arm"), b.image("windows/amd64", "w")], None).unwrap_err();
+        let e = b
+            .choose(&[b.image("linux/arm64", "arm"), b.image("windows/amd64", "w")], None)
+            .unwrap_err()
+            .to_string();
         assert!(
             e.contains("no image for linux/amd64; available images: sha256:") && e.contains("windows/amd64"),
             "{e}"
         );
         // The index contradicts the configuration.
         let lying = on(b.image("linux/arm64", "arm"), "linux/amd64");
-        let e = b.choose(from_ref(&lying), None).unwrap_err();
+        let e = b.choose(from_ref(&lying), None).unwrap_err().to_string();
         assert!(e.contains("linux/arm64 in the configuration, but linux/amd64 in the index"), "{e}");
-        let e = b.choose(&[on(b.image("linux/amd64", "1"), "linux/arm64")], None).unwrap_err();
+        let e = b.choose(&[on(b.image("linux/amd64", "1"), "linux/arm64")], None).unwrap_err().to_string();
         assert!(e.contains("linux/amd64 in the configuration, but linux/arm64 in the index"), "{e}");
         assert_eq!(b.choose(&[lying, one], None).unwrap(), "1");
-        assert!(b.choose(&[b.image("", "1")], None).unwrap_err().contains("no platform specified"));
-        assert!(b.choose(&[], None).unwrap_err().contains("available images: none"));
+        assert!(
+            b.choose(&[b.image("", "1")], None).unwrap_err().to_string().contains("no platform specified")
+        );
+        assert!(b.choose(&[], None).unwrap_err().to_string().contains("available images: none"));
         // An image without a tag is listed by its digest.
         let (x, y) = (b.image("linux/amd64", "x"), b.image("linux/amd64", "y"));
-        let e = b.choose(&[x.clone(), y], None).unwrap_err();
+        let e = b.choose(&[x.clone(), y], None).unwrap_err().to_string();
         assert!(e.contains(x["digest"].as_str().unwrap()), "{e}");
         // A non-default CPU variant can be selected only by digest.
         let v3 = tagged(b.image("linux/amd64/v3", "3"), "v3");
-        assert!(b.choose(from_ref(&v3), Some("v3")).unwrap_err().contains("linux/amd64/v3"));
+        assert!(b.choose(from_ref(&v3), Some("v3")).unwrap_err().to_string().contains("linux/amd64/v3"));
         assert_eq!(b.choose(from_ref(&v3), v3["digest"].as_str()).unwrap(), "3");
         assert_eq!(b.choose(&[v3, b.image("linux/amd64", "1")], None).unwrap(), "1");
     }
@@ -1036,7 +1045,7 @@ mod tests {
         let all: Vec<Value> = others.iter().cloned().chain([amd]).collect();
         assert_eq!(b.choose(&all, None).unwrap(), "amd");
         assert_eq!(b.choose(&[b.index(&all)], None).unwrap(), "amd");
-        assert!(b.choose(&others, None).unwrap_err().contains("available images: none"));
+        assert!(b.choose(&others, None).unwrap_err().to_string().contains("available images: none"));
     }
 
     #[test]
@@ -1049,7 +1058,7 @@ mod tests {
         );
         let index = b.index(&[arm.clone(), amd]);
         assert_eq!(b.choose(from_ref(&index), None).unwrap(), "amd");
-        let e = b.choose(&[arm], None).unwrap_err();
+        let e = b.choose(&[arm], None).unwrap_err().to_string();
         assert!(
             e.contains("none; listed in the index but missing from the layout: sha256:0 (linux/arm64)"),
             "{e}"
@@ -1066,7 +1075,12 @@ mod tests {
             b.put(INDEX, &json!({ "mediaType": MANIFEST, "manifests": [amd] })),
             b.put(INDEX, &json!({ "config": config, "layers": [] })),
         ] {
-            assert!(b.choose(&[two_faced], None).unwrap_err().contains("both an index and a manifest"));
+            assert!(
+                b.choose(&[two_faced], None)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("both an index and a manifest")
+            );
         }
         let counts = b.put(
             CONFIG_TYPES[0],
@@ -1078,6 +1092,7 @@ mod tests {
         assert!(
             b.choose(&[manifest], None)
                 .unwrap_err()
+                .to_string()
                 .contains("has 1 layers in its manifest but 2 in its configuration")
         );
     }

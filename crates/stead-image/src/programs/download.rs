@@ -50,7 +50,7 @@ pub fn invocation(url: &str) -> Program {
 /// # Errors
 /// Returns [`ImageError::Download`] if curl fails, and [`ImageError::Input`] if the size or digest is wrong.
 pub fn download(
-    stopper: &Canceller,
+    canceller: &Canceller,
     run: &Program,
     url: &str,
     sha256: &Digest,
@@ -78,7 +78,7 @@ pub fn download(
             }
         }
     };
-    let (status, stderr) = stopper.run(run, read, |_| ())?;
+    let (status, stderr) = canceller.run(run, read, |_| ())?;
     if len > limit {
         return Err(ImageError::input(url, format!("the download exceeds the limit of {} bytes", limit)));
     }

@@ -208,13 +208,13 @@ impl Module {
     /// Builds each package into `scratch` and returns the paths of the executables, in order.
     pub fn build(
         &self,
-        stopper: &Canceller,
+        canceller: &Canceller,
         scratch: &Path,
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<Vec<PathBuf>> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
-            None => self.fetch(stopper, scratch, note)?,
+            None => self.fetch(canceller, scratch, note)?,
         };
         let mut programs = Vec::new();
         for (n, pick) in self.source.packages.iter().enumerate() {
@@ -222,7 +222,7 @@ impl Module {
             // If Go is interrupted, its temporary files are removed with the scratch directory.
             let run = self.build_invocation(n, &dir, &out).env("GOTMPDIR", scratch);
             let mut compiled = 0u32;
-            self.run(stopper, &run, &pick.path, &dir, |line| {
+            self.run(canceller, &run, &pick.path, &dir, |line| {
                 if is_package(line) {
                     compiled += 1;
                     note(&format!("{}: compiled {line} ({compiled})", pick.path));
@@ -236,17 +236,17 @@ impl Module {
         // Verify once per go.sum and build, because it hashes about 500 MB for Kubernetes. Go itself verifies modules
         // that are downloaded later.
         let sums = fs::read(dir.join("go.sum")).unwrap_or_default();
-        stopper.once(&digest::of_bytes(&sums), || {
+        canceller.once(&digest::of_bytes(&sums), || {
             note("verifying the Go modules");
             let verify = self.go.invocation(&dir, ["mod", "verify"]);
-            self.run(stopper, &verify, "all", &dir, |_| ()).map(drop)
+            self.run(canceller, &verify, "all", &dir, |_| ()).map(drop)
         })?;
         Ok(programs)
     }
 
     fn run(
         &self,
-        stopper: &Canceller,
+        canceller: &Canceller,
         run: &Program,
         package: &str,
         dir: &Path,
@@ -256,7 +256,7 @@ impl Module {
         let read = |mut stdout: std::process::ChildStdout| {
             stdout.read_to_end(&mut printed).map(drop).at("read the output of", GO.name)
         };
-        let (status, output) = stopper.run(run, read, each)?;
+        let (status, output) = canceller.run(run, read, each)?;
         if status.success() {
             return Ok(printed);
         }
@@ -270,12 +270,12 @@ impl Module {
     }
 
     /// Downloads a published module into Go's module cache and returns its directory.
-    fn fetch(&self, stopper: &Canceller, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
+    fn fetch(&self, canceller: &Canceller, scratch: &Path, note: &(dyn Fn(&str) + Sync)) -> Result<PathBuf> {
         let (path, version) = published(&self.source);
         let named = format!("{path}@{version}");
         note(&format!("downloading {named}"));
         let run = self.go.invocation(scratch, ["mod", "download", "-json", "--", &named]);
-        let json = self.run(stopper, &run, path, scratch, |_| ())?;
+        let json = self.run(canceller, &run, path, scratch, |_| ())?;
         let found: Downloaded = serde_json::from_slice(&json)
             .map_err(|e| run.failed("exit status: 0", e.to_string().as_bytes(), &json))?;
         let expected = self.source.sum.as_deref().unwrap_or_default();

@@ -158,15 +158,15 @@ impl Observed {
         &self,
         store: &Store,
         scratch: &Scratch,
-        stopper: &Canceller,
+        canceller: &Canceller,
         note: &(dyn Fn(&str) + Sync),
     ) -> Result<ProgramParts> {
         let files = match &self.origin {
-            Origin::Go(module) => module.build(stopper, scratch.dir(), note)?,
+            Origin::Go(module) => module.build(canceller, scratch.dir(), note)?,
             Origin::Files(files) => files.clone(),
             Origin::Download { url, run, sha256, members } => {
                 let to = scratch.path("download");
-                download::download(stopper, run, url, sha256, download::MAX_BYTES, &to, |text| note(text))?;
+                download::download(canceller, run, url, sha256, download::MAX_BYTES, &to, |text| note(text))?;
                 if members.is_empty() { vec![to] } else { unpack(&to, url, members, scratch)? }
             }
         };
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[stead_test(files, programs("curl"))]
-    fn downloads_are_what_was_meant_or_refused() {
+    fn downloads_are_verified() {
         let script = "#!/bin/sh\necho hello\n";
         let tar = archive(&[
             ("v1/tool", 0o755, script),
@@ -450,7 +450,7 @@ mod tests {
         ]);
         let found = |to: &str| (format!("302 Found\r\nLocation: {to}"), Vec::new(), false);
         let ok = |body: &[u8]| ("200 OK".to_owned(), body.to_vec(), false);
-        let answers = [
+        let responses = [
             ("/tool", ok(script.as_bytes())),
             ("/release.tar.gz", ok(&tar)),
             ("/cut.tar.gz", ok(&tar[..tar.len() - 20])),
@@ -460,7 +460,7 @@ mod tests {
             ("/short", (format!("200 OK\r\nContent-Length: {}", script.len() + 5), script.into(), false)),
             ("/endless", ("200 OK".to_owned(), vec![b'x'; 64 << 10], true)),
         ];
-        let server = Server::start(answers.map(|(path, answer)| (path.to_owned(), answer)).into());
+        let server = Server::start(responses.map(|(path, answer)| (path.to_owned(), answer)).into());
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         let trusted = server.certificate.path();
@@ -474,22 +474,22 @@ mod tests {
             }
             observed.build(&store, &store.scratch().unwrap(), &Canceller::default(), &|_| ())
         };
-        let (of_script, of_tar) = (digest::of_bytes(script.as_bytes()), digest::of_bytes(&tar));
+        let (script_digest, tar_digest) = (digest::of_bytes(script.as_bytes()), digest::of_bytes(&tar));
         for path in ["/tool", "/moved"] {
-            let made = get(path, of_script.hex(), "", Some(trusted)).unwrap();
-            assert_eq!(made.programs[0].artifact.digest, of_script);
-            assert_eq!(made.programs[0].interpreter.as_deref(), Some("/bin/sh"));
+            let built = get(path, script_digest.hex(), "", Some(trusted)).unwrap();
+            assert_eq!(built.programs[0].artifact.digest, script_digest);
+            assert_eq!(built.programs[0].interpreter.as_deref(), Some("/bin/sh"));
         }
         let members = ", members: [v1/bin/other, ./v1/tool]";
-        let made = get("/release.tar.gz", of_tar.hex(), members, Some(trusted)).unwrap();
-        assert_eq!(made.programs[1].artifact.digest, of_script);
+        let built = get("/release.tar.gz", tar_digest.hex(), members, Some(trusted)).unwrap();
+        assert_eq!(built.programs[1].artifact.digest, script_digest);
 
         let fails = |path: &str, sha256: &str, keys: &str, trusted, bad_input: bool, expected: &str| {
             let e = get(path, sha256, keys, trusted).unwrap_err();
             let chain = stead_os::chain(&e).to_string();
             assert!(e.is_bad_input() == bad_input && chain.contains(expected), "{path}: {chain}");
         };
-        let (script, tar) = (of_script.hex(), of_tar.hex());
+        let (script, tar) = (script_digest.hex(), tar_digest.hex());
         fails(
             "/release.tar.gz",
             script,
@@ -537,7 +537,7 @@ mod tests {
             &Canceller::default(),
             &run,
             &url,
-            &of_script,
+            &script_digest,
             1 << 20,
             &dir.path().join("d"),
             |_| (),

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_settled_file_is_not_read_again_and_a_fresh_one_is() {
+    fn only_old_files_use_the_cached_digest() {
         let now = SystemTime::now();
         let secs = now.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
         assert!(!Stamp(0, 0, 0, secs, 0, secs, 0).settled(now));

@@ -190,24 +190,31 @@ impl Store {
         Ok(self.image_names()?.into_iter().filter_map(newer).collect())
     }
 
-    /// Returns all images that this release can read, sorted by name.
+    /// Returns all images, sorted by name, except those that a newer Stead built. Fails if a manifest is corrupt.
     pub fn list(&self) -> Result<Vec<ImageSummary>> {
-        let mut out = Vec::new();
-        for name in self.image_names()? {
-            let (digest, manifest) = match self.manifest(&name) {
-                Err(ImageError::NoImage { .. } | ImageError::Newer { .. }) => continue,
-                other => other?,
-            };
-            let size = artifacts(&manifest)
-                .into_iter()
-                .map(|(_, a)| (a.digest, a.size.0))
-                .collect::<BTreeSet<_>>()
-                .iter()
-                .map(|(_, size)| size)
-                .sum();
-            out.push(ImageSummary { name, digest, manifest, size: Bytes(size) });
+        let mut images = Vec::new();
+        for (name, summary) in self.summaries()? {
+            match summary {
+                Ok(summary) => images.push(summary),
+                Err(ImageError::Newer { .. }) => {}
+                Err(source) => return Err(ImageError::UnreadableImage { name, source: Box::new(source) }),
+            }
         }
-        Ok(out)
+        Ok(images)
+    }
+
+    /// Returns every image name in order, with its summary or the error from reading its manifest.
+    pub fn summaries(&self) -> Result<Vec<(ImageName, Result<ImageSummary>)>> {
+        let summarize = |name: &ImageName| -> Result<ImageSummary> {
+            let (digest, manifest) = self.manifest(name)?;
+            let blobs: BTreeSet<_> =
+                artifacts(&manifest).into_iter().map(|(_, a)| (a.digest, a.size.0)).collect();
+            let size = Bytes(blobs.iter().map(|(_, size)| size).sum());
+            Ok(ImageSummary { name: name.clone(), digest, manifest, size })
+        };
+        let all = self.image_names()?.into_iter().map(|name| (name.clone(), summarize(&name)));
+        // Skip images that were removed after the directory was listed.
+        Ok(all.filter(|(_, summary)| !matches!(summary, Err(ImageError::NoImage { .. }))).collect())
     }
 
     fn image_names(&self) -> Result<Vec<ImageName>> {

@@ -37,7 +37,7 @@ pub fn archive(store: &Store, outcome: &BuildOutcome) -> PathBuf {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn a_container_image_is_the_same_twice_and_a_base_for_others() {
+fn container_image_is_reproducible_and_usable_as_a_base() {
     let fixture = Fixture::new();
     let (one, two) = (Store::open(&fixture.path("one")).unwrap(), Store::open(&fixture.path("two")).unwrap());
     let steps: Vec<String> =
@@ -72,7 +72,7 @@ fn a_container_image_is_the_same_twice_and_a_base_for_others() {
 }
 
 #[stead_test(files, programs("skopeo"))]
-fn skopeo_reads_it_as_an_oci_layout_and_as_docker_save_writes() {
+fn skopeo_reads_it_as_oci_archive_and_docker_archive() {
     let fixture = Fixture::new();
     let store = Store::open(&fixture.path("s")).unwrap();
     let outcome = fixture.build(&store, RECIPE);

@@ -145,7 +145,7 @@ fn a_go_module_becomes_a_layer_with_all_names_of_its_program() {
 }
 
 #[stead_test(files)]
-fn what_is_wrong_with_a_go_module_is_said() {
+fn go_module_errors_are_explained() {
     require_programs(&WITH_GO);
     let fixture = Fixture::new();
     let go = |keys: &str| format!("- go: {{dir: multi, {keys}}}\n");
@@ -195,7 +195,7 @@ fn what_is_wrong_with_a_go_module_is_said() {
 
 /// Go and its children are interrupted when another step fails.
 #[stead_test(files)]
-fn a_base_that_fails_ends_the_go_build() {
+fn failed_base_cancels_the_go_build() {
     require_programs(&WITH_GO);
     let fixture = Fixture::new();
     // Compiling this many functions takes a while, whereas the base fails immediately.

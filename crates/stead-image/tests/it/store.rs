@@ -127,7 +127,7 @@ fn two_builds_are_bit_identical_and_the_second_in_a_store_does_nothing() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn one_changed_overlay_makes_only_its_own_layer() {
+fn changed_overlay_rebuilds_only_its_layer() {
     let fixture = Fixture::new();
     let store = fixture.store("s");
     let before = fixture.build(&store);
@@ -149,7 +149,7 @@ fn one_changed_overlay_makes_only_its_own_layer() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn layers_hold_what_the_recipe_says() {
+fn layers_match_the_recipe() {
     let fixture = Fixture::new();
     let store = fixture.store("s");
     let manifest = fixture.build(&store).manifest;
@@ -236,7 +236,7 @@ fn scripts_see_what_they_declare_and_are_cached_by_it() {
 
 /// Follows xcluster's documented conventions: the script uses another overlay and programs from the host.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn an_ovl_finds_others_and_what_it_reads_counts() {
+fn xcluster_overlay_tracks_other_overlays_and_programs() {
     let fixture = Fixture::new();
     let ovl = |name: &str, script: &str| {
         let dir = fixture.path(&format!("ovl/{name}"));
@@ -280,7 +280,7 @@ fn an_ovl_finds_others_and_what_it_reads_counts() {
         let programs = serde_json::from_str(programs).unwrap();
         let options = OverlayOptions { path: "ovl/served".into(), programs, ..options.clone() };
         overlay::build_layer(&store, &options, fixture.dir.path())
-            .map(|made| made.0)
+            .map(|built| built.0)
             .map_err(|e| e.to_string())
     };
     let missing = with("[]").unwrap_err();
@@ -314,7 +314,7 @@ fn an_empty_overlay_is_an_empty_layer() {
 
 /// Whenever a build is killed, the store stays consistent and the next build completes.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn a_killed_build_leaves_a_whole_store() {
+fn killed_build_leaves_a_consistent_store() {
     // The test runs itself as a child process, which only builds and is killed.
     if let Some(store) = std::env::var_os("STEAD_TEST_CHILD_STORE").map(PathBuf::from) {
         let dir = store.parent().unwrap();
@@ -478,7 +478,7 @@ fn sparse_files_of_overlays_keep_their_names_and_sizes() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
+fn replacing_a_file_preserves_its_hard_links() {
     let fixture = Fixture::new();
     let dir = fixture.path("root");
     fs::create_dir_all(dir.join("usr/bin")).unwrap();
@@ -521,7 +521,7 @@ fn a_replaced_name_leaves_the_other_names_of_its_file_alone() {
 
 /// Warnings cover every layer and are repeated for a fully cached build.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn private_keys_and_shut_directories_are_warned_of() {
+fn private_keys_and_restrictive_modes_produce_warnings() {
     let fixture = Fixture::new();
     let line = "MIIEvQIBADANBgkqhkiG9w0BAQEFAASCBKcwggSjAgEAAoIBAQC7VJTUt9Us8cKj";
     let key = format!("-----BEGIN OPENSSH PRIVATE KEY-----\n{line}\n-----END OPENSSH PRIVATE KEY-----\n");
@@ -590,7 +590,7 @@ fn bad_input_is_distinguished_from_failure() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn collection_keeps_what_is_used() {
+fn gc_keeps_referenced_blobs() {
     let fixture = Fixture::new();
     let store = fixture.store("s");
     let first = fixture.build(&store);
@@ -616,7 +616,7 @@ fn collection_keeps_what_is_used() {
 }
 
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
-fn damage_is_found() {
+fn corruption_is_detected() {
     let fixture = Fixture::new();
     let store = fixture.store("s");
     let manifest = fixture.build(&store).manifest;
@@ -629,6 +629,17 @@ fn damage_is_found() {
     let report = store.verify(&name("t")).unwrap();
     assert_eq!(report.bad.len(), 2, "{report:?}");
     assert!(report.bad[0].starts_with("layer base: ") && report.bad[1].starts_with("layer files: "));
+
+    // A missing manifest is reported with the image's name, and stops gc until the image is removed.
+    fs::remove_file(store.blob(&report.digest)).unwrap();
+    assert!(matches!(&store.summaries().unwrap()[..], [(image, Err(_))] if *image == name("t")));
+    for error in [store.list().unwrap_err(), store.gc(&BTreeSet::new()).unwrap_err()] {
+        assert_eq!(error.to_string(), "cannot read the manifest of image \"t\"");
+    }
+    store.remove(&name("t")).unwrap();
+    store.gc(&BTreeSet::new()).unwrap();
+    fixture.build(&store);
+    assert_eq!(store.verify(&name("t")).unwrap().bad, Vec::<String>::new());
 }
 
 #[test]
@@ -768,10 +779,10 @@ fn an_oci_layout_of_several_images_needs_a_reference() {
     let shown = e.to_string();
     assert!(e.is_bad_input() && shown.contains("/oci: found 2 images for linux/"), "{shown}");
     assert!(shown.contains("\"v1\"") && shown.contains("\"v2\""), "{shown}");
-    for wanted in ["v1", "v2"] {
-        let outcome = with(&format!("{{path: oci, ref: {wanted}}}")).unwrap();
+    for tag in ["v1", "v2"] {
+        let outcome = with(&format!("{{path: oci, ref: {tag}}}")).unwrap();
         let base = store.blob(&outcome.manifest.layers[0].artifact.digest);
-        assert_eq!(cat(&base, "which"), wanted);
+        assert_eq!(cat(&base, "which"), tag);
     }
     let e = with("{path: oci, ref: v3}").unwrap_err();
     assert!(

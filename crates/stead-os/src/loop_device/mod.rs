@@ -59,7 +59,7 @@ impl Options {
             (self.direct_io, ioctl::DIRECT_IO),
         ]
         .iter()
-        .filter(|(wanted, _)| *wanted)
+        .filter(|(enabled, _)| *enabled)
         .fold(0, |flags, (_, flag)| flags | flag)
     }
 }
@@ -347,7 +347,7 @@ mod tests {
 
     /// Requires root and the loop driver. The other loop device tests are in `tests/it/host.rs`.
     #[stead_test(host)]
-    fn the_way_of_old_kernels_does_the_same() {
+    fn fallback_for_old_kernels_is_equivalent() {
         require_device(CONTROL);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("disk");

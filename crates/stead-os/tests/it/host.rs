@@ -8,7 +8,7 @@ use std::{
     os::unix::ffi::OsStrExt,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_os::{LoopDevice, Program, cgroup, loop_device, loop_device::Options, mountinfo};
 use stead_testkit::{
@@ -16,7 +16,7 @@ use stead_testkit::{
     stead_test,
 };
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mount point that is unmounted on drop.
 struct Mounted(PathBuf);
@@ -52,7 +52,7 @@ fn mounts_of_any_name_are_found() {
 }
 
 #[stead_test(host)]
-fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
+fn file_range_is_attached_and_found_by_inode() {
     require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let (file, link, other) = (dir.path().join("a b"), dir.path().join("link"), dir.path().join("other"));
@@ -62,8 +62,8 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
     let window = Options { offset_bytes: 4096, limit_bytes: 4096, ..Default::default() };
     let device = LoopDevice::attach(&file, &window).unwrap();
     assert_eq!(fs::read(device.path()).unwrap(), vec![2; 4096]);
-    let whole = Options { read_only: true, autoclear: true, direct_io: true, ..Default::default() };
-    let second = LoopDevice::attach(&file, &whole).unwrap();
+    let entire = Options { read_only: true, autoclear: true, direct_io: true, ..Default::default() };
+    let second = LoopDevice::attach(&file, &entire).unwrap();
     assert_eq!(fs::read(second.path()).unwrap().len(), 12288);
     let denied = fs::OpenOptions::new().write(true).open(second.path()).and_then(|mut f| f.write_all(b"x"));
     assert!(denied.is_err(), "a read-only device was written to");
@@ -89,11 +89,9 @@ fn a_window_of_a_file_is_a_device_that_is_found_by_its_file() {
 
 #[track_caller]
 fn until_detached(file: &Path) {
-    let deadline = Instant::now() + PATIENCE;
-    while !loop_device::find(file).unwrap().is_empty() {
-        assert!(Instant::now() < deadline, "{} is still attached", file.display());
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    let detached = || loop_device::find(file).unwrap().is_empty().then_some(());
+    let detached = stead_os::poll::poll_until_blocking(TIMEOUT, Duration::from_millis(5), detached);
+    assert!(detached.is_some(), "{} is still attached", file.display());
 }
 
 #[stead_test(host)]
@@ -110,7 +108,7 @@ fn a_device_in_use_detaches_after_its_last_use() {
 }
 
 #[stead_test(host)]
-fn a_device_takes_over_the_size_of_its_file() {
+fn device_is_resized_with_its_file() {
     require_device(loop_device::CONTROL);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("disk");
@@ -137,11 +135,11 @@ fn partitions_are_found_when_asked_for() {
     assert_eq!(loop_device::partitions(plain.path()).unwrap(), []);
     let options = Options { autoclear: true, partition_scan: true, ..Default::default() };
     let scanned = LoopDevice::attach(&file, &options).unwrap();
-    let asked = |device: &LoopDevice| {
+    let partscan = |device: &LoopDevice| {
         let sys = Path::new("/sys/block").join(device.path().file_name().unwrap());
         fs::read_to_string(sys.join("loop/partscan")).unwrap().trim().to_owned()
     };
-    assert_eq!((&*asked(&plain), &*asked(&scanned)), ("0", "1"));
+    assert_eq!((&*partscan(&plain), &*partscan(&scanned)), ("0", "1"));
     if loop_device::partitions(scanned.path()).unwrap().is_empty() {
         // If the kernel cannot parse partition tables, add the partitions by ioctl.
         Program::new("partx").arg("--add").arg(scanned.path()).run().unwrap();
@@ -222,16 +220,16 @@ async fn a_real_daemon_grows_an_image() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let qmp = Qmp::connect(&socket, PATIENCE).await.unwrap();
+    let qmp = Qmp::connect(&socket, TIMEOUT).await.unwrap();
     let grow = |node: &str| BlockResize { node_name: node.into(), size: 2 << 20 };
-    qmp.execute(&grow("disk"), PATIENCE).await.unwrap();
-    let refused = qmp.execute(&grow("none"), PATIENCE).await.unwrap_err();
+    qmp.execute(&grow("disk"), TIMEOUT).await.unwrap();
+    let refused = qmp.execute(&grow("none"), TIMEOUT).await.unwrap_err();
     assert!(
         matches!(&refused, QmpError::Rejected { refusal, .. } if !refusal.desc.is_empty()),
         "{refused:?}"
     );
     // A storage daemon has no power button.
-    let unknown = qmp.execute(&SystemPowerdown {}, PATIENCE).await.unwrap_err();
+    let unknown = qmp.execute(&SystemPowerdown {}, TIMEOUT).await.unwrap_err();
     assert!(
         matches!(&unknown, QmpError::Rejected { refusal, .. } if refusal.class == "CommandNotFound"),
         "{unknown:?}"

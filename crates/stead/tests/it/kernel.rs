@@ -49,7 +49,7 @@ fn config(w: &World, parts: &[&str], more: &[&str]) -> CommandOutput {
 
 /// `stead kernel config` fails if Kconfig rejects any option in the fragments.
 #[stead_test(host)]
-fn configurations_keep_what_they_promise() {
+fn shipped_configurations_meet_their_requirements() {
     let w = prepared();
     for (name, purposes) in PURPOSES {
         let complete = config(&w, &[name], &[]);
@@ -72,7 +72,7 @@ fn configurations_keep_what_they_promise() {
 }
 
 #[stead_test(host)]
-fn a_configuration_is_edited_down_to_what_was_changed() {
+fn editing_saves_only_the_changed_options() {
     let w = prepared();
     let editor = w.file("editor", "#!/bin/sh\nsed -i 's/^.*CONFIG_DUMMY[ =].*$/CONFIG_DUMMY=y/; s/^CONFIG_IPV6=y/# CONFIG_IPV6 is not set/' \"$1\"\n");
     fs::set_permissions(&editor, fs::Permissions::from_mode(0o755)).unwrap();
@@ -154,7 +154,7 @@ fn machines_are_reached_again_after_passt_was_killed() {
 }
 
 #[stead_test(vm, long)]
-fn machines_run_on_a_kernel_of_ours() {
+fn machines_run_on_the_minimal_kernel() {
     let (w, _) = with_kernel();
     let release = w.ok(&["machine", "run", "base-minimal", "--", "uname", "-r"]);
     assert!(release.trim().ends_with("-stead"), "{release}");

@@ -128,7 +128,7 @@ fn skopeo(args: &[&str]) -> String {
 }
 
 #[stead_test(files, programs("docker-registry", "skopeo"))]
-fn others_read_what_leaves_the_store() {
+fn skopeo_reads_pushed_and_exported_images() {
     let fixture = Fixture::new();
     let digest = fixture.digest();
     let registry = Registry::start(fixture.0.path(), "", "");
@@ -165,7 +165,7 @@ fn others_read_what_leaves_the_store() {
 }
 
 #[stead_test(files, programs("docker-registry"))]
-fn a_registry_is_trusted_and_knows_who_sends() {
+fn push_checks_tls_and_authenticates() {
     let fixture = Fixture::new();
     let now = SystemTime::now().into();
     let ca = ClusterCa::create(&"t-registry".parse().unwrap(), now).unwrap();
@@ -228,7 +228,7 @@ fn cut_once(to: u16) -> u16 {
 }
 
 #[stead_test(files, programs("docker-registry"))]
-fn a_push_survives_a_cut_connection() {
+fn push_survives_a_broken_connection() {
     let fixture = Fixture::new();
     let registry = Registry::start(fixture.0.path(), "", "");
     let to = format!("localhost:{}/box", cut_once(registry.port));

@@ -132,7 +132,7 @@ impl<R: Read> Members<R> {
 
     /// Returns a reader for the contents of the member that [`Members::advance`] returned last. Holes read as zeros.
     pub fn contents<'a>(&'a mut self, member: &'a Member) -> Contents<'a, R> {
-        Contents { members: self, size: member.size, at: 0, pieces: member.extents.iter(), piece: None }
+        Contents { members: self, size: member.size, at: 0, extents: member.extents.iter(), extent: None }
     }
 
     /// Checks the end of the archive: the end marker must be present, followed only by zeros and by at most
@@ -434,11 +434,11 @@ impl<R: Read> Members<R> {
         mut more: bool,
         name: &[u8],
     ) -> Result<Vec<(u64, u64)>, TarError> {
-        let piece = |p: &GnuSparseHeader| -> Result<(u64, u64), TarError> {
+        let extent = |p: &GnuSparseHeader| -> Result<(u64, u64), TarError> {
             let bad = |e| rejected(name, format!("is a sparse file with an invalid map: {e}"));
             Ok((p.offset().map_err(bad)?, p.length().map_err(bad)?))
         };
-        let mut map = first.filter(|p| !p.is_empty()).map(piece).collect::<Result<Vec<_>, _>>()?;
+        let mut map = first.filter(|p| !p.is_empty()).map(extent).collect::<Result<Vec<_>, _>>()?;
         let mut blocks = 0;
         while more {
             blocks += 1;
@@ -450,7 +450,7 @@ impl<R: Read> Members<R> {
                 return Err(self.truncated());
             }
             for p in block.sparse().iter().filter(|p| !p.is_empty()) {
-                map.push(piece(p)?);
+                map.push(extent(p)?);
             }
             more = block.is_extended();
         }
@@ -497,11 +497,11 @@ fn header_map(local: &Records) -> Option<Vec<(u64, u64)>> {
     let numbers: Vec<u64> = if let Some(map) = value(local, "GNU.sparse.map") {
         map.split(|b| *b == b',').map(decimal).collect::<Option<_>>()?
     } else {
-        let pieces = local
+        let extents = local
             .iter()
             .filter(|(key, _)| key == b"GNU.sparse.offset" || key == b"GNU.sparse.numbytes")
             .enumerate();
-        pieces
+        extents
             .map(|(number, (key, value))| {
                 let expected: &[u8] =
                     if number % 2 == 0 { b"GNU.sparse.offset" } else { b"GNU.sparse.numbytes" };
@@ -542,8 +542,8 @@ pub struct Contents<'a, R> {
     members: &'a mut Members<R>,
     size: u64,
     at: u64,
-    pieces: std::collections::vec_deque::Iter<'a, (u64, u64)>,
-    piece: Option<(u64, u64)>,
+    extents: std::collections::vec_deque::Iter<'a, (u64, u64)>,
+    extent: Option<(u64, u64)>,
 }
 
 impl<R: Read> Read for Contents<'_, R> {
@@ -551,17 +551,17 @@ impl<R: Read> Read for Contents<'_, R> {
         if buf.is_empty() || self.at >= self.size {
             return Ok(0);
         }
-        let piece = loop {
-            match self.piece {
+        let extent = loop {
+            match self.extent {
                 Some((offset, length)) if self.at < offset + length => break Some((offset, length)),
-                _ => match self.pieces.next() {
+                _ => match self.extents.next() {
                     None => break None,
-                    next => self.piece = next.copied(),
+                    next => self.extent = next.copied(),
                 },
             }
         };
         let fit = |n: u64| usize::try_from(n).unwrap_or(usize::MAX).min(buf.len());
-        let n = match piece {
+        let n = match extent {
             Some((offset, length)) if self.at >= offset => {
                 let most = fit(offset + length - self.at);
                 let n = self.members.reader.read(&mut buf[..most])?;
@@ -619,14 +619,14 @@ mod tests {
 
     /// Covers leading, trailing and interior holes in every sparse format of GNU tar and bsdtar.
     #[stead_test(files)]
-    fn sparse_files_come_out_as_they_were() {
+    fn sparse_files_round_trip_in_every_format() {
         let dir = tempfile::tempdir().unwrap();
-        let make = |name: &str, size: u64, pieces: &[(u64, usize)]| {
+        let make = |name: &str, size: u64, extents: &[(u64, usize)]| {
             let path = dir.path().join(name);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             let file = fs::File::create(path).unwrap();
             file.set_len(size).unwrap();
-            for (at, length) in pieces {
+            for (at, length) in extents {
                 let bytes: Vec<u8> = (0..*length).map(|n| (n * 7 + 1) as u8 | 1).collect();
                 file.write_all_at(&bytes, *at).unwrap();
             }

@@ -76,9 +76,13 @@ enum Lookup {
     Missing,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the \"auth\" field is malformed")]
+struct MalformedAuth;
+
 impl Config {
     /// Returns the most specific entry for a repository (`registry/path`).
-    fn lookup(&self, repository: &str) -> Result<Lookup, &'static str> {
+    fn lookup(&self, repository: &str) -> Result<Lookup, MalformedAuth> {
         let host = repository.split('/').next().unwrap_or_default();
         let mut names: Vec<&str> = Vec::new();
         let mut rest = Some(repository);
@@ -101,9 +105,7 @@ impl Config {
                     return Ok(Lookup::Inline(Credentials::Refresh(entry.identity_token.clone())));
                 }
                 if !entry.auth.is_empty() {
-                    return Ok(Lookup::Inline(
-                        password(&entry.auth).ok_or("the \"auth\" field is malformed")?,
-                    ));
+                    return Ok(Lookup::Inline(password(&entry.auth).ok_or(MalformedAuth)?));
                 }
             }
         }
@@ -128,8 +130,8 @@ fn password(auth: &str) -> Option<Credentials> {
 /// Returns the credentials for a repository (`registry/path`) from the first file that has any.
 pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credentials>, RegistryError> {
     for path in files {
-        let Some(config) = read(path).map_err(|source| unusable(path, source))? else { continue };
-        let found = match config.lookup(repository).map_err(|reason| unusable(path, reason))? {
+        let Some(config) = read(path).map_err(|source| RegistryError::file(path, source))? else { continue };
+        let found = match config.lookup(repository).map_err(|reason| RegistryError::file(path, reason))? {
             Lookup::Inline(credentials) => Some(credentials),
             Lookup::Helper(name) => run_helper(&name, repository)?,
             Lookup::Missing => None,
@@ -139,10 +141,6 @@ pub(super) fn find(files: &[PathBuf], repository: &str) -> Result<Option<Credent
         }
     }
     Ok(None)
-}
-
-fn unusable(path: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RegistryError {
-    RegistryError::File { path: path.to_owned(), source: source.into() }
 }
 
 fn read(path: &Path) -> io::Result<Option<Config>> {

@@ -1,7 +1,11 @@
 //! Errors from pushing an image to a registry.
 
 use crate::error::ImageError;
-use std::{error::Error, io, path::PathBuf};
+use std::{
+    error::Error,
+    io,
+    path::{Path, PathBuf},
+};
 use stead_model::{Failure, FailureKind};
 use stead_os::CommandError;
 
@@ -69,6 +73,10 @@ pub enum RegistryError {
 }
 
 impl RegistryError {
+    pub(super) fn file(path: &Path, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self::File { path: path.to_owned(), source: source.into() }
+    }
+
     /// Returns whether retrying the request may succeed.
     pub(super) fn is_transient(&self) -> bool {
         match self {

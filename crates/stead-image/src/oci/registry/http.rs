@@ -6,12 +6,8 @@ use crate::oci::Blob;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, Limited, StreamBody, combinators::UnsyncBoxBody};
-use hyper::{
-    body::Frame,
-    client::conn::http1::{SendRequest, handshake},
-};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
+use hyper::body::Frame;
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject};
 use std::{
@@ -27,6 +23,7 @@ use std::{
     time::Duration,
 };
 use stead_files::input;
+use stead_http::client::{Connection, read_body};
 use tokio::{
     fs::File,
     io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite},
@@ -35,13 +32,6 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Paths of the system CA bundle on Debian, Fedora, openSUSE and Alpine.
-const SYSTEM_CERTIFICATES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a request with a body may make no progress. Some registries move a large layer to storage before they
@@ -122,24 +112,22 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 pub(super) struct Client {
     tls: TlsConnector,
-    idle: Option<(Server, SendRequest<Body>)>,
+    idle: Option<(Server, Connection<Body>)>,
 }
 
 impl Client {
     /// Creates a client that trusts the system CAs and the certificates in the given PEM files.
     pub fn new(ca_files: &[PathBuf]) -> Result<Self, RegistryError> {
         let mut roots = RootCertStore::empty();
-        if let Some(path) = SYSTEM_CERTIFICATES.map(Path::new).into_iter().find(|path| path.exists()) {
-            // Skip legacy certificates in the system bundle that rustls cannot parse.
-            roots.add_parsable_certificates(certificates(path)?);
-        }
+        // Skip system certificates that cannot be read or parsed. If one is needed, the handshake reports it.
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         for path in ca_files {
             let found = certificates(path)?;
             if found.is_empty() {
-                return Err(unusable(path, "the file contains no PEM certificate"));
+                return Err(RegistryError::file(path, "the file contains no PEM certificate"));
             }
             for certificate in found {
-                roots.add(certificate).map_err(|e| unusable(path, e))?;
+                roots.add(certificate).map_err(|e| RegistryError::file(path, e))?;
             }
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -157,16 +145,14 @@ impl Client {
         Ok(())
     }
 
-    async fn connection(&self, server: &Server) -> Result<SendRequest<Body>, RegistryError> {
+    async fn connection(&self, server: &Server) -> Result<Connection<Body>, RegistryError> {
         let opened = timeout(CONNECT_TIMEOUT, self.open(server)).await;
         let timed_out =
             |_| RegistryError::Connect { server: server.to_string(), source: io::ErrorKind::TimedOut.into() };
         let stream = opened.map_err(timed_out)??;
-        let (sender, connection) =
-            handshake(TokioIo::new(stream)).await.map_err(|e| connection_lost(server, e))?;
-        // The task exits when the sender is dropped. Its errors surface in the affected request.
-        tokio::spawn(connection);
-        Ok(sender)
+        let connection = Connection::open(server, stream).await.map_err(|e| connection_lost(server, e))?;
+        // Upload URLs can contain a secret.
+        Ok(connection.hide_paths())
     }
 
     async fn open(&self, server: &Server) -> Result<Box<dyn Stream>, RegistryError> {
@@ -219,44 +205,32 @@ impl Client {
                 .body(file(blob, Arc::clone(&progress), report).await?),
         };
         let request = request.map_err(|_| bad("invalid request URL"))?;
-        let mut sender = match self.idle.take() {
-            Some((to, sender)) if to == server && !sender.is_closed() => sender,
+        let mut connection = match self.idle.take() {
+            Some((to, connection)) if to == server && !connection.is_closed() => connection,
             _ => self.connection(&server).await?,
         };
-        let response = with_idle_timeout(&server, &progress, idle_timeout, async {
-            sender.ready().await?;
-            sender.send_request(request).await
-        });
-        let (parts, body) = response.await?.map_err(|e| connection_lost(&server, e))?.into_parts();
-        let collected = with_idle_timeout(
-            &server,
-            &progress,
-            idle_timeout,
-            Limited::new(body, MAX_RESPONSE_BYTES).collect(),
-        )
-        .await?;
-        let body = collected
-            .map_err(|source| RegistryError::ConnectionLost { server: server.to_string(), source })?
-            .to_bytes();
-        self.idle = Some((server, sender));
+        let response = with_idle_timeout(&server, &progress, idle_timeout, connection.send(request)).await?;
+        let (parts, body) = response.map_err(|e| connection_lost(&server, e))?.into_parts();
+        let body = with_idle_timeout(&server, &progress, idle_timeout, read_body(body, MAX_RESPONSE_BYTES));
+        let body = body.await?.map_err(|e| connection_lost(&server, e))?;
+        self.idle = Some((server, connection));
         Ok(Response { status: parts.status, headers: parts.headers, body })
     }
 }
 
-fn connection_lost(server: &Server, source: hyper::Error) -> RegistryError {
+fn connection_lost(
+    server: &Server,
+    source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> RegistryError {
     RegistryError::ConnectionLost { server: server.to_string(), source: source.into() }
 }
 
-fn unusable(path: &Path, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> RegistryError {
-    RegistryError::File { path: path.to_owned(), source: source.into() }
-}
-
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
-    let bytes = input::read(path, MAX_PEM_BYTES).map_err(|e| unusable(path, e))?;
+    let bytes = input::read(path, MAX_PEM_BYTES).map_err(|e| RegistryError::file(path, e))?;
     // Text between the certificates may be in any encoding.
     let bytes = input::decode(bytes.clone()).map_or(bytes, String::into_bytes);
     let all = CertificateDer::pem_slice_iter(&bytes);
-    all.collect::<Result<_, _>>().map_err(|e| unusable(path, e))
+    all.collect::<Result<_, _>>().map_err(|e| RegistryError::file(path, e))
 }
 
 /// Runs `work`, and fails if the `progress` counter does not change for `idle_timeout`.
@@ -290,7 +264,7 @@ async fn file(
     progress: Arc<AtomicU64>,
     report: Arc<dyn Fn(u64) + Send + Sync>,
 ) -> Result<Body, RegistryError> {
-    let unreadable = |source: io::Error| unusable(&blob.path, source);
+    let unreadable = |source: io::Error| RegistryError::file(&blob.path, source);
     let mut file = File::open(&blob.path).await.map_err(unreadable)?;
     file.seek(SeekFrom::Start(blob.offset)).await.map_err(unreadable)?;
     let chunks = stream::try_unfold(file.take(blob.size), move |mut file| {

@@ -19,6 +19,7 @@ use self::{
 use crate::oci::{Blob, RawImage};
 use ::http::{HeaderValue, Method, StatusCode, Uri, header};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use stead_model::Digest;
@@ -342,11 +343,8 @@ fn secret(text: &str) -> Option<HeaderValue> {
 
 /// Percent-encodes a query or form value.
 fn encoded(text: &str) -> String {
-    let letter = |byte: u8| match byte {
-        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(letter).collect()
+    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 #[cfg(test)]
@@ -355,9 +353,9 @@ mod tests {
     use ::http::{Request, Response};
     use bytes::Bytes;
     use http_body_util::{BodyExt as _, Full};
-    use hyper::{body::Incoming, server::conn::http1, service::service_fn};
-    use hyper_util::rt::TokioIo;
+    use hyper::body::Incoming;
     use std::sync::Mutex;
+    use stead_http::server::{Limits, accept_loop, serve_connection};
     use tokio::net::TcpListener;
 
     /// Starts a fake registry on loopback.
@@ -371,7 +369,7 @@ mod tests {
         let url = listener.local_addr().unwrap().to_string();
         let requests = Arc::new(Mutex::new(Vec::<String>::new()));
         let (log, here) = (Arc::clone(&requests), url.clone());
-        let service = move |request: &Request<Incoming>| {
+        let service = Arc::new(move |request: &Request<Incoming>| {
             let shown = request.headers().get("authorization").map_or("", |value| value.to_str().unwrap());
             let line = format!("{} {} {shown}", request.method(), request.uri());
             let mut log = log.lock().unwrap();
@@ -379,19 +377,19 @@ mod tests {
             log.push(line);
             let text = text.replace("HERE", &here);
             let response = Response::builder().status(status).header(header, &text);
-            response.body(Full::new(Bytes::from(text)))
+            response.body(Full::new(Bytes::from(text))).unwrap()
+        });
+        let handler = move |request: Request<Incoming>| {
+            let response = service(&request);
+            async move {
+                // Drain the body first, or a client that is still sending would miss the response.
+                let _ = request.into_body().collect().await;
+                response
+            }
         };
         tokio::spawn(async move {
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                let answer = service_fn(async |request: Request<Incoming>| {
-                    let answer = service(&request);
-                    // Drain the body first, or a client that is still sending would miss the response.
-                    let _ = request.into_body().collect().await;
-                    answer
-                });
-                let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
-            }
+            let serve = move |stream, _| serve_connection(stream, Limits::default(), handler.clone());
+            accept_loop(&listener, usize::MAX, serve).await
         });
         (url, requests)
     }

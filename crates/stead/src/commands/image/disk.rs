@@ -49,7 +49,7 @@ pub struct Common {
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     spec: Option<PathBuf>,
     /// Kernel command-line arguments, such as the console.
-    #[arg(long, value_name = "WORDS", default_value = boot_media::CONSOLES, allow_hyphen_values = true)]
+    #[arg(long, value_name = "ARGS", default_value = boot_media::CONSOLES, allow_hyphen_values = true)]
     cmdline: String,
 }
 

@@ -6,8 +6,11 @@ use crate::{
     output,
 };
 use clap::Args;
+use stead_image::ImageError;
 
 /// List the images in the store.
+///
+/// An image whose manifest is corrupt is reported on stderr, and the exit code is 1.
 #[derive(Debug, Args)]
 pub struct Ls {
     /// Print JSON.
@@ -17,14 +20,20 @@ pub struct Ls {
 
 impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
-        let store = app.host.store()?;
-        for (name, error) in store.newer_images()? {
-            app.output.print_err(format_args!("warning: {name} is not listed: {}", stead_os::chain(&error)));
+        let (mut list, mut all_intact) = (Vec::new(), true);
+        for (name, summary) in app.host.store()?.summaries()? {
+            match summary {
+                Ok(summary) => list.push(summary),
+                Err(error) => {
+                    all_intact &= matches!(error, ImageError::Newer { .. });
+                    let reason = stead_os::chain(&error);
+                    app.output.print_err(format_args!("warning: {name} is not listed: {reason}"));
+                }
+            }
         }
-        let list = store.list()?;
         if self.json {
             app.output.json(&list)?;
-            return Ok(Exit::SUCCESS);
+            return Ok(Exit::success_if(all_intact));
         }
         let rows: Vec<Vec<String>> = list
             .iter()
@@ -39,6 +48,6 @@ impl Run for Ls {
             })
             .collect();
         app.output.print(output::table(&["IMAGE", "KIND", "ENGINE", "SIZE", "DIGEST"], &rows))?;
-        Ok(Exit::SUCCESS)
+        Ok(Exit::success_if(all_intact))
     }
 }

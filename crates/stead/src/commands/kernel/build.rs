@@ -3,7 +3,7 @@
 use super::KernelArgs;
 use crate::{
     cli::{App, Exit, Run},
-    commands::image::build::with_spinner,
+    commands::image::build::{steps_table, with_spinner},
     error::{Result, ResultExt},
     output,
 };
@@ -19,7 +19,7 @@ use stead_image::kernel::build;
 #[derive(Debug, Args)]
 pub struct Build {
     #[command(flatten)]
-    wanted: KernelArgs,
+    kernel: KernelArgs,
     /// Also copy `vmlinux` and `bzImage` to this directory.
     #[arg(long, short, value_name = "DIR", value_hint = ValueHint::DirPath)]
     output: Option<PathBuf>,
@@ -37,13 +37,13 @@ pub struct Build {
 impl Run for Build {
     fn run(self, app: &App) -> Result<Exit> {
         let started = Instant::now();
-        let request = build::KernelRequest { jobs: self.jobs, ..self.wanted.request(app)? };
+        let request = build::KernelRequest { jobs: self.jobs, ..self.kernel.request(app)? };
         let store = app.host.store()?;
         if self.dry_run {
             let steps = build::plan(&store, &request)?;
             match self.json {
                 true => app.output.json(&steps)?,
-                false => app.output.print(super::super::image::build::steps_table(&steps))?,
+                false => app.output.print(steps_table(&steps))?,
             }
             return Ok(Exit::SUCCESS);
         }

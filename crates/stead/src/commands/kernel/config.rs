@@ -19,7 +19,7 @@ use stead_image::kernel::{build, build::Draft};
 #[derive(Debug, Args)]
 pub struct Config {
     #[command(flatten)]
-    wanted: KernelArgs,
+    kernel: KernelArgs,
     /// Print only the smallest fragment that reproduces the configuration on top of `minimal`.
     #[arg(long)]
     smallest: bool,
@@ -34,7 +34,7 @@ pub struct Config {
 
 impl Run for Config {
     fn run(self, app: &App) -> Result<Exit> {
-        let mut request = self.wanted.request(app)?;
+        let mut request = self.kernel.request(app)?;
         let file = self.edit.as_ref().map(|file| app.context.absolute(file));
         request
             .fragments
@@ -84,6 +84,7 @@ fn edit(app: &App, draft: &Draft, as_text: bool) -> Result<()> {
         command
     };
     let name = command.get_program().to_string_lossy().into_owned();
+    tracing::debug!("running {name}");
     let status = command.status().context(format!("cannot run {name}"))?;
     if !status.success() {
         return Err(Error::failed(format!("{name} failed ({status}); nothing was changed")));

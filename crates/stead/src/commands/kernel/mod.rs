@@ -12,8 +12,7 @@ use crate::{
     input::read_bytes,
 };
 use clap::{Args, ValueHint};
-use std::{collections::BTreeMap, fs, os::unix::fs::FileTypeExt, path::Path};
-use stead_agent::Event;
+use std::{fs, os::unix::fs::FileTypeExt, path::Path};
 use stead_cluster::access::remote;
 use stead_image::kernel::{MAX_FILE_BYTES, build::KernelRequest, config::Config, read_config_file};
 use stead_model::{ClusterName, ImageName, agent::ExecRequest, recipe::Debian};
@@ -50,7 +49,7 @@ impl Run for Kernel {
 struct KernelArgs {
     /// Config fragments: `minimal`, `full` or file paths. Later ones override earlier ones, and `minimal` is always
     /// applied first.
-    #[arg(long, value_name = "PART", value_delimiter = ',', default_value = "minimal")]
+    #[arg(long, value_name = "FRAGMENT", value_delimiter = ',', default_value = "minimal")]
     config: Vec<String>,
     /// Debian suite to take the kernel source from.
     #[arg(long, default_value = "trixie")]
@@ -127,18 +126,11 @@ async fn node_config(app: &App, cluster: &ClusterName, node: &str) -> Result<Con
     let client = remote::connect(&app.host, cluster, node)?;
     let installed = boot_config_path(&client.status().await?.kernel);
     for path in [PROC_CONFIG, &installed] {
-        let command = vec!["cat".to_owned(), path.to_owned()];
-        let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
-        let (_input, mut events) = client.exec(&request).await?.split();
+        let session = client.exec(&ExecRequest::new(["cat", path])).await?;
         let mut bytes = Vec::new();
-        while let Some(event) = events.next().await.context("lost the connection to the node")? {
-            match event {
-                Event::Stdout(more) => bytes.extend_from_slice(&more),
-                Event::Exit(exit) if exit.code == 0 => {
-                    return Config::read(&bytes).context(format!("{path} on {cluster}/{node}"));
-                }
-                _ => {}
-            }
+        let output = session.output_to(b"", &mut bytes).await.context("lost the connection to the node")?;
+        if output.code == 0 {
+            return Config::read(&bytes).context(format!("{path} on {cluster}/{node}"));
         }
     }
     Err(Error::failed(format!("cannot find the kernel configuration on {cluster}/{node}")))
