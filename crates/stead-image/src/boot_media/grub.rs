@@ -154,7 +154,7 @@ pub(super) fn for_uefi(secure_boot: bool) -> Result<Vec<(&'static str, Vec<u8>)>
 }
 
 /// Returns the grub.cfg for a disk, which selects the A/B slot to boot. `id` is the disk ID used in
-/// [`stead_model::metal::Carrier::Disk`].
+/// [`stead_model::metal::ImageLocation::Disk`].
 pub(super) fn disk_config(id: &str, arguments: &str) -> String {
     let (state, a, b) =
         (Partition::State.number(), Slot::A.partition().number(), Slot::B.partition().number());
