@@ -7,12 +7,7 @@ use rustix::{
     fs::{Mode, OFlags, fcntl_setfl},
     io::Errno,
 };
-use std::{
-    fs::File,
-    io::{self, Read},
-    os::unix::fs::FileTypeExt,
-    path::Path,
-};
+use std::{fs::File, io, io::Read, os::unix::fs::FileTypeExt, path::Path};
 
 /// Seconds to wait for a writer to open a named pipe. Once it has, reads do not time out.
 const WRITER_TIMEOUT_S: i64 = 3;

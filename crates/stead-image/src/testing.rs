@@ -3,8 +3,8 @@
 use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, Read, Write},
+    fs, io,
+    io::{Read, Write},
     net::TcpListener,
     sync::Arc,
     thread,

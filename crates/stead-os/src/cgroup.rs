@@ -5,7 +5,8 @@
 use crate::{PathContext, PathError, mountinfo::Mount};
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
-    fs::{self, File},
+    fs,
+    fs::File,
     io::Write,
     os::unix::process::CommandExt,
     path::{Component, Path, PathBuf},

@@ -2,8 +2,8 @@
 
 use std::{
     error::Error,
-    fmt,
-    io::{self, Write},
+    fmt, io,
+    io::Write,
     path::{Path, PathBuf},
 };
 

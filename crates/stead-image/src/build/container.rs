@@ -4,7 +4,8 @@ use crate::{
     archive::merge::{Merged, Source},
     error::Result,
     oci::writer::{config, write_image, write_layer},
-    programs::{self, ProgramParts},
+    programs,
+    programs::ProgramParts,
     store::{Scratch, Store, space},
 };
 use serde::{Deserialize, Serialize};

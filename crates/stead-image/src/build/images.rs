@@ -14,7 +14,8 @@ use crate::{
         tarball::{Entry, Kind},
     },
     error::Result,
-    layer::{self, LayerParts},
+    layer,
+    layer::LayerParts,
     store::{
         Store,
         inputs::Inputs,

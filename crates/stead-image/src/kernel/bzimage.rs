@@ -2,7 +2,7 @@
 
 pub use crate::error::BzImageError;
 
-use std::io::{self, Read};
+use std::{io, io::Read};
 
 /// Size limit for a decompressed kernel. The largest distribution kernels are under 100 MiB.
 pub const MAX_VMLINUX_BYTES: u64 = 512 << 20;

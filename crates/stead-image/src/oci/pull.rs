@@ -38,12 +38,7 @@ fn classify_error(reference: &Reference, stderr: &str) -> ImageError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        digest,
-        oci::{self, writer},
-        store::Store,
-        testing::Server,
-    };
+    use crate::{digest, oci, oci::writer, store::Store, testing::Server};
     use std::collections::BTreeMap;
     use stead_model::{Digest, Failure};
     use stead_testkit::stead_test;

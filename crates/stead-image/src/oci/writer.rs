@@ -8,17 +8,14 @@ use crate::{
         squashfs::EPOCH,
         tarball::{Entry, Kind, Writer},
     },
-    digest::{self, HashWriter},
+    digest,
+    digest::HashWriter,
     error::{ImageError, IoContext, Result},
     secrets,
     store::{Scratch, Store},
 };
 use serde_json::{Value, json};
-use std::{
-    fs::File,
-    io::{self, BufWriter},
-    path::PathBuf,
-};
+use std::{fs::File, io, io::BufWriter, path::PathBuf};
 use stead_model::{Artifact, Bytes, Digest, manifest::ContainerImage, recipe::ContainerConfig};
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";

@@ -6,7 +6,8 @@ use crate::{
     build::container::ContainerParts,
     digest::Key,
     error::{ImageError, Result},
-    oci::{self, pull, writer},
+    oci,
+    oci::{pull, writer},
     store::{Scratch, Store, inputs::Inputs},
     tools::Canceller,
 };
