@@ -141,6 +141,7 @@ impl Inputs {
     }
 
     /// Returns the number of files that had to be read because of a cache miss.
+    #[cfg(test)]
     pub fn hashed(&self) -> u64 {
         self.hashed
     }
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_settled_file_is_not_read_again_and_a_fresh_one_is() {
+    fn only_old_files_use_the_cached_digest() {
         let now = SystemTime::now();
         let secs = now.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() as i64;
         assert!(!Stamp(0, 0, 0, secs, 0, secs, 0).settled(now));

@@ -1,10 +1,13 @@
 //! Errors from building and storing images, with their hints.
 
-use crate::{
-    archive::tarball::TarError,
-    kernel::{bzimage::BzImageError, configure::RejectedOption},
-    tools::Tool,
+mod kernel;
+mod tar;
+
+pub use self::{
+    kernel::{BzImageError, RejectedOption},
+    tar::TarError,
 };
+
 use std::{io, path::PathBuf};
 use stead_model::{Bytes, Failure, FailureKind, ImageName, SpecError};
 use stead_os::CommandError;
@@ -54,13 +57,13 @@ pub enum ImageError {
     /// Several required tools or headers are not installed.
     #[error("{task} requires {}", .missing.iter().map(|tool| tool.name).collect::<Vec<_>>().join(", "))]
     ToolsMissing {
-        missing: Vec<Tool>,
+        missing: Vec<MissingTool>,
         /// The task that requires them.
         task: &'static str,
     },
     /// Kconfig dropped or changed some of the requested options.
-    #[error("some kernel options could not be set{}", .lost.iter().map(|lost| format!("\n  {lost}")).collect::<String>())]
-    KernelOptions { lost: Vec<RejectedOption> },
+    #[error("some kernel options could not be set{}", .rejected.iter().map(|option| format!("\n  {option}")).collect::<String>())]
+    KernelOptions { rejected: Vec<RejectedOption> },
     #[error("{tool} failed ({status}){}", detail_suffix(.stderr))]
     ToolFailed {
         /// The command line.
@@ -118,9 +121,23 @@ pub enum ImageError {
         #[source]
         source: stead_model::format::NewerFormat,
     },
+    /// The manifest that an image name points to is missing or corrupt.
+    #[error("cannot read the manifest of image \"{name}\"")]
+    UnreadableImage {
+        name: ImageName,
+        #[source]
+        source: Box<ImageError>,
+    },
     /// A file in the store is missing or has the wrong contents.
     #[error("the image store is corrupt: {detail}")]
     Corrupt { detail: String },
+}
+
+/// A program or header that is not installed, and the Debian package that provides it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MissingTool {
+    pub name: &'static str,
+    pub package: &'static str,
 }
 
 fn detail_suffix(text: &str) -> String {
@@ -139,6 +156,9 @@ impl Failure for ImageError {
             Self::NoImage { name } => Some(format!(
                 "run `stead image build images/{name}.yaml` to build it, or `stead image ls` to list the \
                  available images"
+            )),
+            Self::UnreadableImage { name, .. } => Some(format!(
+                "delete the image with `stead image rm {name}` and `stead image gc`, then build it again"
             )),
             Self::ToolMissing { package, .. } => Some(format!("install it with `apt-get install {package}`")),
             Self::ToolsMissing { missing, .. } => {
