@@ -5,11 +5,11 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueHint};
-use stead_cluster::alone::{detached::Detached, devices::Adjustment};
 use stead_model::{
     Bytes, NodeName,
     machine::{DiskWord, NicWord},
 };
+use stead_standalone::Adjustment;
 
 /// Change a machine's rate limits or balloon size; the change persists.
 ///
@@ -41,7 +41,7 @@ struct LimitArgs {
 
 impl Run for Adjust {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let absolute = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
         let disks = self.limits.disks.into_iter().map(absolute).collect();
         let nics = self.limits.nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect();

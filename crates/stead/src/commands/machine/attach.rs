@@ -5,11 +5,11 @@ use crate::{
     error::Result,
 };
 use clap::{Args, ValueHint};
-use stead_cluster::alone::{detached::Detached, devices::Devices};
 use stead_model::{
     NodeName,
     machine::{DiskWord, NicKind, NicWord},
 };
+use stead_standalone::Devices;
 
 /// Hotplug disks or NICs (QEMU only); the change persists.
 ///
@@ -59,7 +59,7 @@ pub fn expand_nic(app: &App, mut nic: NicWord) -> NicWord {
 
 impl Run for Attach {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let devices = self.devices.resolve(app);
         for name in app.block_on(async { Ok(machine.attach(devices).await?) })? {
             app.output.print(format!("{name}\n"))?;

@@ -10,7 +10,6 @@ use clap::Args;
 use serde::Serialize;
 use std::{fmt::Write, fs};
 use stead_agent::Client;
-use stead_cluster::alone::detached::Detached;
 use stead_model::{
     NodeName,
     agent::{EventKind, TimelineEvent},
@@ -46,7 +45,7 @@ struct Step {
 
 impl Run for BootReport {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let agent = machine.agent()?;
         let pid = machine.summary()?.pid;
         let (status, up) = app.block_on(async {

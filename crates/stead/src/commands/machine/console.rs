@@ -11,13 +11,12 @@ use crate::{
 use clap::Args;
 use futures_util::future::select_all;
 use std::{
-    collections::BTreeMap,
     io,
     io::{Read, Write, stdin},
     thread,
 };
 use stead_agent::Client;
-use stead_cluster::{alone::detached::Detached, state::files};
+use stead_files::state;
 use stead_machine::{console, supervise};
 use stead_model::{
     NodeName,
@@ -50,7 +49,7 @@ pub struct Console {
 
 impl Run for Console {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let path = console::path(machine.dir());
         let is_running = supervise::observe(machine.dir()).is_some();
         if !is_running || self.follow || self.tail.is_some() || !is_interactive(app) {
@@ -67,7 +66,7 @@ impl Run for Console {
         app.output.print_err(format_args!(
             "stead: attached to the console of machine {name}; press Ctrl-] to detach"
         ));
-        app.output.print_raw(files::tail(&path, SCROLLBACK_LINES))?;
+        app.output.print_raw(state::tail_lines(&path, SCROLLBACK_LINES))?;
         let _raw = RawMode::enter()?;
         let (left, mut leaves) = mpsc::unbounded_channel();
         let (mut screen, mut keyboard) = (socket.try_clone()?, socket);
@@ -122,11 +121,16 @@ impl Run for Console {
 /// Sends the terminal size to the guest, since a serial line does not carry it. Failures are ignored.
 async fn fit(agent: &Client) {
     let TerminalSize { rows, columns } = terminal_size();
-    let size = ["rows", &rows.to_string(), "cols", &columns.to_string()].map(str::to_owned);
-    let command = ["stty", "-F", "/dev/console"].map(str::to_owned).into_iter().chain(size).collect();
-    let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
+    let request = ExecRequest::new([
+        "stty",
+        "-F",
+        "/dev/console",
+        "rows",
+        &rows.to_string(),
+        "cols",
+        &columns.to_string(),
+    ]);
     if let Ok(session) = agent.exec(&request).await {
-        let (_input, mut events) = session.split();
-        while let Ok(Some(_)) = events.next().await {}
+        let _ = session.collect(b"").await;
     }
 }

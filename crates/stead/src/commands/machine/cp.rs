@@ -9,7 +9,6 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
 /// Copy files to or from a machine. Use `NAME:PATH` for a path in the machine.
@@ -26,7 +25,7 @@ pub struct Cp {
 impl Run for Cp {
     fn run(self, app: &App) -> Result<Exit> {
         let find = |text: &str| match text.parse::<NodeName>() {
-            Ok(name) => Ok(Some(Node::Machine(Detached::find(&app.host, &name)?))),
+            Ok(name) => Ok(Some(Node::Machine(super::find(app, &name)?))),
             Err(_) => Ok(None),
         };
         cp::copy(app, &self.source, &self.destination, &RemoteSyntax { form: "NAME", find: &find })

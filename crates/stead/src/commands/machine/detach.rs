@@ -6,7 +6,6 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
 /// Hot-unplug disks or NICs (QEMU only); the change persists.
@@ -27,7 +26,7 @@ pub struct Detach {
 
 impl Run for Detach {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let devices = self.devices.resolve(app);
         app.block_on(async { Ok(machine.detach(devices, self.force).await?) })?;
         Ok(Exit::SUCCESS)

@@ -6,7 +6,6 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
 /// Run a command in a machine and exit with its exit code.
@@ -22,7 +21,7 @@ pub struct Exec {
 
 impl Run for Exec {
     fn run(self, app: &App) -> Result<Exit> {
-        let agent = Detached::find(&app.host, &self.name)?.agent()?;
+        let agent = super::find(app, &self.name)?.agent()?;
         exec::run_to_exit(app, &agent, &self.command.request(app))
     }
 }

@@ -7,7 +7,6 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
-use stead_cluster::alone::{detached::Detached, fork};
 use stead_machine::backend;
 use stead_model::NodeName;
 
@@ -28,36 +27,18 @@ pub struct Fork {
 
 impl Run for Fork {
     fn run(self, app: &App) -> Result<Exit> {
-        let source = Detached::find(&app.host, &self.name)?;
-        let names = fork::unused_names(&app.host, &self.name, usize::from(self.count))?;
+        let source = super::find(app, &self.name)?;
+        let host = super::standalone_host(&app.host);
+        let names = source.fork_names(&host, usize::from(self.count))?;
         let facts = backend::observe(&app.host.state_dir);
         if let Ok(agent) = source.agent() {
             // Flush recent writes before the disk is copied. Best effort, since the image may not have `sync`.
             let _ = app.block_on(exec::capture_stdout(&agent, &["sync"]));
         }
-        let mut created = Vec::new();
-        let mut up = || {
-            for name in &names {
-                let new = source.fork(&app.host, &facts, name)?;
-                created.push(new.clone());
-                new.start(&app.host, &facts)?;
-            }
-            for machine in &created {
-                if !app.block_on(wait(app, machine))? {
-                    return Err(Error::interrupted(format!(
-                        "interrupted; removed the forks of {}",
-                        self.name
-                    )));
-                }
-            }
-            Ok(())
-        };
-        if let Err(e) = up() {
-            for machine in created {
-                machine.remove(true)?;
-            }
-            return Err(e);
-        }
+        source.launch_forks(&host, &facts, &names, |fork| match app.block_on(wait(app, fork))? {
+            true => Ok(()),
+            false => Err(Error::interrupted(format!("interrupted; removed the forks of {}", self.name))),
+        })?;
         names.iter().try_for_each(|name| app.output.print(format!("{name}\n")))?;
         Ok(Exit::SUCCESS)
     }

@@ -7,7 +7,7 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::path::PathBuf;
-use stead_cluster::{vm_config, vm_config::Imported};
+use stead_standalone::{firecracker_config, firecracker_config::Imported};
 
 /// Convert a Firecracker configuration file to a machine file.
 ///
@@ -23,11 +23,11 @@ pub struct ImportConfig {
 impl Run for ImportConfig {
     fn run(self, app: &App) -> Result<Exit> {
         let (name, text) = read_text(app, &self.file)?;
-        let Imported { file, unsupported } = vm_config::import(&name, &text)?;
+        let Imported { file, unsupported } = firecracker_config::import(&name, &text)?;
         for what in unsupported {
             app.output.print_err(format_args!("stead: not converted: {what}"));
         }
-        app.output.print(vm_config::to_yaml(&file)?)?;
+        app.output.print(firecracker_config::to_yaml(&file)?)?;
         Ok(Exit::SUCCESS)
     }
 }

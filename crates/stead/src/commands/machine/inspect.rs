@@ -7,9 +7,9 @@ use crate::{
 use clap::Args;
 use serde::Serialize;
 use std::path::Path;
-use stead_cluster::alone::detached::{Detached, Summary};
 use stead_machine::vm::Vm;
 use stead_model::{NodeName, agent::NodeStatus};
+use stead_standalone::Summary;
 
 /// Show a machine's configuration and status as JSON.
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ struct MachineDetails<'a> {
 
 impl Run for Inspect {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let node = match machine.agent() {
             Ok(agent) => app.block_on(async { Ok(agent.status().await.ok()) })?,
             Err(_) => None,

@@ -6,8 +6,8 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
-use stead_cluster::{ClusterError, alone::detached::Detached};
 use stead_model::NodeName;
+use stead_standalone::StandaloneError;
 
 /// Show the logs of a machine's init or of one of its services.
 ///
@@ -23,9 +23,9 @@ pub struct Logs {
 
 impl Run for Logs {
     fn run(self, app: &App) -> Result<Exit> {
-        let (machine, name) = (Detached::find(&app.host, &self.name)?, &self.name);
+        let (machine, name) = (super::find(app, &self.name)?, &self.name);
         let agent = machine.agent().map_err(|e| match e {
-            ClusterError::MachineStopped(_) => Error::failed_hint(
+            StandaloneError::NotRunning(_) => Error::failed_hint(
                 e.to_string(),
                 format!("view its last output with `stead machine console {name}`, or start it with `stead machine \
                  start {name}`"),

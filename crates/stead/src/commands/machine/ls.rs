@@ -6,8 +6,8 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_cluster::alone::detached::{Detached, Summary};
 use stead_os::chain;
+use stead_standalone::{Detached, Summary};
 
 /// Reasons in the table are truncated to this many characters.
 const MAX_REASON_CHARS: usize = 50;
@@ -23,7 +23,7 @@ pub struct Ls {
 impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
         let mut all = Vec::new();
-        for machine in Detached::list(&app.host)? {
+        for machine in Detached::list(&super::standalone_host(&app.host))? {
             match machine.summary() {
                 Ok(summary) => all.push(summary),
                 Err(e) => app.output.print_err(format_args!(

@@ -28,6 +28,8 @@ use crate::{
     error::Result,
 };
 use clap::Args;
+use stead_model::NodeName;
+use stead_standalone::{Detached, Host, StandaloneError};
 
 /// Run and manage standalone machines, without a cluster.
 #[derive(Debug, Args)]
@@ -59,6 +61,15 @@ verb_list! {
     ImportConfig(import_config::ImportConfig),
     Supervise(supervise::Supervise),
     SshServer(ssh_server::SshServer),
+}
+
+/// Returns the paths that standalone machines use, which are those of this user's clusters.
+pub fn standalone_host(host: &stead_cluster::Host) -> Host {
+    Host { state_dir: host.state_dir.clone(), user_dir: host.user_dir.clone(), exe: host.exe.clone() }
+}
+
+fn find(app: &App, name: &NodeName) -> Result<Detached, StandaloneError> {
+    Detached::find(&standalone_host(&app.host), name)
 }
 
 impl Run for Machine {

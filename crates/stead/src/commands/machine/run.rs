@@ -1,5 +1,6 @@
 //! `stead machine run`.
 
+use super::start::wait;
 use crate::{
     cli::{App, Exit, Run},
     commands::{exec, exec::RawMode, image::build::with_spinner, read_text, shell::LOGIN_SHELL},
@@ -21,14 +22,6 @@ use std::{
     path::{Path, PathBuf},
     thread,
 };
-use stead_cluster::{
-    alone,
-    alone::{
-        MachineParams, ResolvedMachine, TerminalSize, container,
-        container::{BootSource, Program},
-        detached::{Detached, MachineRecord},
-    },
-};
 use stead_machine::{
     MachineError, Terminal, backend,
     backend::LaunchPlan,
@@ -44,6 +37,10 @@ use stead_model::{
     recipe::OciBase,
 };
 use stead_os::{PathContext, chain};
+use stead_standalone::{
+    BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
+    TempMachineDir, TerminalSize, parse_container_reference,
+};
 
 /// Exit code for a guest kernel panic.
 const PANICKED: Exit = Exit(3);
@@ -162,8 +159,8 @@ pub struct Start {
 }
 
 /// Parses the value of `--backend`.
-fn backend_choice(word: &str) -> Result<BackendChoice, String> {
-    serde_json::from_value(word.into()).map_err(|e| e.to_string())
+fn backend_choice(word: &str) -> serde_json::Result<BackendChoice> {
+    serde_json::from_value(word.into())
 }
 
 /// The output of `--dry-run`.
@@ -180,31 +177,33 @@ impl Run for Start {
         let console = self.console.clone();
         let (dry_run, detach) = (self.dry_run, self.detach);
         let (file, base) = self.file(app)?;
-        let place = alone::TempMachineDir::new(&app.context.temp_dir)?;
+        let temp_dir = TempMachineDir::new(&app.context.temp_dir)?;
         let name = match &file.name {
             Some(name) => name.clone(),
             // Derive the name from the root disk, so that the machine has the same name on each run.
             None => match file.keep.as_deref().and_then(named_after) {
                 Some(name) => name,
-                None => place.name()?,
+                None => temp_dir.name()?,
             },
         };
         let facts = backend::observe(&app.host.state_dir);
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
-        let mut origin = with_spinner(app, |progress| BootSource::find(&app.host, &file, &base, progress))?;
-        let leads_by_passt =
+        let mut origin = with_spinner(app, |progress| {
+            BootSource::find(&super::standalone_host(&app.host), &file, &base, progress)
+        })?;
+        let is_forwarded_by_passt =
             |port: &PublishWord| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
-        if file.publish.iter().any(leads_by_passt) && !passt::keeps_connections() {
+        if file.publish.iter().any(is_forwarded_by_passt) && !passt::keeps_connections() {
             app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
                  Debian 13 fixes this",
             );
         }
-        let on_this_kernel =
+        let is_namespace =
             matches!(file.backend, BackendChoice::Fixed(backend) if !backend.has_kernel()) && !dry_run;
-        if on_this_kernel && !detach {
+        if is_namespace && !detach {
             // A namespace machine has no serial console, so run a shell through the agent.
             origin.program.get_or_insert_with(|| Program {
                 command: LOGIN_SHELL.map(str::to_owned).to_vec(),
@@ -219,8 +218,8 @@ impl Run for Start {
             });
         }
         if detach && !dry_run {
-            drop(place);
-            return detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
+            drop(temp_dir);
+            return run_detached(app, &facts, &name, &MachineRecord::new(file, base, origin));
         }
         if let Some(program) = origin.program.take().filter(|_| !dry_run) {
             if console.is_some() {
@@ -229,23 +228,21 @@ impl Run for Start {
                     "redirect the output with `> FILE`, or omit the command",
                 ));
             }
-            drop(place);
-            let request = MachineRecord { attended: true, ..MachineRecord::new(file, base, origin) };
-            let machine = Detached::create(&app.host, &facts, &name, &request)?;
-            return attended(app, &facts, machine, program);
+            drop(temp_dir);
+            return run_command(app, &facts, &name, MachineRecord::new(file, base, origin), program);
         }
-        let wanted = MachineParams {
+        let params = MachineParams {
             file: &file,
             base: &base,
             name: &name,
-            dir: place.path(),
+            dir: temp_dir.path(),
             image: origin.image.as_ref(),
-            console: alone::Console::Shell(size),
+            console: stead_standalone::Console::Shell(size),
             agent: None,
             member: None,
             serials: None,
         };
-        let machine = ResolvedMachine::resolve(&app.host, &facts, wanted)?;
+        let machine = ResolvedMachine::resolve(&super::standalone_host(&app.host), &facts, params)?;
         if dry_run {
             let VmSpec { backend, vm } = &machine.spec;
             let script = backend::launch_plan(*backend, vm)?;
@@ -262,48 +259,37 @@ impl Run for Start {
         }
         machine.write()?;
         match run(app, &machine, &console) {
-            Err(MachineError::Panicked { name }) => {
-                app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
-                Ok(PANICKED)
-            }
+            Err(MachineError::Panicked { name }) => Ok(report_panic(app, &name)),
             ended => Ok(ended.map(|()| Exit::SUCCESS)?),
         }
     }
 }
 
 /// Creates and starts a background machine, and waits until it is ready.
-fn detached(app: &App, facts: &HostFacts, name: &NodeName, request: &MachineRecord) -> Result<Exit> {
-    let machine = Detached::create(&app.host, facts, name, request)?;
-    let started = machine.start(&app.host, facts);
-    if let Err(e) = started {
-        // The machine holds no data yet.
-        machine.remove(true)?;
-        return Err(e.into());
-    }
-    let up = match app.block_on(super::start::wait(app, &machine)) {
-        Err(e) if !machine.has_console_output() => {
-            // The machine never ran, so remove it to free the name.
-            machine.clone().remove(true)?;
-            Err(e.without_hint())
-        }
-        up => up,
-    };
-    match up? {
-        true => {
+fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineRecord) -> Result<Exit> {
+    let host = super::standalone_host(&app.host);
+    match Detached::launch(&host, facts, name, record, |machine| app.block_on(wait(app, machine)))? {
+        Startup::Ready => {
             app.output.print(format!("{name}\n"))?;
             Ok(Exit::SUCCESS)
         }
-        false => {
-            machine.remove(true)?;
-            Err(Error::interrupted(format!("interrupted; removed machine {name}")))
-        }
+        Startup::Interrupted => Err(Error::interrupted(format!("interrupted; removed machine {name}"))),
+        Startup::Failed(error) => Err(error),
+        // The hint would refer to a machine that no longer exists.
+        Startup::NeverRan(error) => Err(error.without_hint()),
     }
 }
 
-/// Runs `program` in a temporary machine, and removes the machine afterwards.
-fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -> Result<Exit> {
-    let ended = machine.start(&app.host, facts).map_err(Error::from).and_then(|()| {
-        if !app.block_on(super::start::wait(app, &machine)).map_err(Error::without_hint)? {
+/// Runs `program` in a temporary machine, connected to this process's standard streams.
+fn run_command(
+    app: &App,
+    facts: &HostFacts,
+    name: &NodeName,
+    record: MachineRecord,
+    program: Program,
+) -> Result<Exit> {
+    let execute = |machine: &Detached| {
+        if !app.block_on(wait(app, machine)).map_err(Error::without_hint)? {
             return Err(Error::interrupted("interrupted"));
         }
         let request = ExecRequest {
@@ -313,18 +299,16 @@ fn attended(app: &App, facts: &HostFacts, machine: Detached, program: Program) -
             tty: exec::is_interactive(app).then(exec::terminal_size),
         };
         exec::run_to_exit(app, &machine.agent()?, &request)
-    });
-    let has_panicked = ended.is_err() && machine.has_panicked();
-    // Shut down cleanly, because the machine may write to persistent disks.
-    let stopped = machine.stop(has_panicked);
-    let name = machine.name().clone();
-    machine.remove(true)?;
-    stopped?;
-    if has_panicked {
-        app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
-        return Ok(PANICKED);
+    };
+    match Detached::run_temporary(&super::standalone_host(&app.host), facts, name, record, execute)? {
+        Completion::Finished(exit) => Ok(exit),
+        Completion::Panicked => Ok(report_panic(app, name.as_str())),
     }
-    ended
+}
+
+fn report_panic(app: &App, name: &str) -> Exit {
+    app.output.print_err(format_args!("stead: the kernel of machine {name} panicked"));
+    PANICKED
 }
 
 /// Derives a machine name from a file name.
@@ -355,7 +339,7 @@ impl Start {
                 file.container = Some(archive);
             } else if is_image(app, &what) {
                 file.image = what.parse().ok();
-            } else if let Some(container) = container::parse_reference(&what, here) {
+            } else if let Some(container) = parse_container_reference(&what, here) {
                 file.container = Some(container);
             } else if here(what.as_ref()).exists() {
                 file.kernel = Some(here(what.as_ref()));

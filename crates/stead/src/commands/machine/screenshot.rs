@@ -6,7 +6,6 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use std::{fs, path::PathBuf};
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
 
 /// Save a machine's screen as a PNG file. The machine must be created with `--screen`.
@@ -21,7 +20,7 @@ pub struct Screenshot {
 
 impl Run for Screenshot {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let picture = app.block_on(async { Ok(machine.screenshot().await?) })?;
         let file = self.file.unwrap_or_else(|| format!("{}.png", self.name).into());
         let path = app.context.absolute(&file);

@@ -1,7 +1,6 @@
 //! `stead machine ssh-config`.
 
 use crate::{
-    ansible::{check_ssh_path, ssh_quote},
     cli::{App, Exit, Run},
     error::{Error, Result},
 };
@@ -11,9 +10,11 @@ use std::{
     fs,
     path::{Path, PathBuf},
 };
-use stead_cluster::{alone::detached::Detached, state::files};
+use stead_files::state;
 use stead_model::NodeName;
 use stead_os::Program;
+use stead_provision::ssh::{check_ssh_path, ssh_quote};
+use stead_standalone::Detached;
 
 const SSH_PORT: u16 = 22;
 
@@ -31,7 +32,7 @@ pub struct SshConfig {
 
 impl Run for SshConfig {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let summary = machine.summary()?;
         let mut text = format!("Host {}\n    User root\n", self.name);
         let published = summary.publish.iter().find(|port| port.port == SSH_PORT && !port.udp);
@@ -71,7 +72,7 @@ pub fn key(machine: &Detached) -> Result<PathBuf> {
     let dir = machine.dir().join("ssh");
     let key = dir.join("key");
     if !key.with_extension("pub").exists() {
-        files::private_dir(&dir)?;
+        state::private_dir(&dir)?;
         // Remove a private key whose public key is missing.
         let _ = fs::remove_file(&key);
         Program::new("ssh-keygen")

@@ -8,7 +8,6 @@ use crate::{
 };
 use clap::Args;
 use std::{collections::BTreeMap, fs};
-use stead_cluster::alone::detached::Detached;
 use stead_model::{NodeName, agent::ExecRequest};
 
 /// Runs sshd for one connection on stdin and stdout. Its keys are in /run and are regenerated after each boot.
@@ -36,7 +35,7 @@ pub struct SshServer {
 
 impl Run for SshServer {
     fn run(self, app: &App) -> Result<Exit> {
-        let machine = Detached::find(&app.host, &self.name)?;
+        let machine = super::find(app, &self.name)?;
         let public = key(&machine)?.with_extension("pub");
         let key = fs::read_to_string(&public).context("cannot read the machine's SSH key")?;
         let request = ExecRequest {

@@ -6,9 +6,9 @@ use crate::{
     progress,
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_machine::backend;
 use stead_model::NodeName;
+use stead_standalone::Detached;
 
 /// Start stopped machines, or resume suspended ones.
 #[derive(Debug, Args)]
@@ -21,10 +21,10 @@ pub struct Start {
 impl Run for Start {
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> =
-            self.names.iter().map(|name| Detached::find(&app.host, name)).collect::<Result<_, _>>()?;
+            self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?;
         let facts = backend::observe(&app.host.state_dir);
         for machine in &machines {
-            machine.start(&app.host, &facts)?;
+            machine.start(&super::standalone_host(&app.host), &facts)?;
         }
         for machine in &machines {
             if !app.block_on(wait(app, machine))? {
@@ -40,7 +40,7 @@ impl Run for Start {
 pub async fn wait(app: &App, machine: &Detached) -> Result<bool> {
     let (events, display) = progress::start(app);
     let result = tokio::select! {
-        result = machine.wait(&events) => Some(result),
+        result = machine.wait(|phase, uptime| events.node(machine.name(), phase, uptime)) => Some(result),
         interrupted = progress::interrupted() => { interrupted?; None }
     };
     display.end(events).await;

@@ -15,9 +15,9 @@ use std::{
     thread,
     time::{Duration, Instant},
 };
-use stead_cluster::alone::detached::{Detached, Summary};
 use stead_machine::{backend, backend::Traffic, vm::VmSpec};
 use stead_model::{Bytes, NodeName};
+use stead_standalone::{Detached, Summary};
 
 /// The period over which CPU usage is measured.
 const SAMPLE_PERIOD: Duration = Duration::from_millis(500);
@@ -54,10 +54,8 @@ struct Usage {
 impl Run for Stats {
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> = match self.names.is_empty() {
-            true => Detached::list(&app.host)?,
-            false => {
-                self.names.iter().map(|name| Detached::find(&app.host, name)).collect::<Result<_, _>>()?
-            }
+            true => Detached::list(&super::standalone_host(&app.host))?,
+            false => self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?,
         };
         let mut running = Vec::new();
         for machine in &machines {

@@ -6,8 +6,8 @@ use crate::{
 };
 use clap::Args;
 use std::{panic::resume_unwind, thread};
-use stead_cluster::{ClusterError, alone::detached::Detached};
 use stead_model::NodeName;
+use stead_standalone::{Detached, StandaloneError};
 
 /// Shut down machines cleanly, and kill them if their grace period expires.
 #[derive(Debug, Args)]
@@ -35,9 +35,9 @@ impl Run for Stop {
 pub fn for_each_machine(
     app: &App,
     names: &[NodeName],
-    action: impl Fn(Detached) -> Result<(), ClusterError> + Sync,
+    action: impl Fn(Detached) -> Result<(), StandaloneError> + Sync,
 ) -> Result<Exit> {
-    let found = names.iter().map(|name| Detached::find(&app.host, name));
+    let found = names.iter().map(|name| super::find(app, name));
     let (machines, missing): (Vec<_>, Vec<_>) = found.partition(std::result::Result::is_ok);
     let machines: Vec<Detached> = machines.into_iter().flatten().collect();
     let missing = missing.into_iter().filter_map(std::result::Result::err);
@@ -47,6 +47,6 @@ pub fn for_each_machine(
         let ended = all.into_iter().map(|one| one.join().unwrap_or_else(|panic| resume_unwind(panic)));
         ended.filter_map(std::result::Result::err).chain(missing).collect()
     });
-    ClusterError::all(errors)?;
+    StandaloneError::all(errors)?;
     Ok(Exit::SUCCESS)
 }

@@ -16,8 +16,8 @@ pub struct Supervise {
     /// Path of the machine spec.
     file: PathBuf,
     /// The machine is standalone, not a cluster node.
-    #[arg(long)]
-    alone: bool,
+    #[arg(long, alias = "alone")]
+    standalone: bool,
     /// Stop the machine when the command that started it exits.
     #[arg(long)]
     tied: bool,
@@ -27,7 +27,7 @@ impl Run for Supervise {
     fn run(self, app: &App) -> Result<Exit> {
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();
-        match self.alone {
+        match self.standalone {
             true => supervise::run_standalone(&read_spec(app, &self.file)?, self.tied)?,
             false => supervise::run(read_spec(app, &self.file)?)?,
         }

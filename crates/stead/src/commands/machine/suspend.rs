@@ -5,8 +5,8 @@ use crate::{
     error::Result,
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
+use stead_standalone::Detached;
 
 /// Save the state of machines and stop them; `start` resumes them.
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct Suspend {
 impl Run for Suspend {
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> =
-            self.names.iter().map(|name| Detached::find(&app.host, name)).collect::<Result<_, _>>()?;
+            self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?;
         for machine in machines {
             app.block_on(async { Ok(machine.suspend().await?) })?;
         }

@@ -1,7 +1,9 @@
-//! Runs a container image as a machine: combines its layers with a kernel from the image store, and determines the main
-//! program.
+//! Determines the image and main program of a machine. A container image is first combined with a kernel from the store.
 
-use crate::{ClusterError, Host, state::files};
+use crate::{
+    error::{Result, StandaloneError},
+    host::Host,
+};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -9,7 +11,8 @@ use std::{
     io::Read,
     path::{Path, PathBuf},
 };
-use stead_image::{BuildRequest, Progress, Store, build::plan::architecture, oci};
+use stead_files::state;
+use stead_image::{BuildRequest, Progress, build::plan::architecture, oci};
 use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 
 /// The image that supplies the kernel, if the store has it.
@@ -19,6 +22,47 @@ const TAR_MAGIC: (usize, &[u8]) = (257, b"ustar");
 /// Magic numbers of gzip, xz and zstd. Such files count as archives, so that the OCI reader can explain how to use
 /// them.
 const COMPRESSION_MAGICS: [&[u8]; 3] = [b"\x1f\x8b", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd"];
+
+/// The image and main program that a machine file resolves to.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BootSource {
+    /// The image digest at the time the machine was created. `None` if the machine boots a plain kernel.
+    pub image: Option<Digest>,
+    /// The main program. Without one, a Stead image runs a shell on its console.
+    pub program: Option<Program>,
+}
+
+impl BootSource {
+    /// Looks up the image that a machine file names, or builds it from a container image.
+    pub fn find(
+        host: &Host,
+        file: &MachineFile,
+        base: &Path,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Self> {
+        check_file(file)?;
+        if let Some(container) = &file.container {
+            let (image, mut program) = prepare(host, container, base, progress)?;
+            if !file.command.is_empty() {
+                program.command.clone_from(&file.command);
+            }
+            if program.command.is_empty() {
+                return Err(StandaloneError::NoCommand(container.path.clone()));
+            }
+            return Ok(Self { image: Some(image), program: Some(program) });
+        }
+        let command = Some(&file.command).filter(|command| !command.is_empty());
+        let program = command.map(|command| Program {
+            command: command.clone(),
+            directory: "/".into(),
+            ..Program::default()
+        });
+        let image =
+            file.image.as_ref().map(|image| Ok::<_, StandaloneError>(host.store()?.manifest(image)?.0));
+        Ok(Self { image: image.transpose()?, program })
+    }
+}
 
 /// The main program of a machine. The machine stops when it exits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,8 +88,26 @@ impl Program {
     }
 }
 
+/// Validates the keys of a machine file against each other.
+pub(crate) fn check_file(file: &MachineFile) -> Result<()> {
+    file.check().map_err(|(key, reason)| StandaloneError::InvalidKey { key, reason })
+}
+
+/// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.
+pub fn parse_container_reference(text: &str, resolve_path: impl Fn(&Path) -> PathBuf) -> Option<OciBase> {
+    let at = |path: &str| {
+        let path = resolve_path(path.as_ref());
+        is_container(&path).then(|| path.display().to_string())
+    };
+    let whole = at(text).map(|path| OciBase { path, reference: None });
+    whole.or_else(|| {
+        let (path, reference) = text.rsplit_once(':')?;
+        Some(OciBase { path: at(path)?, reference: Some(reference.to_owned()) })
+    })
+}
+
 /// Returns whether `path` is an OCI layout directory or an image archive, as opposed to a kernel or a missing file.
-pub fn is_container(path: &Path) -> bool {
+fn is_container(path: &Path) -> bool {
     // Opening a named pipe would block.
     if !path.is_file() {
         return path.is_dir();
@@ -62,21 +124,21 @@ pub fn is_container(path: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if the path is not a container image, or if no image in the store has a kernel.
-pub(super) fn prepare(
+fn prepare(
     host: &Host,
     container: &OciBase,
     base: &Path,
     progress: &mut dyn FnMut(Progress),
-) -> Result<(Digest, Program), ClusterError> {
+) -> Result<(Digest, Program)> {
     let path = base.join(&container.path);
     let selector =
         oci::Selector { architecture: architecture().to_owned(), reference: container.reference.clone() };
     let config = oci::config(&path, &selector)?;
-    let store = container_store(host)?;
+    let store = host.container_store()?;
     let source = OciBase { path: path.display().to_string(), reference: container.reference.clone() };
     // The name depends only on the path, so concurrent builds of the same file are serialized.
     let name = format!("container-{}", &stead_image::digest::of_bytes(source.path.as_bytes()).hex()[..12]);
-    let name = ImageName::new(name).map_err(|e| ClusterError::Refused(e.to_string()))?;
+    let name = ImageName::new(name)?;
     let recipe = serde_json::json!({
         "name": name,
         "base": { "oci": source },
@@ -84,7 +146,7 @@ pub(super) fn prepare(
     });
     // The recipe path must be stable, because it is the key for the cached digests of the image's files.
     let file = store.dir().join(format!("{name}.yaml"));
-    files::write(&file, recipe.to_string().as_bytes())?;
+    state::write(&file, recipe.to_string().as_bytes())?;
     let mut request = BuildRequest::new(file, host.exe.with_file_name("stead-node"));
     request.kernels = Some(host.store()?.dir().to_owned());
     let built = stead_image::build(&store, &request, progress)?;
@@ -101,97 +163,17 @@ pub(super) fn prepare(
 }
 
 /// Picks the image that supplies the kernel.
-fn kernel_image(host: &Host) -> Result<ImageName, ClusterError> {
+fn kernel_image(host: &Host) -> Result<ImageName> {
     let images = host.store()?.list()?;
     let has_kernel = |image: &&stead_image::ImageSummary| {
         image.manifest.boot.as_ref().is_some_and(|boot| boot.vmlinux.is_some())
     };
     let mut with_kernel = images.iter().filter(has_kernel);
     let preferred = with_kernel.clone().find(|image| image.name.as_str() == DEFAULT_KERNEL_IMAGE);
-    preferred.or_else(|| with_kernel.next()).map(|image| image.name.clone()).ok_or_else(|| {
-        ClusterError::Refused(
-            "cannot run a container as a machine: no image in the store has a kernel; build one with \
-             `stead image build images/base.yaml`"
-                .to_owned(),
-        )
-    })
-}
-
-/// The image and main program that a machine file resolves to.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BootSource {
-    /// The image digest at the time the machine was created. `None` if the machine boots a plain kernel.
-    pub image: Option<Digest>,
-    /// The main program. Without one, a Stead image runs a shell on its console.
-    pub program: Option<Program>,
-}
-
-impl BootSource {
-    /// Looks up the image that a machine file names, or builds it from a container image.
-    pub fn find(
-        host: &Host,
-        file: &MachineFile,
-        base: &Path,
-        progress: &mut dyn FnMut(Progress),
-    ) -> Result<Self, ClusterError> {
-        file.check().map_err(|(key, reason)| ClusterError::Refused(format!("{key} {reason}")))?;
-        if let Some(container) = &file.container {
-            let (image, mut program) = prepare(host, container, base, progress)?;
-            if !file.command.is_empty() {
-                program.command.clone_from(&file.command);
-            }
-            if program.command.is_empty() {
-                return Err(ClusterError::Refused(format!(
-                    "container image {} has no entrypoint or command; pass a command after `--`",
-                    container.path
-                )));
-            }
-            return Ok(Self { image: Some(image), program: Some(program) });
-        }
-        let command = Some(&file.command).filter(|command| !command.is_empty());
-        let program = command.map(|command| Program {
-            command: command.clone(),
-            directory: "/".into(),
-            ..Program::default()
-        });
-        let image = file.image.as_ref().map(|image| Ok::<_, ClusterError>(host.store()?.manifest(image)?.0));
-        Ok(Self { image: image.transpose()?, program })
-    }
-}
-
-/// Opens the store for images built from containers. Only its owner can read it, because the source images may be
-/// private.
-pub fn container_store(host: &Host) -> Result<Store, ClusterError> {
-    let dir = host.user_dir.join("containers");
-    files::private_dir(&dir)?;
-    Ok(Store::open(&dir)?)
-}
-
-/// Opens the store that contains `image`. The user's private stores take precedence over the host's.
-pub(super) fn store_containing(host: &Host, image: &Digest) -> Result<Store, ClusterError> {
-    for own in [host.user_dir.join("containers"), host.user_images()] {
-        if own.exists() {
-            let own = Store::open(&own)?;
-            if own.blob(image).exists() {
-                return Ok(own);
-            }
-        }
-    }
-    host.store()
-}
-
-/// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.
-pub fn parse_reference(text: &str, resolve_path: impl Fn(&Path) -> PathBuf) -> Option<OciBase> {
-    let at = |path: &str| {
-        let path = resolve_path(path.as_ref());
-        is_container(&path).then(|| path.display().to_string())
-    };
-    let whole = at(text).map(|path| OciBase { path, reference: None });
-    whole.or_else(|| {
-        let (path, reference) = text.rsplit_once(':')?;
-        Some(OciBase { path: at(path)?, reference: Some(reference.to_owned()) })
-    })
+    preferred
+        .or_else(|| with_kernel.next())
+        .map(|image| image.name.clone())
+        .ok_or(StandaloneError::NoKernelImage)
 }
 
 #[cfg(test)]
@@ -210,7 +192,9 @@ mod tests {
         assert!(is_container(dir.path()) && is_container(&file("a.tar", 257, b"ustar")));
         assert!(is_container(&file("a.tgz", 0, b"\x1f\x8b")));
         assert!(!is_container(&file("vmlinux", 0, b"\x7fELF")) && !is_container(&dir.path().join("none")));
-        let typed = |text: &str| parse_reference(text, |path| dir.path().join(path)).map(|oci| oci.reference);
+        let typed = |text: &str| {
+            parse_container_reference(text, |path| dir.path().join(path)).map(|oci| oci.reference)
+        };
         assert_eq!((typed("a.tar"), typed("a.tar:v1")), (Some(None), Some(Some("v1".to_owned()))));
         assert_eq!((typed("vmlinux"), typed("none:v1")), (None, None));
     }

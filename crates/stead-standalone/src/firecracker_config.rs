@@ -2,7 +2,7 @@
 //!
 //! Settings that have no equivalent are reported, not approximated. This module does no I/O.
 
-use crate::ClusterError;
+use crate::error::StandaloneError;
 use serde::Deserialize;
 use serde_json::Value;
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf};
@@ -260,9 +260,8 @@ fn is_set(value: &Value) -> bool {
 }
 
 /// Serializes a machine file as YAML.
-pub fn to_yaml(file: &MachineFile) -> Result<String, ClusterError> {
-    serde_saphyr::to_string(file)
-        .map_err(|e| ClusterError::Refused(format!("cannot serialize the machine file: {e}")))
+pub fn to_yaml(file: &MachineFile) -> Result<String, StandaloneError> {
+    serde_saphyr::to_string(file).map_err(|e| StandaloneError::Serialize(e.into()))
 }
 
 #[cfg(test)]

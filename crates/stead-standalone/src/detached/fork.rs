@@ -2,11 +2,12 @@
 //!
 //! Restoring from a boot snapshot, which makes forks start quickly, is left to the backend.
 
-use super::{
-    ROOT_DISK_SERIAL,
-    detached::{Detached, MachineRecord, ROOT_DISK_FILE},
+use super::{Detached, ROOT_DISK_FILE, record::MachineRecord};
+use crate::{
+    error::{ForkProblem, Result, StandaloneError},
+    host::Host,
+    resolve::disk::ROOT_DISK_SERIAL,
 };
-use crate::{ClusterError, Host};
 use ipnet::Ipv4Net;
 use rustix::process::{Pid, Signal, kill_process};
 use std::{
@@ -15,10 +16,21 @@ use std::{
     path::Path,
     process::{Child, Command, Stdio},
 };
+use stead_files::state::StateError;
 use stead_machine::{backend, host::HostFacts};
 use stead_model::{NodeName, machine::NicKind};
 
 impl Detached {
+    /// Returns the first `count` unused names of the form `NAME-1`, `NAME-2`, and so on.
+    ///
+    /// # Errors
+    /// Fails if the suffix makes the name too long.
+    pub fn fork_names(&self, host: &Host, count: usize) -> Result<Vec<NodeName>> {
+        let is_taken = |name: &NodeName| Self::find(host, name).is_ok();
+        let all = (1..).map(|n| NodeName::new(format!("{}-{n}", self.name)));
+        Ok(all.filter(|name| !name.as_ref().is_ok_and(is_taken)).take(count).collect::<Result<_, _>>()?)
+    }
+
     /// Creates a copy of this machine without starting it.
     ///
     /// The fork gets its own copy of the root disk; a running source is paused during the copy. Published ports are not
@@ -26,18 +38,14 @@ impl Detached {
     ///
     /// # Errors
     /// Fails if the name is taken, or if the two machines would share a writable disk or a tap device.
-    pub fn fork(&self, host: &Host, facts: &HostFacts, name: &NodeName) -> Result<Self, ClusterError> {
-        let mut request = self.record()?;
+    pub(super) fn fork(&self, host: &Host, facts: &HostFacts, name: &NodeName) -> Result<Self> {
+        let mut record = self.record()?;
         let spec = self.spec()?;
-        check_forkable(self.name(), &request)?;
+        check_forkable(self.name(), &record)?;
         if spec.as_ref().is_some_and(|spec| !spec.backend.has_kernel()) && self.summary()?.pid.is_some() {
-            return Err(ClusterError::Refused(format!(
-                "cannot fork machine {0} while it is running: only VMs can be paused to copy their disk; \
-                 run `stead machine stop {0}` first",
-                self.name()
-            )));
+            return Err(StandaloneError::ForkRunning(self.name().clone()));
         }
-        let file = &mut request.file;
+        let file = &mut record.file;
         let root_disk = spec.as_ref().and_then(|spec| {
             spec.vm
                 .drives
@@ -53,11 +61,9 @@ impl Detached {
         for nic in file.nics.iter_mut().flatten() {
             nic.mac = None;
             if let Some(address) = &mut nic.address {
-                *address = next_free(*address, &taken).ok_or_else(|| {
-                    ClusterError::Refused(format!(
-                        "cannot fork machine {}: no free IP address after {address}",
-                        self.name()
-                    ))
+                *address = next_free(*address, &taken).ok_or_else(|| StandaloneError::Fork {
+                    name: self.name().clone(),
+                    problem: ForkProblem::NoFreeAddress(*address),
                 })?;
                 taken.push(*address);
             }
@@ -70,27 +76,24 @@ impl Detached {
             file.fork = Some(true);
         }
         let root_disk = root_disk.filter(|root_disk| root_disk.exists());
-        Self::create_with(host, facts, name, &request, |dir| match &root_disk {
+        Self::create_with(host, facts, name, &record, |dir| match &root_disk {
             Some(root_disk) => self.copy_root_disk(root_disk, &dir.join(ROOT_DISK_FILE)),
             None => Ok(()),
         })
     }
 
-    fn copy_root_disk(&self, from: &Path, to: &Path) -> Result<(), ClusterError> {
+    fn copy_root_disk(&self, from: &Path, to: &Path) -> Result<()> {
         let _held = self.lock_root_disk()?;
         let summary = self.summary()?;
         let running = summary.pid.and_then(Pid::from_raw);
         if running.is_none() && summary.supervisor.is_some() {
-            return Err(ClusterError::Refused(format!(
-                "machine {} is starting or stopping; try the fork again in a moment",
-                self.name()
-            )));
+            return Err(StandaloneError::InTransition(self.name().clone()));
         }
         let _paused = running
             .map(PauseGuard::pause)
             .transpose()
-            .map_err(ClusterError::file("pause the machine to copy", from))?;
-        stead_files::copy_sparse(from, to).map_err(ClusterError::file("copy", from))
+            .map_err(StateError::io("pause the machine to copy", from))?;
+        Ok(stead_files::copy_sparse(from, to).map_err(StateError::io("copy", from))?)
     }
 }
 
@@ -102,21 +105,21 @@ fn next_free(address: Ipv4Net, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
 }
 
 /// Fails if the machine has resources that cannot be shared with a fork.
-fn check_forkable(name: &NodeName, request: &MachineRecord) -> Result<(), ClusterError> {
-    let refuse = |reason: String| Err(ClusterError::Refused(format!("cannot fork machine {name}: {reason}")));
-    if request.attended {
-        return refuse("it is a temporary machine that runs a single command".to_owned());
+fn check_forkable(name: &NodeName, record: &MachineRecord) -> Result<()> {
+    let refuse = |problem| Err(StandaloneError::Fork { name: name.clone(), problem });
+    if record.attended {
+        return refuse(ForkProblem::Temporary);
     }
-    if let Some(disk) = request.file.disks.iter().find(|disk| !disk.read_only) {
-        return refuse(format!("both machines would write to {}", disk.path.display()));
+    if let Some(disk) = record.file.disks.iter().find(|disk| !disk.read_only) {
+        return refuse(ForkProblem::WritableDisk(disk.path.clone()));
     }
-    match request
+    match record
         .file
         .nics()
         .iter()
         .find_map(|nic| if let NicKind::Tap(tap) = &nic.kind { Some(tap) } else { None })
     {
-        Some(tap) => refuse(format!("tap device {tap} cannot be shared")),
+        Some(tap) => refuse(ForkProblem::Tap(tap.clone())),
         None => Ok(()),
     }
 }
@@ -131,6 +134,7 @@ impl PauseGuard {
     fn pause(pid: Pid) -> io::Result<Self> {
         // The watchdog's stdin closes when this process exits for any reason.
         let script = "read -r _; kill -CONT \"$0\"";
+        tracing::debug!("running a watchdog that resumes process {pid:?}");
         let mut guard = Command::new("sh");
         guard.args(["-c", script, &pid.as_raw_nonzero().to_string()]);
         guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -148,17 +152,6 @@ impl Drop for PauseGuard {
         drop(self.watchdog.stdin.take());
         let _ = self.watchdog.wait();
     }
-}
-
-/// Returns the first `count` unused names of the form `SOURCE-1`, `SOURCE-2`, and so on.
-///
-/// # Errors
-/// Fails if the suffix makes the name too long.
-pub fn unused_names(host: &Host, source: &NodeName, count: usize) -> Result<Vec<NodeName>, ClusterError> {
-    let taken = |name: &NodeName| Detached::find(host, name).is_ok();
-    let all = (1..)
-        .map(|n| NodeName::new(format!("{source}-{n}")).map_err(|e| ClusterError::Refused(e.to_string())));
-    all.filter(|name| !name.as_ref().is_ok_and(taken)).take(count).collect()
 }
 
 #[cfg(test)]

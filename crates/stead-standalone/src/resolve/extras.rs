@@ -1,7 +1,7 @@
 //! Resolves and validates the optional features of a machine file: metadata, balloon, vsock and jail.
 
-use super::MachineParams;
-use crate::ClusterError;
+use super::params::MachineParams;
+use crate::error::{MetadataProblem, Result, StandaloneError};
 use std::{
     io::ErrorKind,
     os::unix::fs::FileTypeExt,
@@ -14,12 +14,10 @@ use stead_model::Bytes;
 const MAX_METADATA_BYTES: u64 = 1 << 20;
 
 /// Resolves the optional features for a machine with `memory` of RAM.
-pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras, ClusterError> {
+pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras> {
     let MachineParams { file, base, name, .. } = params;
     if let Some(balloon) = file.balloon.filter(|balloon| *balloon >= memory) {
-        return Err(ClusterError::Refused(format!(
-            "balloon size {balloon} must be less than the machine's memory ({memory})"
-        )));
+        return Err(StandaloneError::BalloonTooLarge { balloon, memory });
     }
     Ok(Extras {
         metadata: file.metadata.as_ref().map(|path| check_metadata(base.join(path))).transpose()?,
@@ -38,37 +36,35 @@ pub(super) fn resolve(params: MachineParams<'_>, memory: Bytes) -> Result<Extras
 }
 
 /// Checks that the file contains a JSON object. Errors never quote the contents, which may be secret.
-fn check_metadata(path: PathBuf) -> Result<PathBuf, ClusterError> {
-    let refuse =
-        |reason: String| Err(ClusterError::Refused(format!("metadata {}: {reason}", path.display())));
+fn check_metadata(path: PathBuf) -> Result<PathBuf> {
+    let invalid = |problem| Err(StandaloneError::Metadata { path: path.clone(), problem });
     // The file is read more than once, which a pipe does not allow.
     if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
-        return refuse("not a regular file".to_owned());
+        return invalid(MetadataProblem::NotAFile);
     }
     let text = match stead_files::input::read(&path, MAX_METADATA_BYTES) {
         Ok(text) => text,
         Err(e) if e.kind() == ErrorKind::FileTooLarge => {
-            return refuse(format!("file is larger than {}", Bytes(MAX_METADATA_BYTES)));
+            return invalid(MetadataProblem::TooLarge(Bytes(MAX_METADATA_BYTES)));
         }
-        Err(e) => return refuse(format!("cannot read file: {e}")),
+        Err(e) => return invalid(MetadataProblem::Read(e)),
     };
     // The guest gets the file's bytes unchanged.
     if matches!(text[..], [0xef, 0xbb, 0xbf, ..] | [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-        return refuse("file starts with a byte order mark; save it as UTF-8 without one".to_owned());
+        return invalid(MetadataProblem::ByteOrderMark);
     }
     match serde_json::from_slice::<serde_json::Value>(&text) {
         Ok(value) if value.is_object() => Ok(path),
-        Ok(_) => refuse("expected a JSON object".to_owned()),
-        Err(e) => refuse(format!("invalid JSON at line {}, column {}", e.line(), e.column())),
+        Ok(_) => invalid(MetadataProblem::NotAnObject),
+        Err(e) => invalid(MetadataProblem::Syntax { line: e.line(), column: e.column() }),
     }
 }
 
 /// Checks that a Unix socket can be created at `path`.
-fn check_socket_path(path: PathBuf) -> Result<PathBuf, ClusterError> {
-    let refuse = |reason: &str| Err(ClusterError::Refused(format!("vsock {}: {reason}", path.display())));
+fn check_socket_path(path: PathBuf) -> Result<PathBuf> {
     match path.symlink_metadata() {
-        Ok(metadata) if !metadata.file_type().is_socket() => refuse("path exists and is not a socket"),
-        Err(_) if !path.parent().is_some_and(Path::is_dir) => refuse("parent directory does not exist"),
+        Ok(metadata) if !metadata.file_type().is_socket() => Err(StandaloneError::VsockPathTaken(path)),
+        Err(_) if !path.parent().is_some_and(Path::is_dir) => Err(StandaloneError::VsockNoDirectory(path)),
         _ => Ok(path),
     }
 }

@@ -1,6 +1,7 @@
 //! Configures a standalone machine as a member of an engine cluster whose members are started independently, as in
 //! pods.
 
+use super::disk::DISK_SERIAL_PREFIX;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use stead_agent::Identity;
@@ -33,7 +34,7 @@ pub struct Member {
 impl Member {
     /// Applies the membership to the VM and its node spec.
     pub(super) fn apply(&self, vm: &mut Vm, node: &mut NodeSpec) {
-        let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(super::DISK_SERIAL_PREFIX));
+        let own = vm.drives.iter_mut().filter(|drive| drive.serial.starts_with(DISK_SERIAL_PREFIX));
         for (drive, serial) in own.zip(&self.disks) {
             drive.serial.clone_from(serial);
         }

@@ -1,0 +1,32 @@
+//! Machines without a cluster, as run by `stead machine` and by pods.
+//!
+//! [`BootSource`] finds or builds the image that a machine file names, and [`ResolvedMachine`] turns the file into a
+//! complete VM spec. [`Detached`] manages a machine that runs in the background: its state directory, lifecycle,
+//! devices and forks.
+//!
+//! Running and supervising the VM is left to `stead-machine`, and building images to `stead-image`.
+
+mod detached;
+mod error;
+pub mod firecracker_config;
+mod host;
+mod resolve;
+mod source;
+mod temp_dir;
+
+pub use detached::{
+    Detached,
+    devices::{Adjustment, Devices},
+    record::MachineRecord,
+    run::{Completion, Startup},
+    status::{Phase, Summary},
+};
+pub use error::{DiskProblem, ForkProblem, MetadataProblem, StandaloneError};
+pub use host::Host;
+pub use resolve::{
+    ResolvedMachine,
+    member::Member,
+    params::{AgentEndpoint, Console, MachineParams, TerminalSize},
+};
+pub use source::{BootSource, Program, parse_container_reference};
+pub use temp_dir::TempMachineDir;

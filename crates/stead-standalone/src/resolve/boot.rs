@@ -1,0 +1,122 @@
+//! Selects the kernel, initrd and root drives for an image or a plain kernel.
+
+use super::{
+    disk::{ROOT_DISK_SERIAL, check_no_loop_device},
+    params::{Console, MachineParams},
+};
+use crate::{
+    error::{Result, StandaloneError},
+    host::Host,
+};
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+};
+use stead_machine::{
+    disks,
+    node::compat::ImageNode,
+    vm::{Drive, NodeFiles},
+};
+use stead_model::{
+    Digest, MachineFile, NodeSpec,
+    cluster::Backend,
+    node::{DATA_LABEL, NodeRevision, RootUpper},
+};
+
+/// Number of bytes needed to recognize a kernel image (`Documentation/arch/x86/boot.rst`).
+const BOOT_HEADER: u64 = 0x206;
+
+/// The kernel, initrd and root drives of a machine.
+pub(super) struct BootConfig {
+    pub kernel: Option<PathBuf>,
+    pub initrd: Option<PathBuf>,
+    pub stead_node: Option<PathBuf>,
+    pub arguments: String,
+    pub drives: Vec<Drive>,
+    pub node: Option<(NodeSpec, NodeFiles)>,
+}
+
+pub(super) fn kernel_boot(file: &MachineFile, base: &Path) -> Result<BootConfig> {
+    let readable = |what: &'static str, path: &Path| {
+        let opened = File::open(path).and_then(|f| f.metadata());
+        match opened {
+            Ok(metadata) if metadata.is_file() => Ok(path.to_owned()),
+            Ok(_) => Err(StandaloneError::NotAFile { what, path: path.to_owned() }),
+            Err(source) => Err(StandaloneError::Unreadable { what, path: path.to_owned(), source }),
+        }
+    };
+    let kernel = readable("kernel", &base.join(file.kernel.as_deref().unwrap_or(Path::new(""))))?;
+    let mut first = Vec::new();
+    let read = File::open(&kernel).and_then(|kernel| kernel.take(BOOT_HEADER).read_to_end(&mut first));
+    if read.is_ok() && !first.starts_with(b"\x7fELF") && first.get(0x202..0x206) != Some(b"HdrS") {
+        return Err(StandaloneError::NotAKernel(kernel));
+    }
+    let mut arguments = file.cmdline.clone().unwrap_or_default();
+    let names_root = arguments.split_whitespace().any(|word| word.starts_with("root="));
+    if let Some(root) = file.disks.first().filter(|_| file.initrd.is_none() && !names_root) {
+        // The last argument wins, so the user's arguments go last.
+        let mode = if root.read_only { "ro" } else { "rw" };
+        arguments = format!("root=/dev/vda {mode} {arguments}").trim_end().to_owned();
+    }
+    Ok(BootConfig {
+        kernel: Some(kernel),
+        stead_node: None,
+        initrd: file.initrd.as_ref().map(|path| readable("initrd", &base.join(path))).transpose()?,
+        arguments,
+        drives: Vec::new(),
+        node: None,
+    })
+}
+
+pub(super) fn image_boot(
+    host: &Host,
+    image: &Digest,
+    backend: Backend,
+    mut node: NodeSpec,
+    params: MachineParams<'_>,
+) -> Result<BootConfig> {
+    let store = host.store_containing(image)?;
+    let manifest = store.manifest_of(image)?;
+    let boot = manifest.boot.as_ref().ok_or_else(|| StandaloneError::NotBootable(manifest.name.clone()))?;
+    let kernel = boot.vmlinux.as_ref().zip(boot.initrd.as_ref()).filter(|_| backend.has_kernel());
+    if backend.has_kernel() && kernel.is_none() {
+        return Err(StandaloneError::ImageWithoutKernel(manifest.name.clone()));
+    }
+    let image_node = ImageNode::read(&manifest, |digest| store.blob(digest))?;
+    image_node.check(&node, backend, params.file.fork == Some(true))?;
+    if !backend.has_kernel() {
+        image_node.require(NodeRevision::SECOND, "standalone machines on the host's kernel")?;
+    }
+    if matches!(params.console, Console::Program(_)) {
+        image_node.require(NodeRevision::SECOND, "running a command as the machine's main program")?;
+    }
+    let layers: Vec<PathBuf> =
+        manifest.layers.iter().map(|layer| store.blob(&layer.artifact.digest)).collect();
+    let (files, mut drives) = NodeFiles::with_drives(params.dir.join("spec"), &layers, params.dir);
+    if let Some(path) = &params.file.keep {
+        let path = &params.base.join(path);
+        if !disks::may_keep(path, DATA_LABEL) {
+            return Err(StandaloneError::NotARootDisk(path.clone()));
+        }
+        if path.exists() {
+            check_no_loop_device(path)?;
+        }
+        drives.push(Drive {
+            serial: ROOT_DISK_SERIAL.to_owned(),
+            path: params.base.join(path),
+            ..Drive::default()
+        });
+        node.root = RootUpper::Disk(ROOT_DISK_SERIAL.to_owned());
+    }
+    Ok(BootConfig {
+        kernel: kernel.map(|(kernel, _)| store.blob(&kernel.digest)),
+        initrd: kernel.map(|(_, initrd)| store.blob(&initrd.digest)),
+        stead_node: (!backend.has_kernel()).then(|| store.blob(&boot.stead_node.digest)),
+        arguments: format!("quiet {}", params.file.cmdline.as_deref().unwrap_or_default())
+            .trim_end()
+            .to_owned(),
+        drives,
+        node: Some((node, files)),
+    })
+}

@@ -1,0 +1,110 @@
+//! Validates the user's disks: their format, and that nothing else is using them.
+
+use crate::error::{DiskProblem, Result, StandaloneError};
+use std::{
+    fs::File,
+    io::{Read, Seek, SeekFrom},
+    os::unix::fs::FileTypeExt,
+    path::Path,
+};
+use stead_machine::{
+    disks,
+    vm::{Drive, DriveFormat},
+};
+use stead_model::machine::DiskWord;
+use stead_os::file_lock;
+
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
+/// Length of a qcow2 header up to and including `incompatible_features`.
+const QCOW2_HEADER: usize = 80;
+/// Serial prefix of user-supplied disks.
+pub(super) const DISK_SERIAL_PREFIX: &str = "disk";
+/// Serial of the root disk, which holds the image's persistent writable layer.
+pub(crate) const ROOT_DISK_SERIAL: &str = "root";
+/// Byte offsets that QEMU locks in a disk image when it writes to the image, and when it denies writes to others
+/// (RAW_LOCK_PERM_BASE and RAW_LOCK_SHARED_BASE plus BLK_PERM_WRITE, in block/file-posix.c).
+const QEMU_WRITE_LOCK: i64 = 101;
+const QEMU_DENY_WRITE_LOCK: i64 = 201;
+
+/// Returns the default serial of the disk at position `at` in a machine file.
+pub(crate) fn disk_serial(at: usize) -> String {
+    format!("{DISK_SERIAL_PREFIX}{at}")
+}
+
+pub(crate) fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive> {
+    let path = base.join(&word.path);
+    let invalid = |problem| StandaloneError::Disk { path: path.clone(), problem };
+    // Open with the mode that the machine will use, to report permission errors early.
+    let mut open = File::options()
+        .read(true)
+        .write(!word.read_only)
+        .open(&path)
+        .map_err(|e| invalid(DiskProblem::Open(e)))?;
+    let kind = open.metadata().map_err(|e| invalid(DiskProblem::Read(e)))?.file_type();
+    if !kind.is_file() && !kind.is_block_device() {
+        return Err(invalid(DiskProblem::WrongType));
+    }
+    if kind.is_block_device() && !word.read_only {
+        disks::check_unused(&path).map_err(|e| invalid(DiskProblem::InUse(e)))?;
+    }
+    if kind.is_file() && !word.read_only {
+        check_no_loop_device(&path)?;
+    }
+    // Seek to get the size, because the metadata of block devices and /proc files does not include it.
+    if open.seek(SeekFrom::End(0)).is_ok_and(|size| size == 0) {
+        return Err(invalid(DiskProblem::Empty));
+    }
+    open.rewind().map_err(|e| invalid(DiskProblem::Read(e)))?;
+    let mut first = [0; QCOW2_HEADER];
+    let looks_like_qcow2 = open.read_exact(&mut first).is_ok() && first.starts_with(QCOW2_MAGIC);
+    let named_qcow2 = path.extension().is_some_and(|ending| ending == "qcow2");
+    if looks_like_qcow2 != named_qcow2 && kind.is_file() {
+        // Never detect the format from the contents: a guest could write a qcow2 header to its raw disk and use it to
+        // read any host file.
+        return Err(invalid(if looks_like_qcow2 {
+            DiskProblem::UnexpectedQcow2
+        } else {
+            DiskProblem::NotQcow2
+        }));
+    }
+    if named_qcow2 && kind.is_file() && has_external_files(&first) && !word.has_backing {
+        return Err(invalid(DiskProblem::ExternalFiles));
+    }
+    Ok(Drive {
+        serial: disk_serial(at),
+        path,
+        is_device: kind.is_block_device(),
+        read_only: word.read_only,
+        format: if named_qcow2 && kind.is_file() { DriveFormat::Qcow2 } else { DriveFormat::Raw },
+        limits: word.limits,
+        is_async: word.is_async,
+        slot: None,
+    })
+}
+
+/// Fails if another machine or a QEMU tool has locked the disk.
+pub(crate) fn check_disk_unlocked(drive: &Drive) -> Result<()> {
+    let is_taken =
+        |byte| File::open(&drive.path).and_then(|file| file_lock::is_locked(&file, byte)).unwrap_or(false);
+    if is_taken(QEMU_WRITE_LOCK) || !drive.read_only && is_taken(QEMU_DENY_WRITE_LOCK) {
+        return Err(StandaloneError::Disk { path: drive.path.clone(), problem: DiskProblem::Locked });
+    }
+    Ok(())
+}
+
+/// Fails if the file is attached to a loop device, by the host or by a namespace machine.
+pub(super) fn check_no_loop_device(path: &Path) -> Result<()> {
+    match disks::loop_device_of(path) {
+        Some(device) => {
+            Err(StandaloneError::Disk { path: path.to_owned(), problem: DiskProblem::LoopDevice(device) })
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns whether a qcow2 image has a backing file or an external data file (docs/interop/qcow2.rst in QEMU).
+fn has_external_files(header: &[u8; QCOW2_HEADER]) -> bool {
+    let has_features = header[7] > 2;
+    let has_data_file = has_features && header[79] & 4 != 0;
+    header[8..16] != [0; 8] || has_data_file
+}
