@@ -1,6 +1,6 @@
 //! Discovers peers by resolving DNS names, such as that of a headless Service.
 
-use crate::membership::Log;
+use crate::log::Log;
 use hickory_resolver::{TokioResolver, net::NetError};
 use std::{
     collections::BTreeSet,

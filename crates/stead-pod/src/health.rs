@@ -16,10 +16,12 @@
 //! `/metrics` exposes the same information to Prometheus.
 
 use http_body_util::Full;
-use hyper::{Request, Response, StatusCode, body::Bytes, service::service_fn};
-use hyper_util::rt::TokioIo;
-use std::{convert::Infallible, fmt::Write as _, time::Duration};
-use stead_http::limiter::HandshakeLimiter;
+use hyper::{Request, Response, StatusCode, body::Bytes};
+use std::{fmt::Write as _, future::ready, time::Duration};
+use stead_http::{
+    limiter::HandshakeLimiter,
+    server::{Limits, accept_loop, serve_connection},
+};
 use stead_model::agent::{EngineState, EngineStatus};
 use tokio::{
     net::TcpListener,
@@ -41,7 +43,7 @@ const MAX_HEADER_BYTES: usize = 8192;
 
 /// The most recent observations of the node.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct NodeHealth {
+pub(crate) struct NodeHealth {
     /// The time of the agent's last response.
     pub last_response: Option<Instant>,
     /// The engine status in that response.
@@ -76,7 +78,7 @@ impl NodeHealth {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Probe {
+enum Probe {
     Started,
     /// Fails only if a restart could help.
     Alive,
@@ -98,28 +100,37 @@ impl Probe {
     }
 }
 
-/// Evaluates a probe. The error is the reason to report in the response body.
-pub fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), String> {
+/// The reason that a probe fails, which is reported in the response body.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Unhealthy {
+    #[error("a volume is full; the node is paused until space is freed")]
+    VolumeFull,
+    #[error("the node's agent has not responded for {0} s")]
+    AgentSilent(u64),
+    #[error("the member's instances are still being restored")]
+    Restoring,
+    #[error("the node is starting")]
+    Starting,
+    /// The engine's state, from [`describe`].
+    #[error("{0}")]
+    Engine(String),
+}
+
+fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), Unhealthy> {
     // Time spent paused does not count: a restart would not free space and would lose pending writes.
-    let heard = health.last_response.map(|at| health.last_paused.map_or(at, |paused| paused.max(at)));
-    let silence = heard.map(|at| now.saturating_duration_since(at));
+    let last_seen = health.last_response.map(|at| health.last_paused.map_or(at, |paused| paused.max(at)));
+    let silence = last_seen.map(|at| now.saturating_duration_since(at));
     match (probe, silence) {
-        (Probe::Ready | Probe::Quorum, _) if health.is_paused(now) => {
-            Err("a volume is full; the node is paused until space is freed".to_owned())
-        }
+        (Probe::Ready | Probe::Quorum, _) if health.is_paused(now) => Err(Unhealthy::VolumeFull),
         // An agent that has never responded is still starting. The startup probe limits how long that may take.
         (Probe::Alive, None) => Ok(()),
         (Probe::Alive, Some(silence)) if silence < AGENT_TIMEOUT => Ok(()),
-        (_, Some(silence)) if silence >= AGENT_TIMEOUT => {
-            Err(format!("the node's agent has not responded for {} s", silence.as_secs()))
-        }
+        (_, Some(silence)) if silence >= AGENT_TIMEOUT => Err(Unhealthy::AgentSilent(silence.as_secs())),
         (Probe::Started, _) if health.has_started => Ok(()),
         (Probe::Started | Probe::Ready, _) if health.awaits_peer_upgrade => Ok(()),
         (_, _) => match &health.engine {
             Some(engine) if engine.state == EngineState::Online => match probe {
-                Probe::Ready if health.is_restoring => {
-                    Err("the member's instances are still being restored".to_owned())
-                }
+                Probe::Ready if health.is_restoring => Err(Unhealthy::Restoring),
                 _ => Ok(()),
             },
             Some(engine)
@@ -131,8 +142,8 @@ pub fn evaluate(probe: Probe, health: &NodeHealth, now: Instant) -> Result<(), S
             {
                 Ok(())
             }
-            Some(engine) => Err(describe(engine)),
-            None => Err("the node is starting".to_owned()),
+            Some(engine) => Err(Unhealthy::Engine(describe(engine))),
+            None => Err(Unhealthy::Starting),
         },
     }
 }
@@ -153,26 +164,18 @@ pub fn describe(engine: &EngineStatus) -> String {
 }
 
 /// Serves probe requests until the future is dropped.
-pub async fn serve(listener: TcpListener, health: watch::Receiver<NodeHealth>) {
-    let mut open = HandshakeLimiter::new(MAX_CONNECTIONS);
-    loop {
-        let Ok((stream, from)) = listener.accept().await else {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            continue;
-        };
-        let (health, seat) = (health.clone(), open.admit(from.ip()));
-        tokio::spawn(async move {
-            let service = service_fn(|request| {
-                let answer = respond(&request, &health.borrow());
-                async { Ok::<_, Infallible>(answer) }
-            });
-            let connection = hyper::server::conn::http1::Builder::new()
-                .keep_alive(false)
-                .max_buf_size(MAX_HEADER_BYTES)
-                .serve_connection(TokioIo::new(stream), service);
-            seat.run(timeout(REQUEST_TIMEOUT, connection)).await;
-        });
-    }
+pub(crate) async fn serve(listener: TcpListener, health: watch::Receiver<NodeHealth>) {
+    let mut limiter = HandshakeLimiter::new(MAX_CONNECTIONS);
+    let limits = Limits { max_buffer_bytes: MAX_HEADER_BYTES, keep_alive: false, ..Limits::default() };
+    accept_loop(&listener, usize::MAX, |stream, from| {
+        let (health, permit) = (health.clone(), limiter.admit(from.ip()));
+        let connection =
+            serve_connection(stream, limits, move |request| ready(respond(&request, &health.borrow())));
+        async move {
+            permit.run(timeout(REQUEST_TIMEOUT, connection)).await;
+        }
+    })
+    .await;
 }
 
 /// Renders the metrics in the Prometheus text format.
@@ -277,7 +280,7 @@ mod tests {
         health.update(engine(EngineState::Online), start);
         health.last_paused = Some(at(3600));
         assert_eq!([Started, Alive].map(|probe| evaluate(probe, &health, at(3601))), [Ok(()), Ok(())]);
-        assert!(evaluate(Ready, &health, at(3601)).unwrap_err().contains("volume is full"));
+        assert_eq!(evaluate(Ready, &health, at(3601)), Err(Unhealthy::VolumeFull));
         assert!(metrics(&health, at(3601)).contains("stead_pod_waits_for_room 1\n"));
         // After resuming, the agent has a full minute to respond.
         assert!(evaluate(Alive, &health, at(3630)).is_ok() && evaluate(Alive, &health, at(3661)).is_err());

@@ -3,7 +3,7 @@
 //! Membership is recorded in a ConfigMap with one key per member. The engine has its own member list, but that is
 //! unavailable to a first pod that has lost its disk while all other pods are down.
 
-use crate::{error::PodError, membership::Log};
+use crate::{error::PodError, log::Log};
 use futures_util::StreamExt as _;
 use k8s_openapi::api::{
     apps::v1::StatefulSet,
@@ -119,21 +119,16 @@ impl Kubernetes {
     /// # Errors
     /// Fails if this process is not running in that pod of a StatefulSet.
     pub fn in_cluster(name: &NodeName) -> Result<Self, PodError> {
-        let invalid = |why: String| PodError::Refused(format!("peers.services: {why}"));
         if let Ok(pod_name) = std::env::var(NAME_VAR)
             && pod_name != name.as_str()
         {
-            return Err(invalid(format!(
-                "pod {pod_name} has the host name {name}, which belongs to another cluster member"
-            )));
+            return Err(PodError::HostNameTaken { pod: pod_name, name: name.clone() });
         }
-        let config = Config::incluster().map_err(|e| {
-            invalid(format!("cannot load the in-cluster Kubernetes configuration: {}", stead_os::chain(&e)))
-        })?;
+        let config = Config::incluster().map_err(|e| PodError::NoInClusterConfig(Box::new(e)))?;
         let namespace = config.default_namespace.clone();
         let client = Client::try_from(config).map_err(api_error("create the Kubernetes client"))?;
         let Some((set, _)) = name.as_str().rsplit_once('-') else {
-            return Err(invalid(format!("{name} is not a StatefulSet pod: its name has no ordinal")));
+            return Err(PodError::NotInStatefulSet(name.clone()));
         };
         let pod = ObjectReference {
             api_version: Some("v1".to_owned()),
@@ -245,9 +240,7 @@ pub async fn ensure_ca_secret(
     secret: &str,
     generate: impl FnOnce() -> Result<ClusterCa, PodError>,
 ) -> Result<bool, PodError> {
-    let config = Config::incluster().map_err(|e| {
-        PodError::Refused(format!("not running in a Kubernetes pod: {}", stead_os::chain(&e)))
-    })?;
+    let config = Config::incluster().map_err(|e| PodError::NotInKubernetes(Box::new(e)))?;
     let secrets: Api<Secret> =
         Api::default_namespaced(Client::try_from(config).map_err(api_error("create the Kubernetes client"))?);
     if secrets.get_opt(secret).await.map_err(api_error("read the CA Secret"))?.is_some() {

@@ -3,8 +3,8 @@
 //! This module runs the loops and reports events. [`crate::volume`] and [`crate::memory`] compute the sizes.
 
 use crate::{
-    error::PodError, health::NodeHealth, kubernetes::Kubernetes, membership::Log, memory, memory::Usage,
-    plan::Plan, volume, volume::DiskWatcher,
+    error::PodError, health::NodeHealth, kubernetes::Kubernetes, log::Log, memory, memory::Usage, plan::Plan,
+    volume, volume::DiskWatcher,
 };
 use std::{
     fs,
@@ -12,16 +12,10 @@ use std::{
     path::{Path, PathBuf},
     time::Duration,
 };
-use stead_cluster::{
-    ClusterError,
-    alone::{
-        detached::{Detached, Phase},
-        devices::Adjustment,
-    },
-};
 use stead_machine::supervise;
 use stead_model::{Bytes, machine::DiskWord, pod::PodMode};
 use stead_os::{PathContext, chain, loop_device};
+use stead_standalone::{Adjustment, Detached, Phase, StandaloneError};
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -39,7 +33,7 @@ pub(crate) struct Monitor<'a> {
     pub plan: &'a Plan,
     pub machine: &'a Detached,
     pub disks: &'a [PathBuf],
-    pub view: &'a watch::Sender<NodeHealth>,
+    pub health: &'a watch::Sender<NodeHealth>,
     pub kubernetes: Option<&'a Kubernetes>,
     pub log: Log<'a>,
 }
@@ -67,7 +61,7 @@ impl Monitor<'_> {
         // A transient error reading the state files does not mean that the machine has stopped.
         while match self.machine.summary() {
             Ok(summary) => matches!(summary.phase, Phase::Starting | Phase::Running),
-            Err(e) => !matches!(e, ClusterError::NoMachine(_)),
+            Err(e) => !matches!(e, StandaloneError::NotFound(_)),
         } {
             sleep(POLL_INTERVAL).await;
         }
@@ -80,7 +74,7 @@ impl Monitor<'_> {
             sleep(POLL_INTERVAL).await;
             let is_paused = supervise::disk_full_marker(self.machine.dir()).exists();
             if is_paused {
-                self.view.send_modify(|view| view.last_paused = Some(Instant::now()));
+                self.health.send_modify(|health| health.last_paused = Some(Instant::now()));
             }
             // In nested mode the machine is not paused: writes to the loop device fail instead.
             let is_nested = self.plan.mode == PodMode::Nested;

@@ -98,35 +98,24 @@ impl fmt::Display for RejectedMode {
 /// # Errors
 /// Fails if the pod cannot use the requested mode, or if the LAN is invalid or too small for this ordinal.
 pub fn plan(file: &PodFile, facts: &Facts, image: ImageName) -> Result<Plan, PodError> {
-    let name = NodeName::new(&facts.hostname)
-        .map_err(|e| PodError::Refused(format!("the pod's host name is not a valid member name: {e}")))?;
+    let name = NodeName::new(&facts.hostname).map_err(PodError::InvalidHostName)?;
     let replica = match (pod::replica(&facts.hostname), &file.peers) {
         // A pod without peers is always pod 0.
         (_, None) => 0,
         (Some(number), Some(_)) => number,
         (None, Some(_)) => {
-            return Err(PodError::Refused(format!(
-                "peers: the host name {name} has no ordinal; name the pods {name}-0, {name}-1 and so on"
-            )));
+            return Err(PodError::NoOrdinal(name));
         }
     };
     let overlaps =
         |other: &Ipv4Net| other.contains(&file.lan.network()) || file.lan.contains(&other.network());
     if let Some((reserved, description)) = RESERVED_NETWORKS.iter().find(|(other, _)| overlaps(other)) {
-        return Err(PodError::Refused(format!(
-            "lan: {} overlaps with {}, {description}; choose another subnet",
-            file.lan,
-            reserved.trunc()
-        )));
+        return Err(PodError::LanOverlaps { lan: file.lan, reserved: reserved.trunc(), description });
     }
     let (address, leases) = addresses(file.lan, replica).ok_or_else(|| {
         let capacity = (0..=PODS).take_while(|n| addresses(file.lan, *n).is_some()).count();
         let fix = if replica + 1 < PODS { "use a larger subnet" } else { "the maximum is 511 pods" };
-        PodError::Refused(format!(
-            "lan: {} fits only {capacity} pods, but {name} is pod number {}; {fix}",
-            file.lan,
-            replica + 1
-        ))
+        PodError::LanTooSmall { lan: file.lan, capacity, name: name.clone(), number: replica + 1, fix }
     })?;
     let (mode, rejected_modes) = choose_mode(file.mode, facts)?;
     Ok(Plan {
@@ -161,7 +150,7 @@ fn choose_mode(requested: PodMode, facts: &Facts) -> Result<(PodMode, Vec<Reject
         rejected_modes.push(RejectedMode { mode, missing });
     }
     let reasons: Vec<String> = rejected_modes.iter().map(RejectedMode::to_string).collect();
-    Err(PodError::Refused(format!("cannot run a node in this pod: {}", reasons.join("; "))))
+    Err(PodError::NoUsableMode(reasons))
 }
 
 /// Resolves the node's memory. A percentage refers to the pod's limit, and is capped to leave memory for QEMU.

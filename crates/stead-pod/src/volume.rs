@@ -97,13 +97,13 @@ pub fn prepare_disks(
     let record = Record::read(volumes[0])?;
     if let Some(Record { data, storage, owner }) = record.clone() {
         if let Some(Owner { member, lan }) = owner.filter(|owner| owner != own) {
-            return Err(PodError::Refused(format!(
-                "{} belongs to member {member} on LAN {lan}, but this pod is {} on {}; a member's name and \
-                 LAN cannot change, so restore the original host name and `lan`, or use other volumes",
-                volumes[0].path.display(),
-                own.member,
-                own.lan
-            )));
+            return Err(PodError::VolumeOfOtherMember {
+                path: volumes[0].path.clone(),
+                member,
+                lan,
+                own_member: own.member.clone(),
+                own_lan: own.lan,
+            });
         }
         for ((volume, name), before) in volumes.into_iter().zip(names).zip([data, storage]) {
             let path = if volume.path.is_dir() {
@@ -113,19 +113,12 @@ pub fn prepare_disks(
             };
             let now = sizes(&path).map_or(0, |(size, _)| size);
             if now < before {
-                let what = if now == 0 {
-                    "is missing or empty".to_owned()
-                } else {
-                    format!("is only {}", Bytes(now))
-                };
-                return Err(PodError::Refused(format!(
-                    "{} {what}, but was {} when this node was a cluster member; restore it. If it cannot \
-                     be restored, also empty {}, which deletes this member's database and starts the pod \
-                     without its instances",
-                    path.display(),
-                    Bytes(before),
-                    volumes[0].path.display()
-                )));
+                return Err(PodError::DiskShrank {
+                    path,
+                    size: Bytes(now),
+                    recorded: Bytes(before),
+                    data: volumes[0].path.clone(),
+                });
             }
         }
     }
@@ -152,11 +145,12 @@ fn prepare_disk(volume: &Volume, name: &str, size: Bytes) -> Result<Disk, PodErr
     let found = fs::metadata(&volume.path);
     if found.as_ref().is_ok_and(|found| found.file_type().is_block_device() || found.is_file()) {
         if let Access::Mode { group } = Access::probe(&volume.path) {
-            return Err(PodError::Refused(format!(
-                "{name}: permission denied on {}; add the pod's user to group {group}, or for a block \
-                 device {DEVICE_OWNERSHIP_HINT}",
-                volume.path.display()
-            )));
+            return Err(PodError::VolumeDenied {
+                name: name.to_owned(),
+                path: volume.path.clone(),
+                group,
+                hint: DEVICE_OWNERSHIP_HINT,
+            });
         }
         return Ok(Disk { path: volume.path.clone(), is_ephemeral: volume.ephemeral });
     }

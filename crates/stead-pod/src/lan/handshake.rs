@@ -6,14 +6,10 @@
 //!          ── verdict ──────────────▶   frames follow if both verdicts are Accepted
 //! ```
 
-use super::peer_table::Verdict;
+use super::peer_table::{SessionId, Verdict};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-
-/// A random ID for each run of a pod. It distinguishes one pod reachable at several addresses from two pods with the
-/// same name.
-pub type SessionId = [u8; 16];
 
 /// The dialler's handshake message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

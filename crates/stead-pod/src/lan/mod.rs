@@ -22,8 +22,8 @@ mod tunnel;
 pub use event::{ConnectError, DisconnectReason, Event, LanError};
 
 use certificates::{Certificates, Stream};
-use handshake::{Hello, SessionId};
-use peer_table::{Peer, PeerTable, Verdict};
+use handshake::Hello;
+use peer_table::{Peer, PeerTable, SessionId, Verdict};
 use rustix::net::sockopt::set_tcp_user_timeout;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -223,9 +223,9 @@ impl Lan {
             let mut stream = self.certificates.dial(configure_socket(tcp)?).await?;
             Ok((handshake::read_session_id(&mut stream).await?, stream))
         };
-        let (run, stream) = with_timeout(handshake).await.map_err(ConnectError::Handshake)?;
+        let (session, stream) = with_timeout(handshake).await.map_err(ConnectError::Handshake)?;
         let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
-        Ok((Peer { name, run, address }, stream))
+        Ok((Peer { name, session, address }, stream))
     }
 
     /// Serves an incoming connection, which is not yet authenticated.
@@ -264,8 +264,7 @@ impl Lan {
             };
         let name = certificates::peer_name(&stream).ok_or(ConnectError::MissingName)?;
         handshake::write_session_id(&mut stream, self.session).await.map_err(ConnectError::Handshake)?;
-        let Hello { session: run, verdict } =
-            Hello::read(&mut stream).await.map_err(ConnectError::Handshake)?;
+        let Hello { session, verdict } = Hello::read(&mut stream).await.map_err(ConnectError::Handshake)?;
         match verdict {
             Verdict::Accepted => {}
             Verdict::DuplicateName => return Err(ConnectError::DuplicateName(name)),
@@ -275,7 +274,7 @@ impl Lan {
             | Verdict::WrongDirection
             | Verdict::Unlisted => return Ok(None),
         }
-        let peer = Peer { name, run, address: from };
+        let peer = Peer { name, session, address: from };
         let (verdict, claim) = self.claim(&peer, false);
         handshake::write_verdict(&mut stream, verdict).await.map_err(ConnectError::Handshake)?;
         match verdict {

@@ -1,11 +1,14 @@
 //! Tracks which peer is at which address and which peers have a tunnel. This module does no I/O.
 
-use super::handshake::SessionId;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
 };
 use stead_model::NodeName;
+
+/// A random ID for each run of a pod. It distinguishes one pod reachable at several addresses from two pods with the
+/// same name.
+pub type SessionId = [u8; 16];
 
 /// Bounds the memory used for rejections, since any address can connect.
 const MAX_REFUSALS: usize = 1024;
@@ -16,7 +19,7 @@ pub struct Peer {
     /// The name in the peer's certificate.
     pub name: NodeName,
     /// Distinguishes processes that use the same pod name.
-    pub run: SessionId,
+    pub session: SessionId,
     pub address: SocketAddr,
 }
 
@@ -42,7 +45,7 @@ pub enum Verdict {
 #[derive(Debug)]
 pub struct PeerTable {
     name: NodeName,
-    run: SessionId,
+    session: SessionId,
     tunnels: BTreeMap<NodeName, (SessionId, SocketAddr)>,
     /// The peer that last answered at each address. Entries are kept after a peer leaves the peer set.
     peers_by_address: BTreeMap<SocketAddr, NodeName>,
@@ -51,16 +54,16 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    pub fn new(name: NodeName, run: SessionId) -> Self {
+    pub fn new(name: NodeName, session: SessionId) -> Self {
         let (tunnels, places, refusals) = Default::default();
-        Self { name, run, tunnels, peers_by_address: places, refusals }
+        Self { name, session, tunnels, peers_by_address: places, refusals }
     }
 
     /// Decides whether to accept a tunnel with `peer`, and registers the tunnel if so.
     ///
     /// `has_dialled` is true if this pod opened the connection. `set` is the current peer set.
     pub fn claim(&mut self, peer: &Peer, has_dialled: bool, set: &BTreeSet<SocketAddr>) -> Verdict {
-        if peer.run == self.run {
+        if peer.session == self.session {
             return Verdict::SelfConnection;
         }
         if peer.name == self.name {
@@ -72,16 +75,16 @@ impl PeerTable {
         if self.has_left(&peer.name, set) {
             // The peer may have returned at a new address and dialled first.
             let ip = peer.address.ip().to_canonical();
-            let Some(place) = set.iter().find(|place| place.ip().to_canonical() == ip) else {
+            let Some(known) = set.iter().find(|known| known.ip().to_canonical() == ip) else {
                 return Verdict::Unlisted;
             };
-            self.record_address(*place, &peer.name, set);
+            self.record_address(*known, &peer.name, set);
         }
         match self.tunnels.get(&peer.name) {
-            Some((run, _)) if *run == peer.run => Verdict::AlreadyConnected,
+            Some((session, _)) if *session == peer.session => Verdict::AlreadyConnected,
             Some(_) => Verdict::NameInUse,
             None => {
-                self.tunnels.insert(peer.name.clone(), (peer.run, peer.address));
+                self.tunnels.insert(peer.name.clone(), (peer.session, peer.address));
                 Verdict::Accepted
             }
         }
@@ -103,7 +106,7 @@ impl PeerTable {
 
     /// Records that `name` answered at `address`, and forgets its addresses that are no longer in `set`.
     pub fn record_address(&mut self, address: SocketAddr, name: &NodeName, set: &BTreeSet<SocketAddr>) {
-        self.peers_by_address.retain(|place, at| at != name || set.contains(place));
+        self.peers_by_address.retain(|known, at| at != name || set.contains(known));
         self.peers_by_address.insert(address, name.clone());
     }
 
@@ -111,15 +114,15 @@ impl PeerTable {
     /// have discovered it first.
     pub fn has_left(&self, name: &NodeName, set: &BTreeSet<SocketAddr>) -> bool {
         let mut places = self.peers_by_address.iter().filter(|(_, at)| *at == name).peekable();
-        places.peek().is_some() && !places.any(|(place, _)| set.contains(place))
+        places.peek().is_some() && !places.any(|(known, _)| set.contains(known))
     }
 
     /// Records a rejection, and returns whether its reason differs from the last one for that address.
-    pub fn record_refusal(&mut self, place: SocketAddr, reason: String) -> bool {
+    pub fn record_refusal(&mut self, known: SocketAddr, reason: String) -> bool {
         if self.refusals.len() >= MAX_REFUSALS {
             self.refusals.clear();
         }
-        self.refusals.insert(place, reason.clone()) != Some(reason)
+        self.refusals.insert(known, reason.clone()) != Some(reason)
     }
 
     /// Clears the recorded rejections for `address` once a tunnel is established.
@@ -144,8 +147,8 @@ mod tests {
     fn each_pair_of_pods_has_one_tunnel() {
         let mut table = PeerTable::new(name("n2"), [2; 16]);
         let set = BTreeSet::from([at(1)]);
-        let peer = |who: &str, run| Peer { name: name(who), run: [run; 16], address: at(1) };
-        for (who, run, has_dialled, want) in [
+        let peer = |who: &str, session| Peer { name: name(who), session: [session; 16], address: at(1) };
+        for (who, session, has_dialled, want) in [
             ("n2", 2, true, Verdict::SelfConnection),
             ("n2", 9, true, Verdict::DuplicateName),
             ("n1", 1, true, Verdict::WrongDirection),
@@ -155,7 +158,11 @@ mod tests {
             ("n3", 4, true, Verdict::NameInUse),
             ("n1", 1, false, Verdict::Accepted),
         ] {
-            assert_eq!(table.claim(&peer(who, run), has_dialled, &set), want, "{who} {run} {has_dialled}");
+            assert_eq!(
+                table.claim(&peer(who, session), has_dialled, &set),
+                want,
+                "{who} {session} {has_dialled}"
+            );
         }
         table.release(&name("n3"));
         assert_eq!(table.claim(&peer("n3", 4), true, &set), Verdict::Accepted);

@@ -16,9 +16,9 @@ use stead_pod::{ca, kubernetes};
 pub struct Authority {
     /// Directory to store the CA in.
     #[arg(value_hint = ValueHint::DirPath, required_unless_present = "secret")]
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// Store the CA in this Secret in the current pod's Kubernetes namespace, instead of a directory.
-    #[arg(long, value_name = "NAME", conflicts_with = "folder")]
+    #[arg(long, value_name = "NAME", conflicts_with = "dir")]
     secret: Option<String>,
     /// Name of the cluster.
     #[arg(long, default_value = "stead")]
@@ -27,11 +27,11 @@ pub struct Authority {
 
 impl Run for Authority {
     fn run(self, app: &App) -> Result<Exit> {
-        let (location, is_new) = match (&self.folder, &self.secret) {
-            (Some(folder), _) => {
-                let folder = app.context.absolute(folder);
-                let (_, is_new) = ca::ensure(&folder, &self.cluster)?;
-                (folder.display().to_string(), is_new)
+        let (location, is_new) = match (&self.dir, &self.secret) {
+            (Some(dir), _) => {
+                let dir = app.context.absolute(dir);
+                let (_, is_new) = ca::ensure(&dir, &self.cluster)?;
+                (dir.display().to_string(), is_new)
             }
             (None, secret) => {
                 let secret = secret.clone().unwrap_or_default();

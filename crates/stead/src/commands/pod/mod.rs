@@ -12,8 +12,8 @@ use crate::{
     error::{Error, Result},
 };
 use clap::Args;
-use stead_cluster::alone::detached::Detached;
 use stead_model::NodeName;
+use stead_standalone::Detached;
 
 /// Run an Incus or LXD cluster member in a container.
 ///
@@ -37,7 +37,9 @@ verb_list! {
 /// Finds the current pod's node, which is named after the host name.
 fn node(app: &App) -> Result<Detached> {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let found = NodeName::new(&name).ok().and_then(|name| Detached::find(&app.host, &name).ok());
+    let found = NodeName::new(&name)
+        .ok()
+        .and_then(|name| Detached::find(&crate::commands::machine::standalone_host(&app.host), &name).ok());
     found.ok_or_else(|| {
         Error::bad_input_hint(
             format!("node {name} not found"),

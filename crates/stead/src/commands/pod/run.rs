@@ -52,7 +52,7 @@ impl Run for Start {
             }
             None => PodFile::default(),
         };
-        let pod = Pod::prepare(&app.host, file)?;
+        let pod = Pod::prepare(&crate::commands::machine::standalone_host(&app.host), file)?;
         if self.dry_run {
             app.output.json(&DryRun { plan: &pod.plan, file: &pod.file })?;
             return Ok(Exit::SUCCESS);
@@ -64,7 +64,16 @@ impl Run for Start {
         let output = app.output.clone();
         let log = move |text: String| output.print_err(format_args!("stead: {text}"));
         let stop = async { drop(interrupted().await) };
-        app.block_on(async { Ok(pod.run(&app.host, stop, Arc::new(log), app.output.out()).await?) })?;
+        app.block_on(async {
+            Ok(pod
+                .run(
+                    &crate::commands::machine::standalone_host(&app.host),
+                    stop,
+                    Arc::new(log),
+                    app.output.out(),
+                )
+                .await?)
+        })?;
         Ok(Exit::SUCCESS)
     }
 }

@@ -7,7 +7,8 @@ use crate::{
 use clap::Args;
 use std::time::Duration;
 use stead_model::agent::EngineState;
-use tokio::time::{Instant, sleep, timeout};
+use stead_os::poll::Poller;
+use tokio::time::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A booting machine may accept a connection and never respond.
@@ -26,33 +27,33 @@ pub struct Wait {
 impl Run for Wait {
     fn run(self, app: &App) -> Result<Exit> {
         app.block_on(async {
-            let deadline = Instant::now() + Duration::from_secs(self.timeout.into());
+            let poller = Poller::new(Duration::from_secs(self.timeout.into()), POLL_INTERVAL);
             let mut last_reason = None;
-            while let Err(reason) = is_online(app).await {
-                if Instant::now() >= deadline {
+            while let Some(reason) = offline_reason(app).await {
+                if last_reason.as_ref() != Some(&reason) {
+                    app.output.print_err(format_args!("stead: waiting: {reason}"));
+                }
+                if !poller.wait().await {
                     return Err(Error::failed(format!(
                         "the member is not online after {} s: {reason}",
                         self.timeout
                     )));
                 }
-                if last_reason.as_ref() != Some(&reason) {
-                    app.output.print_err(format_args!("stead: waiting: {reason}"));
-                    last_reason = Some(reason);
-                }
-                sleep(POLL_INTERVAL).await;
+                last_reason = Some(reason);
             }
             Ok(Exit::SUCCESS)
         })
     }
 }
 
-/// Returns the reason as an error if the member is not online.
-async fn is_online(app: &App) -> std::result::Result<(), String> {
-    let agent = super::node(app).ok().and_then(|node| node.agent().ok());
-    let agent = agent.ok_or("this pod's node is not running")?;
+/// Returns why the member is not online, or `None` if it is.
+async fn offline_reason(app: &App) -> Option<String> {
+    let Some(agent) = super::node(app).ok().and_then(|node| node.agent().ok()) else {
+        return Some("this pod's node is not running".to_owned());
+    };
     match timeout(AGENT_TIMEOUT, agent.engine()).await {
-        Ok(Ok(engine)) if engine.state == EngineState::Online => Ok(()),
-        Ok(Ok(engine)) => Err(stead_pod::health::describe(&engine)),
-        _ => Err("the node is not responding yet".to_owned()),
+        Ok(Ok(engine)) if engine.state == EngineState::Online => None,
+        Ok(Ok(engine)) => Some(stead_pod::health::describe(&engine)),
+        _ => Some("the node is not responding yet".to_owned()),
     }
 }

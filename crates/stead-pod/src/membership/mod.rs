@@ -1,12 +1,14 @@
 //! Joins a pod's node to the cluster with a one-time token from a peer, records its membership, and removes it on
 //! scale-down.
 
+mod upgrade;
+
 use crate::{
     discovery,
     error::PodError,
     health::NodeHealth,
     kubernetes::{Kubernetes, MemberState},
-    upgrade,
+    log::Log,
     volume::History,
 };
 use std::{
@@ -24,6 +26,7 @@ use stead_model::{
     node::{AGENT_PORT, EngineRole},
     pod,
 };
+use stead_os::poll::Poller;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -41,9 +44,6 @@ const CONFIGMAP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The peers that have a tunnel to this pod, with their addresses.
 pub type Peers = BTreeMap<NodeName, IpAddr>;
-
-/// Writes a line to the pod's log.
-pub type Log<'a> = &'a (dyn Fn(String) + Send + Sync);
 
 /// Decides whether the node bootstraps or joins the cluster, using the membership ConfigMap.
 ///
@@ -157,7 +157,7 @@ pub async fn role_from_peers(
     client: &Client,
     (listed, peers): (&watch::Receiver<BTreeSet<SocketAddr>>, &watch::Receiver<Peers>),
     log: Log<'_>,
-) -> Result<EngineRole, String> {
+) -> Result<EngineRole, PodError> {
     if replica != 0 {
         return Ok(EngineRole::Join);
     }
@@ -165,7 +165,7 @@ pub async fn role_from_peers(
     if history == History::Member {
         return Ok(EngineRole::Init);
     }
-    let deadline = Instant::now() + PEER_TIMEOUT;
+    let poller = Poller::new(PEER_TIMEOUT, POLL_INTERVAL);
     let mut logged = false;
     loop {
         let others = peers.borrow().clone();
@@ -188,20 +188,16 @@ pub async fn role_from_peers(
         if unknown.is_empty() {
             return Ok(EngineRole::Init);
         }
-        if Instant::now() > deadline {
+        if !std::mem::replace(&mut logged, true) {
+            log(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
+        }
+        if !poller.wait().await {
             // An existing member ignores its role, so joining is safe.
             if history == History::Unknown {
                 return Ok(EngineRole::Join);
             }
-            return Err(format!(
-                "cannot determine whether a cluster already exists: no response from {}",
-                unknown.join(" and ")
-            ));
+            return Err(PodError::PeersUnresponsive(unknown));
         }
-        if !std::mem::replace(&mut logged, true) {
-            log(format!("waiting for {}, which may already have a cluster", unknown.join(" and ")));
-        }
-        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -313,7 +309,7 @@ async fn reconcile_membership(member: Member<'_>, health: &watch::Sender<NodeHea
                     health.send_modify(|health| health.is_restoring = false);
                 }
                 Ok(false) => {}
-                Err(reason) => log_once(own.node(), reason),
+                Err(e) => log_once(own.node(), stead_os::chain(&e)),
             }
         }
         if is_waiting && (kubernetes.is_none() || recorded_state == Some(MemberState::Joining)) {
@@ -336,20 +332,19 @@ async fn record_state(
     state: EngineState,
     note: MemberState,
     kubernetes: &Kubernetes,
-) -> Result<bool, String> {
+) -> Result<bool, PodError> {
     let name = own.node();
-    let recorded = kubernetes.member_records().await.map_err(|e| stead_os::chain(&e))?;
-    recorded.check(name).map_err(|e| e.to_string())?;
+    let recorded = kubernetes.member_records().await?;
+    recorded.check(name)?;
     if recorded.is_evacuated(name) {
         if state == EngineState::Offline {
             return Ok(false);
         }
         // Restore even if the member appears online: a failed or interrupted restore can leave it in that state.
         let restore = RestoreMemberRequest { member: name.clone(), address: None };
-        let restored = own.restore_member(&restore).await;
-        restored.map_err(|e| format!("cannot restore evacuated instances: {}", stead_os::chain(&e)))?;
+        own.restore_member(&restore).await.map_err(|e| PodError::Restore(Box::new(e)))?;
     }
-    kubernetes.record(name, note).await.map_err(|e| stead_os::chain(&e))?;
+    kubernetes.record(name, note).await?;
     Ok(true)
 }
 
@@ -387,13 +382,13 @@ pub enum LeaveMode {
 ///
 /// # Errors
 /// Fails if no other member is online or an instance cannot be moved. Some instances may have moved by then.
-pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveMode) -> Result<(), String> {
-    let mut reason = "no other member is online".to_owned();
+pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveMode) -> Result<(), PodError> {
+    let mut error = PodError::NoOnlineMember;
     for (peer, address) in peers {
         if !peer_state(own, peer, *address).await.is_ok_and(|state| state == EngineState::Online) {
             continue;
         }
-        let through = own.for_node(peer, SocketAddr::new(*address, AGENT_PORT)).map_err(|e| e.to_string())?;
+        let through = own.for_node(peer, SocketAddr::new(*address, AGENT_PORT))?;
         let request = RemoveMemberRequest {
             member: own.node().clone(),
             address: Some(engine),
@@ -403,10 +398,10 @@ pub async fn leave(own: &Client, engine: SocketAddr, peers: &Peers, mode: LeaveM
         };
         match through.remove_member(&request).await {
             Ok(()) => return Ok(()),
-            Err(e) => reason = stead_os::chain(&e),
+            Err(e) => error = e.into(),
         }
     }
-    Err(reason)
+    Err(error)
 }
 
 /// Removes the member after a scale-down to `staying` replicas, retrying until `timeout`. Returns whether it was
@@ -432,7 +427,8 @@ pub async fn remove_after_scale_down(
     loop {
         let mut others = peers.borrow().clone();
         others.retain(|peer, _| ordinal(peer) < Some(staying));
-        let Err(reason) = leave(own, engine, &others, LeaveMode::Remove).await else { return true };
+        let Err(error) = leave(own, engine, &others, LeaveMode::Remove).await else { return true };
+        let reason = stead_os::chain(&error);
         if last_error.replace(reason.clone()).as_ref() != Some(&reason) {
             on_error(&reason);
         }

@@ -4,10 +4,11 @@
 //! once this one is ready. To break that deadlock, this module asks peers on the old version to read the versions from
 //! the cluster database.
 
-use crate::{health::NodeHealth, membership::Member};
+use super::Member;
+use crate::health::NodeHealth;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
-use stead_agent::{Client, Event};
+use std::{net::SocketAddr, time::Duration};
+use stead_agent::Client;
 use stead_model::{
     EngineKind, NodeName,
     agent::{EngineState, ExecRequest},
@@ -28,7 +29,7 @@ const MAX_PEERS_QUERIED: usize = 3;
 const MARK: &str = "older:";
 
 /// Keeps [`NodeHealth::awaits_peer_upgrade`] up to date until the engine is online.
-pub(crate) async fn watch(
+pub(super) async fn watch(
     Member { own, peers, kubernetes, log, .. }: Member<'_>,
     health: &watch::Sender<NodeHealth>,
 ) {
@@ -93,16 +94,8 @@ async fn older_members(peer: Client, own: &NodeName, kind: EngineKind) -> Vec<St
          AND (other.schema, other.api_extensions) < (own.schema, own.api_extensions)"
     );
     let program = kind.facts().map_or(&[][..], |facts| facts.sql);
-    let command = program.iter().chain(&[sql.as_str()]).map(|word| (*word).to_owned()).collect();
-    let request = ExecRequest { command, environment: BTreeMap::new(), cwd: None, tty: None };
+    let request = ExecRequest::new(program.iter().chain(&[sql.as_str()]));
     let Ok(session) = peer.exec(&request).await else { return Vec::new() };
-    let (_input, mut events) = session.split();
-    let mut printed = Vec::new();
-    while let Ok(Some(event)) = events.next().await {
-        if let Event::Stdout(bytes) = event {
-            printed.extend_from_slice(&bytes);
-        }
-    }
-    let printed = String::from_utf8_lossy(&printed);
-    printed.split_whitespace().filter_map(|word| word.strip_prefix(MARK)).map(str::to_owned).collect()
+    let Ok(output) = session.collect(b"").await else { return Vec::new() };
+    output.stdout.split_whitespace().filter_map(|word| word.strip_prefix(MARK)).map(str::to_owned).collect()
 }
