@@ -36,9 +36,9 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
     };
     // Warm up, so that the switch learns both MAC addresses.
     round_trip()?;
-    let began = Instant::now();
+    let started = Instant::now();
     (0..ROUND_TRIPS).try_for_each(|_| round_trip())?;
-    let round_trip_us = began.elapsed().as_secs_f64() * 1e6 / f64::from(ROUND_TRIPS);
+    let round_trip_us = started.elapsed().as_secs_f64() * 1e6 / f64::from(ROUND_TRIPS);
 
     print!("{what}: round trip {round_trip_us:.1} µs");
 
@@ -52,14 +52,14 @@ fn measure(what: &str, mut a: UnixStream, mut b: UnixStream) -> Result<(), Box<d
             }
             Ok(())
         });
-        let (mut buffer, mut bytes, began) = (vec![0; 256 << 10], 0, Instant::now());
-        let mut last = began;
+        let (mut buffer, mut bytes, started) = (vec![0; 256 << 10], 0, Instant::now());
+        let mut last = started;
         while let Ok(n @ 1..) = b.read(&mut buffer) {
             bytes += n;
             last = Instant::now();
         }
         sender.join().map_err(|_| "the sender failed")??;
-        let frames_per_s = bytes as f64 / (FRAME_BYTES + 4) as f64 / (last - began).as_secs_f64();
+        let frames_per_s = bytes as f64 / (FRAME_BYTES + 4) as f64 / (last - started).as_secs_f64();
         let gbit_per_s = frames_per_s * FRAME_BYTES as f64 * 8.0 / 1e9;
         print!("; batches of {batch_size}: {frames_per_s:.0} frames/s, {gbit_per_s:.2} Gbit/s");
     }

@@ -15,19 +15,23 @@
 
 use crate::{
     error::SwitchError,
-    fault::{Change, Faults},
+    fault::Change,
     switch::{Direction, Switch},
-    table::LearnedAddress,
 };
 use serde::{Deserialize, Serialize};
 use std::{
-    fmt, io,
+    io,
     io::{BufRead, BufReader, Read, Write},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     time::Duration,
 };
 use stead_model::Failure;
+
+pub use crate::{
+    error::Refusal,
+    status::{DirectionStatus, PortStatus, Status},
+};
 
 pub const MAX_REQUEST_BYTES: usize = 4096;
 /// Large enough for the status of a maximum-size switch with a full MAC table.
@@ -88,72 +92,6 @@ pub enum Response {
     Transports(Vec<Transport>),
     /// The request was rejected and nothing was changed.
     Refused(Refusal),
-}
-
-/// The reason that the switch rejected a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
-    pub message: String,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-/// A snapshot of a switch's state.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Status {
-    pub pid: u32,
-    /// The random seed for fault injection.
-    pub seed: u64,
-    /// The number of ports.
-    pub size: usize,
-    /// Only ports that have been used or have faults.
-    pub ports: Vec<PortStatus>,
-    /// The learned MAC addresses.
-    pub addresses: Vec<LearnedAddress>,
-}
-
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct PortStatus {
-    /// Port numbers start at 1.
-    pub number: usize,
-    /// The name of the current or most recent machine.
-    pub name: Option<String>,
-    /// The machine's process ID.
-    pub pid: Option<u32>,
-    #[serde(rename = "connected")]
-    pub is_connected: bool,
-    /// Whether the current or most recent connection is a tunnel to another switch. Omitted from JSON when false.
-    #[serde(rename = "trunk", default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_trunk: bool,
-    /// Traffic from the machine.
-    pub from: DirectionStatus,
-    /// Traffic to the machine.
-    pub to: DirectionStatus,
-}
-
-impl PortStatus {
-    /// Returns whether either direction has faults.
-    pub fn has_faults(&self) -> bool {
-        [&self.from, &self.to].iter().any(|direction| direction.faults != Faults::default())
-    }
-}
-
-/// Counters for one direction of a port since the switch started.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct DirectionStatus {
-    pub frames: u64,
-    pub bytes: u64,
-    /// Frames discarded by injected faults.
-    pub lost: u64,
-    /// Frames discarded because a queue was full or they were malformed.
-    pub dropped: u64,
-    pub faults: Faults,
 }
 
 /// Handles one request line. `plug` connects the switch to a machine's socket.
@@ -299,7 +237,7 @@ pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::switch::Machine;
+    use crate::{fault::Faults, switch::Machine};
 
     const NOW: Duration = Duration::ZERO;
 
@@ -330,7 +268,7 @@ mod tests {
         let bad =
             |port: &str, change: &str| format!(r#"{{"fault":{{"port":"{port}","change":{{{change}}}}}}}"#);
         for (line, want) in [
-            (bad("db", "db is connected to several ports: 2, 3"), "db is at several ports: 2, 3"),
+            (bad("db", ""), "db is connected to several ports: 2, 3"),
             (bad("5", ""), "the switch has no port or machine \"5\""),
             (bad("1", r#""loss_percent":-1"#), "-1% is not between"),
             (r#"{"plug":{"socket":"/s"}}"#.into(), "cannot connect to the machine at /s"),

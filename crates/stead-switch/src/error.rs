@@ -1,7 +1,7 @@
 //! Errors from running or controlling a switch.
 
-use crate::control::Refusal;
-use std::{io, path::PathBuf};
+use serde::{Deserialize, Serialize};
+use std::{fmt, io, path::PathBuf};
 use stead_model::{Failure, FailureKind};
 use stead_os::PathError;
 
@@ -25,6 +25,20 @@ pub enum SwitchError {
     InvalidResponse(PathBuf, #[source] io::Error),
     #[error("the switch's event loop failed")]
     Run(#[from] io::Error),
+}
+
+/// The reason that the switch rejected a request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusal {
+    pub message: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hint: Option<String>,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
 }
 
 impl Failure for SwitchError {

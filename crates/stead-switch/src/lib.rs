@@ -19,7 +19,7 @@
 //! Starting machines and configuring their networks is left to other crates.
 
 pub mod control;
-pub mod error;
+mod error;
 pub mod fault;
 pub mod frame;
 pub mod offload;
@@ -27,9 +27,10 @@ mod outbox;
 mod peer;
 pub mod server;
 mod sockets;
+mod status;
 pub mod switch;
 pub mod table;
-pub mod trunk;
+mod trunk;
 pub mod vhost;
 
 pub use error::SwitchError;

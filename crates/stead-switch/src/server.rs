@@ -326,13 +326,13 @@ impl Server {
                 .map(|socket| Link::Stream { socket, reader: FrameReader::default() }),
             Transport::VhostUser => {
                 let epoll = Arc::clone(&self.epoll);
-                let reports = KickTokens {
+                let kick_tokens = KickTokens {
                     epoll,
                     data: [Token::RxKick(index).number(), Token::TxKick(index).number()],
                 };
                 epoll::add(&self.epoll, &stream, Token::Link(index).data(), epoll::EventFlags::IN)
                     .map(|()| Link::VhostUser {
-                        guest: Box::new(Guest::new(stream, reports)),
+                        guest: Box::new(Guest::new(stream, kick_tokens)),
                         _control: control_connection,
                     })
                     .map_err(io::Error::from)
@@ -362,7 +362,7 @@ impl Server {
                     self.process_tx(index, notify);
                     return self.write(index, notify);
                 }
-                Err(error_kind) => Some(disconnect_reason(&error_kind)),
+                Err(error) => Some(disconnect_reason(&error)),
             },
             Some(Link::Stream { socket, reader }) => match socket.stream.read(&mut self.buffer) {
                 Ok(0) => Some(None),
@@ -391,7 +391,7 @@ impl Server {
             match taken {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(error_kind) => return self.close(index, disconnect_reason(&error_kind), notify),
+                Err(error) => return self.close(index, disconnect_reason(&error), notify),
             }
         }
         if let Some(Link::VhostUser { guest, .. }) = &self.links[index] {
@@ -419,7 +419,7 @@ impl Server {
             None => return,
             Some(Link::VhostUser { guest, .. }) => match guest.process_rx(outbox) {
                 Ok(dropped) => return self.switch.count_dropped(index, dropped),
-                Err(error_kind) => disconnect_reason(&error_kind),
+                Err(error) => disconnect_reason(&error),
             },
             Some(Link::Stream { socket, .. }) => {
                 let written = outbox.write_to(&socket.stream).and_then(|()| {
@@ -533,8 +533,8 @@ impl Client {
 }
 
 /// Returns the reason to log for a vhost-user disconnect, or `None` for a normal close.
-fn disconnect_reason(error_kind: &VhostError) -> Option<String> {
-    (!matches!(error_kind, VhostError::Closed)).then(|| error_kind.to_string())
+fn disconnect_reason(error: &VhostError) -> Option<String> {
+    (!matches!(error, VhostError::Closed)).then(|| error.to_string())
 }
 
 /// Accepts the next pending connection, if any.

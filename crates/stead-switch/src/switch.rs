@@ -1,11 +1,11 @@
 //! The forwarding logic, without I/O. The caller passes in frames and the current time, and drains the ports' outboxes.
 
 use crate::{
-    control::{DirectionStatus, PortStatus, Status},
     fault::{Change, Delivery, FaultError, Link, Random},
     frame::{Header, LENGTH_BYTES},
     offload::{GuestOffloads, Offload, VIRTIO_NET_HDR_SIZE},
     outbox::Outbox,
+    status::{DirectionStatus, PortStatus, Status},
     table::{Route, Table},
     trunk,
 };

@@ -11,6 +11,24 @@ const MAX_PAYLOAD_BYTES: usize = 8 + MAX_REGIONS * REGION_BYTES;
 pub const MAX_REGIONS: usize = 8;
 const REGION_BYTES: usize = 32;
 
+// Request codes.
+const VHOST_USER_GET_FEATURES: u32 = 1;
+const VHOST_USER_SET_FEATURES: u32 = 2;
+const VHOST_USER_SET_OWNER: u32 = 3;
+const VHOST_USER_RESET_OWNER: u32 = 4;
+const VHOST_USER_SET_MEM_TABLE: u32 = 5;
+const VHOST_USER_SET_LOG_BASE: u32 = 6;
+const VHOST_USER_SET_VRING_NUM: u32 = 8;
+const VHOST_USER_SET_VRING_ADDR: u32 = 9;
+const VHOST_USER_SET_VRING_BASE: u32 = 10;
+const VHOST_USER_GET_VRING_BASE: u32 = 11;
+const VHOST_USER_SET_VRING_KICK: u32 = 12;
+const VHOST_USER_SET_VRING_CALL: u32 = 13;
+const VHOST_USER_SET_VRING_ERR: u32 = 14;
+const VHOST_USER_GET_PROTOCOL_FEATURES: u32 = 15;
+const VHOST_USER_SET_PROTOCOL_FEATURES: u32 = 16;
+const VHOST_USER_SET_VRING_ENABLE: u32 = 18;
+
 /// Bits of the header's `flags` field.
 const VHOST_USER_VERSION: u32 = 1;
 const VHOST_USER_REPLY_MASK: u32 = 1 << 2;
@@ -87,14 +105,10 @@ impl Header {
     /// Returns `None` if the header is not a valid request header.
     pub fn parse(bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
         let mut fields = Fields(bytes);
-        let (code, flags, body_bytes) = (fields.u32()?, fields.u32()?, fields.u32()? as usize);
+        let (request, flags, size) = (fields.u32()?, fields.u32()?, fields.u32()? as usize);
         let is_request = flags & 3 == VHOST_USER_VERSION && flags & VHOST_USER_REPLY_MASK == 0;
         let need_reply = flags & VHOST_USER_NEED_REPLY_MASK != 0;
-        (is_request && body_bytes <= MAX_PAYLOAD_BYTES).then_some(Self {
-            request: code,
-            need_reply,
-            size: body_bytes,
-        })
+        (is_request && size <= MAX_PAYLOAD_BYTES).then_some(Self { request, need_reply, size })
     }
 
     /// Encodes a reply to this request.
@@ -110,10 +124,10 @@ impl Request {
     pub fn parse(header: &Header, payload: &[u8]) -> Option<Self> {
         let mut payload = Fields(payload);
         let request = match header.request {
-            1 => Self::GetFeatures,
-            2 => Self::SetFeatures(payload.u64()?),
-            3 | 4 => Self::SetOwner,
-            5 => {
+            VHOST_USER_GET_FEATURES => Self::GetFeatures,
+            VHOST_USER_SET_FEATURES => Self::SetFeatures(payload.u64()?),
+            VHOST_USER_SET_OWNER | VHOST_USER_RESET_OWNER => Self::SetOwner,
+            VHOST_USER_SET_MEM_TABLE => {
                 let count = payload.u32()? as usize;
                 payload.u32()?;
                 let region = |_| {
@@ -126,37 +140,34 @@ impl Request {
                 };
                 Self::SetMemTable((0..count.min(MAX_REGIONS + 1)).map(region).collect::<Option<_>>()?)
             }
-            6 => Self::SetLogBase { size: payload.u64()?, offset: payload.u64()? },
-            8 => Self::SetVringNum(payload.vring_index()?, payload.u32()?),
-            9 => {
+            VHOST_USER_SET_LOG_BASE => Self::SetLogBase { size: payload.u64()?, offset: payload.u64()? },
+            VHOST_USER_SET_VRING_NUM => Self::SetVringNum(payload.vring_index()?, payload.u32()?),
+            VHOST_USER_SET_VRING_ADDR => {
                 let (ring, flags) = (payload.vring_index()?, payload.u32()?);
-                let (descriptors, used, available) = (payload.u64()?, payload.u64()?, payload.u64()?);
+                let (desc_table, used_ring, avail_ring) = (payload.u64()?, payload.u64()?, payload.u64()?);
                 let log = Some(payload.u64()?).filter(|_| flags & VHOST_VRING_F_LOG != 0);
-                Self::SetVringAddr(
-                    ring,
-                    VringAddr { desc_table: descriptors, avail_ring: available, used_ring: used, log },
-                )
+                Self::SetVringAddr(ring, VringAddr { desc_table, avail_ring, used_ring, log })
             }
-            10 => Self::SetVringBase(payload.vring_index()?, payload.u32()?),
-            11 => {
+            VHOST_USER_SET_VRING_BASE => Self::SetVringBase(payload.vring_index()?, payload.u32()?),
+            VHOST_USER_GET_VRING_BASE => {
                 let ring = payload.vring_index()?;
                 payload.u32()?;
                 Self::GetVringBase(ring)
             }
-            code @ 12..=14 => {
+            code @ (VHOST_USER_SET_VRING_KICK | VHOST_USER_SET_VRING_CALL | VHOST_USER_SET_VRING_ERR) => {
                 let word = payload.u64()?;
                 let ring = Some((word & 0xff) as usize).filter(|ring| *ring < 2)?;
                 match (code, word & VHOST_USER_VRING_NOFD_MASK == 0) {
-                    (12, true) => Self::SetVringKick(ring),
+                    (VHOST_USER_SET_VRING_KICK, true) => Self::SetVringKick(ring),
                     // Polling a vring instead of waiting for kicks is not supported.
-                    (12, false) => return None,
-                    (13, has_descriptor) => Self::SetVringCall(ring, has_descriptor),
+                    (VHOST_USER_SET_VRING_KICK, false) => return None,
+                    (VHOST_USER_SET_VRING_CALL, has_descriptor) => Self::SetVringCall(ring, has_descriptor),
                     _ => Self::SetVringErr,
                 }
             }
-            15 => Self::GetProtocolFeatures,
-            16 => Self::SetProtocolFeatures(payload.u64()?),
-            18 => Self::SetVringEnable(payload.vring_index()?, payload.u32()? != 0),
+            VHOST_USER_GET_PROTOCOL_FEATURES => Self::GetProtocolFeatures,
+            VHOST_USER_SET_PROTOCOL_FEATURES => Self::SetProtocolFeatures(payload.u64()?),
+            VHOST_USER_SET_VRING_ENABLE => Self::SetVringEnable(payload.vring_index()?, payload.u32()? != 0),
             _ => return None,
         };
         payload.0.is_empty().then_some(request)

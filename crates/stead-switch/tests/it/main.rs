@@ -171,12 +171,12 @@ fn faults_can_change_during_traffic() {
     let switch = Running::new(2);
     let [mut a, mut b] = [(); 2].map(|()| switch.machine());
     let mut round_trip = || {
-        let began = Instant::now();
+        let started = Instant::now();
         a.send(&frame(1, 0, b"ping"));
         b.receive();
         b.send(&frame(2, 0, b"pong"));
         a.receive();
-        began.elapsed()
+        started.elapsed()
     };
     round_trip();
     let delay = Change { delay_us: Some(30_000), ..Change::default() };

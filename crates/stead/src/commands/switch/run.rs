@@ -5,7 +5,7 @@ use crate::{
     error::{Result, ResultExt},
     progress::interrupted,
 };
-use clap::{Args, ValueHint};
+use clap::{Args, ValueHint, builder::RangedU64ValueParser};
 use std::path::PathBuf;
 use stead_switch::{Options, Server, server::MAX_SIZE};
 use tokio::task::{spawn_blocking, yield_now};
@@ -27,16 +27,11 @@ pub struct Start {
     #[arg(value_hint = ValueHint::AnyPath)]
     socket: PathBuf,
     /// Number of ports.
-    #[arg(long, value_name = "PORTS", default_value_t = 32, value_parser = size)]
+    #[arg(long, value_name = "PORTS", default_value_t = 32, value_parser = RangedU64ValueParser::<usize>::new().range(2..=MAX_SIZE as u64))]
     size: usize,
     /// Seed for random faults; the same seed drops the same frames [default: random, shown by `status`].
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
-}
-
-fn size(text: &str) -> Result<usize, String> {
-    let size: usize = text.parse().map_err(|_| "not an integer".to_owned())?;
-    if (2..=MAX_SIZE).contains(&size) { Ok(size) } else { Err(format!("{size} is not in 2..={MAX_SIZE}")) }
 }
 
 impl Run for Start {
