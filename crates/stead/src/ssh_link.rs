@@ -3,23 +3,16 @@
 //! Inventories set `ansible_ssh_executable` to a symlink to this executable named [`LINK_NAME`]. When invoked through
 //! that link, Stead parses ssh's command line and runs the command through a node's agent or the engine's exec API.
 //!
-//! Writing the inventories is left to `stead inventory` and `stead provision`.
+//! Creating the link and the inventories is left to `stead-provision` and `stead inventory`.
 
 use crate::{
     Context, Output,
     cli::{App, Exit, host, join_session},
-    commands::{exec, fleet::Target, inventory::host_name},
+    commands::{exec, fleet::Target},
     error::{Error, Result, ResultExt, report},
 };
 use serde::{Deserialize, Serialize};
-use std::{
-    ffi::OsString,
-    fs,
-    io::Write,
-    net::SocketAddr,
-    os::unix::fs::symlink,
-    path::{Path, PathBuf},
-};
+use std::{ffi::OsString, io::Write, net::SocketAddr, path::Path};
 use stead_cluster::{Record, access::remote, status};
 use stead_incus::{Dialect, Printed, requests::exec::Command};
 use stead_model::{
@@ -28,13 +21,12 @@ use stead_model::{
     format::{Format, Stored},
 };
 use stead_placement::snapshot::InstanceId;
+use stead_provision::{
+    inventory::host_name,
+    link::{CONNECTION_FILE, LINK_NAME},
+};
 use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 
-const LINK_NAME: &str = "stead-ssh";
-/// The link's directory under the state directory. The emulator derives the state directory from the link's path.
-const DIRECTORY: &str = "ansible";
-/// The file name of an [`InstanceConnection`].
-const CONNECTION_FILE: &str = "instance.json";
 /// Options of ssh(1) that take an argument.
 const WITH_ARGUMENT: &str = "BbcDEeFIiJLlmOopQRSWw";
 /// The exit code of ssh(1) for connection errors, which Ansible reports as "unreachable".
@@ -50,42 +42,6 @@ pub struct InstanceConnection {
 
 impl Stored for InstanceConnection {
     const FORMAT: Format = Format::new("instance connection file");
-}
-
-/// Creates or updates the `stead-ssh` symlink, and returns its path.
-pub fn ensure_link(app: &App) -> Result<PathBuf> {
-    let directory = directory(app);
-    let path = directory.join(LINK_NAME);
-    if fs::read_link(&path).is_ok_and(|to| to == app.host.exe) {
-        return Ok(path);
-    }
-    fs::create_dir_all(&directory).context("cannot create the Ansible state directory")?;
-    // Create and rename, because several processes may do this concurrently.
-    let new = directory.join(format!("{LINK_NAME}.{}", rustix::process::getpid().as_raw_nonzero()));
-    symlink(&app.host.exe, &new)
-        .and_then(|()| fs::rename(&new, &path))
-        .context("cannot create the stead-ssh symlink")?;
-    Ok(path)
-}
-
-/// Returns the directory for Ansible's files.
-pub fn directory(app: &App) -> PathBuf {
-    app.host.user_dir.join(DIRECTORY)
-}
-
-impl InstanceConnection {
-    /// Writes the connection file into `directory`, and returns its path.
-    pub fn write(&self, directory: &Path) -> Result<PathBuf> {
-        let path = directory.join(CONNECTION_FILE);
-        stead_files::write_json(&path, self, stead_files::Durability::Volatile)
-            .context("cannot write the instance connection file")?;
-        Ok(path)
-    }
-}
-
-/// Returns whether `argument`, the process's `argv[0]`, is the `stead-ssh` link.
-pub fn is_invoked_as_link(argument: &Path) -> bool {
-    argument.file_name().is_some_and(|name| name == LINK_NAME)
 }
 
 /// Emulates ssh for the given arguments, and returns the exit code.
@@ -143,7 +99,7 @@ fn on_node(app: &App, line: Option<SshArgs<'_>>) -> Result<Exit> {
             (instance.node.clone(), enter.into_iter().chain(shell).collect::<Vec<_>>())
         }
     };
-    let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
+    let request = ExecRequest::new(command);
     exec::run_to_exit(app, &remote::connect(&app.host, &cluster, &node)?, &request)
 }
 

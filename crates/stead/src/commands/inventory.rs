@@ -3,7 +3,6 @@
 use crate::{
     cli::{App, Exit, Run},
     error::Result,
-    ssh_link,
 };
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -14,6 +13,10 @@ use stead_cluster::{
 };
 use stead_incus::Dialect;
 use stead_model::ClusterName;
+use stead_provision::{
+    inventory::{group, host_name, literal},
+    link,
+};
 
 /// The group that contains all Incus and LXD instances.
 const INSTANCES: &str = "instances";
@@ -41,7 +44,7 @@ impl Run for Inventory {
             Some(cluster) => vec![cluster],
             None => app.host.clusters()?,
         };
-        let ssh = ssh_link::ensure_link(app)?;
+        let ssh = link::ensure(&app.host.user_dir, &app.host.exe)?;
         let mut all = Hosts::default();
         for cluster in &clusters {
             all.add(&app.block_on(async { Ok(status::status(&app.host, cluster).await?) })?, &ssh);
@@ -125,37 +128,6 @@ impl Hosts {
     }
 }
 
-/// Converts a name to an Ansible group name, which cannot contain hyphens.
-pub fn group(name: &str) -> String {
-    host_name(&name.replace('-', "_"))
-}
-
-/// Escapes a host name so that Ansible and ssh do not interpret it as a template, pattern or option.
-///
-/// Special ASCII characters and control characters become `_` followed by their hex code.
-pub fn host_name(name: &str) -> String {
-    let escaped = |(at, c): (usize, char)| {
-        let is_plain = c.is_ascii_alphanumeric()
-            || "._+=".contains(c)
-            || (c == '-' && at > 0)
-            || !(c.is_ascii() || c.is_control());
-        if is_plain { c.to_string() } else { format!("_{:02x}", u32::from(c)) }
-    };
-    name.char_indices().map(escaped).collect()
-}
-
-/// Marks strings that look like Jinja templates as unsafe, so that Ansible does not evaluate them.
-pub fn literal(value: Value) -> Value {
-    match value {
-        Value::String(text) if ["{{", "{%", "{#", "#jinja2:"].iter().any(|start| text.contains(start)) => {
-            json!({ "__ansible_unsafe": text })
-        }
-        Value::Array(items) => items.into_iter().map(literal).collect(),
-        Value::Object(map) => map.into_iter().map(|(key, value)| (key, literal(value))).collect(),
-        other => other,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,14 +136,6 @@ mod tests {
         skip::{Skip, skip},
         stead_test,
     };
-
-    #[test]
-    fn ordinary_names_are_unchanged() {
-        assert_eq!(host_name("my-project.web-1"), "my-project.web-1");
-        assert_eq!(host_name("-a\n{{b}}"), "_2da_0a_7b_7bb_7d_7d");
-        let variables = json!({ "a": ["b", 1], "c": "{d}" });
-        assert_eq!(literal(variables.clone()), variables);
-    }
 
     #[stead_test(files)]
     fn ansible_does_not_evaluate_names() {

@@ -5,14 +5,12 @@ use super::{
     read_text,
 };
 use crate::{
-    ansible,
-    ansible::Host,
     cli::{App, Exit, Run},
     error::{Error, Result},
     fleet_work::clock,
     input::{MAX_LARGE_BYTES, read_text_within},
     member_shell::ShellArgument,
-    ssh_link,
+    ssh_link::InstanceConnection,
 };
 use clap::{Args, ValueHint};
 use serde_json::json;
@@ -23,11 +21,11 @@ use std::{
 };
 use stead_fleet::provision::{ProvisionOptions, Script, Step, Task};
 use stead_incus::Printed;
-use stead_model::instance::GROUP;
 use stead_placement::snapshot::InstanceId;
+use stead_provision::{AnsibleHost, AnsibleOptions};
 use tokio::sync::watch;
 
-/// Provision an instance: place it, run a bootstrap script once, and configure it with Ansible.
+/// Place an instance, bootstrap it once, and configure it with Ansible.
 ///
 /// The instance must already exist, for example from Terraform, unless --create is given. Completed steps are skipped,
 /// so a second run repeats only Ansible. Exit codes: 0 on success, 1 if a step failed and retrying may help, 2 if
@@ -72,8 +70,8 @@ pub struct Provision {
     #[arg(long, value_name = "NAME", requires = "ansible")]
     group: Vec<String>,
     /// Seconds to wait for the instance to start, and again for its SSH server.
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    patience: u32,
+    #[arg(long, value_name = "SECONDS", alias = "patience", default_value_t = 300)]
+    timeout: u32,
     #[command(flatten)]
     shell: ShellArgument,
     #[command(flatten)]
@@ -111,14 +109,23 @@ impl Run for Provision {
                 shell: shell.as_ref(),
                 journals: &directory(app),
                 by: &crate::fleet_work::operator(app),
-                timeout: Duration::from_secs(self.patience.into()),
+                timeout: Duration::from_secs(self.timeout.into()),
             };
             if self.dry_run {
                 let steps = self.target.with_quorum(app, task.plan(&|who| app.output.print_err(who))).await?;
                 return show(app, &id, &steps, self.json);
             }
-            let host = Host::new(app, &ssh_link::InstanceConnection { target: self.target, id: id.clone() })?;
-            let steps = provision(app, &task, &host, key.as_ref(), self.group, &self.arguments).await?;
+            let host = ansible_host(app, &InstanceConnection { target: self.target, id: id.clone() })?;
+            let (_stop, stopping) = watch::channel(false);
+            let steps =
+                task.place(&clock, stopping, &|event| app.output.print_err(event_text(event))).await?;
+            let identity = key.as_ref().map(|key| key.identity.as_path());
+            let ansible = AnsibleOptions { identity, groups: &self.group, arguments: &self.arguments };
+            let on_step = |step: &Step| app.output.print_err(format_args!("{id}: {step}"));
+            stead_provision::configure(&task, &steps, &host, ansible, on_step, |chunk| {
+                forward_output(app, &chunk)
+            })
+            .await?;
             let now = task.fetch().await?;
             let addresses = now.global_addresses();
             match self.json {
@@ -132,38 +139,13 @@ impl Run for Provision {
     }
 }
 
-/// Runs all provisioning steps, and returns them.
-async fn provision(
-    app: &App,
-    task: &Task<'_>,
-    host: &Host,
-    key: Option<&Key>,
-    mut groups: Vec<String>,
-    arguments: &[String],
-) -> Result<Vec<Step>> {
-    let (_stop, stopping) = watch::channel(false);
-    let steps = task.place(&clock, stopping, &|event| app.output.print_err(event_text(event))).await?;
-    task.wait_until_ready().await?;
-    groups.extend(task.fetch().await?.setting(GROUP).map(str::to_owned));
-    let mut connection = host.exec_variables();
-    for step in &steps {
-        match step {
-            Step::Create { .. } | Step::Move { .. } | Step::Start => continue,
-            _ => app.output.print_err(format_args!("{}: {step}", task.instance)),
-        }
-        match (step, &task.options.script, &task.options.key) {
-            (Step::Bootstrap { .. }, Some(script), _) => {
-                task.bootstrap(script, |piece| forward_output(app, &piece)).await?
-            }
-            (Step::Authorise, _, Some(key)) => task.authorize(key).await?,
-            (Step::AwaitSsh, ..) => {
-                connection = host.wait_for_ssh(task, key.map(|key| key.identity.as_path())).await?
-            }
-            (Step::Ansible { playbook }, ..) => host.play(playbook, &groups, &connection, arguments).await?,
-            _ => {}
-        }
-    }
-    Ok(steps)
+fn ansible_host(app: &App, connection: &InstanceConnection) -> Result<AnsibleHost> {
+    let InstanceConnection { target, id } = connection;
+    let remote = target.remote.as_ref().map(ToString::to_string);
+    let cluster = remote.or(target.cluster.as_ref().map(ToString::to_string));
+    let cluster = cluster.as_deref().unwrap_or("host");
+    let needs_proxy = target.cluster.is_some();
+    Ok(AnsibleHost::new(&app.host.user_dir, &app.host.exe, cluster, id, connection, needs_proxy)?)
 }
 
 impl Provision {
@@ -186,7 +168,7 @@ impl Provision {
             return Err(Error::bad_input(format!("playbook {} not found", typed.display())));
         }
         if playbook.is_some() {
-            ansible::find_ansible_playbook()?;
+            stead_provision::find_ansible_playbook()?;
         }
         Ok(ProvisionOptions {
             image: self.create.clone(),

@@ -1,0 +1,61 @@
+//! Runs the provisioning steps that follow placement.
+
+use crate::{error::Result, host::AnsibleHost};
+use std::path::Path;
+use stead_fleet::provision::{Step, Task};
+use stead_incus::Printed;
+use stead_model::instance::GROUP;
+
+/// The user's inputs for the SSH and Ansible steps.
+#[derive(Debug, Clone, Copy)]
+pub struct AnsibleOptions<'a> {
+    /// The identity file to log in with.
+    pub identity: Option<&'a Path>,
+    /// Groups for the instance, in addition to its `user.stead.group`.
+    pub groups: &'a [String],
+    /// Extra arguments for `ansible-playbook`.
+    pub arguments: &'a [String],
+}
+
+/// Waits until the instance is ready, and runs those of `steps` that [`Task::place`] has not already run.
+///
+/// `on_step` is called before each step, and `on_output` with the output of the bootstrap script.
+pub async fn configure(
+    task: &Task<'_>,
+    steps: &[Step],
+    host: &AnsibleHost,
+    options: AnsibleOptions<'_>,
+    on_step: impl Fn(&Step),
+    on_output: impl Fn(Printed),
+) -> Result<()> {
+    task.wait_until_ready().await?;
+    let mut groups = options.groups.to_vec();
+    groups.extend(task.fetch().await?.setting(GROUP).map(str::to_owned));
+    let mut connection = host.exec_variables();
+    for step in steps {
+        match step {
+            Step::Create { .. } | Step::Move { .. } | Step::Start => {}
+            Step::Bootstrap { .. } => {
+                on_step(step);
+                if let Some(script) = &task.options.script {
+                    task.bootstrap(script, &on_output).await?;
+                }
+            }
+            Step::Authorise => {
+                on_step(step);
+                if let Some(key) = &task.options.key {
+                    task.authorize(key).await?;
+                }
+            }
+            Step::AwaitSsh => {
+                on_step(step);
+                connection = host.wait_for_ssh(task, options.identity).await?;
+            }
+            Step::Ansible { playbook } => {
+                on_step(step);
+                host.play(playbook, &groups, &connection, options.arguments).await?;
+            }
+        }
+    }
+    Ok(())
+}
