@@ -126,7 +126,7 @@ fn values_that_cannot_work_are_refused() {
     for (value, expected) in [
         ("replicaCount=3", "'replicaCount' not allowed"),
         ("mode=kvm", "'auto', 'vm', 'vm-tap', 'nested'"),
-        ("mode=vm", "set kvm.resource to that of a device plugin"),
+        ("mode=vm", "set kvm.resource to a device plugin"),
         ("kvm.resource=kvm", "/kvm/resource"),
         ("cpus=0", "/cpus"),
         ("memory=2Gi", "/memory"),

@@ -255,7 +255,7 @@ fn dry_run_prints_firecracker_requests() {
     assert!(refused.code == 2 && refused.stderr.contains("`metadata` needs an interface"), "{refused:?}");
     // Options that a backend does not support are rejected before anything runs.
     let refused = dry("", &["--backend", "qemu", "--vsock", "v.sock"]);
-    assert!(refused.code == 2 && refused.stderr.contains("qemu machine: `vsock`"), "{refused:?}");
+    assert!(refused.code == 2 && refused.stderr.contains("qemu backend: `vsock`"), "{refused:?}");
     let shown = dry("", &["--backend", "qemu", "--metadata", &secret]);
     assert!(shown.code == 0 && shown.stdout.contains("opt/stead/metadata"), "{shown:?}");
     assert!(!shown.stdout.contains("geheim"));
@@ -468,7 +468,7 @@ fn container_image_runs_in_a_vm() {
     w.ok(&["machine", "rm", "served"]);
     w.ok(&["machine", "run", "-d", archive, "--name", "short", "--", "/bin/busybox", "true"]);
     within(EMULATED, "the machine stops when its command exits", || phase(&w, "short") == "stopped");
-    assert!(w.ok(&["machine", "console", "short"]).contains("has ended: exit status: 0"));
+    assert!(w.ok(&["machine", "console", "short"]).contains("exited: exit status: 0"));
     w.ok(&["machine", "rm", "short"]);
     assert_no_leftovers(&w);
 }

@@ -44,9 +44,7 @@ pub fn child_of(parent: i64, name: &str) -> Pid {
 pub fn kill_passt(w: &World, name: &str) {
     kill_process(child_of(state(w, name, "supervisor_pid"), "passt"), Signal::KILL).unwrap();
     let log = w.state.join("machines").join(name).join("supervisor.log");
-    within(EMULATED, "passt is restarted", || {
-        fs::read_to_string(&log).unwrap().contains("was started again")
-    });
+    within(EMULATED, "passt is restarted", || fs::read_to_string(&log).unwrap().contains("was restarted"));
 }
 
 /// Succeeds if passt answers a fresh ARP request for the gateway.
@@ -119,12 +117,12 @@ fn machine_survives_host_faults() {
             fs::remove_file(dir.join(socket)).unwrap();
         }
         let refused = w.stead(&["machine", "suspend", "hurt"]);
-        assert!(refused.code == 1 && refused.stderr.contains("control.sock is gone"), "{refused:?}");
+        assert!(refused.code == 1 && refused.stderr.contains("control.sock is missing"), "{refused:?}");
         assert!(w.ok(&["machine", "logs", "hurt"]).contains("agent listening"));
         w.ok(&["machine", "stop", "hurt"]);
         assert!(
-            w.ok(&["machine", "console", "hurt"]).contains("the machine did not shut down cleanly"),
-            "it was killed"
+            w.ok(&["machine", "console", "hurt"]).contains("services stopped"),
+            "the machine did not shut down cleanly"
         );
     });
     parts.run("qemu killed", || {
@@ -133,7 +131,7 @@ fn machine_survives_host_faults() {
         let passt = child_of(supervisor, "passt");
         kill_process(child_of(supervisor, "qemu"), Signal::KILL).unwrap();
         within(EMULATED, "the machine has failed", || phase(&w, "hurt") == "failed");
-        assert!(reason().contains("qemu ended: signal: 9"), "{}", reason());
+        assert!(reason().contains("qemu exited: signal: 9"), "{}", reason());
         within(EMULATED, "passt has exited", || test_kill_process(passt).is_err());
     });
     parts.run("image deleted", || {
@@ -234,7 +232,7 @@ fn terminal_is_raw_until_the_machine_exits() {
     let mut session = PtySession::run(&w, &args);
     session.expect("it asks");
     kill_process(child_of(session.command.id().into(), "qemu"), Signal::KILL).unwrap();
-    session.expect("qemu ended: signal: 9");
+    session.expect("qemu exited: signal: 9");
     assert_eq!(session.wait_for_exit(""), Some(1));
     assert_no_leftovers(&w);
 }

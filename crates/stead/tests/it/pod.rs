@@ -50,9 +50,9 @@ done
 echo "$members"
 test "$(in_pod incus config get cluster.offline_threshold)" = 90
 in_pod ping -c1 -W9 10.212.0.1 >&2
-# The engine is at the pod's own port, also for other pods.
+# Other pods can reach the engine on the pod's port.
 ip netns exec p0 curl --silent --insecure --max-time 20 https://10.99.0.2:8443/1.0 >&2
-# Its peer is away: no quorum, and no reason to restart.
+# Without its peer the pod has no quorum, but stays alive.
 kill -TERM $first
 wait $first
 until health 1 quorumz | grep -q quorum; do sleep 1; done
@@ -132,7 +132,7 @@ for n in 1 0; do
   is $n readyz
 done
 for n in 0 1; do is $n quorumz; health $n metrics | grep 'version="7'; done
-grep 'waits until pod-0' "$STATE/pod1.log"
+grep 'waiting for pod-0 to be upgraded' "$STATE/pod1.log"
 "#;
 
 #[stead_test(vm, programs("passt", "curl", "unshare"), long)]
@@ -207,7 +207,7 @@ launch() {
 /// Kills a pod at various moments during startup. `KILLS` lists the delays in seconds, for the first start and then,
 /// after `;`, for later starts.
 const KILLED: &str = r#"
-# As a runtime does, this waits for the pod's last process.
+# Wait for all of the pod's processes, as a container runtime does.
 killed() {
   pkill -KILL -P $pod
   wait $pod || true
@@ -226,9 +226,9 @@ killed
 for t in ${KILLS#*;}; do killed_after $t; done
 start
 online
-# The engine may miss the end of a command that ends at once (canonical/lxd#11422).
+# Retry: the engine can miss the exit of a very short command (canonical/lxd#11422).
 until member timeout 30 incus exec c1 -- cat /kept; do sleep 1; done
-# unshare itself takes no SIGTERM.
+# unshare ignores SIGTERM, so signal its child.
 pkill -TERM -P $pod
 wait $pod
 "#;
@@ -256,24 +256,24 @@ mkdir "$STATE/storage"
 mount -t tmpfs -o size=48m none "$STATE/storage"
 echo $$ >"$CGROUP/cgroup.procs"
 health() { ip netns exec p0 curl --silent --fail-with-body --max-time 60 http://127.0.0.1:8080/$1; }
-verb() { ip netns exec p0 unshare --uts sh -c 'hostname pod-0; exec "$@"' sh "$STEAD" --state-dir "$STATE" pod "$@"; }
-says() { until grep -q "$1" "$STATE/pod.log"; do kill -0 $pod; sleep 1; done; }
+pod_command() { ip netns exec p0 unshare --uts sh -c 'hostname pod-0; exec "$@"' sh "$STEAD" --state-dir "$STATE" pod "$@"; }
+wait_for_log() { until grep -q "$1" "$STATE/pod.log"; do kill -0 $pod; sleep 1; done; }
 start
-if verb wait --timeout 0; then exit 1; fi
-verb wait
+if pod_command wait --timeout 0; then exit 1; fi
+pod_command wait
 member incus cluster list >&2
-verb console | grep 'a member and online'
+pod_command console | grep 'online as a cluster member'
 launch
 boot=$(member cat /proc/sys/kernel/random/boot_id)
 pool=/var/lib/incus/storage-pools/default
 member sh -c "head -c 64M /dev/urandom >/tmp/all && cp /tmp/all $pool/all"
 member sync &
-says 'storage.raw is full'
-# Longer than an agent may be silent.
+wait_for_log 'storage.raw is full'
+# Wait longer than the liveness probe's agent timeout.
 for _ in $(seq 15); do sleep 5; health livez; done
 health readyz | grep 'volume is full'
 mount -o remount,size=148m "$STATE/storage"
-says 'have room again'
+wait_for_log 'have free space again'
 online
 member sh -c "sync && echo 3 >/proc/sys/vm/drop_caches && cmp /tmp/all $pool/all && rm /tmp/all"
 until [ "$(member df -BM --output=size $pool | tail -1 | tr -dc 0-9)" = 1114 ]; do kill -0 $pod; sleep 2; done
@@ -282,11 +282,11 @@ echo 'the pool has grown'
 member incus exec c1 -- /bin/busybox mount -t tmpfs -o size=100% none /tmp
 until grep -q 'stopped c1' "$STATE/pod.log"; do
   kill -0 $pod
-  # Never so far that the node cannot stop it any more.
+  # Leave enough memory for the node to stop the instance.
   [ "$(member grep MemAvailable /proc/meminfo | tr -dc 0-9)" -gt $((120 << 10)) ] || { sleep 2; continue; }
   member timeout 60 incus exec c1 -- sh -c 'head -c 33554432 /dev/zero >/tmp/$(cat /proc/sys/kernel/random/uuid)' || true
 done
-says 'its node is left'
+wait_for_log 'reduced the node to'
 online
 test "$(member cat /proc/sys/kernel/random/boot_id)" = "$boot"
 pkill -TERM -P $pod
@@ -368,7 +368,7 @@ compose up -d stead-0
 online
 until member incus list --format csv -c ns | grep 'c1,RUNNING'; do sleep 1; done
 compose down -t 60
-# The overlays of containers are still mounted there.
+# podman leaves its overlay directory mounted.
 umount "$STATE/podman/overlay" 2>/dev/null || true
 "#;
 

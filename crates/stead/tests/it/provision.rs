@@ -95,12 +95,12 @@ fn a_registry_outlives_its_hosts() {
 
 /// Runs `stead provision` as in the example's README, with `more` as the final arguments.
 fn provision(f: &Fleet, name: &str, more: &[&str]) -> CommandOutput {
-    let began = Instant::now();
+    let started = Instant::now();
     let script = example("bootstrap.sh");
     let args = [&["provision", name, "--cluster", f.name, "--bootstrap", &script, "--json"], more].concat();
     // Ansible requires a UTF-8 locale.
     let output = decode_output(f.w.command(&args).env("LC_ALL", "C.UTF-8").output().unwrap());
-    println!("{args:?}: exit {} in {:?}\n{}{}", output.code, began.elapsed(), output.stderr, output.stdout);
+    println!("{args:?}: exit {} in {:?}\n{}{}", output.code, started.elapsed(), output.stderr, output.stdout);
     output
 }
 
@@ -115,9 +115,9 @@ fn steps(output: &CommandOutput) -> Vec<String> {
 fn provisioned(f: &Fleet) {
     let playbook = example("registry.yml");
     let key = f.w.state.join("key").to_str().unwrap().to_owned();
-    let made =
+    let generated =
         Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &key]).status().unwrap();
-    assert!(made.success());
+    assert!(generated.success());
     let anti_affinity = [("user.stead.group", "registry"), ("user.stead.group.strength", "strict")];
     let [group, strength] = anti_affinity.map(|(key, value)| format!("{key}={value}"));
     let by_ssh = ["--ssh-key", &key, "--wait-ssh"];
@@ -149,7 +149,7 @@ fn provisioned(f: &Fleet) {
         let output = f.w.stead(&["provision", REGISTRIES[1], "--cluster", f.name, "--bootstrap", &fails]);
         assert_eq!(output.code, 1);
         assert!(
-            output.stderr.contains("so it goes") && output.stderr.contains("ended with 7"),
+            output.stderr.contains("so it goes") && output.stderr.contains("exited with status 7"),
             "{}",
             output.stderr
         );
@@ -398,7 +398,7 @@ impl Shared {
         let (mut last, mut gap) = (Instant::now(), Duration::ZERO);
         while !self.is_over.load(Ordering::Relaxed) {
             let (number, copied) = (self.pushed.load(Ordering::Relaxed), self.copied.load(Ordering::Relaxed));
-            let began = Instant::now();
+            let started = Instant::now();
             let outcome = exchange(number, number.wrapping_mul(7919).checked_rem(copied));
             let mut seen = self.seen();
             seen.slowest = seen.slowest.max(last.elapsed());
@@ -410,7 +410,7 @@ impl Shared {
                     (last, gap) = (Instant::now(), Duration::ZERO);
                 }
                 Err(e) => {
-                    gap += began.elapsed().min(silence_before(&e)) + PAUSE;
+                    gap += started.elapsed().min(silence_before(&e)) + PAUSE;
                     seen.longest = seen.longest.max(gap);
                     seen.faults.extend(e.to_string().lines().next().map(str::to_owned));
                 }
