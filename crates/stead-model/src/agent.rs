@@ -27,7 +27,7 @@
 
 use crate::{
     EngineFacts,
-    cluster::EngineKind,
+    engine::EngineKind,
     names::{ClusterName, NodeName},
 };
 use serde::{Deserialize, Serialize};

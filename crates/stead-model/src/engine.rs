@@ -4,11 +4,41 @@
 //! ports and commands. Adding an engine without a table entry is a compile error. API details are left to the clients,
 //! such as `stead_incus::Dialect`.
 
-use crate::{
-    cluster::EngineKind,
-    kubernetes::{API_PORT, MODULE},
-    node::ENGINE_PORT,
-};
+use crate::kubernetes::{API_PORT, MODULE};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The Incus or LXD API port on every node.
+pub const ENGINE_PORT: u16 = 8443;
+
+/// The software that manages workloads on the nodes.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineKind {
+    /// Run no engine.
+    #[default]
+    None,
+    /// Run an Incus cluster.
+    Incus,
+    /// Run an LXD cluster.
+    Lxd,
+    /// Run a Kubernetes cluster.
+    Kubernetes,
+}
+
+impl fmt::Display for EngineKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::None => "none",
+            Self::Incus => "incus",
+            Self::Lxd => "lxd",
+            Self::Kubernetes => "kubernetes",
+        })
+    }
+}
 
 /// The static properties of an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,6 +186,9 @@ impl EngineFacts {
 }
 
 impl EngineKind {
+    pub fn is_none(&self) -> bool {
+        *self == Self::None
+    }
     /// Returns the engine's static properties, or `None` for [`EngineKind::None`].
     pub fn facts(self) -> Option<&'static EngineFacts> {
         match self {

@@ -194,7 +194,7 @@ fn number(text: &str, units: &[(&str, f64)]) -> Option<f64> {
 }
 
 /// Defines a numeric newtype that is serialized as a string with its unit.
-macro_rules! written {
+macro_rules! quantity {
     ($(#[$doc:meta])* $ty:ident($inner:ty), $parse:path, $example:literal) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, PartialOrd, Default)]
@@ -227,19 +227,19 @@ macro_rules! written {
     };
 }
 
-written!(
+quantity!(
     /// A duration in microseconds, written as `20ms`, `1.5s` or `300us`.
     Time(u64),
     parse_time,
     "20ms"
 );
-written!(
+quantity!(
     /// A percentage of frames, written as `1%`.
     Share(f64),
     parse_percent,
     "1%"
 );
-written!(
+quantity!(
     /// A rate in bits per second, written as `10mbit`.
     Bitrate(u64),
     parse_rate,

@@ -295,13 +295,13 @@ maxPods: 20
 "#,
         ));
         insta::assert_snapshot!(new.notes.join("\n"), @"
-        InitConfiguration.nodeRegistration.kubeletExtraArgs.network-plugin: the component has no such argument any more
-        InitConfiguration.nodeRegistration.taints: node-role.kubernetes.io/master is called node-role.kubernetes.io/control-plane now
-        ClusterConfiguration.apiServer.extraArgs.insecure-port: the component has no such argument any more
-        ClusterConfiguration.etcd.local.extraArgs.experimental-x: the component has no such argument any more
-        ClusterConfiguration.dns.type: the DNS of a cluster is always CoreDNS now
-        ClusterConfiguration.featureGates.IPv6DualStack: kubeadm has no such switch any more
-        ClusterStatus: kubeadm keeps no such list any more
+        InitConfiguration.nodeRegistration.kubeletExtraArgs.network-plugin: the component no longer supports this argument
+        InitConfiguration.nodeRegistration.taints: node-role.kubernetes.io/master was renamed to node-role.kubernetes.io/control-plane
+        ClusterConfiguration.apiServer.extraArgs.insecure-port: the component no longer supports this argument
+        ClusterConfiguration.etcd.local.extraArgs.experimental-x: the component no longer supports this argument
+        ClusterConfiguration.dns.type: the cluster DNS is now always CoreDNS
+        ClusterConfiguration.featureGates.IPv6DualStack: kubeadm no longer has this feature gate
+        ClusterStatus: kubeadm no longer uses this document
         ");
         insta::assert_snapshot!(serde_json::to_string_pretty(&new.documents).unwrap());
     }

@@ -3,7 +3,7 @@
 //! All values, including IP families, address ranges and labels, are fully resolved, so the node makes no choices of
 //! its own.
 
-use crate::recipe::Scalar;
+use crate::{ParseError, text::Scalar};
 use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -188,19 +188,20 @@ impl fmt::Display for Taint {
 }
 
 impl std::str::FromStr for Taint {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("{text:?} is not a taint; expected KEY=VALUE:EFFECT or KEY:EFFECT");
+    type Err = ParseError;
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let invalid =
+            || ParseError(format!("{text:?} is not a taint; expected KEY=VALUE:EFFECT or KEY:EFFECT"));
         let (pair, effect) = text.rsplit_once(':').ok_or_else(invalid)?;
         let effect = match effect {
             "NoSchedule" => TaintEffect::NoSchedule,
             "PreferNoSchedule" => TaintEffect::PreferNoSchedule,
             "NoExecute" => TaintEffect::NoExecute,
             _ => {
-                return Err(format!(
+                return Err(ParseError(format!(
                     "taint {text:?} has unknown effect {effect:?}, expected one of NoSchedule, \
                      PreferNoSchedule, NoExecute"
-                ));
+                )));
             }
         };
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));

@@ -2,10 +2,11 @@
 //! syntax.
 
 use crate::{
+    KeyError, ParseError,
     cluster::BackendChoice,
     names::{ImageName, MacAddress, NodeName},
+    oci::OciBase,
     rate_limit::{Limits, Rate, RateUnit},
-    recipe::OciBase,
     sizes::{Bytes, Memory},
     text,
     text::{MAX_ENTRIES, SpecError},
@@ -73,7 +74,7 @@ pub struct MachineFile {
     pub memory: Option<Memory>,
     /// Disks to attach, in order, such as `PATH`, `PATH:ro` or `PATH:rw:bytes=10MiB/s:ops=500/s:async`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub disks: Vec<DiskWord>,
+    pub disks: Vec<DiskArg>,
     /// A file that stores changes to the image's filesystem. It is created if it does not exist. By default, changes
     /// are kept in memory and lost when the machine stops.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -85,17 +86,17 @@ pub struct MachineFile {
     /// Append `:rx=10MiB/s` and `:tx=10MiB/s` to limit bandwidth, `:rx-ops=500/s` and `:tx-ops=500/s` to limit packets,
     /// `:mtu=1400` to set the MTU, or `:address=10.0.0.1/24` to give an image a static address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub nics: Option<Vec<NicWord>>,
+    pub nics: Option<Vec<NicArg>>,
     /// Host ports to forward to the machine, such as `8080:80`. Requires a `user` interface.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub publish: Vec<PublishWord>,
+    pub publish: Vec<PublishArg>,
     /// A JSON file to serve to the guest through the metadata service. It may contain secrets, because Stead stores
     /// only its path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<PathBuf>,
     /// The entropy device: `none` to disable it, or a rate limit such as `64KiB/s`. Defaults to unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rng: Option<RngWord>,
+    pub rng: Option<RngArg>,
     /// The amount of memory that a balloon device reclaims from the guest while the guest does not need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
@@ -113,7 +114,7 @@ pub struct MachineFile {
     pub screen: bool,
     /// Run the VMM in a chroot jail as an unprivileged user: `auto` or `UID:GID`. Requires root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub jail: Option<JailWord>,
+    pub jail: Option<JailArg>,
     /// The timeout for a clean shutdown, in seconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace: Option<u32>,
@@ -130,71 +131,81 @@ impl MachineFile {
     }
 
     /// Returns the machine's network interfaces, applying the default.
-    pub fn nics(&self) -> Vec<NicWord> {
-        self.nics.clone().unwrap_or_else(|| vec![NicWord::default()])
+    pub fn nics(&self) -> Vec<NicArg> {
+        self.nics.clone().unwrap_or_else(|| vec![NicArg::default()])
     }
 
-    /// Validates the combination of keys. The error is a key and a message that continues a sentence starting with that
-    /// key.
-    pub fn check(&self) -> Result<(), (&'static str, String)> {
+    /// Validates the combination of keys. An error's reason continues a sentence that starts with its key.
+    pub fn check(&self) -> Result<(), KeyError> {
         let nics = self.nics.as_ref().map_or(0, Vec::len);
         for (key, count) in [("disks", self.disks.len()), ("nics", nics), ("publish", self.publish.len())] {
             if count > MAX_ENTRIES {
-                return Err((key, format!("has {count} entries, but the limit is {MAX_ENTRIES}")));
+                return Err(KeyError::new(
+                    key,
+                    format!("has {count} entries, but the limit is {MAX_ENTRIES}"),
+                ));
             }
         }
         let given = [self.image.is_some(), self.container.is_some(), self.kernel.is_some()];
         match given.into_iter().filter(|given| *given).count() {
             1 => {}
             0 => {
-                return Err(("image", "is missing; set one of `image`, `container` and `kernel`".into()));
+                return Err(KeyError::new(
+                    "image",
+                    "is missing; set one of `image`, `container` and `kernel`",
+                ));
             }
             _ => {
-                return Err((
+                return Err(KeyError::new(
                     "image",
-                    "has a conflict: set only one of `image`, `container` and `kernel`".into(),
+                    "has a conflict: set only one of `image`, `container` and `kernel`",
                 ));
             }
         }
         if self.kernel.is_none() && self.initrd.is_some() {
-            return Err(("initrd", "requires `kernel`, because an image has its own initrd".into()));
+            return Err(KeyError::new("initrd", "requires `kernel`, because an image has its own initrd"));
         }
         if self.kernel.is_some() && (self.keep.is_some() || self.keep_size.is_some()) {
-            return Err(("keep", "cannot be used with `kernel`; attach a disk to store data instead".into()));
+            return Err(KeyError::new(
+                "keep",
+                "cannot be used with `kernel`; attach a disk to store data instead",
+            ));
         }
         if self.kernel.is_some() && self.fork == Some(true) {
-            return Err((
+            return Err(KeyError::new(
                 "fork",
-                "cannot be used with `kernel`, because only images support boot snapshots".into(),
+                "cannot be used with `kernel`, because only images support boot snapshots",
             ));
         }
         if self.metadata.is_some() && self.fork == Some(true) {
-            return Err((
+            return Err(KeyError::new(
                 "fork",
-                "cannot be used with `metadata`, because one machine's metadata would be in the memory of the others".into(),
+                "cannot be used with `metadata`, because one machine's metadata would be in the memory of the others",
             ));
         }
         if self.kernel.is_some() && !self.command.is_empty() {
-            return Err((
+            return Err(KeyError::new(
                 "command",
-                "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts".into(),
+                "cannot be used with `kernel`; use `cmdline` to choose what the kernel starts",
             ));
         }
         if let Some(size) = self.keep_size.filter(|size| *size < MIN_KEEP_SIZE || size.0 > 1 << 46) {
-            return Err(("keep_size", format!("{size} is not between {MIN_KEEP_SIZE} and 64TiB")));
+            return Err(KeyError::new(
+                "keep_size",
+                format!("{size} is not between {MIN_KEEP_SIZE} and 64TiB"),
+            ));
         }
         let users = self.nics().iter().filter(|nic| nic.kind == NicKind::User).count();
         if users == 0 && !self.publish.is_empty() {
-            return Err((
+            return Err(KeyError::new(
                 "publish",
-                "requires a `user` interface; on other interfaces, connect to the machine's own address"
-                    .into(),
+                "requires a `user` interface; on other interfaces, connect to the machine's own address",
             ));
         }
         if users > 1 {
-            return Err((
+            return Err(KeyError::new(
                 "nics",
-                "lists `user` more than once, which would make the default route ambiguous".into(),
+                "lists `user` more than once, which would make the default route ambiguous",
             ));
         }
         for nic in self.nics().iter().filter(|nic| nic.address.is_some()) {
@@ -203,32 +214,22 @@ impl MachineFile {
                     true => "a `user` interface already has one",
                     false => "a machine booted with `kernel` configures its own network",
                 };
-                return Err(("nics", format!("cannot set `address`, because {reason}")));
+                return Err(KeyError::new("nics", format!("cannot set `address`, because {reason}")));
             }
         }
         for (at, one) in self.publish.iter().enumerate() {
             if self.publish[..at].iter().any(|other| other.listen == one.listen) {
-                return Err(("publish", format!("lists {} twice", one.listen)));
+                return Err(KeyError::new("publish", format!("lists {} twice", one.listen)));
             }
         }
         Ok(())
     }
 }
 
-/// A syntax error in a value from a machine file or a flag. The message starts in lowercase.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct ArgError(String);
-
-impl ArgError {
-    pub(crate) fn new(reason: String) -> Self {
-        Self(reason)
-    }
-}
-
 /// Implements serde and the JSON schema for a type that has the same string syntax in files and on the command line.
-macro_rules! word {
-    ($ty:ident, $description:literal) => {
+/// `$schema_name` is part of the published schema and must not change.
+macro_rules! string_value {
+    ($ty:ident, $schema_name:literal, $description:literal) => {
         impl Serialize for $ty {
             fn serialize<S: serde::Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 let text = self.to_string();
@@ -246,7 +247,7 @@ macro_rules! word {
         }
         impl JsonSchema for $ty {
             fn schema_name() -> std::borrow::Cow<'static, str> {
-                stringify!($ty).into()
+                $schema_name.into()
             }
             fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
                 schemars::json_schema!({ "type": ["string", "integer"], "description": $description })
@@ -254,23 +255,25 @@ macro_rules! word {
         }
     };
 }
-word!(Cpus, "a CPU count such as 2, or a percentage of the available CPUs such as 50%");
-word!(
-    DiskWord,
+string_value!(Cpus, "Cpus", "a CPU count such as 2, or a percentage of the available CPUs such as 50%");
+string_value!(
+    DiskArg,
+    "DiskWord",
     "a file or block device, as PATH, PATH:ro or PATH:rw; append :bytes=10MiB/s or :ops=500/s for a rate \
      limit, :async for io_uring, or :backing to allow qcow2 backing files"
 );
-word!(
-    NicWord,
+string_value!(
+    NicArg,
+    "NicWord",
     "user, switch:PATH or a tap device name; append /allow-mmds to serve metadata on this interface only, \
      /02:00:00:00:00:01 to set the MAC address, then :rx=10MiB/s, :tx=10MiB/s, :rx-ops=500/s or \
      :tx-ops=500/s for a rate limit, :mtu=1400 to set the MTU, or :address=10.0.0.1/24 to give an image a \
      static address"
 );
-word!(RngWord, "none, or a rate limit such as 64KiB/s");
-word!(ConsoleRate, "a rate limit such as 1MiB/s");
-word!(JailWord, "auto or UID:GID");
-word!(PublishWord, "[ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]");
+string_value!(RngArg, "RngWord", "none, or a rate limit such as 64KiB/s");
+string_value!(ConsoleRate, "ConsoleRate", "a rate limit such as 1MiB/s");
+string_value!(JailArg, "JailWord", "auto or UID:GID");
+string_value!(PublishArg, "PublishWord", "[ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]");
 
 /// A machine's CPU allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -291,10 +294,10 @@ impl Cpus {
     }
 }
 impl FromStr for Cpus {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         let bad = || {
-            ArgError(format!(
+            ParseError(format!(
                 "invalid CPU count {:?}; expected a positive number, or a percentage from 1% to 100%",
                 truncate(s)
             ))
@@ -321,7 +324,7 @@ impl fmt::Display for Cpus {
 type Options<'a> = Vec<(&'a str, &'a str)>;
 
 /// Splits the trailing colon-separated options from a value. Returns the remainder and the options.
-fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), ArgError> {
+fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), ParseError> {
     let (mut rest, mut found) = (text, Vec::new());
     while let Some((before, option)) = rest.rsplit_once(':') {
         let (key, value) = option.split_once('=').unwrap_or((option, ""));
@@ -329,11 +332,11 @@ fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), 
             option.contains('=') && key.bytes().all(|b| b.is_ascii_lowercase() || b == b'-');
         match known.contains(&key) {
             true if found.iter().any(|(other, _)| *other == key) => {
-                return Err(ArgError(format!("{:?} sets option {key} twice", truncate(text))));
+                return Err(ParseError(format!("{:?} sets option {key} twice", truncate(text))));
             }
             true => found.push((key, value)),
             false if looks_like_option => {
-                return Err(ArgError(format!(
+                return Err(ParseError(format!(
                     "{:?} has an unknown option {key:?}, expected one of {}",
                     truncate(text),
                     known.join(", ")
@@ -348,7 +351,7 @@ fn options<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, Options<'a>), 
 
 /// A disk argument, which names a file or block device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DiskWord {
+pub struct DiskArg {
     pub path: PathBuf,
     pub read_only: bool,
     /// The I/O rate limits.
@@ -358,9 +361,9 @@ pub struct DiskWord {
     /// Whether the image may reference other host files, such as qcow2 backing files or external data files.
     pub has_backing: bool,
 }
-impl FromStr for DiskWord {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+impl FromStr for DiskArg {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         let (place, options) = options(s, &["bytes", "ops", "async", "backing"])?;
         let (path, read_only) = match (place.strip_suffix(":ro"), place.strip_suffix(":rw")) {
             (Some(path), _) => (path, true),
@@ -368,7 +371,7 @@ impl FromStr for DiskWord {
             _ => (place, false),
         };
         if path.is_empty() || path.contains('\0') {
-            return Err(ArgError(format!(
+            return Err(ParseError(format!(
                 "disk {:?} has no path; expected PATH, PATH:ro or PATH:rw",
                 truncate(s)
             )));
@@ -379,7 +382,7 @@ impl FromStr for DiskWord {
                 "bytes" => disk.limits.bytes = Some(Rate::parse(value, RateUnit::Bytes)?),
                 "ops" => disk.limits.ops = Some(Rate::parse(value, RateUnit::Operations)?),
                 _ if !value.is_empty() => {
-                    return Err(ArgError(format!("option {key} in {:?} takes no value", truncate(s))));
+                    return Err(ParseError(format!("option {key} in {:?} takes no value", truncate(s))));
                 }
                 "async" => disk.is_async = true,
                 _ => disk.has_backing = true,
@@ -388,7 +391,7 @@ impl FromStr for DiskWord {
         Ok(disk)
     }
 }
-impl fmt::Display for DiskWord {
+impl fmt::Display for DiskArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Always write the mode, because a path can end in text that looks like a mode or an option.
         write!(f, "{}:{}", self.path.display(), if self.read_only { "ro" } else { "rw" })?;
@@ -410,7 +413,7 @@ fn write_limits(f: &mut fmt::Formatter<'_>, keys: [&str; 2], limits: Limits) -> 
 
 /// A network interface argument.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct NicWord {
+pub struct NicArg {
     pub kind: NicKind,
     /// The MAC address. One is generated if this is `None`.
     pub mac: Option<MacAddress>,
@@ -437,11 +440,11 @@ pub enum NicKind {
     /// A tap device on the host.
     Tap(String),
 }
-impl FromStr for NicWord {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+impl FromStr for NicArg {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         let bad = |reason: &str| {
-            ArgError(format!(
+            ParseError(format!(
                 "network interface {:?} {reason}; expected user, switch:PATH or a tap device name",
                 truncate(s)
             ))
@@ -476,13 +479,16 @@ impl FromStr for NicWord {
                 "address" => {
                     let address = value.parse::<Ipv4Net>().ok().filter(|net| net.prefix_len() > 0);
                     nic.address = Some(address.ok_or_else(|| {
-                        ArgError(format!("invalid address {:?}; expected an IPv4 address with a prefix length, such as 10.0.0.1/24", truncate(value)))
+                        ParseError(format!(
+                            "invalid address {:?}; expected an IPv4 address with a prefix length, such as 10.0.0.1/24",
+                            truncate(value)
+                        ))
                     })?);
                 }
                 _ => {
                     let mtu = value.parse().ok().filter(|mtu| *mtu >= MIN_MTU);
                     nic.mtu = Some(mtu.ok_or_else(|| {
-                        ArgError(format!(
+                        ParseError(format!(
                             "invalid MTU {:?}; expected a number from {MIN_MTU} to {}",
                             truncate(value),
                             u16::MAX
@@ -494,7 +500,7 @@ impl FromStr for NicWord {
         Ok(nic)
     }
 }
-impl fmt::Display for NicWord {
+impl fmt::Display for NicArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             NicKind::User => f.write_str("user")?,
@@ -520,12 +526,12 @@ pub enum MachineType {
     Q35,
 }
 impl FromStr for MachineType {
-    type Err = &'static str;
+    type Err = ParseError;
     fn from_str(s: &str) -> Result<Self, Self::Err> {
         [Self::Pc, Self::Q35]
             .into_iter()
             .find(|kind| kind.to_string().eq_ignore_ascii_case(s))
-            .ok_or("expected pc or q35")
+            .ok_or_else(|| ParseError("expected pc or q35".into()))
     }
 }
 impl fmt::Display for MachineType {
@@ -539,15 +545,15 @@ impl fmt::Display for MachineType {
 
 /// The setting for a machine's entropy device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RngWord {
+pub enum RngArg {
     /// The machine has no entropy device.
     None,
     /// The entropy device has a rate limit.
     Limited(Rate),
 }
-impl FromStr for RngWord {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+impl FromStr for RngArg {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         if s.eq_ignore_ascii_case("none") {
             Ok(Self::None)
         } else {
@@ -555,7 +561,7 @@ impl FromStr for RngWord {
         }
     }
 }
-impl fmt::Display for RngWord {
+impl fmt::Display for RngArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("none"),
@@ -568,8 +574,8 @@ impl fmt::Display for RngWord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsoleRate(pub Rate);
 impl FromStr for ConsoleRate {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         Rate::parse(s, RateUnit::Bytes).map(Self)
     }
 }
@@ -581,14 +587,14 @@ impl fmt::Display for ConsoleRate {
 
 /// The user that runs a jailed VMM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JailWord {
+pub enum JailArg {
     /// A dedicated user ID derived from the machine's name.
     Auto,
     /// An explicit user and group.
     User { uid: u32, gid: u32 },
 }
 
-impl JailWord {
+impl JailArg {
     /// Returns the UID and GID for the named machine. Derived IDs lie in systemd's `DynamicUser=` range.
     pub fn owner(self, machine: &str) -> (u32, u32) {
         match self {
@@ -602,9 +608,9 @@ impl JailWord {
         }
     }
 }
-impl FromStr for JailWord {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+impl FromStr for JailArg {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         if s.eq_ignore_ascii_case("auto") {
             return Ok(Self::Auto);
         }
@@ -612,7 +618,7 @@ impl FromStr for JailWord {
         let id = |text: &str| text.parse().ok().filter(|id| (1..u32::MAX).contains(id));
         let ids = s.split_once(':').and_then(|(uid, gid)| Some((id(uid)?, id(gid)?)));
         let (uid, gid) = ids.ok_or_else(|| {
-            ArgError(format!(
+            ParseError(format!(
                 "invalid jail user {:?}; expected auto or UID:GID, with nonzero IDs",
                 truncate(s)
             ))
@@ -620,7 +626,7 @@ impl FromStr for JailWord {
         Ok(Self::User { uid, gid })
     }
 }
-impl fmt::Display for JailWord {
+impl fmt::Display for JailArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Auto => f.write_str("auto"),
@@ -631,18 +637,18 @@ impl fmt::Display for JailWord {
 
 /// A host port that is forwarded to the machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PublishWord {
+pub struct PublishArg {
     /// The address to listen on. Defaults to the loopback address.
     pub listen: SocketAddr,
     /// The target port on the machine.
     pub port: u16,
     pub udp: bool,
 }
-impl FromStr for PublishWord {
-    type Err = ArgError;
-    fn from_str(s: &str) -> Result<Self, ArgError> {
+impl FromStr for PublishArg {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         let bad = || {
-            ArgError(format!(
+            ParseError(format!(
                 "invalid port forward {:?}; expected [ADDRESS:]HOST_PORT:MACHINE_PORT[/udp]",
                 truncate(s)
             ))
@@ -664,7 +670,7 @@ impl FromStr for PublishWord {
         Ok(Self { listen, port: port(inside)?, udp })
     }
 }
-impl fmt::Display for PublishWord {
+impl fmt::Display for PublishArg {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.listen, self.port, if self.udp { "/udp" } else { "" })
     }
@@ -696,11 +702,11 @@ mod tests {
 
     #[test]
     fn parses_disk_nic_and_publish_arguments() {
-        let disk = |text: &str| text.parse::<DiskWord>().map(|d| (d.path.display().to_string(), d.read_only));
+        let disk = |text: &str| text.parse::<DiskArg>().map(|d| (d.path.display().to_string(), d.read_only));
         assert_eq!(disk("a:b.img"), Ok(("a:b.img".into(), false)));
         assert_eq!(disk("a.img:ro"), Ok(("a.img".into(), true)));
         assert!(disk(":ro").is_err() && disk("").is_err());
-        let limited: DiskWord = "a.img:ro:bytes=1MiB/s:ops=5/s:async".parse().unwrap();
+        let limited: DiskArg = "a.img:ro:bytes=1MiB/s:ops=5/s:async".parse().unwrap();
         assert_eq!(limited.to_string(), "a.img:ro:bytes=1MiB/s:ops=5/s:async");
         assert!(limited.is_async && limited.read_only && limited.limits.ops.unwrap().amount == 5);
         // An explicit mode keeps option-like text in the path.
@@ -709,12 +715,12 @@ mod tests {
         {
             assert!(disk(bad).is_err(), "{bad}");
         }
-        let nic = |text: &str| text.parse::<NicWord>().map(|nic| nic.kind);
+        let nic = |text: &str| text.parse::<NicArg>().map(|nic| nic.kind);
         assert_eq!(nic("user"), Ok(NicKind::User));
         assert_eq!(nic("tap0/02:00:00:00:00:01"), Ok(NicKind::Tap("tap0".into())));
         assert_eq!(nic("switch:/run/s/02:00:00:00:00:01"), Ok(NicKind::Switch("/run/s".into())));
         assert_eq!(nic("switch:/run/s"), Ok(NicKind::Switch("/run/s".into())));
-        let limited: NicWord = "tap0/02:00:00:00:00:01:tx=1MiB/s:mtu=1400".parse().unwrap();
+        let limited: NicArg = "tap0/02:00:00:00:00:01:tx=1MiB/s:mtu=1400".parse().unwrap();
         assert_eq!((limited.mtu, limited.mac.is_some(), limited.rx.is_none()), (Some(1400), true, true));
         for bad in [
             "",
@@ -728,7 +734,7 @@ mod tests {
         ] {
             assert!(nic(bad).is_err(), "{bad}");
         }
-        let publish = |text: &str| text.parse::<PublishWord>().map(|p| p.to_string());
+        let publish = |text: &str| text.parse::<PublishArg>().map(|p| p.to_string());
         assert_eq!(publish("8080:80"), Ok("127.0.0.1:8080:80".into()));
         assert_eq!(publish("[::1]:53:53/udp"), Ok("[::1]:53:53/udp".into()));
         for bad in ["80", "0:80", "80:0", "x:80:80", "::80:80x", "8080:80/sctp"] {
@@ -738,11 +744,11 @@ mod tests {
 
     #[test]
     fn jailed_machines_get_distinct_users() {
-        let jail = |text: &str| text.parse::<JailWord>().map(|jail| jail.owner("web"));
+        let jail = |text: &str| text.parse::<JailArg>().map(|jail| jail.owner("web"));
         assert_eq!(jail("7:8"), Ok((7, 8)));
         let (uid, gid) = jail("auto").unwrap();
         assert!(uid == gid && (61_184..=65_519).contains(&uid));
-        assert_ne!(JailWord::Auto.owner("web2").0, uid);
+        assert_ne!(JailArg::Auto.owner("web2").0, uid);
         for bad in ["", "0:0", "7", "root", "4294967295:1", "7:8:9"] {
             assert!(jail(bad).is_err(), "{bad}");
         }
@@ -750,7 +756,7 @@ mod tests {
 
     #[test]
     fn invalid_key_combinations_are_rejected() {
-        let rejected_key = |yaml: &str| MachineFile::from_yaml("m", yaml).unwrap().check().unwrap_err().0;
+        let rejected_key = |yaml: &str| MachineFile::from_yaml("m", yaml).unwrap().check().unwrap_err().key;
         assert_eq!(rejected_key("{}"), "image");
         assert_eq!(rejected_key("{image: base, kernel: k}"), "image");
         assert_eq!(rejected_key("{image: base, initrd: i}"), "initrd");
@@ -769,20 +775,20 @@ mod tests {
         fn arguments_round_trip(path in "[a-z/:.]{1,20}", read_only: bool, mac: [u8; 6], port in 1u16.., udp: bool, amount in 1u64..1 << 50) {
             let rate = Some(Rate { amount, period_ms: 100, burst: 7 });
             let limits = Limits { bytes: rate, ops: rate };
-            let disk = DiskWord { path: path.clone().into(), read_only, limits, is_async: read_only, has_backing: !read_only };
+            let disk = DiskArg { path: path.clone().into(), read_only, limits, is_async: read_only, has_backing: !read_only };
             prop_assert_eq!(disk.to_string().parse(), Ok(disk));
             for kind in [NicKind::User, NicKind::Switch(path.into()), NicKind::Tap("tap7".into())] {
-                let nic = NicWord { kind, mac: Some(MacAddress(mac)), mtu: Some(port.max(68)), rx: limits, tx: limits, address: None, has_metadata: read_only };
+                let nic = NicArg { kind, mac: Some(MacAddress(mac)), mtu: Some(port.max(68)), rx: limits, tx: limits, address: None, has_metadata: read_only };
                 prop_assert_eq!(nic.to_string().parse(), Ok(nic));
             }
-            let published = PublishWord { listen: SocketAddr::new(Ipv4Addr::from([mac[0], mac[1], mac[2], mac[3]]).into(), port), port, udp };
+            let published = PublishArg { listen: SocketAddr::new(Ipv4Addr::from([mac[0], mac[1], mac[2], mac[3]]).into(), port), port, udp };
             prop_assert_eq!(published.to_string().parse(), Ok(published));
         }
 
         #[test]
         fn parsing_never_panics(text in ".{0,60}") {
-            let _ = (text.parse::<Cpus>(), text.parse::<DiskWord>(), text.parse::<NicWord>(), text.parse::<PublishWord>());
-            let _ = (text.parse::<RngWord>(), text.parse::<JailWord>());
+            let _ = (text.parse::<Cpus>(), text.parse::<DiskArg>(), text.parse::<NicArg>(), text.parse::<PublishArg>());
+            let _ = (text.parse::<RngArg>(), text.parse::<JailArg>());
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Container images that are preloaded on nodes. A recipe or cluster file lists them, and the node imports them at boot
 //! without a registry.
 
-use crate::recipe::OciBase;
+use crate::{KeyError, ParseError};
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_untagged::UntaggedEnumVisitor;
 use std::fmt;
 
 /// The directory on a node whose archives the container runtime imports at boot, in name order.
@@ -39,29 +40,29 @@ impl ImageSource {
             .unwrap_or_default()
     }
 
-    /// Validates the combination of keys. The error is a key and a message.
-    fn check(&self) -> Result<(), (&'static str, String)> {
+    /// Validates the combination of keys.
+    fn check(&self) -> Result<(), KeyError> {
         let sources = [self.recipe.is_some(), self.oci.is_some(), self.registry.is_some()];
         if sources.iter().filter(|w| **w).count() != 1 {
-            return Err(("", "set exactly one of `recipe`, `oci` and `registry`".into()));
+            return Err(KeyError::new("", "set exactly one of `recipe`, `oci` and `registry`"));
         }
         if self.oci.as_ref().and_then(|o| o.reference.as_ref()).is_some_and(String::is_empty) {
-            return Err(("oci.ref", "the value is empty; expected a tag or digest".into()));
+            return Err(KeyError::new("oci.ref", "the value is empty; expected a tag or digest"));
         }
         if let Some(name) = &self.registry {
-            name.parse::<Reference>().map_err(|reason| ("registry", reason))?;
+            name.parse::<Reference>().map_err(|reason| KeyError::new("registry", reason))?;
         }
         if let Some(name) = &self.name {
             if self.oci.is_none() {
-                return Err((
+                return Err(KeyError::new(
                     "name",
-                    "`name` is valid only with `oci`, because other sources already have a name".into(),
+                    "`name` is valid only with `oci`, because other sources already have a name",
                 ));
             }
             match name.parse::<Reference>() {
                 Ok(reference) if reference.digest.is_none() => {}
-                Ok(_) => return Err(("name", format!("{name:?} must not include a digest"))),
-                Err(reason) => return Err(("name", reason)),
+                Ok(_) => return Err(KeyError::new("name", format!("{name:?} must not include a digest"))),
+                Err(reason) => return Err(KeyError::new("name", reason)),
             }
         }
         Ok(())
@@ -69,13 +70,60 @@ impl ImageSource {
 }
 
 /// Validates each source. The error is a key path, such as `images[2].registry`, and a message.
-pub fn check_all(images: &[ImageSource]) -> Result<(), (String, String)> {
+pub fn check_all(images: &[ImageSource]) -> Result<(), KeyError> {
     images.iter().enumerate().try_for_each(|(n, image)| {
-        image.check().map_err(|(key, reason)| {
+        image.check().map_err(|KeyError { key, reason }| {
             let dot = if key.is_empty() { "" } else { "." };
-            (format!("images[{n}]{dot}{key}"), reason)
+            KeyError::new(format!("images[{n}]{dot}{key}"), reason)
         })
     })
+}
+
+/// An OCI image: a path, and optionally a reference that selects one of several images.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct OciBase {
+    /// The directory or tar archive that contains the OCI layout.
+    pub path: String,
+    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
+    #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
+    pub reference: Option<String>,
+}
+
+impl<'de> Deserialize<'de> for OciBase {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        UntaggedEnumVisitor::new()
+            .expecting("the path of an OCI layout, or a mapping with `path` and `ref`")
+            .string(|path| Ok(Self { path: path.to_owned(), reference: None }))
+            .map(|keys| {
+                let OciKeys { path, reference } = keys.deserialize()?;
+                Ok(Self { path, reference })
+            })
+            .deserialize(deserializer)
+    }
+}
+
+/// An OCI layout and the image to select from it.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OciKeys {
+    /// The directory or tar archive that contains the OCI layout.
+    path: String,
+    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
+    #[serde(default, rename = "ref")]
+    reference: Option<String>,
+}
+
+impl JsonSchema for OciBase {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "OciBase".into()
+    }
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        let keys = generator.subschema_for::<OciKeys>();
+        schemars::json_schema!({
+            "description": "An OCI image: a path, or a mapping with a path and a reference that selects one of several images.",
+            "anyOf": [{ "type": "string" }, keys]
+        })
+    }
 }
 
 /// A fully qualified container image reference. `nginx:1.27` is normalized to `docker.io/library/nginx:1.27`.
@@ -109,9 +157,10 @@ impl fmt::Display for Reference {
 }
 
 impl std::str::FromStr for Reference {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("{text:?} is not a valid image reference; expected registry/name:tag");
+    type Err = ParseError;
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let invalid =
+            || ParseError(format!("{text:?} is not a valid image reference; expected registry/name:tag"));
         let (rest, digest) = match text.split_once('@') {
             Some((rest, digest)) => (rest, Some(digest.parse().map_err(|_| invalid())?)),
             None => (text, None),
@@ -121,7 +170,7 @@ impl std::str::FromStr for Reference {
             _ => (rest, None),
         };
         if tag.is_none() && digest.is_none() {
-            return Err(format!("{text:?} has no tag; expected registry/name:tag"));
+            return Err(ParseError(format!("{text:?} has no tag; expected registry/name:tag")));
         }
         // As in other runtimes, the first component is a registry if it looks like a hostname.
         let repository = match path.split_once('/') {
@@ -129,7 +178,7 @@ impl std::str::FromStr for Reference {
             Some(_) => format!("docker.io/{path}"),
             None => format!("docker.io/library/{path}"),
         };
-        let (host, folders) = repository.split_once('/').ok_or_else(invalid)?;
+        let (host, components) = repository.split_once('/').ok_or_else(invalid)?;
         let (host, port) = host.split_once(':').unwrap_or((host, "0"));
         let word = |part: &str, more: &[u8]| {
             part.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -144,7 +193,7 @@ impl std::str::FromStr for Reference {
         let valid = repository.len() <= 255
             && word(host, b"-.")
             && port.parse::<u16>().is_ok()
-            && folders.split('/').all(|part| word(part, b"-._"))
+            && components.split('/').all(|part| word(part, b"-._"))
             && tag.as_ref().is_none_or(tagged);
         if valid { Ok(Self { repository, tag, digest }) } else { Err(invalid()) }
     }

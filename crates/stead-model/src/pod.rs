@@ -2,7 +2,9 @@
 //! optional.
 
 use crate::{
-    cluster::{Engine, EngineKind},
+    KeyError,
+    cluster::Engine,
+    engine::EngineKind,
     machine::{Cpus, GRACE_SECONDS},
     names::{ClusterName, ImageName},
     preseed,
@@ -254,14 +256,14 @@ impl PodFile {
             if !options.preseed.is_null() {
                 options.preseed = preseed::parse_raw(file, yaml)?;
             }
-            preseed::check(options.kind, &options.preseed).map_err(|(key, reason)| {
+            preseed::check(options.kind, &options.preseed).map_err(|KeyError { key, reason }| {
                 SpecError::for_key(file, yaml, &format!("engine.preseed{key}"), reason)
             })?;
             if let Some(pressure) = options.pressure {
                 let memory = pod.memory.amount();
                 pressure
                     .check(options.kind, memory)
-                    .map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
+                    .map_err(|KeyError { key, reason }| SpecError::for_key(file, yaml, &key, reason))?;
             }
         }
         Ok(pod)

@@ -3,7 +3,7 @@
 //! Each scalar is preserved exactly as written. The meaning of a plain scalar such as `1.50` or `yes` depends on the
 //! engine and its version (Incus 6.0 keeps the text, while LXD applies YAML 1.1), so the node interprets it later.
 
-use crate::{cluster::EngineKind, text, text::SpecError};
+use crate::{KeyError, engine::EngineKind, text, text::SpecError};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use serde_saphyr::Spanned;
@@ -267,18 +267,17 @@ const SERVER_KEYS: [&str; 40] = [
 
 /// Validates a preseed. The error is a key path within the preseed and a message. Version-specific checks are left to
 /// the engine.
-pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, String)> {
+pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), KeyError> {
     if preseed.is_null() {
         return Ok(());
     }
     if kind.is_none() {
-        return Err((String::new(), "a preseed cannot be used when there is no engine".to_owned()));
+        return Err(KeyError::new(String::new(), "a preseed cannot be used when there is no engine"));
     }
     if kind.has_control_planes() {
-        return Err((
+        return Err(KeyError::new(
             String::new(),
-            "a preseed is for Incus and LXD only; configure Kubernetes in the `kubernetes` section"
-                .to_owned(),
+            "a preseed is for Incus and LXD only; configure Kubernetes in the `kubernetes` section",
         ));
     }
     let settings = preseed.get("config").and_then(Value::as_object);
@@ -289,11 +288,14 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
         }
         if let Some(known) = SERVER_KEYS.iter().find(near) {
             let path = format!(".config.{key}");
-            return Err((path, format!("{key:?} is not a server setting; did you mean {known:?}?")));
+            return Err(KeyError::new(
+                path,
+                format!("{key:?} is not a server setting; did you mean {known:?}?"),
+            ));
         }
         if !key.contains('.') {
             let path = format!(".config.{key}");
-            return Err((
+            return Err(KeyError::new(
                 path,
                 format!(
                     "{key:?} is not a server setting; server settings have a prefix, as in core.proxy_http"
@@ -305,7 +307,7 @@ pub(crate) fn check(kind: EngineKind, preseed: &Value) -> Result<(), (String, St
         let list = preseed.get(section).and_then(Value::as_array);
         let mut seen = Vec::new();
         for (i, item) in list.into_iter().flatten().enumerate() {
-            let fail = |reason: String| Err((format!(".{section}[{i}]"), reason));
+            let fail = |reason: String| Err(KeyError::new(format!(".{section}[{i}]"), reason));
             let text = |key| item.get(key).and_then(Value::as_str);
             let Some(name) = text("name").filter(|n| !n.is_empty()) else {
                 return fail("the entry has no name".to_owned());

@@ -3,7 +3,8 @@
 //! This module defines and validates the policy. `stead-node` implements it.
 
 use crate::{
-    cluster::EngineKind,
+    KeyError,
+    engine::EngineKind,
     sizes::{Bytes, Memory},
 };
 use schemars::JsonSchema;
@@ -43,10 +44,9 @@ impl Pressure {
         self.free.0 <= memory.0 / 2
     }
 
-    /// Validates the policy for an engine. `memory` is the size of the smallest node, if known. The error is a key path
-    /// and a message.
-    pub(crate) fn check(&self, kind: EngineKind, memory: Option<Bytes>) -> Result<(), (String, String)> {
-        let fail = |key: &str, reason: String| Err((format!("engine.pressure{key}"), reason));
+    /// Validates the policy for an engine. `memory` is the size of the smallest node, if known.
+    pub(crate) fn check(&self, kind: EngineKind, memory: Option<Bytes>) -> Result<(), KeyError> {
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("engine.pressure{key}"), reason));
         if kind.is_none() {
             return fail("", "a pressure policy cannot be used when there is no engine".to_owned());
         }

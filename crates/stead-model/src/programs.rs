@@ -1,7 +1,7 @@
 //! Programs that a recipe installs in addition to its base packages. They are built from Go modules, downloaded or
 //! copied from a path.
 
-use crate::Digest;
+use crate::{Digest, KeyError, ParseError};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
@@ -226,15 +226,15 @@ impl Programs {
         }
     }
 
-    /// Validates the combination of keys. The error is a key and a message.
-    pub(crate) fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, reason: String| Err((key.to_owned(), reason));
+    /// Validates the combination of keys.
+    pub(crate) fn check(&self) -> Result<(), KeyError> {
+        let err = |key: &str, reason: String| Err(KeyError::new(key, reason));
         let sources = [self.go.is_some(), self.url.is_some(), self.path.is_some()];
         if sources.iter().filter(|w| **w).count() != 1 {
             return err("", "set exactly one of `go`, `url` and `path`".into());
         }
         if let Some(url) = &self.url {
-            check_url(url).map_err(|reason| ("url".to_owned(), reason))?;
+            check_url(url).map_err(|reason| KeyError::new("url", reason))?;
             if self.sha256.is_none() {
                 return err("sha256", "a checksum is required for downloads".into());
             }
@@ -254,7 +254,7 @@ impl Programs {
                     "this key is valid only with `url` or `path`; use `packages` for a Go module".into(),
                 );
             }
-            go.check().map_err(|(key, reason)| (format!("go.{key}"), reason))?;
+            go.check().map_err(|KeyError { key, reason }| KeyError::new(format!("go.{key}"), reason))?;
         }
         if let Some(path) = &self.path
             && !is_path(path)
@@ -296,8 +296,8 @@ impl Programs {
 }
 
 impl GoSource {
-    fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, reason: String| Err((key.to_owned(), reason));
+    fn check(&self) -> Result<(), KeyError> {
+        let err = |key: &str, reason: String| Err(KeyError::new(key, reason));
         match (&self.dir, &self.module) {
             (Some(_), Some(_)) | (None, None) => {
                 return err("dir", "set exactly one of `dir` and `module`".into());
@@ -389,20 +389,19 @@ impl GoSource {
 
 /// Validates each source, and checks that no two programs are installed at the same path.
 ///
-/// `taken` maps the paths that other parts of the recipe use to their key. The error is the source's index, a key and a
-/// message.
-pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(), (usize, String, String)> {
+/// `taken` maps the paths that other parts of the recipe use to their key. An error includes the source's index.
+pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(), (usize, KeyError)> {
     let mut seen = BTreeSet::new();
     for (n, programs) in all.iter().enumerate() {
-        programs.check().map_err(|(key, reason)| (n, key, reason))?;
+        programs.check().map_err(|error| (n, error))?;
         for program in programs.program_names() {
             for name in std::iter::once(program.name).chain(program.links.iter().map(String::as_str)) {
                 let path = image_path(programs.install_dir(), name);
                 if let Some(what) = taken.get(&path) {
-                    return Err((n, "name".into(), format!("{path} is also listed in {what}")));
+                    return Err((n, KeyError::new("name", format!("{path} is also listed in {what}"))));
                 }
                 if !seen.insert(path.clone()) {
-                    return Err((n, "name".into(), format!("{path} is installed twice")));
+                    return Err((n, KeyError::new("name", format!("{path} is installed twice"))));
                 }
             }
         }
@@ -463,22 +462,22 @@ fn is_sum(sum: &str) -> bool {
     sum.strip_prefix("h1:").is_some_and(|h| h.len() == 44 && h.ends_with('=') && h.bytes().all(base64))
 }
 
-fn check_url(url: &str) -> Result<(), String> {
+fn check_url(url: &str) -> Result<(), ParseError> {
     let Some(rest) = url.strip_prefix("https://") else {
-        return Err(format!("{url:?} must start with https://"));
+        return Err(ParseError(format!("{url:?} must start with https://")));
     };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     if host.contains('@') {
-        return Err(
-            "the URL must not contain credentials, because the recipe is stored with the image".into()
-        );
+        return Err(ParseError(
+            "the URL must not contain credentials, because the recipe is stored with the image".into(),
+        ));
     }
     if host.is_empty()
         || host.starts_with(':')
         || url.len() > 4096
         || !url.bytes().all(|b| b.is_ascii_graphic())
     {
-        return Err(format!("{url:?} is not a valid URL"));
+        return Err(ParseError(format!("{url:?} is not a valid URL")));
     }
     Ok(())
 }

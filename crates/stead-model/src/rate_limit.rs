@@ -1,6 +1,6 @@
 //! Token-bucket rate limits for disks, network interfaces and other devices.
 
-use crate::{Bytes, machine::ArgError};
+use crate::{Bytes, ParseError};
 use serde::{Deserialize, Serialize};
 
 /// The maximum refill period: one hour, in milliseconds.
@@ -51,14 +51,14 @@ impl RateUnit {
 impl Rate {
     /// Parses `AMOUNT[/PERIOD][+BURST]`. The period is `s`, or a number followed by `s` or `ms`, and defaults to one
     /// second. A zero amount is rejected.
-    pub fn parse(text: &str, unit: RateUnit) -> Result<Self, ArgError> {
+    pub fn parse(text: &str, unit: RateUnit) -> Result<Self, ParseError> {
         let bad = || {
             let example = match unit {
                 RateUnit::Bytes => "10MiB/s, or 1MiB/100ms+8MiB for an initial burst of 8MiB",
                 RateUnit::Operations => "500/s, or 50/100ms+1000 for an initial burst of 1000",
             };
             let text: String = text.chars().take(40).collect();
-            ArgError::new(format!("invalid rate limit {text:?}; expected a value such as {example}"))
+            ParseError(format!("invalid rate limit {text:?}; expected a value such as {example}"))
         };
         let (rate, burst) = text.split_once('+').map_or((text, None), |(rate, burst)| (rate, Some(burst)));
         let (amount, period) = rate.split_once('/').unwrap_or((rate, "s"));

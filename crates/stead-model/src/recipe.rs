@@ -1,7 +1,10 @@
 //! The recipe, a YAML file that describes the contents of an image.
 
+use crate::{KeyError, ParseError};
+pub use crate::{oci::OciBase, text::Scalar};
+
 use crate::{
-    cluster::EngineKind,
+    engine::EngineKind,
     names::ImageName,
     oci,
     oci::{ImageSource, Reference},
@@ -95,20 +98,6 @@ pub struct SystemSpec {
     pub engine: EngineKind,
 }
 
-/// A scalar value, such as a sysctl's, preserved exactly as written.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct Scalar(pub String);
-
-impl JsonSchema for Scalar {
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "Scalar".into()
-    }
-    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        schemars::json_schema!({ "type": ["string", "integer"] })
-    }
-}
-
 /// The runtime configuration of a container image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
@@ -137,11 +126,12 @@ pub struct ContainerConfig {
 }
 
 impl ContainerConfig {
-    /// Validates the configuration. The error is a key path and a message.
-    fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: &str, reason: String| Err((format!("container.{key}"), reason));
+    /// Validates the configuration.
+    fn check(&self) -> Result<(), KeyError> {
+        let err = |key: &str, reason: String| Err(KeyError::new(format!("container.{key}"), reason));
         for name in &self.names {
-            let full = name.parse::<Reference>().map_err(|reason| ("container.names".to_owned(), reason))?;
+            let full =
+                name.parse::<Reference>().map_err(|reason| KeyError::new("container.names", reason))?;
             if full.digest.is_some() || full.to_string() != *name {
                 return err(
                     "names",
@@ -189,53 +179,6 @@ pub enum Base {
     Scratch,
 }
 
-/// An OCI image: a path, and optionally a reference that selects one of several images.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct OciBase {
-    /// The directory or tar archive that contains the OCI layout.
-    pub path: String,
-    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
-    #[serde(rename = "ref", skip_serializing_if = "Option::is_none")]
-    pub reference: Option<String>,
-}
-
-impl<'de> Deserialize<'de> for OciBase {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        UntaggedEnumVisitor::new()
-            .expecting("the path of an OCI layout, or a mapping with `path` and `ref`")
-            .string(|path| Ok(Self { path: path.to_owned(), reference: None }))
-            .map(|keys| {
-                let OciKeys { path, reference } = keys.deserialize()?;
-                Ok(Self { path, reference })
-            })
-            .deserialize(deserializer)
-    }
-}
-
-/// An OCI layout and the image to select from it.
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct OciKeys {
-    /// The directory or tar archive that contains the OCI layout.
-    path: String,
-    /// A tag, or the digest of a manifest or index. Required if the layout has several images for this architecture.
-    #[serde(default, rename = "ref")]
-    reference: Option<String>,
-}
-
-impl JsonSchema for OciBase {
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "OciBase".into()
-    }
-    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        let keys = generator.subschema_for::<OciKeys>();
-        schemars::json_schema!({
-            "description": "An OCI image: a path, or a mapping with a path and a reference that selects one of several images.",
-            "anyOf": [{ "type": "string" }, keys]
-        })
-    }
-}
-
 /// A root filesystem built from Debian packages.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -265,14 +208,14 @@ impl Debian {
     ///
     /// # Errors
     /// Fails if the suite name or the mirror URL is malformed.
-    pub fn archive(suite: &str, mirror: Option<&str>) -> Result<Self, String> {
+    pub fn archive(suite: &str, mirror: Option<&str>) -> Result<Self, ParseError> {
         if !is_debian_name(suite) {
-            return Err(format!("{suite:?} is not a valid Debian suite name"));
+            return Err(ParseError(format!("{suite:?} is not a valid Debian suite name")));
         }
         if let Some(bad) =
             mirror.filter(|m| !m.contains("://") || m.starts_with('-') || m.contains(char::is_whitespace))
         {
-            return Err(format!("{bad:?} is not a valid mirror URL"));
+            return Err(ParseError(format!("{bad:?} is not a valid mirror URL")));
         }
         Ok(Self {
             suite: suite.to_owned(),
@@ -584,14 +527,14 @@ impl Recipe {
             // Accept the YAML 1.2 octal prefix.
             *mode = mode.strip_prefix("0o").unwrap_or(mode).to_owned();
         }
-        recipe.check().map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
-        recipe.check_programs().map_err(|(n, key, reason)| programs_error(file, yaml, n, &key, reason))?;
+        recipe.check().map_err(|KeyError { key, reason }| SpecError::for_key(file, yaml, &key, reason))?;
+        recipe.check_programs().map_err(|(n, error)| programs_error(file, yaml, n, error))?;
         Ok(recipe)
     }
 
-    /// Validates the combination of keys. The error is a key path and a message.
-    fn check(&self) -> Result<(), (String, String)> {
-        let err = |key: String, reason: &str| Err((key, reason.to_owned()));
+    /// Validates the combination of keys.
+    fn check(&self) -> Result<(), KeyError> {
+        let err = |key: String, reason: &str| Err(KeyError::new(key, reason));
         for (key, count) in [
             ("programs", self.programs.len()),
             ("overlays", self.overlays.len()),
@@ -637,7 +580,7 @@ impl Recipe {
             let word = |s: &String| is_debian_name(s);
             for (key, values) in [("packages", &d.packages), ("components", &d.components)] {
                 if let Some(bad) = values.iter().find(|v| !word(v)) {
-                    return Err((
+                    return Err(KeyError::new(
                         format!("base.debian.{key}"),
                         format!("{bad:?} is not a valid Debian name"),
                     ));
@@ -650,13 +593,16 @@ impl Recipe {
                 .as_ref()
                 .filter(|m| m.starts_with('-') || !is_lines(m) && m.trim_end().contains(char::is_control))
             {
-                return Err(("base.debian.mirror".into(), format!("{bad:?} is not a valid mirror URL")));
+                return Err(KeyError::new(
+                    "base.debian.mirror",
+                    format!("{bad:?} is not a valid mirror URL"),
+                ));
             }
             if let Some(bad) =
                 d.snapshot.as_ref().filter(|s| s.contains(|c: char| c.is_whitespace() || c.is_control()))
             {
-                return Err((
-                    "base.debian.snapshot".into(),
+                return Err(KeyError::new(
+                    "base.debian.snapshot",
                     format!("{bad:?} is not a timestamp such as 20261101T000000Z"),
                 ));
             }
@@ -664,7 +610,7 @@ impl Recipe {
                 let reason = "only a container image can omit Debian's essential packages";
                 return err("base.debian.essential".into(), reason);
             }
-            Debian::archive(&d.suite, None).map_err(|reason| ("base.debian.suite".to_owned(), reason))?;
+            Debian::archive(&d.suite, None).map_err(|reason| KeyError::new("base.debian.suite", reason))?;
         }
         if !self.images.is_empty() && self.kind != RecipeKind::Node {
             return err("images".into(), "only a node image can preload container images");
@@ -675,7 +621,7 @@ impl Recipe {
         if let Some(twice) =
             self.carries.iter().enumerate().find(|(n, image)| self.carries[..*n].contains(image))
         {
-            return Err(("carries".into(), format!("{} is listed twice", twice.1)));
+            return Err(KeyError::new("carries", format!("{} is listed twice", twice.1)));
         }
         oci::check_all(&self.images)?;
         for f in &self.files {
@@ -684,8 +630,8 @@ impl Recipe {
                 + usize::from(f.symlink.is_some())
                 + usize::from(f.directory);
             if sources != 1 {
-                return Err((
-                    "files".into(),
+                return Err(KeyError::new(
+                    "files",
                     format!(
                         "{} must set exactly one of `contents`, `source`, `symlink` and `directory`",
                         f.path
@@ -693,16 +639,16 @@ impl Recipe {
                 ));
             }
             if !f.path.starts_with('/') || f.path.split('/').any(|p| p == "..") || f.path.contains('\0') {
-                return Err((
-                    "files".into(),
+                return Err(KeyError::new(
+                    "files",
                     format!("path {:?} must be absolute and must not contain \"..\"", f.path),
                 ));
             }
             if let Some(m) = &f.mode
                 && u32::from_str_radix(m, 8).map_or(true, |m| m > 0o7777)
             {
-                return Err((
-                    "files".into(),
+                return Err(KeyError::new(
+                    "files",
                     format!("{} has the invalid mode {m:?}; expected an octal number up to 7777", f.path),
                 ));
             }
@@ -710,15 +656,15 @@ impl Recipe {
         self.system.check()
     }
 
-    /// Validates `programs`. The error is the source's index, a key and a message.
-    fn check_programs(&self) -> Result<(), (usize, String, String)> {
+    /// Validates `programs`. An error includes the source's index.
+    fn check_programs(&self) -> Result<(), (usize, KeyError)> {
         let files = self.files.iter().map(|f| (programs::image_path("", &f.path), "\"files\"".to_owned()));
         programs::check_all(&self.programs, &files.collect())
     }
 }
 
 /// Builds an error for a key of the `n`th entry in `programs`, with that entry's line.
-fn programs_error(file: &str, yaml: &str, n: usize, key: &str, reason: String) -> SpecError {
+fn programs_error(file: &str, yaml: &str, n: usize, KeyError { key, reason }: KeyError) -> SpecError {
     #[derive(Deserialize)]
     struct Lines {
         programs: Vec<serde_saphyr::Spanned<serde::de::IgnoredAny>>,
@@ -736,13 +682,13 @@ fn programs_error(file: &str, yaml: &str, n: usize, key: &str, reason: String) -
 }
 
 impl SystemSpec {
-    /// Validates complete settings, including the image's. The error is a key path and a message.
-    pub fn check(&self) -> Result<(), (String, String)> {
+    /// Validates complete settings, including the image's.
+    pub fn check(&self) -> Result<(), KeyError> {
         self.check_partial()?;
         let names: BTreeSet<&str> = self.services.iter().map(|s| s.name.as_str()).collect();
         for (i, s) in self.services.iter().enumerate() {
             if let Some(missing) = s.after.iter().find(|a| !names.contains(a.as_str())) {
-                return Err((
+                return Err(KeyError::new(
                     format!("services[{i}].after"),
                     format!("service {} depends on the unknown service {missing:?}", s.name),
                 ));
@@ -751,14 +697,13 @@ impl SystemSpec {
         Ok(())
     }
 
-    /// Validates partial settings, whose services may depend on services in the image. The error is a key path and a
-    /// message.
-    pub fn check_partial(&self) -> Result<(), (String, String)> {
+    /// Validates partial settings, whose services may depend on services in the image.
+    pub fn check_partial(&self) -> Result<(), KeyError> {
         // The hostname is written to /etc/hostname and /etc/hosts.
         let is_separator = |c: char| c.is_whitespace() || c.is_control();
         if let Some(bad) = self.hostname.as_ref().filter(|name| name.trim_end().contains(is_separator)) {
-            return Err((
-                "hostname".into(),
+            return Err(KeyError::new(
+                "hostname",
                 format!("{bad:?} must not contain whitespace or control characters"),
             ));
         }
@@ -766,15 +711,18 @@ impl SystemSpec {
             let at = || format!("sysctl.{key}");
             if !is_sysctl(key) {
                 let reason = "is not a kernel parameter name such as vm.max_map_count";
-                return Err((at(), format!("{key:?} {reason}")));
+                return Err(KeyError::new(at(), format!("{key:?} {reason}")));
             }
             if value.0.trim().is_empty() || value.0.trim_end().contains(['\n', '\0']) {
-                return Err((at(), format!("the value {:?} must be a single, non-empty line", value.0)));
+                return Err(KeyError::new(
+                    at(),
+                    format!("the value {:?} must be a single, non-empty line", value.0),
+                ));
             }
         }
         for o in &self.onboot {
             if o.command.is_empty() {
-                return Err(("onboot".into(), format!("the command of {} is empty", o.name)));
+                return Err(KeyError::new("onboot", format!("the command of {} is empty", o.name)));
             }
         }
         let mut names = BTreeSet::new();
@@ -784,7 +732,7 @@ impl SystemSpec {
                 || !s.name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.@".contains(&b))
                 || s.name.starts_with('.')
             {
-                return Err((
+                return Err(KeyError::new(
                     at("name"),
                     format!(
                         "{:?} is not a valid service name; use letters, digits, '-', '_', '.' and '@'",
@@ -793,14 +741,17 @@ impl SystemSpec {
                 ));
             }
             if !names.insert(s.name.as_str()) {
-                return Err((at("name"), format!("service {} is defined twice", s.name)));
+                return Err(KeyError::new(at("name"), format!("service {} is defined twice", s.name)));
             }
             if s.command.first().is_none_or(String::is_empty) {
-                return Err((at("command"), format!("the command of service {} is empty", s.name)));
+                return Err(KeyError::new(
+                    at("command"),
+                    format!("the command of service {} is empty", s.name),
+                ));
             }
             if let Some(signal) = s.stop_signal.as_deref().filter(|s| !is_signal(s)) {
                 let known = STOP_SIGNALS.join(", ");
-                return Err((
+                return Err(KeyError::new(
                     at("stop_signal"),
                     format!("{signal:?} is not a supported stop signal, expected one of {known}"),
                 ));
@@ -808,23 +759,27 @@ impl SystemSpec {
             if let Some(Readiness::Command(command)) = &s.ready
                 && command.is_empty()
             {
-                return Err((at("ready"), format!("the readiness command of service {} is empty", s.name)));
+                return Err(KeyError::new(
+                    at("ready"),
+                    format!("the readiness command of service {} is empty", s.name),
+                ));
             }
             if let Some(c) = &s.cgroup
                 && (c.starts_with('/') || c.split('/').any(|p| p.is_empty() || p == ".." || p == "."))
             {
-                return Err((
+                return Err(KeyError::new(
                     at("cgroup"),
                     format!("service {} has the invalid cgroup {c:?}; expected a relative path", s.name),
                 ));
             }
         }
-        start_order(&self.services)
-            .map_err(|cycle| ("services".to_owned(), format!("dependency cycle: {}", cycle.join(" -> "))))?;
+        start_order(&self.services).map_err(|cycle| {
+            KeyError::new("services", format!("dependency cycle: {}", cycle.join(" -> ")))
+        })?;
         for d in &self.disks {
             if d.label.is_empty() || d.label.len() > 12 {
-                return Err((
-                    "disks".into(),
+                return Err(KeyError::new(
+                    "disks",
                     format!("disk rule {}: label {:?} must have 1 to 12 characters", d.name, d.label),
                 ));
             }

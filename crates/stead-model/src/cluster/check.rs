@@ -7,6 +7,7 @@ use super::{
     lab::{NODE, ROUTER, TESTER},
 };
 use crate::{
+    KeyError,
     cluster::topology::Topology,
     preseed,
     recipe::SystemSpec,
@@ -14,9 +15,6 @@ use crate::{
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::BTreeMap, net::IpAddr};
-
-/// A key path, such as `networks[1].ipv4`, and a message that describes the problem.
-pub(super) type KeyError = (String, String);
 
 /// Interface names that are reserved by the kernel or by Stead.
 const RESERVED_INTERFACE_NAMES: [&str; 14] = [
@@ -58,7 +56,7 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
     check_names(spec)?;
     if let Some(Engine::Full(options)) = &spec.engine {
         preseed::check(options.kind, &options.preseed)
-            .map_err(|(key, reason)| (format!("engine.preseed{key}"), reason))?;
+            .map_err(|KeyError { key, reason }| KeyError::new(format!("engine.preseed{key}"), reason))?;
         if let Some(pressure) = options.pressure {
             let members = spec.resolve().into_iter().filter(|node| node.is_member);
             let amounts = members.filter_map(|node| node.memory?.amount());
@@ -70,7 +68,7 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
             let reason = format!(
                 "kubernetes: this section requires `engine: kubernetes`, but the cluster's engine is {kind}"
             );
-            return Err(("kubernetes".to_owned(), reason));
+            return Err(KeyError::new("kubernetes", reason));
         }
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
             drop(spec.kubernetes_nodes()?);
@@ -85,11 +83,11 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
 fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
     let has_engine = spec.engine_kind().is_some_and(|kind| kind != EngineKind::None);
     let check = |path: &str, machine: &MachineDefaults, backend: Option<BackendChoice>, is_member: bool| {
-        let fail = |key: &str, reason: String| Err((format!("{path}.{key}"), reason));
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("{path}.{key}"), reason));
         if let Some(n) = machine.cpus.filter(|n| *n == 0 || *n > MAX_CPUS) {
             return fail("cpus", format!("{n} is not between 1 and {MAX_CPUS}"));
         }
-        check_remote(spec, machine, backend).or_else(|(key, reason)| fail(key, reason.to_owned()))?;
+        check_remote(spec, machine, backend).or_else(|KeyError { key, reason }| fail(&key, reason))?;
         let mut arguments = machine.kernel_arguments.iter().flatten();
         if let Some(bad) = arguments
             .find(|word| word.is_empty() || word.contains(|c: char| c.is_whitespace() || c.is_control()))
@@ -133,15 +131,15 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
         return Ok(());
     }
     if !spec.faults.is_empty() {
-        return Err((
-            "faults".into(),
-            "faults cannot be injected into a cluster that runs on a remote".into(),
+        return Err(KeyError::new(
+            "faults",
+            "faults cannot be injected into a cluster that runs on a remote",
         ));
     }
     let instance = |node: &crate::NodeName| format!("{}-{node}", spec.name);
     match spec.node_names().iter().map(instance).find(|name| name.len() > MAX_INSTANCE_NAME) {
-        Some(name) => Err((
-            "name".into(),
+        Some(name) => Err(KeyError::new(
+            "name",
             format!(
                 "the instance name {name} would exceed {MAX_INSTANCE_NAME} characters; shorten the cluster or node name"
             ),
@@ -153,34 +151,37 @@ fn check_machines(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// The maximum length of an instance name in Incus and LXD.
 const MAX_INSTANCE_NAME: usize = 63;
 
-/// Validates the keys that apply to machines on a remote. The error is a key and a message.
+/// Validates the keys that apply to machines on a remote.
 fn check_remote(
     spec: &ClusterSpec,
     machine: &MachineDefaults,
     backend: Option<BackendChoice>,
-) -> Result<(), (&'static str, &'static str)> {
+) -> Result<(), KeyError> {
     let is_remote = matches!(backend, Some(BackendChoice::Fixed(backend)) if backend.is_remote());
     let has_pool = machine.disks.iter().flatten().any(|disk| disk.role == super::DiskRole::Storage);
     match (is_remote, &spec.machine.remote) {
-        _ if machine.remote.is_some() && machine.remote != spec.machine.remote => Err((
+        _ if machine.remote.is_some() && machine.remote != spec.machine.remote => Err(KeyError::new(
             "remote",
             "all nodes must run on the same remote; set `remote` in the top-level `machine` section",
         )),
-        (true, None) => Err((
+        (true, None) => Err(KeyError::new(
             "backend",
             "this backend requires `remote` in the top-level `machine` section; use a name from `stead fleet trust`",
         )),
-        (false, Some(_)) => Err(("backend", "every node must use `backend: incus` when `remote` is set")),
-        (false, None) if machine.privileged.is_some() => {
-            Err(("privileged", "this key requires `backend: incus`"))
+        (false, Some(_)) => {
+            Err(KeyError::new("backend", "every node must use `backend: incus` when `remote` is set"))
         }
-        (true, _) if machine.persistent_root == Some(true) => Err((
+        (false, None) if machine.privileged.is_some() => {
+            Err(KeyError::new("privileged", "this key requires `backend: incus`"))
+        }
+        (true, _) if machine.persistent_root == Some(true) => Err(KeyError::new(
             "persistent_root",
             "disks on a remote are directories, which cannot store a persistent root",
         )),
-        (true, _) if has_pool => {
-            Err(("disks", "disks on a remote are directories, which cannot be used as a storage pool"))
-        }
+        (true, _) if has_pool => Err(KeyError::new(
+            "disks",
+            "disks on a remote are directories, which cannot be used as a storage pool",
+        )),
         _ => Ok(()),
     }
 }
@@ -193,7 +194,7 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
             if ![NODE, ROUTER, TESTER].contains(&role.as_str()) && !spec.roles.contains_key(role) {
                 let known: Vec<&str> = spec.roles.keys().map(|role| role.as_str()).collect();
                 let known = [&[NODE, ROUTER, TESTER][..], &known[..]].concat().join(", ");
-                return Err((
+                return Err(KeyError::new(
                     format!("nodes[{i}].role"),
                     format!("unknown role {role}, expected one of {known}"),
                 ));
@@ -204,11 +205,11 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
         for (i, (role, count)) in counts.0.iter().enumerate() {
             let key = format!("nodes.{role}");
             if counts.0[..i].iter().any(|(other, _)| other == role) {
-                return Err((key, format!("{role} is listed twice")));
+                return Err(KeyError::new(key, format!("{role} is listed twice")));
             }
             // Node names have at most 48 characters, including a number of up to four digits.
             if *count > 0 && role.as_str().len() > 44 {
-                return Err((
+                return Err(KeyError::new(
                     key,
                     format!(
                         "role name {role} is too long: at most 44 characters leave space for the node number"
@@ -219,11 +220,10 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
     }
     for node in spec.resolve() {
         if node.is_member && node.image.is_some() {
-            return Err((
+            return Err(KeyError::new(
                 format!("roles.{}.image", node.role),
                 "a role with its own image must set `engine: false`, because engine members must boot the \
-                 cluster's image"
-                    .to_owned(),
+                 cluster's image",
             ));
         }
     }
@@ -233,7 +233,7 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// Validates VLANs and bonds.
 fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
     for (i, network) in spec.networks.iter().enumerate() {
-        let fail = |key: &str, reason: String| Err((format!("networks[{i}].{key}"), reason));
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("networks[{i}].{key}"), reason));
         if network.over.is_empty() {
             return match (network.vlan, network.bond) {
                 (Some(_), _) => {
@@ -296,9 +296,9 @@ fn check_vlans_and_bonds(spec: &ClusterSpec) -> Result<(), KeyError> {
 /// Checks that each fault rule names an existing link and describes a valid fault.
 fn check_faults(spec: &ClusterSpec, topology: &Topology) -> Result<(), KeyError> {
     for (i, rule) in spec.faults.iter().enumerate() {
-        let fail = |key: &str, reason: String| Err((format!("faults[{i}]{key}"), reason));
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("faults[{i}]{key}"), reason));
         if let Err(reason) = topology.wire(&rule.link) {
-            return fail(".link", reason);
+            return fail(".link", reason.to_string());
         }
         let faults = rule.faults();
         if faults == Default::default() {
@@ -330,7 +330,7 @@ fn check_mac_addresses(nodes: &Nodes) -> Result<(), KeyError> {
     let Nodes::List(nodes) = nodes else { return Ok(()) };
     for (i, node) in nodes.iter().enumerate() {
         let Some(mac) = node.mac else { continue };
-        let fail = |reason: String| Err((format!("nodes[{i}].mac"), format!("{mac} {reason}")));
+        let fail = |reason: String| Err(KeyError::new(format!("nodes[{i}].mac"), format!("{mac} {reason}")));
         if mac.0[0] & 1 != 0 {
             return fail("is a multicast address".to_owned());
         }
@@ -351,7 +351,7 @@ fn check_host_address(spec: &ClusterSpec) -> Result<(), KeyError> {
         matches!(&spec.nodes, Nodes::List(nodes) if nodes.iter().all(|node| node.mac.is_some()));
     if spec.networks.first().is_some_and(|first| first.host == Some(0) && (first.nat || !is_bare_metal)) {
         let reason = "the first network needs a host address, because Stead connects to the nodes over it; remove `host: 0`";
-        return Err(("networks[0].host".to_owned(), reason.to_owned()));
+        return Err(KeyError::new("networks[0].host", reason));
     }
     Ok(())
 }
@@ -360,7 +360,7 @@ fn check_networks(networks: &[Network]) -> Result<(), KeyError> {
     let mut prefixes: Vec<(IpNet, &str)> = Vec::new();
     for (i, network) in networks.iter().enumerate() {
         let name = network.name.as_str();
-        let fail = |key: &str, reason: String| Err((format!("networks[{i}].{key}"), reason));
+        let fail = |key: &str, reason: String| Err(KeyError::new(format!("networks[{i}].{key}"), reason));
         if RESERVED_INTERFACE_NAMES.contains(&name) {
             return fail("name", format!("{name:?} is a reserved interface name"));
         }
@@ -413,7 +413,9 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
     let host: Vec<IpAddr> = network.host_addresses().iter().map(IpNet::addr).collect();
     for (i, node) in nodes.iter().enumerate() {
         for address in &node.addresses {
-            let fail = |reason: String| Err((format!("nodes[{i}].addresses"), format!("{address} {reason}")));
+            let fail = |reason: String| {
+                Err(KeyError::new(format!("nodes[{i}].addresses"), format!("{address} {reason}")))
+            };
             let prefixes: Vec<IpNet> = prefixes_of(network).map(|(_, p)| p).collect();
             let Some(prefix) = prefixes.iter().find(|p| p.contains(address)) else {
                 let all: Vec<String> = prefixes.iter().map(IpNet::to_string).collect();
@@ -430,7 +432,7 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
         for family in [IpAddr::is_ipv4 as fn(&IpAddr) -> bool, IpAddr::is_ipv6] {
             let of_family: Vec<&IpAddr> = node.addresses.iter().filter(|a| family(a)).collect();
             if let [one, other, ..] = of_family.as_slice() {
-                return Err((
+                return Err(KeyError::new(
                     format!("nodes[{i}].addresses"),
                     format!(
                         "{one} and {other} are in the same address family, but a node can have only one address per family"
@@ -448,12 +450,15 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
             if let Some(reason) =
                 network.and_then(|network| invalid_node_address(&node, network, &nic.addresses))
             {
-                return Err((number_key(spec, &node), format!("{reason} on network {}", nic.network)));
+                return Err(KeyError::new(
+                    number_key(spec, &node),
+                    format!("{reason} on network {}", nic.network),
+                ));
             }
             for address in nic.addresses.iter().map(IpNet::addr) {
                 if let Some(other) = seen.insert(address, node.name.to_string()) {
                     let reason = format!("{address} is already used by {other}");
-                    return Err((number_key(spec, &node), reason));
+                    return Err(KeyError::new(number_key(spec, &node), reason));
                 }
             }
         }
@@ -487,7 +492,7 @@ fn number_key(spec: &ClusterSpec, node: &ResolvedNode) -> String {
 
 fn check_publish(all: &[Publish]) -> Result<(), KeyError> {
     for (i, one) in all.iter().enumerate() {
-        let fail = |reason: String| Err((format!("publish[{i}]"), format!("{one}: {reason}")));
+        let fail = |reason: String| Err(KeyError::new(format!("publish[{i}]"), format!("{one}: {reason}")));
         let ip = one.listen.ip();
         if ip.is_multicast() || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast()) {
             return fail(format!("cannot listen on the multicast or broadcast address {ip}"));
@@ -522,7 +527,7 @@ fn check_names(spec: &ClusterSpec) -> Result<(), KeyError> {
             _ => None,
         };
         if let Some(reason) = reserved {
-            return Err((format!("nodes[{i}].name"), format!("\"{name}\" {reason}")));
+            return Err(KeyError::new(format!("nodes[{i}].name"), format!("\"{name}\" {reason}")));
         }
     }
     Ok(())

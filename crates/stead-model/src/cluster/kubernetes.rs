@@ -5,9 +5,10 @@
 
 use super::{
     ClusterSpec, Network, Publish, ResolvedNode,
-    check::{KeyError, conflicting_publish, overlap, prefixes_of, unusable},
+    check::{conflicting_publish, overlap, prefixes_of, unusable},
 };
 use crate::{
+    KeyError,
     kubernetes::{
         API_PORT, Bootstrap, Component, ComponentOptions, KubernetesSpec, PodNetwork, ProxyMode,
         REGISTRY_PORT, Registry, Taint, TaintEffect, is_label_value, is_qualified_name,
@@ -229,7 +230,7 @@ impl ClusterSpec {
     ///
     /// # Errors
     /// Returns a key path and a message if the `kubernetes` section is invalid.
-    pub fn kubernetes_nodes(&self) -> Result<Vec<KubernetesSpec>, (String, String)> {
+    pub fn kubernetes_nodes(&self) -> Result<Vec<KubernetesSpec>, KeyError> {
         let absent = Kubernetes::default();
         let options = self.kubernetes.as_ref().unwrap_or(&absent);
         let nodes: Vec<ResolvedNode> = self.resolve().into_iter().filter(|node| node.is_member).collect();
@@ -242,7 +243,7 @@ impl ClusterSpec {
         check_components(options)?;
         check_labels(self, options)?;
         let api_names = self.api_names(options)?;
-        oci::check_all(&options.images).or_else(|(key, reason)| fail(&key, reason))?;
+        oci::check_all(&options.images).or_else(|KeyError { key, reason }| fail(&key, reason))?;
         if let Some(at) = options.manifests.iter().position(String::is_empty) {
             return fail(&format!("manifests[{at}]"), "the path is empty".to_owned());
         }
@@ -301,7 +302,7 @@ impl ClusterSpec {
         };
         let specs: Vec<KubernetesSpec> = nodes.iter().enumerate().map(spec).collect();
         match specs.iter().position(|s| s.addresses.len() != families.len()) {
-            Some(at) => Err((
+            Some(at) => Err(KeyError::new(
                 format!("nodes[{at}].addresses"),
                 format!("{} needs an address in every IP family that pods use", nodes[at].name),
             )),
@@ -346,7 +347,7 @@ impl ClusterSpec {
 
 /// Returns an error for a key in the `kubernetes` section.
 fn fail<T>(key: &str, reason: String) -> Result<T, KeyError> {
-    Err((format!("kubernetes.{key}"), reason))
+    Err(KeyError::new(format!("kubernetes.{key}"), reason))
 }
 
 fn check_control_planes(options: &Kubernetes, nodes: usize) -> Result<(), KeyError> {

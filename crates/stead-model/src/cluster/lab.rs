@@ -3,8 +3,9 @@
 //! When a file is parsed, [`normalize`] converts links and address templates into networks with prefixes. Later code
 //! deals only with networks.
 
-use super::{ClusterSpec, MachineDefaults, Network, check::KeyError};
+use super::{ClusterSpec, MachineDefaults, Network};
 use crate::{
+    KeyError,
     faults::{Bitrate, Faults, Share, Time},
     names::{ImageName, NodeName},
     recipe::OverlaySource,
@@ -170,19 +171,6 @@ impl LinkRule {
     }
 }
 
-/// How a bond distributes traffic across its links.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
-#[serde(rename_all = "kebab-case")]
-pub enum BondMode {
-    /// Use one link, and fail over to another when it goes down.
-    #[default]
-    ActiveBackup,
-    /// Send packets over the links in round-robin order.
-    BalanceRr,
-    /// Assign each connection to one link by hashing.
-    BalanceXor,
-}
-
 /// Network faults to inject on a link, with their schedule.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -311,21 +299,27 @@ fn xcluster_networks() -> Vec<Network> {
 fn link_network(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Network, KeyError> {
     let [left, right] = &link.between[..] else {
         let count = link.between.len();
-        return Err((format!("links[{at}]"), format!("a link must connect exactly two nodes, not {count}")));
+        return Err(KeyError::new(
+            format!("links[{at}]"),
+            format!("a link must connect exactly two nodes, not {count}"),
+        ));
     };
     let names = spec.node_names();
     if let Some(unknown) = link.between.iter().find(|end| !names.contains(end)) {
-        return Err((format!("links[{at}]"), format!("{unknown} is not a node of this cluster")));
+        return Err(KeyError::new(
+            format!("links[{at}]"),
+            format!("{unknown} is not a node of this cluster"),
+        ));
     }
     if left == right {
-        return Err((format!("links[{at}]"), format!("{left} cannot be linked to itself")));
+        return Err(KeyError::new(format!("links[{at}]"), format!("{left} cannot be linked to itself")));
     }
     let name = link.name.unwrap_or_else(|| {
         let name = format!("{left}-{right}");
         if name.len() > MAX_NETWORK_NAME { format!("link{}", at + 1) } else { name }
     });
     if spec.networks.iter().any(|network| network.name == name) {
-        return Err((
+        return Err(KeyError::new(
             format!("links[{at}]"),
             format!("a link or network named {name} already exists; set a different `name`"),
         ));
@@ -333,7 +327,7 @@ fn link_network(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Netw
     if link.ipv4.is_none() && link.ipv6.is_none() && spec.addresses.is_empty() {
         let reason = "has no addresses; set `ipv4` or `ipv6` on the link, or add a template such as `addresses: \
          [10.1.{net}.{index}/24]`";
-        return Err((format!("links[{at}]"), format!("{name} {reason}")));
+        return Err(KeyError::new(format!("links[{at}]"), format!("{name} {reason}")));
     }
     Ok(Network {
         ipv4: link.ipv4,
@@ -350,7 +344,8 @@ fn link_network(spec: &ClusterSpec, at: usize, link: LinkOptions) -> Result<Netw
 fn prefixes(rules: &[String], net: usize) -> Result<(Option<Ipv4Net>, Option<Ipv6Net>), KeyError> {
     let (mut ipv4, mut ipv6) = (None, None);
     for (at, rule) in rules.iter().enumerate() {
-        let fail = |reason: &str| Err((format!("addresses[{at}]"), format!("{rule:?} {reason}")));
+        let fail =
+            |reason: &str| Err(KeyError::new(format!("addresses[{at}]"), format!("{rule:?} {reason}")));
         let Some((pattern, length)) = rule.split_once('/') else {
             return fail("has no prefix length; expected a template such as 192.168.{net}.{index}/24");
         };

@@ -2,8 +2,11 @@
 //!
 //! They are checked first, to bound the time and memory that later checks use.
 
-use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule, check::KeyError};
-use crate::text::{MAX_ENTRIES, check_count};
+use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule};
+use crate::{
+    KeyError,
+    text::{MAX_ENTRIES, check_count},
+};
 use serde::Serialize;
 
 /// Maximum number of entries in `publish` and in `faults`.
@@ -28,8 +31,8 @@ pub(super) fn check_lists(spec: &ClusterSpec) -> Result<(), KeyError> {
         Nodes::Count(_) => {}
         Nodes::Roles(counts) => check_count("nodes", "roles", counts.0.len(), MAX_ENTRIES)?,
         Nodes::List(nodes) if nodes.len() > MAX_NODES as usize => {
-            return Err((
-                "nodes".into(),
+            return Err(KeyError::new(
+                "nodes",
                 format!("the list has {} nodes, but must have between 1 and {MAX_NODES}", nodes.len()),
             ));
         }

@@ -7,8 +7,10 @@ mod limits;
 mod resolve;
 pub mod topology;
 
+use crate::{KeyError, ParseError};
+pub use crate::{engine::EngineKind, node::BondMode};
 pub use kubernetes::{Cni, CniManifests, IpFamily, Kubernetes, NodeOptions};
-pub use lab::{BondMode, FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
+pub use lab::{FaultRule, LinkRule, Naming, Role, RoleCounts, RouteRule};
 pub use resolve::{NicKind, ResolvedNic, ResolvedNode};
 
 use crate::{
@@ -35,39 +37,6 @@ use std::{
 
 /// Maximum number of nodes in a cluster. A Linux bridge has at most 1023 ports (`BR_MAX_PORTS`).
 pub const MAX_NODES: u32 = 1000;
-
-/// The software that manages workloads on the nodes.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema, Default,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum EngineKind {
-    /// Run no engine.
-    #[default]
-    None,
-    /// Run an Incus cluster.
-    Incus,
-    /// Run an LXD cluster.
-    Lxd,
-    /// Run a Kubernetes cluster.
-    Kubernetes,
-}
-
-impl EngineKind {
-    pub fn is_none(&self) -> bool {
-        *self == Self::None
-    }
-}
-impl fmt::Display for EngineKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::None => "none",
-            Self::Incus => "incus",
-            Self::Lxd => "lxd",
-            Self::Kubernetes => "kubernetes",
-        })
-    }
-}
 
 /// The technology that runs a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Hash)]
@@ -482,13 +451,13 @@ impl Publish {
 }
 
 impl std::str::FromStr for Publish {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = ParseError;
+    fn from_str(s: &str) -> Result<Self, ParseError> {
         let bad = |reason: &str| {
-            format!(
+            ParseError(format!(
                 "invalid port forward {:?}: {reason}; expected HOST_ADDRESS:HOST_PORT:NODE:NODE_PORT",
                 s.chars().take(120).collect::<String>()
-            )
+            ))
         };
         let mut parts = s.rsplitn(3, ':');
         let (port, node, listen) = match (parts.next(), parts.next(), parts.next()) {
@@ -528,6 +497,11 @@ impl JsonSchema for Publish {
     }
 }
 
+/// IPv6 cannot be removed from a cluster, because the named network has no IPv4 prefix.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("network {0} is IPv6-only")]
+pub struct Ipv6OnlyNetwork(pub String);
+
 impl ClusterSpec {
     /// Parses and validates a cluster file. Errors include the file name, line and key.
     pub fn from_yaml(file: &str, yaml: &str) -> Result<Self, SpecError> {
@@ -537,9 +511,10 @@ impl ClusterSpec {
         {
             options.preseed = preseed::parse_raw(file, yaml)?;
         }
-        limits::check_lists(&spec).map_err(|(key, reason)| SpecError::for_key(file, yaml, &key, reason))?;
+        limits::check_lists(&spec)
+            .map_err(|KeyError { key, reason }| SpecError::for_key(file, yaml, &key, reason))?;
         let links = spec.links.len();
-        lab::normalize(&mut spec).and_then(|()| spec.check()).map_err(|(key, reason)| {
+        lab::normalize(&mut spec).and_then(|()| spec.check()).map_err(|KeyError { key, reason }| {
             // Links were appended to `networks`, so map errors in those networks back to `links`.
             let first = spec.networks.len().saturating_sub(links);
             let of_link = (0..links).find_map(|at| {
@@ -550,9 +525,9 @@ impl ClusterSpec {
         Ok(spec)
     }
 
-    /// Validates the rules that the types cannot express. The error is a key path and a message.
-    pub fn check(&self) -> Result<(), (String, String)> {
-        let fail = |key: &str, reason: String| Err((key.to_owned(), reason));
+    /// Validates the rules that the types cannot express.
+    pub fn check(&self) -> Result<(), KeyError> {
+        let fail = |key: &str, reason: String| Err(KeyError::new(key, reason));
         match &self.nodes {
             Nodes::Count(n) if *n == 0 || *n > MAX_NODES => {
                 return fail("nodes", format!("{n} is not between 1 and {MAX_NODES}"));
@@ -724,14 +699,11 @@ impl ClusterSpec {
     }
 
     /// Removes all IPv6 prefixes and addresses, for a host without IPv6. Returns whether there were any.
-    ///
-    /// # Errors
-    /// Returns the name of a network that has only IPv6.
-    pub fn remove_ipv6(&mut self) -> Result<bool, String> {
+    pub fn remove_ipv6(&mut self) -> Result<bool, Ipv6OnlyNetwork> {
         let mut had = false;
         for network in self.networks.iter_mut().filter(|n| n.ipv6.is_some()) {
             if network.ipv4.is_none() {
-                return Err(network.name.clone());
+                return Err(Ipv6OnlyNetwork(network.name.clone()));
             }
             network.ipv6 = None;
             had = true;
@@ -791,7 +763,7 @@ mod tests {
             "name: demo\nimage: x\nnodes: 1\nnetworks: [{name: six, ipv6: 'fd88::/64'}]\n",
         )
         .unwrap();
-        assert_eq!(only.remove_ipv6(), Err("six".to_owned()));
+        assert_eq!(only.remove_ipv6(), Err(Ipv6OnlyNetwork("six".to_owned())));
     }
 
     #[test]

@@ -6,9 +6,10 @@ pub mod check;
 pub mod cmdline;
 
 use crate::{
+    ParseError,
+    digest::Digest,
     format,
     format::{Format, FormatError, Stored},
-    manifest::Digest,
     names::{ImageName, MacAddress},
 };
 use ipnet::{IpNet, Ipv4Net};
@@ -130,12 +131,13 @@ impl ImageLocation {
 
     /// Reads the location from a kernel command line. Returns `None` on virtual machines, which have no such argument,
     /// and an error message if the argument is malformed.
-    pub fn from_cmdline(command_line: &str) -> Option<Result<Self, String>> {
+    pub fn from_cmdline(command_line: &str) -> Option<Result<Self, ParseError>> {
         let mut arguments = command_line.split_ascii_whitespace();
         let value = arguments.find_map(|value| value.strip_prefix(Self::ARGUMENT))?;
         Some(
-            Self::parse(value)
-                .ok_or_else(|| format!("{}{value:?} is not a valid image location", Self::ARGUMENT)),
+            Self::parse(value).ok_or_else(|| {
+                ParseError(format!("{}{value:?} is not a valid image location", Self::ARGUMENT))
+            }),
         )
     }
 
@@ -251,15 +253,10 @@ impl BootChoice {
     }
 
     /// Schedules one trial boot of the inactive slot, after a new image has been written to it.
-    ///
-    /// # Errors
-    /// Fails if the running slot is itself on trial.
-    pub fn try_other(self, running: Slot) -> Result<Self, &'static str> {
+    pub fn try_other(self, running: Slot) -> Result<Self, SlotOnTrial> {
         match self.good == running {
             true => Ok(Self { good: running, once: Some(running.other()) }),
-            false => Err(
-                "the running image is still being tried and is not marked good yet; wait until the node is healthy",
-            ),
+            false => Err(SlotOnTrial),
         }
     }
 
@@ -269,6 +266,11 @@ impl BootChoice {
         Self { good: running, once: None }
     }
 }
+
+/// A new image cannot be installed, because the running slot is itself on trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the running image is still being tried and is not marked good yet; wait until the node is healthy")]
+pub struct SlotOnTrial;
 
 /// The A/B slot status that an installed node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -410,7 +412,7 @@ mod tests {
         assert_eq!(trial, BootChoice { good: Slot::A, once: Some(Slot::B) });
         // GRUB has cleared `once`, and slot b is running.
         let running = BootChoice { once: None, ..trial };
-        assert!(running.try_other(Slot::B).unwrap_err().contains("being tried"));
+        assert_eq!(running.try_other(Slot::B), Err(SlotOnTrial));
         assert_eq!(BootChoice::mark_good(Slot::B), BootChoice { good: Slot::B, once: None });
     }
 

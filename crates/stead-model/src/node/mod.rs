@@ -6,10 +6,12 @@
 
 mod revision;
 
+use crate::KeyError;
+pub use crate::engine::ENGINE_PORT;
 pub use revision::NodeRevision;
 
 use crate::{
-    cluster::{BondMode, EngineKind},
+    engine::EngineKind,
     format::{Format, Stored},
     kubernetes::KubernetesSpec,
     names::{ClusterName, MacAddress, NodeName},
@@ -30,8 +32,6 @@ use std::{
 
 /// The agent API port on every node.
 pub const AGENT_PORT: u16 = 8484;
-/// The Incus or LXD API port on every node.
-pub const ENGINE_PORT: u16 = 8443;
 /// The path of the [`SystemSpec`] inside an image.
 pub const SYSTEM_SPEC_PATH: &str = "/usr/lib/stead/system.json";
 /// The filesystem label of a disk with role `data`.
@@ -188,6 +188,19 @@ pub struct Bond {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "asks")]
     pub arp_targets: Vec<Ipv4Addr>,
+}
+
+/// How a bond distributes traffic across its links.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema, Default)]
+#[serde(rename_all = "kebab-case")]
+pub enum BondMode {
+    /// Use one link, and fail over to another when it goes down.
+    #[default]
+    ActiveBackup,
+    /// Send packets over the links in round-robin order.
+    BalanceRr,
+    /// Assign each connection to one link by hashing.
+    BalanceXor,
 }
 
 /// A route with one or more next hops. Connections are balanced across them (ECMP).
@@ -414,7 +427,7 @@ impl NodeSpec {
         }
         spec.system
             .check_partial()
-            .map_err(|(key, reason)| SpecError::for_json_key(file, json, &key, reason))?;
+            .map_err(|KeyError { key, reason }| SpecError::for_json_key(file, json, &key, reason))?;
         Ok(spec)
     }
 }

@@ -3,13 +3,12 @@
 mod any_case;
 mod display;
 mod parser_errors;
-mod paths;
-mod unused;
 
+use crate::KeyError;
 pub(crate) use any_case::variant;
 pub use display::{excerpt, one_line, printable};
-pub use paths::Home;
-pub use unused::UnusedKey;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use crate::{Failure, FailureKind, format::Format};
 use any_case::AnyCase;
@@ -31,11 +30,25 @@ const MAX_MESSAGE_BYTES: usize = 1000;
 /// The maximum length of a word for which a correction is suggested, because edit distance takes quadratic time.
 const MAX_SUGGESTION_BYTES: usize = 64;
 
-/// Checks a count against its limit. The error is the key and a message.
-pub(crate) fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<(), (String, String)> {
+/// Checks a count against its limit.
+pub(crate) fn check_count(key: &str, what: &str, count: usize, limit: usize) -> Result<(), KeyError> {
     match count > limit {
-        true => Err((key.to_owned(), format!("{count} {what} exceed the limit of {limit}"))),
+        true => Err(KeyError::new(key, format!("{count} {what} exceed the limit of {limit}"))),
         false => Ok(()),
+    }
+}
+
+/// A scalar value, such as a sysctl's, preserved exactly as written.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Scalar(pub String);
+
+impl JsonSchema for Scalar {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Scalar".into()
+    }
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({ "type": ["string", "integer"] })
     }
 }
 

@@ -4,6 +4,7 @@
 //! generate node specs, and used to look up links for faults and packet captures.
 
 use crate::{
+    KeyError, ParseError,
     cluster::{ClusterSpec, Network, NicKind, ResolvedNic, ResolvedNode},
     names::NodeName,
     node::SharedRoute,
@@ -58,7 +59,7 @@ impl Topology {
     ///
     /// # Errors
     /// Returns a key path and a message if a route has an unknown destination or an unreachable next hop.
-    pub fn from_spec(spec: &ClusterSpec) -> Result<Self, (String, String)> {
+    pub fn from_spec(spec: &ClusterSpec) -> Result<Self, KeyError> {
         let resolved = spec.resolve();
         let mut topology = Self {
             networks: spec.networks.iter().map(Segment::new).collect(),
@@ -100,29 +101,32 @@ impl Topology {
     ///
     /// # Errors
     /// Returns a message if the name is unknown or ambiguous.
-    pub fn wire(&self, name: &str) -> Result<Wire<'_>, String> {
+    pub fn wire(&self, name: &str) -> Result<Wire<'_>, ParseError> {
         let Some((node, nic)) = name.split_once(':') else { return self.link(name) };
-        let topo_node = self.node(node).ok_or_else(|| format!("node {node} not found"))?;
+        let topo_node = self.node(node).ok_or_else(|| ParseError(format!("node {node} not found")))?;
         let found = topo_node.nics.iter().find(|found| found.name == nic || found.network == nic);
         let Some(found) = found else {
             let have: Vec<String> =
                 topo_node.nics.iter().map(|nic| format!("{} ({})", nic.name, nic.network)).collect();
-            return Err(format!("{node} has no interface {nic}; its interfaces are {}", have.join(", ")));
+            return Err(ParseError(format!(
+                "{node} has no interface {nic}; its interfaces are {}",
+                have.join(", ")
+            )));
         };
         match &found.carrier {
             NicKind::Wire => Ok(topo_node.wire(found)),
             NicKind::Vlan { link, .. } => {
-                Err(format!("{name} is a VLAN on {link}; use {node}:{link} instead"))
+                Err(ParseError(format!("{name} is a VLAN on {link}; use {node}:{link} instead")))
             }
-            NicKind::Bond { links, .. } => Err(format!(
+            NicKind::Bond { links, .. } => Err(ParseError(format!(
                 "{name} is a bond of {}; use one of its links, such as {node}:{}",
                 links.join(" and "),
                 links[0]
-            )),
+            ))),
         }
     }
 
-    fn link(&self, name: &str) -> Result<Wire<'_>, String> {
+    fn link(&self, name: &str) -> Result<Wire<'_>, ParseError> {
         let on_it = |topo_node: &&TopologyNode| {
             topo_node.nics.iter().any(|nic| nic.network == name && nic.is_physical())
         };
@@ -130,14 +134,14 @@ impl Topology {
         let nic = ends.first().and_then(|topo_node| topo_node.nics.iter().find(|nic| nic.network == name));
         match (&ends[..], nic) {
             ([topo_node, _], Some(nic)) => Ok(topo_node.wire(nic)),
-            ([topo_node, ..], _) => Err(format!(
+            ([topo_node, ..], _) => Err(ParseError(format!(
                 "network {name} has {} nodes; specify one node's link, such as {}:{name}",
                 ends.len(),
                 topo_node.name
-            )),
-            ([], _) => Err(format!(
+            ))),
+            ([], _) => Err(ParseError(format!(
                 "link {name} not found; use a link name, or a node and interface such as node1:eth1"
-            )),
+            ))),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Topology, TopologyNode};
 use crate::{
+    KeyError, ParseError,
     cluster::{
         RouteRule,
         lab::{NODE, ROUTER, TESTER},
@@ -10,9 +11,6 @@ use crate::{
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::VecDeque, mem, net::IpAddr};
-
-/// A key path and a message that describes the problem.
-type KeyError = (String, String);
 
 /// The index of the management network. Forwarding over it would bypass the topology.
 const MANAGEMENT: usize = 0;
@@ -77,11 +75,14 @@ impl Topology {
         rule: &RouteRule,
     ) -> Result<Vec<SharedRoute>, KeyError> {
         let to = self.destinations(&rule.to).ok_or_else(|| {
-            (format!("{key}.to"), format!("{:?} is not a network, a prefix or `default`", rule.to))
+            KeyError::new(
+                format!("{key}.to"),
+                format!("{:?} is not a network, a prefix or `default`", rule.to),
+            )
         })?;
         let mut hops = Vec::new();
         for text in &rule.via {
-            hops.extend(self.hops(node, text).map_err(|reason| (format!("{key}.via"), reason))?);
+            hops.extend(self.hops(node, text).map_err(|reason| KeyError::new(format!("{key}.via"), reason))?);
         }
         let routes: Vec<SharedRoute> = to
             .iter()
@@ -91,7 +92,7 @@ impl Topology {
             .collect();
         if routes.is_empty() && !hops.is_empty() {
             let reason = format!("no next hop has an address in the same family as {}", rule.to);
-            return Err((format!("{key}.via"), reason));
+            return Err(KeyError::new(format!("{key}.via"), reason));
         }
         Ok(routes)
     }
@@ -108,15 +109,16 @@ impl Topology {
     }
 
     /// Resolves a next hop to IP addresses.
-    fn hops(&self, node: usize, text: &str) -> Result<Vec<IpAddr>, String> {
+    fn hops(&self, node: usize, text: &str) -> Result<Vec<IpAddr>, ParseError> {
         let own = &self.nodes[node];
         if let Ok(address) = text.parse::<IpAddr>() {
             let mut prefixes = own.nics.iter().flat_map(|nic| &nic.addresses);
             return match prefixes.any(|prefix| prefix.contains(&address)) {
                 true => Ok(vec![address]),
-                false => {
-                    Err(format!("{} cannot reach {address}, which is not on any of its networks", own.name))
-                }
+                false => Err(ParseError(format!(
+                    "{} cannot reach {address}, which is not on any of its networks",
+                    own.name
+                ))),
             };
         }
         let (name, network) = text.split_once(':').map_or((text, None), |(name, net)| (name, Some(net)));
@@ -128,7 +130,7 @@ impl Topology {
             // A valid role may currently have no nodes.
             return match [NODE, ROUTER, TESTER].contains(&name) || own.role.as_str() == name {
                 true => Ok(Vec::new()),
-                false => Err(format!("{name} is neither a node nor a role")),
+                false => Err(ParseError(format!("{name} is neither a node nor a role"))),
             };
         }
         let hops: Vec<IpAddr> =
@@ -136,7 +138,7 @@ impl Topology {
         if hops.is_empty() {
             let on = network
                 .map_or("not on a common network".to_owned(), |net| format!("not both on network {net}"));
-            return Err(format!("{} cannot reach {name}, because they are {on}", own.name));
+            return Err(ParseError(format!("{} cannot reach {name}, because they are {on}", own.name)));
         }
         Ok(hops)
     }

@@ -157,7 +157,7 @@ fn wires_are_found_by_interface_network_or_link() {
     assert_eq!(lab.wire("router1:eth3"), Ok(wire.clone()));
     // A link name refers to the end on whichever of its nodes comes first in the file.
     assert_eq!(lab.wire("odd"), Ok(wire));
-    assert!(lab.wire("lan").unwrap_err().contains("specify one node's link"));
+    assert!(lab.wire("lan").unwrap_err().to_string().contains("specify one node's link"));
     assert!(lab.wire("nowhere").is_err() && lab.wire("node9:eth0").is_err());
 }
 
@@ -183,8 +183,8 @@ networks:
     let want = want.map(|(name, addresses)| (name.to_owned(), addresses));
     assert_eq!(nics("node1"), want[..5]);
     assert_eq!(nics("node2"), want);
-    assert!(lab.wire("node1:blue").unwrap_err().contains("use node1:bond0"));
-    assert!(lab.wire("node1:both").unwrap_err().contains("is a bond of eth1 and eth2"));
+    assert!(lab.wire("node1:blue").unwrap_err().to_string().contains("use node1:bond0"));
+    assert!(lab.wire("node1:both").unwrap_err().to_string().contains("is a bond of eth1 and eth2"));
     assert_eq!(lab.wire("node2:right").unwrap().index, 2);
 }
 

@@ -5,7 +5,7 @@
 use crate::{
     ClusterSpec, MachineFile, Recipe,
     cluster::{BackendChoice, Nodes},
-    machine::RngWord,
+    machine::RngArg,
     recipe::RecipeKind,
 };
 use std::fmt;
@@ -99,7 +99,7 @@ impl MachineFile {
         );
         let is_unused = self.metadata.is_none() && nics.iter().any(|nic| nic.has_metadata);
         found.when(is_unused, "nics", "/allow-mmds requires `metadata`");
-        let has_burst = matches!(self.rng, Some(RngWord::Limited(rate)) if rate.burst > 0);
+        let has_burst = matches!(self.rng, Some(RngArg::Limited(rate)) if rate.burst > 0);
         let bursts = matches!(self.backend, BackendChoice::Fixed(backend) if backend.supports_bursts());
         found.when(has_burst && !bursts, "rng", "only Firecracker supports a burst after `+`");
         found.0
