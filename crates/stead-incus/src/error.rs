@@ -267,7 +267,7 @@ impl Error {
     ///
     /// The engines return 400 for some invalid options and 500 for others. Every error response therefore counts as
     /// permanent unless it is known to be transient.
-    pub fn is_refusal(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         self.code().is_some() && !self.is_transient()
     }
     /// Returns whether the error is transient: the engine is starting, stopping or busy, or its database is busy. Both
@@ -283,7 +283,7 @@ impl Error {
     }
     /// Returns whether the engine is starting or its cluster has lost quorum. Neither engine has an error code for
     /// this.
-    pub fn is_unready(&self) -> bool {
+    pub fn is_not_ready(&self) -> bool {
         match self {
             Self::Api { code, message, .. } => {
                 *code == 503 || NOT_READY_MESSAGES.iter().any(|text| message.contains(text))
@@ -293,12 +293,12 @@ impl Error {
         }
     }
     /// Returns whether an evacuation or restore failed because the member is already in that state.
-    pub fn is_done_already(&self) -> bool {
+    pub fn is_already_in_state(&self) -> bool {
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. }
             if ["is already evacuated", "is already restored"].iter().any(|text| message.ends_with(text)))
     }
     /// Returns whether the server was unreachable: the connection failed, was lost or timed out.
-    pub fn is_silence(&self) -> bool {
+    pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Http { .. } | Self::Timeout { .. })
     }
 }
@@ -311,12 +311,13 @@ mod tests {
     fn detects_errors_caused_by_lost_quorum() {
         let refused =
             |code, message: &str| Error::Api { request: "GET".into(), code, message: message.into() };
-        assert!(refused(500, "Server isn't ready yet").is_unready());
+        assert!(refused(500, "Server isn't ready yet").is_not_ready());
         assert!(
-            refused(500, "Failed to begin transaction: no available cowsql leader server found").is_unready()
+            refused(500, "Failed to begin transaction: no available cowsql leader server found")
+                .is_not_ready()
         );
-        assert!(Error::Timeout { request: "GET".into(), after: Duration::from_secs(1) }.is_unready());
-        assert!(!refused(404, "Instance not found").is_unready());
+        assert!(Error::Timeout { request: "GET".into(), after: Duration::from_secs(1) }.is_not_ready());
+        assert!(!refused(404, "Instance not found").is_not_ready());
     }
 
     #[test]
@@ -334,7 +335,7 @@ mod tests {
             api(500, "Failed to create storage pool: Unknown driver"),
             failed("Invalid value for network \"br0\" option \"ipv4.address\""),
         ] {
-            assert!(permanent.is_refusal(), "{permanent}");
+            assert!(permanent.is_permanent(), "{permanent}");
         }
         for transient in [
             api(503, "Server isn't ready yet"),
@@ -343,7 +344,7 @@ mod tests {
             failed("Instance is busy running a \"stop\" operation"),
             Error::Timeout { request: "GET /1.0".into(), after: Duration::from_secs(1) },
         ] {
-            assert!(!transient.is_refusal(), "{transient}");
+            assert!(!transient.is_permanent(), "{transient}");
         }
     }
 }

@@ -25,7 +25,8 @@ use crate::{
 };
 use futures_util::StreamExt;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use stead_os::poll::Poller;
+use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::Message;
 
 /// Servers send a ping every ten seconds. After three missed pings, the connection is considered dead.
@@ -125,14 +126,14 @@ impl Events {
     }
 
     async fn reconnect(&mut self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.reconnect_timeout;
+        let poller = Poller::new(self.reconnect_timeout, RECONNECT_DELAY);
         loop {
             match self.client.websocket(&self.request, "events").await {
                 Ok(socket) => {
                     self.socket = Some(socket);
                     return Ok(());
                 }
-                Err(e) if Instant::now() < deadline && is_retryable(&e) => sleep(RECONNECT_DELAY).await,
+                Err(e) if is_retryable(&e) && poller.wait().await => {}
                 Err(e) => return Err(e),
             }
         }
@@ -141,7 +142,7 @@ impl Events {
 
 /// Returns whether the error may be caused by a server that is stopping or starting.
 fn is_retryable(error: &Error) -> bool {
-    error.is_silence()
+    error.is_unreachable()
         || matches!(error, Error::WebSocket { .. })
         || error.code().is_some_and(|code| code >= 500)
 }

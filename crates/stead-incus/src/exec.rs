@@ -80,7 +80,7 @@ pub struct ExecExit {
 
 /// A chunk of a command's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Printed {
+pub enum ExecChunk {
     /// Data from standard output or from the terminal.
     Stdout(Bytes),
     /// Data from standard error.
@@ -89,7 +89,7 @@ pub enum Printed {
 
 /// The exit code and output of a finished command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExecDone {
+pub struct ExecResult {
     /// The exit code. As in a shell, values above 128 indicate a signal.
     pub code: i32,
     /// Standard output.
@@ -152,7 +152,7 @@ impl Client {
         input: &[u8],
         limit_bytes: usize,
         timeout: Duration,
-    ) -> Result<ExecDone, Error> {
+    ) -> Result<ExecResult, Error> {
         let Exec { mut stdin, mut stdout, stderr, control, exit } =
             self.exec(project, instance, command).await?;
         let write = async {
@@ -178,7 +178,7 @@ impl Client {
         let done = tokio::time::timeout(timeout, work).await;
         drop(control);
         let (code, stdout, stderr, ()) = done.map_err(|_| Error::Timeout { request, after: timeout })??;
-        Ok(ExecDone { code, stdout, stderr })
+        Ok(ExecResult { code, stdout, stderr })
     }
 }
 
@@ -192,7 +192,7 @@ impl Exec {
     pub async fn run(
         self,
         mut input: impl AsyncRead + Unpin,
-        mut print: impl FnMut(Printed),
+        mut print: impl FnMut(ExecChunk),
     ) -> Result<i32, Error> {
         let Self { mut stdin, mut stdout, mut stderr, mut control, exit } = self;
         let request = exit.operation.request.clone();
@@ -212,11 +212,11 @@ impl Exec {
             while stdout_open || stderr_open {
                 tokio::select! {
                     chunk = stdout.next(), if stdout_open => match chunk? {
-                        Some(bytes) => print(Printed::Stdout(bytes)),
+                        Some(bytes) => print(ExecChunk::Stdout(bytes)),
                         None => stdout_open = false,
                     },
                     chunk = next(&mut stderr), if stderr_open => match chunk? {
-                        Some(bytes) => print(Printed::Stderr(bytes)),
+                        Some(bytes) => print(ExecChunk::Stderr(bytes)),
                         None => stderr_open = false,
                     },
                 }
@@ -341,6 +341,11 @@ fn exit_code(status: &OperationStatus) -> Option<i32> {
     status.metadata.get("return")?.as_i64().and_then(|code| i32::try_from(code).ok())
 }
 
+#[deprecated = "renamed to `ExecChunk`"]
+pub type Printed = ExecChunk;
+#[deprecated = "renamed to `ExecResult`"]
+pub type ExecDone = ExecResult;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -353,7 +358,7 @@ mod tests {
             Client::new(crate::Dialect::Incus, crate::Endpoint::Unix("/nowhere/unix.socket".into())).unwrap();
         let command = Command::new(["true"]);
         assert_send(&client.exec_to_end("p", "c", &command, b"", 1, Duration::from_secs(1)));
-        assert_send(&client.wait(&Operation::known("r", "p"), Duration::from_secs(1)));
+        assert_send(&client.wait(&Operation::new("r", "p"), Duration::from_secs(1)));
         assert_send(&client.events(crate::EventFilter::lifecycle()));
         assert_send(&client.members());
     }

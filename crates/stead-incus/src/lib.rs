@@ -14,7 +14,7 @@
 //! };
 //! # async fn example() -> Result<(), stead_incus::Error> {
 //! let client = Client::discover(Endpoint::Unix("/var/lib/incus/unix.socket".into())).await?;
-//! client.create_instance("default", Some("node1"), &NewInstance::of_image("web", "debian-12")).await?;
+//! client.create_instance("default", Some("node1"), &NewInstance::from_image("web", "debian-12")).await?;
 //! client.move_instance("default", "web", &Move::to("node2")).await?;
 //! client.set_instance_state("default", "web", StateAction::Start, Duration::from_secs(30)).await?;
 //! # Ok(())
@@ -32,7 +32,9 @@
 
 pub mod blocking;
 pub mod client;
+#[deprecated = "renamed to `migration_dirs`"]
 pub mod copies;
+mod deprecated;
 pub mod dialect;
 pub mod envelope;
 pub mod error;
@@ -40,6 +42,7 @@ pub mod events;
 pub mod exec;
 pub mod feature;
 pub mod metrics;
+pub mod migration_dirs;
 pub mod mobility;
 pub mod quorum;
 pub mod request;
@@ -49,16 +52,20 @@ pub mod token;
 pub mod transport;
 pub mod types;
 
-pub use client::{Client, Greeting, Operation};
+pub use client::{Client, Operation, PingResponse};
 pub use dialect::Dialect;
 pub use envelope::Envelope;
 pub use error::Error;
-#[allow(deprecated)]
-pub use events::Told;
 pub use events::{Delivery, EventFilter, Events};
-pub use exec::{Exec, ExecDone, Printed};
+pub use exec::{Exec, ExecChunk, ExecResult};
 pub use feature::Feature;
 pub use request::{Body, ETag, Part, Request, Source, Tagged};
 pub use requests::Scope;
 pub use token::{JoinToken, TrustToken};
 pub use transport::{Endpoint, Identity};
+#[allow(deprecated)]
+pub use {
+    client::Greeting,
+    events::Told,
+    exec::{ExecDone, Printed},
+};

@@ -10,6 +10,8 @@
 //! - `cluster.evacuate=migrate` overrides only network blockers. Disks and hardware must be listed in
 //!   [`PORTABLE_DEVICES`], because a volume or path with the same name on another member contains different data.
 
+mod instance;
+
 use crate::{
     Client, Dialect, Error, Request,
     request::encode,
@@ -28,7 +30,7 @@ const GENERATED_DISKS: [&str; 4] = ["agent:config", "cloud-init:config", "tmpfs:
 /// A reason why an instance cannot be moved off its member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Tie {
+pub enum MoveBlocker {
     /// A device passes through host hardware.
     Hardware {
         /// The device name.
@@ -90,7 +92,7 @@ pub enum Tie {
     DeleteProtected,
 }
 
-impl fmt::Display for Tie {
+impl fmt::Display for MoveBlocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Hardware { device, kind } => {
@@ -178,7 +180,7 @@ pub struct MoveRules {
 
 impl MoveRules {
     /// Fetches the server's storage drivers and the forwards of its bridge networks.
-    pub async fn gather(client: &Client, pools: &[StoragePool], networks: &[Network]) -> Result<Self, Error> {
+    pub async fn fetch(client: &Client, pools: &[StoragePool], networks: &[Network]) -> Result<Self, Error> {
         let server = client.server_info().await?;
         let bridges: BTreeSet<&str> =
             networks.iter().filter(|n| n.managed && n.kind == "bridge").map(|n| n.name.as_str()).collect();
@@ -211,11 +213,11 @@ impl MoveRules {
     ///
     /// Backups and leased addresses are checked only if the instance was fetched with its state. Settings that
     /// deliberately pin an instance are checked by [`Instance::unmovable`].
-    pub fn tie(&self, instance: &Instance) -> Option<Tie> {
+    pub fn blocker(&self, instance: &Instance) -> Option<MoveBlocker> {
         let forward = || {
             let forward =
                 self.forwards.iter().find(|f| !forces_migration(instance) && f.targets(instance))?;
-            Some(Tie::Forward {
+            Some(MoveBlocker::Forward {
                 network: forward.network.clone(),
                 listen_address: forward.listen_address.clone(),
             })
@@ -224,7 +226,7 @@ impl MoveRules {
     }
 
     /// Returns whether the engine's default evacuation is certain to leave the instance on its member.
-    pub fn engine_leaves(&self, instance: &Instance) -> bool {
+    pub fn engine_keeps_in_place(&self, instance: &Instance) -> bool {
         let unmanaged = |d: &Config| value(d, "type") == "nic" && self.network(network_of(d)).is_none();
         let is_host_disk = |d: &Config| value(d, "type") == "disk" && value(d, "pool").is_empty();
         match instance.setting(EVACUATE).unwrap_or("auto") {
@@ -233,12 +235,12 @@ impl MoveRules {
             "auto" => {
                 instance.expanded_devices.iter().any(|(name, device)| {
                     match self.device_blocker(name, device) {
-                        Some(Tie::UnknownDevice { .. }) => false,
+                        Some(MoveBlocker::UnknownDevice { .. }) => false,
                         // Newer Incus versions can move NICs on physical networks.
                         _ if value(device, "type") == "nic" => {
                             value(device, "network").is_empty() && unmanaged(device)
                         }
-                        tie => tie.is_some(),
+                        blocker => blocker.is_some(),
                     }
                 })
             }
@@ -246,10 +248,10 @@ impl MoveRules {
         }
     }
 
-    fn config_blocker(&self, instance: &Instance) -> Option<Tie> {
+    fn config_blocker(&self, instance: &Instance) -> Option<MoveBlocker> {
         let unknown = |key: &'static str, is_known: fn(&str) -> bool| {
             let value = instance.setting(key).filter(|value| !value.is_empty() && !is_known(value))?;
-            Some(Tie::UnknownValue { key, value: value.to_owned() })
+            Some(MoveBlocker::UnknownValue { key, value: value.to_owned() })
         };
         let is_bool = |value: &str| parse_bool(value).is_some();
         let unknown = unknown(EVACUATE, |value| Evacuation::parse(Some(value)).is_some())
@@ -261,68 +263,74 @@ impl MoveRules {
         if unknown.is_some() {
             unknown
         } else if !backups.is_empty() {
-            Some(Tie::Backups(backups))
+            Some(MoveBlocker::Backups(backups))
         } else if instance.status != "Stopped" && is_true(instance.setting("security.protection.start")) {
-            Some(Tie::StartProtected)
+            Some(MoveBlocker::StartProtected)
         } else if self.is_old_lxd && is_true(instance.setting("security.protection.delete")) {
-            Some(Tie::DeleteProtected)
+            Some(MoveBlocker::DeleteProtected)
         } else {
             None
         }
     }
 
     /// Returns the blockers from an instance's devices, except those that its configuration overrides.
-    pub(crate) fn device_blockers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = Tie> + 'a {
+    fn device_blockers<'a>(&'a self, instance: &'a Instance) -> impl Iterator<Item = MoveBlocker> + 'a {
         instance.expanded_devices.iter().filter_map(move |(name, device)| {
             let mut portable = instance.setting(PORTABLE_DEVICES).unwrap_or("").split(',');
             // A dependent volume moves together with its instance.
-            let follows = |tie: &Tie| matches!(tie, Tie::HostNetwork { .. }) || is_dependent(device);
-            let tie = self.device_blocker(name, device)?;
-            let overridden =
-                portable.any(|listed| listed.trim() == name) || forces_migration(instance) && follows(&tie);
-            (!overridden).then_some(tie)
+            let follows = |blocker: &MoveBlocker| {
+                matches!(blocker, MoveBlocker::HostNetwork { .. }) || is_dependent(device)
+            };
+            let blocker = self.device_blocker(name, device)?;
+            let overridden = portable.any(|listed| listed.trim() == name)
+                || forces_migration(instance) && follows(&blocker);
+            (!overridden).then_some(blocker)
         })
     }
 
-    fn device_blocker(&self, name: &str, config: &Config) -> Option<Tie> {
+    fn device_blocker(&self, name: &str, config: &Config) -> Option<MoveBlocker> {
         let device = name.to_owned();
         match value(config, "type") {
             "none" | "tpm" => None,
             "disk" => self.disk_blocker(device, config),
             "nic" => self.nic_blocker(device, config),
-            kind @ "proxy" => Some(Tie::HostNetwork { device, kind: kind.into() }),
-            kind if HOST_DEVICES.contains(&kind) => Some(Tie::Hardware { device, kind: kind.into() }),
-            kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+            kind @ "proxy" => Some(MoveBlocker::HostNetwork { device, kind: kind.into() }),
+            kind if HOST_DEVICES.contains(&kind) => Some(MoveBlocker::Hardware { device, kind: kind.into() }),
+            kind => Some(MoveBlocker::UnknownDevice { device, kind: kind.into() }),
         }
     }
 
-    fn disk_blocker(&self, device: String, config: &Config) -> Option<Tie> {
+    fn disk_blocker(&self, device: String, config: &Config) -> Option<MoveBlocker> {
         match (value(config, "pool"), value(config, "source")) {
             _ if value(config, "path") == "/" => None,
             ("", source) if GENERATED_DISKS.contains(&source) => None,
-            ("", source) => Some(Tie::HostPath { device, source: source.into() }),
+            ("", source) => Some(MoveBlocker::HostPath { device, source: source.into() }),
             (pool, _) if self.is_shared(pool) => None,
-            (pool, volume) => Some(Tie::LocalVolume { device, pool: pool.into(), volume: volume.into() }),
+            (pool, volume) => {
+                Some(MoveBlocker::LocalVolume { device, pool: pool.into(), volume: volume.into() })
+            }
         }
     }
 
-    fn nic_blocker(&self, device: String, config: &Config) -> Option<Tie> {
+    fn nic_blocker(&self, device: String, config: &Config) -> Option<MoveBlocker> {
         if let Some(network) = config.get("network").filter(|name| !name.is_empty()) {
             // Networks in different projects can share a name. A missing network is detected later, when the target is
             // checked.
             let mut kinds = self.networks.iter().filter(|n| n.name == *network).map(|n| n.kind.as_str());
             return match kinds.find(|kind| !["bridge", "macvlan", "ovn", "sriov"].contains(kind))? {
-                kind @ "physical" => Some(Tie::Hardware { device, kind: format!("{kind} NIC") }),
-                kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+                kind @ "physical" => Some(MoveBlocker::Hardware { device, kind: format!("{kind} NIC") }),
+                kind => Some(MoveBlocker::UnknownDevice { device, kind: kind.into() }),
             };
         }
         match value(config, "nictype") {
             "bridged" | "macvlan" => None,
-            kind @ ("physical" | "sriov") => Some(Tie::Hardware { device, kind: format!("{kind} NIC") }),
-            kind @ ("ipvlan" | "p2p" | "routed") => {
-                Some(Tie::HostNetwork { device, kind: format!("{kind} NIC") })
+            kind @ ("physical" | "sriov") => {
+                Some(MoveBlocker::Hardware { device, kind: format!("{kind} NIC") })
             }
-            kind => Some(Tie::UnknownDevice { device, kind: kind.into() }),
+            kind @ ("ipvlan" | "p2p" | "routed") => {
+                Some(MoveBlocker::HostNetwork { device, kind: format!("{kind} NIC") })
+            }
+            kind => Some(MoveBlocker::UnknownDevice { device, kind: kind.into() }),
         }
     }
 
@@ -358,6 +366,9 @@ fn network_of(nic: &Config) -> &str {
 fn value<'a>(config: &'a Config, key: &str) -> &'a str {
     config.get(key).map_or("", String::as_str)
 }
+
+#[deprecated = "renamed to `MoveBlocker`"]
+pub type Tie = MoveBlocker;
 
 #[cfg(test)]
 mod tests;

@@ -3,7 +3,7 @@
 //! A cluster without quorum cannot list its members, so this module caches the member list. It also aborts requests
 //! that hang because quorum is lost. Recovering the cluster is left to the caller.
 
-use crate::{Client, Dialect, Endpoint, Error, client::Greeting, types::Member};
+use crate::{Client, Dialect, Endpoint, Error, client::PingResponse, types::Member};
 use futures_util::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::{io, path::Path, time::Duration};
@@ -40,7 +40,7 @@ pub struct KnownMember {
 
 impl KnownMember {
     /// Converts an entry from the cluster's member list.
-    pub fn of(member: &Member) -> Self {
+    pub fn from_member(member: &Member) -> Self {
         let votes = |role: &String| role == "database" || role == "database-leader";
         // Old servers do not report roles.
         let votes = member.roles.iter().any(votes) || member.roles.is_empty() && member.database;
@@ -52,18 +52,18 @@ impl KnownMember {
 /// The cached member list of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Known {
+pub struct MemberList {
     /// The SHA-256 fingerprint of the cluster certificate.
     pub fingerprint: String,
     /// The members, as the cluster last listed them.
     pub members: Vec<KnownMember>,
 }
 
-impl Stored for Known {
+impl Stored for MemberList {
     const FORMAT: Format = Format::new("member list");
 }
 
-impl Known {
+impl MemberList {
     /// Reads the cached list. Returns an empty list if the file is missing or unreadable.
     pub fn read(path: &Path) -> Self {
         stead_files::read_json(path).ok().flatten().unwrap_or_default()
@@ -89,29 +89,29 @@ impl Known {
     }
 
     /// Checks which members are reachable, with a timeout of 2 s.
-    pub async fn probe(&self) -> Probed {
+    pub async fn probe(&self) -> ProbeResult {
         self.probe_with_timeout(PROBE_TIMEOUT).await
     }
 
     /// Like [`Self::probe`], but retries with a longer timeout if quorum appears to be lost. On an overloaded host, a
     /// healthy member can take many seconds to respond. A stopped daemon is still detected immediately.
-    pub async fn probe_patiently(&self) -> Probed {
+    pub async fn probe_with_retry(&self) -> ProbeResult {
         let found = self.probe().await;
         if found.is_lost() { self.probe_with_timeout(SLOW_PROBE_TIMEOUT).await } else { found }
     }
 
-    async fn probe_with_timeout(&self, timeout: Duration) -> Probed {
+    async fn probe_with_timeout(&self, timeout: Duration) -> ProbeResult {
         self.contact_all(timeout).await.as_slice().into()
     }
 
-    /// Probes every member like [`Self::probe_patiently`], and returns the detailed result for each.
-    pub async fn greet(&self) -> Vec<(KnownMember, Contact)> {
+    /// Probes every member like [`Self::probe_with_retry`], and returns the detailed result for each.
+    pub async fn ping_all(&self) -> Vec<(KnownMember, Reachability)> {
         let results = self.contact_all(PROBE_TIMEOUT).await;
-        let is_lost = Probed::from(results.as_slice()).is_lost();
+        let is_lost = ProbeResult::from(results.as_slice()).is_lost();
         if is_lost { self.contact_all(SLOW_PROBE_TIMEOUT).await } else { results }
     }
 
-    async fn contact_all(&self, timeout: Duration) -> Vec<(KnownMember, Contact)> {
+    async fn contact_all(&self, timeout: Duration) -> Vec<(KnownMember, Reachability)> {
         stream::iter(self.members.clone())
             .map(|member| async move {
                 let endpoint = Endpoint::Https {
@@ -120,9 +120,9 @@ impl Known {
                     identity: None,
                 };
                 // This request is the same for both engines, so the dialect does not matter.
-                let request = async { Client::new(Dialect::Incus, endpoint)?.greet(None).await };
+                let request = async { Client::new(Dialect::Incus, endpoint)?.ping(None).await };
                 let result = tokio::time::timeout(timeout, request).await;
-                (member, result.map_or(Contact::Silent, Contact::from))
+                (member, result.map_or(Reachability::Silent, Reachability::from))
             })
             .buffered(MAX_CONCURRENT_PROBES)
             .collect()
@@ -132,9 +132,9 @@ impl Known {
 
 /// The result of sending an unauthenticated `GET /1.0` to a member.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Contact {
+pub enum Reachability {
     /// The API responded.
-    Ready(Box<Greeting>),
+    Ready(Box<PingResponse>),
     /// The daemon is running but its API is not ready. It is starting, or is waiting for quorum or for other members to
     /// be upgraded.
     Starting,
@@ -144,10 +144,10 @@ pub enum Contact {
     Silent,
 }
 
-impl From<Result<Greeting, Error>> for Contact {
-    fn from(result: Result<Greeting, Error>) -> Self {
+impl From<Result<PingResponse, Error>> for Reachability {
+    fn from(result: Result<PingResponse, Error>) -> Self {
         match result {
-            Ok(greeting) => Self::Ready(Box::new(greeting)),
+            Ok(response) => Self::Ready(Box::new(response)),
             Err(Error::Api { code: 503, .. }) => Self::Starting,
             Err(Error::Connect { source, .. }) if source.kind() == io::ErrorKind::ConnectionRefused => {
                 Self::Refused
@@ -157,21 +157,21 @@ impl From<Result<Greeting, Error>> for Contact {
     }
 }
 
-impl From<&[(KnownMember, Contact)]> for Probed {
-    fn from(results: &[(KnownMember, Contact)]) -> Self {
-        let is_up = |contact: &Contact| matches!(contact, Contact::Ready(_));
-        Self { members: results.iter().map(|(member, contact)| (member.clone(), is_up(contact))).collect() }
+impl From<&[(KnownMember, Reachability)]> for ProbeResult {
+    fn from(results: &[(KnownMember, Reachability)]) -> Self {
+        let is_up = |result: &Reachability| matches!(result, Reachability::Ready(_));
+        Self { members: results.iter().map(|(member, result)| (member.clone(), is_up(result))).collect() }
     }
 }
 
 /// The reachability of each member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Probed {
+pub struct ProbeResult {
     /// Each member, and whether it is reachable.
     pub members: Vec<(KnownMember, bool)>,
 }
 
-impl Probed {
+impl ProbeResult {
     fn count(&self, predicate: impl Fn(&(KnownMember, bool)) -> bool) -> usize {
         self.members.iter().filter(|m| predicate(m)).count()
     }
@@ -195,8 +195,8 @@ impl Probed {
 ///
 /// # Errors
 /// The outer error is [`NoQuorum`]. The inner result is the request's own.
-pub async fn by_majority<T, E>(
-    probe: impl AsyncFn() -> Probed,
+pub async fn with_quorum_check<T, E>(
+    probe: impl AsyncFn() -> ProbeResult,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<Result<T, E>, NoQuorum> {
     let started = Instant::now();
@@ -250,8 +250,8 @@ impl NoQuorum {
     }
 }
 
-impl From<Probed> for NoQuorum {
-    fn from(probed: Probed) -> Self {
+impl From<ProbeResult> for NoQuorum {
+    fn from(probed: ProbeResult) -> Self {
         Self {
             voters: probed.count(|(m, _)| m.votes),
             answering: probed.count(|(m, up)| m.votes && *up),
@@ -275,13 +275,28 @@ impl Failure for NoQuorum {
     }
 }
 
+#[deprecated = "renamed to `MemberList`"]
+pub type Known = MemberList;
+#[deprecated = "renamed to `ProbeResult`"]
+pub type Probed = ProbeResult;
+#[deprecated = "renamed to `Reachability`"]
+pub type Contact = Reachability;
+
+#[deprecated = "renamed to `with_quorum_check`"]
+pub async fn by_majority<T, E>(
+    probe: impl AsyncFn() -> ProbeResult,
+    request: impl Future<Output = Result<T, E>>,
+) -> Result<Result<T, E>, NoQuorum> {
+    with_quorum_check(probe, request).await
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn probed(members: &[(&str, bool, bool)]) -> Probed {
+    fn probed(members: &[(&str, bool, bool)]) -> ProbeResult {
         let known = |name: &str, votes| KnownMember { name: name.into(), address: String::new(), votes };
-        Probed { members: members.iter().map(|(name, votes, up)| (known(name, *votes), *up)).collect() }
+        ProbeResult { members: members.iter().map(|(name, votes, up)| (known(name, *votes), *up)).collect() }
     }
 
     #[test]
@@ -327,15 +342,15 @@ mod tests {
             roles: vec!["database-leader".into(), "database".into()],
             ..Member::default()
         };
-        let members = vec![KnownMember::of(&member)];
+        let members = vec![KnownMember::from_member(&member)];
         assert_eq!(
             members[0],
             KnownMember { name: "a".into(), address: "10.0.0.1:8443".into(), votes: true }
         );
-        let known = Known { fingerprint: "f00".into(), members };
+        let known = MemberList { fingerprint: "f00".into(), members };
         known.write(&path).unwrap();
-        assert_eq!(Known::read(&path), known);
-        assert_eq!(Known::read(dir.path()), Known::default());
+        assert_eq!(MemberList::read(&path), known);
+        assert_eq!(MemberList::read(dir.path()), MemberList::default());
     }
 
     #[tokio::test]
@@ -346,7 +361,7 @@ mod tests {
                 sleep(FIRST_PROBE_DELAY * 3).await;
                 Ok::<_, ()>(7)
             };
-            by_majority(probe, late).await
+            with_quorum_check(probe, late).await
         };
         assert_eq!(answer(true).await, Ok(Ok(7)));
         assert_eq!(answer(false).await.unwrap_err().offline, ["b", "c"]);

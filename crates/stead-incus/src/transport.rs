@@ -10,11 +10,7 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::BoxBody};
-use hyper::{
-    body::Frame,
-    client::conn::http1::{SendRequest, handshake},
-};
-use hyper_util::rt::TokioIo;
+use hyper::body::Frame;
 use std::{
     fmt, io,
     path::{Path, PathBuf},
@@ -26,6 +22,7 @@ use std::{
     task::{self, Poll},
     time::Duration,
 };
+use stead_http::client::Connection;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
     net::{TcpStream, UnixStream},
@@ -181,7 +178,7 @@ impl fmt::Debug for Identity {
 
 /// A raw HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct Response {
     /// The HTTP status code.
     pub status: http::StatusCode,
     /// The response headers.
@@ -190,7 +187,7 @@ pub struct Answer {
     pub body: Bytes,
 }
 
-impl Answer {
+impl Response {
     /// Returns the value of a header, if it is present and valid text.
     pub fn header(&self, name: impl http::header::AsHeaderName) -> Option<&str> {
         self.headers.get(name).and_then(|v| v.to_str().ok())
@@ -202,7 +199,7 @@ pub struct Transport {
     endpoint: Endpoint,
     tls: Option<tokio_rustls::TlsConnector>,
     /// Idle connections, each with the time at which it became idle.
-    idle: Mutex<Vec<(Instant, SendRequest<OutBody>)>>,
+    idle: Mutex<Vec<(Instant, Connection<OutBody>)>>,
     losses: AtomicU64,
 }
 
@@ -241,7 +238,7 @@ impl Transport {
     ///
     /// # Errors
     /// Returns [`Error::Timeout`] or [`Error::TooLong`] if the request's limits are exceeded, or a connection error.
-    pub async fn send(&self, request: &Request) -> Result<Answer, Error> {
+    pub async fn send(&self, request: &Request) -> Result<Response, Error> {
         self.with_timeout(request, self.exchange(request, None)).await
     }
 
@@ -250,7 +247,7 @@ impl Transport {
     ///
     /// # Errors
     /// Returns the errors of [`Self::send`], and [`Error::Write`] if the file cannot be written.
-    pub async fn download(&self, request: &Request, to: &Path) -> Result<Answer, Error> {
+    pub async fn download(&self, request: &Request, to: &Path) -> Result<Response, Error> {
         let mut partial = to.as_os_str().to_owned();
         partial.push(".part");
         let partial = PathBuf::from(partial);
@@ -269,7 +266,7 @@ impl Transport {
         }
     }
 
-    async fn exchange(&self, request: &Request, to: Option<&Path>) -> Result<Answer, Error> {
+    async fn exchange(&self, request: &Request, to: Option<&Path>) -> Result<Response, Error> {
         let (connection, response) = self.send_head(request).await?;
         let (status, headers) = (response.status(), response.headers().clone());
         let mut body = response.into_body();
@@ -298,11 +295,14 @@ impl Transport {
             }
         };
         self.return_idle(connection);
-        Ok(Answer { status, headers, body: response_body })
+        Ok(Response { status, headers, body: response_body })
     }
 
     /// Opens a WebSocket. If the server rejects the upgrade, the inner error is its response.
-    pub(crate) async fn websocket(&self, request: &Request) -> Result<Result<WebSocket, Answer>, Error> {
+    pub(crate) async fn websocket(&self, request: &Request) -> Result<Result<WebSocket, Response>, Error> {
+        // The query contains a secret, so log only the path.
+        let path = request.path().split('?').next().unwrap_or_default();
+        tracing::debug!("{}: opening WebSocket {path}", self.endpoint);
         self.with_timeout(request, async {
             let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
             let websocket_error =
@@ -319,7 +319,7 @@ impl Transport {
                 Ok((socket, _)) => Ok(Ok(socket)),
                 Err(tungstenite::Error::Http(response)) => {
                     let (parts, body) = response.into_parts();
-                    Ok(Err(Answer {
+                    Ok(Err(Response {
                         status: parts.status,
                         headers: parts.headers,
                         body: body.unwrap_or_default().into(),
@@ -371,13 +371,13 @@ impl Transport {
     async fn send_head(
         &self,
         request: &Request,
-    ) -> Result<(SendRequest<OutBody>, http::Response<hyper::body::Incoming>), Error> {
+    ) -> Result<(Connection<OutBody>, http::Response<hyper::body::Incoming>), Error> {
         let broken = |source| {
             self.record_loss();
             Error::Http { request: request.to_string(), source }
         };
         while let Some(mut connection) = self.take_idle().await {
-            match connection.try_send_request(self.to_http(request).await?).await {
+            match connection.try_send(self.to_http(request).await?).await {
                 Ok(response) => return Ok((connection, response)),
                 Err(mut e) => {
                     let unsent = e.take_message().is_some();
@@ -389,12 +389,12 @@ impl Transport {
             }
         }
         let stream = self.connect().await.inspect_err(|_| self.record_loss())?;
-        let mut connection = http_handshake(stream).await.map_err(|source| {
+        let mut connection = Connection::open(&self.endpoint, stream).await.map_err(|source| {
             self.record_loss();
-            Error::Connect { endpoint: self.endpoint.to_string(), source }
+            Error::Connect { endpoint: self.endpoint.to_string(), source: io::Error::other(source) }
         })?;
         let http = self.to_http(request).await?;
-        let response = connection.send_request(http).await.map_err(broken)?;
+        let response = connection.send(http).await.map_err(broken)?;
         Ok((connection, response))
     }
 
@@ -421,7 +421,7 @@ impl Transport {
     }
 
     /// Takes a usable idle connection from the pool.
-    async fn take_idle(&self) -> Option<SendRequest<OutBody>> {
+    async fn take_idle(&self) -> Option<Connection<OutBody>> {
         loop {
             let (since, mut connection) = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()?;
             if since.elapsed() < MAX_IDLE_TIME && connection.ready().await.is_ok() {
@@ -430,7 +430,7 @@ impl Transport {
             self.record_loss();
         }
     }
-    fn return_idle(&self, connection: SendRequest<OutBody>) {
+    fn return_idle(&self, connection: Connection<OutBody>) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() < MAX_IDLE {
             idle.push((Instant::now(), connection));
@@ -486,16 +486,6 @@ impl Transport {
         };
         builder.body(body).map_err(|source| Error::Request { request: request.to_string(), source })
     }
-}
-
-async fn http_handshake<S>(stream: S) -> io::Result<SendRequest<OutBody>>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
-    let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-    // The task exits when the sender is dropped or the server closes. Errors are reported to the request in flight.
-    tokio::spawn(connection);
-    Ok(sender)
 }
 
 fn full(bytes: Bytes) -> OutBody {
@@ -567,6 +557,9 @@ fn part_head(part: &Part) -> String {
         part.name
     )
 }
+
+#[deprecated = "renamed to `Response`"]
+pub type Answer = Response;
 
 #[cfg(test)]
 mod tests {
@@ -646,7 +639,7 @@ mod tests {
         let t = Transport::new(Endpoint::Unix("/nowhere/unix.socket".into())).unwrap();
         let e = t.send(&Request::get("/1.0")).await.unwrap_err();
         assert_eq!(e.to_string(), "cannot connect to /nowhere/unix.socket");
-        assert!(e.is_silence());
+        assert!(e.is_unreachable());
     }
 
     /// Starts a server that responds to every request, and returns its connection counter.

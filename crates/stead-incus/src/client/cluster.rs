@@ -94,7 +94,7 @@ impl Client {
     }
     /// Removes a member from the cluster.
     pub async fn remove_member(&self, name: &str, force: bool) -> Result<(), Error> {
-        let request = requests::cluster::remove_member(name, force).within(OPERATION_TIMEOUT);
+        let request = requests::cluster::remove_member(name, force).with_timeout(OPERATION_TIMEOUT);
         self.run(&request, OPERATION_TIMEOUT).await.map(drop)
     }
     /// Lists the cluster groups.

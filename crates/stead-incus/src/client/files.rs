@@ -47,7 +47,7 @@ impl Client {
         path: &str,
         limit_bytes: u64,
     ) -> Result<FileStat, Error> {
-        let request = files::get(project, instance, path).at_most(limit_bytes);
+        let request = files::get(project, instance, path).with_size_limit(limit_bytes);
         let response = self.raw(&request).await?;
         let header = |h: Header| response.header(self.dialect().header(h)).unwrap_or_default();
         let kind = match header(Header::Kind) {
@@ -75,7 +75,7 @@ impl Client {
         attributes: Attributes,
     ) -> Result<(), Error> {
         let request = files::put(self.dialect(), project, instance, path, new, attributes)
-            .within(super::TRANSFER_TIMEOUT);
+            .with_timeout(super::TRANSFER_TIMEOUT);
         self.send(&request).await.map(drop)
     }
     /// Deletes a file or an empty directory in an instance.
@@ -96,10 +96,10 @@ impl Client {
         file: &str,
         limit_bytes: u64,
     ) -> Result<Bytes, Error> {
-        Ok(self.raw(&instances::log(project, instance, file).at_most(limit_bytes)).await?.body)
+        Ok(self.raw(&instances::log(project, instance, file).with_size_limit(limit_bytes)).await?.body)
     }
     /// Reads an instance's console log. Fails if it exceeds `limit_bytes`.
     pub async fn console_log(&self, project: &str, instance: &str, limit_bytes: u64) -> Result<Bytes, Error> {
-        Ok(self.raw(&instances::console_log(project, instance).at_most(limit_bytes)).await?.body)
+        Ok(self.raw(&instances::console_log(project, instance).with_size_limit(limit_bytes)).await?.body)
     }
 }

@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 
 /// The source server and project of a copy between servers.
 #[derive(Debug, Clone, Copy)]
-pub struct OnServer<'a> {
+pub struct CopySource<'a> {
     /// A client for the source server.
     pub client: &'a Client,
     /// The project on the source server.
@@ -77,7 +77,7 @@ impl Client {
     pub async fn copy_image(
         &self,
         project: &str,
-        from: OnServer<'_>,
+        from: CopySource<'_>,
         fingerprint: &str,
         names: &[&str],
     ) -> Result<(), Error> {
@@ -119,19 +119,19 @@ impl Client {
     pub async fn relay_image(
         &self,
         project: &str,
-        from: OnServer<'_>,
+        from: CopySource<'_>,
         fingerprint: &str,
         dir: &Path,
     ) -> Result<(), Error> {
         let file = dir.join(format!("{fingerprint}.image"));
-        let request = images::export(from.project, fingerprint).at_most(u64::MAX);
+        let request = images::export(from.project, fingerprint).with_size_limit(u64::MAX);
         let response = from.client.transport().download(&request, &file).await?;
         let relayed = match response.status.is_success() {
             false => Err(super::response_error(&request, &response)),
             true => {
                 let content_type = response.header(http::header::CONTENT_TYPE);
                 let content_type = content_type.unwrap_or("application/octet-stream");
-                self.create_image(&images::upload_again(project, &file, content_type)).await.map(drop)
+                self.create_image(&images::upload_export(project, &file, content_type)).await.map(drop)
             }
         };
         let _ = tokio::fs::remove_file(&file).await;
@@ -159,7 +159,7 @@ impl Client {
     /// Downloads an image to `to`. A unified image is written as is, and a split image as a multipart form with both
     /// parts.
     pub async fn export_image(&self, project: &str, fingerprint: &str, to: &Path) -> Result<(), Error> {
-        let request = images::export(project, fingerprint).at_most(u64::MAX);
+        let request = images::export(project, fingerprint).with_size_limit(u64::MAX);
         self.check_features(&request).await?;
         let response = self.transport().download(&request, to).await?;
         if response.status.is_success() { Ok(()) } else { Err(super::response_error(&request, &response)) }

@@ -16,7 +16,7 @@ const MAX_UPDATE_ATTEMPTS: u32 = 5;
 
 /// The outcome of a request to move an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moved {
+pub enum MoveOutcome {
     /// The instance was moved.
     Done,
     /// The instance was already on the target member, so no move was requested.
@@ -150,17 +150,17 @@ impl Client {
     }
     /// Moves an instance. If it is already on the target member, returns without requesting a move, because old servers
     /// crash on that request and newer ones reject it.
-    pub async fn move_instance(&self, project: &str, name: &str, to: &Move) -> Result<Moved, Error> {
+    pub async fn move_instance(&self, project: &str, name: &str, to: &Move) -> Result<MoveOutcome, Error> {
         let member_only =
             Move { target: to.target.clone(), live: to.live, refresh: to.refresh, ..Move::default() };
         if let Some(target) = &to.target
             && *to == member_only
             && self.instance(project, name).await?.value.location == *target
         {
-            return Ok(Moved::AlreadyThere);
+            return Ok(MoveOutcome::AlreadyThere);
         }
         self.run(&instances::relocate(project, name, to), TRANSFER_TIMEOUT).await?;
-        Ok(Moved::Done)
+        Ok(MoveOutcome::Done)
     }
 
     /// Lists an instance's snapshots.

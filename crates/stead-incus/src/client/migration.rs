@@ -1,6 +1,6 @@
 //! Copies instances between servers that do not have to trust each other.
 
-use super::{Client, OnServer, Operation, TRANSFER_TIMEOUT};
+use super::{Client, CopySource, Operation, TRANSFER_TIMEOUT};
 use crate::{
     Error,
     requests::{
@@ -19,7 +19,7 @@ const PRESERVED_VOLATILE_KEYS: &[&str] = &["volatile.base_image", "volatile.last
 impl NewInstance {
     /// Describes a new instance with the same configuration, devices and profiles as `instance`, for a copy on another
     /// server.
-    pub fn like(instance: &Instance) -> Self {
+    pub fn from_instance(instance: &Instance) -> Self {
         let own = |key: &str| !key.starts_with("volatile.") || PRESERVED_VOLATILE_KEYS.contains(&key);
         Self {
             name: instance.name.clone(),
@@ -41,7 +41,7 @@ impl NewInstance {
 impl Client {
     /// Copies an instance to this server from another server, project or member.
     ///
-    /// `new` describes the copy (see [`NewInstance::like`]); its `source` field is ignored. `target` selects the
+    /// `new` describes the copy (see [`NewInstance::from_instance`]); its `source` field is ignored. `target` selects the
     /// cluster member. A failed copy leaves the source unchanged, but may leave a partial copy on this server.
     ///
     /// # Errors
@@ -55,7 +55,7 @@ impl Client {
         project: &str,
         target: Option<&str>,
         new: &NewInstance,
-        from: OnServer<'_>,
+        from: CopySource<'_>,
         instance: &str,
         mode: Mode,
         options: CopyOptions,
@@ -295,7 +295,7 @@ mod tests {
         let client = |path: PathBuf| Client::new(Dialect::Incus, Endpoint::Unix(path)).unwrap();
         let (source, target) = (client(source), client(target));
         let new = NewInstance { name: "c2".into(), ..NewInstance::default() };
-        let from = OnServer { client: &source, project: "default" };
+        let from = CopySource { client: &source, project: "default" };
         let options = CopyOptions::default();
         let copied = target.copy_instance("default", None, &new, from, "c1", Mode::Relay, options).await;
         assert!(copied.is_err());

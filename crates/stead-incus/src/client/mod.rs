@@ -15,16 +15,16 @@ mod storage;
 pub use images::fingerprint as image_fingerprint;
 
 pub use files::{FileKind, FileStat};
-pub use images::OnServer;
-pub use instances::Moved;
+pub use images::CopySource;
+pub use instances::MoveOutcome;
 pub use operations::Operation;
-pub use server::Greeting;
+pub use server::PingResponse;
 
 use crate::{
     Dialect, ETag, Error, Feature, Request, Tagged, envelope,
     envelope::Envelope,
     requests,
-    transport::{Answer, Endpoint, Transport},
+    transport::{Endpoint, Response, Transport},
     types::{OperationStatus, Server},
 };
 use serde::de::DeserializeOwned;
@@ -159,7 +159,7 @@ impl Client {
     }
 
     /// Sends a request whose response is not a JSON envelope, and returns the raw response.
-    pub(crate) async fn raw(&self, request: &Request) -> Result<Answer, Error> {
+    pub(crate) async fn raw(&self, request: &Request) -> Result<Response, Error> {
         self.check_features(request).await?;
         let response = self.inner.transport.send(request).await?;
         if response.status.is_success() { Ok(response) } else { Err(response_error(request, &response)) }
@@ -223,7 +223,7 @@ fn into_metadata(envelope: Envelope) -> Value {
     }
 }
 
-fn parse_envelope(request: &Request, response: &Answer) -> Result<Envelope, Error> {
+fn parse_envelope(request: &Request, response: &Response) -> Result<Envelope, Error> {
     match envelope::parse(&response.body) {
         Ok(Envelope::Error { .. }) => Err(response_error(request, response)),
         Ok(envelope) => Ok(envelope),
@@ -235,7 +235,7 @@ fn parse_envelope(request: &Request, response: &Answer) -> Result<Envelope, Erro
 }
 
 /// Converts an unsuccessful response into an error.
-pub(crate) fn response_error(request: &Request, response: &Answer) -> Error {
+pub(crate) fn response_error(request: &Request, response: &Response) -> Error {
     let (code, message) = match envelope::parse(&response.body) {
         Ok(Envelope::Error { code, message }) if code != 0 => (code, message),
         Ok(Envelope::Error { message, .. }) => (response.status.as_u16(), message),
@@ -254,6 +254,13 @@ pub(crate) fn decode<T: DeserializeOwned>(request: &Request, value: Value) -> Re
     serde_json::from_value(value).map_err(|source| Error::Shape { request: request.to_string(), source })
 }
 
+#[deprecated = "renamed to `PingResponse`"]
+pub type Greeting = PingResponse;
+#[deprecated = "renamed to `MoveOutcome`"]
+pub type Moved = MoveOutcome;
+#[deprecated = "renamed to `CopySource`"]
+pub type OnServer<'a> = CopySource<'a>;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -269,7 +276,7 @@ mod tests {
 
     #[test]
     fn failed_precondition_has_its_own_error() {
-        let response = |code: u16| Answer {
+        let response = |code: u16| Response {
             status: http::StatusCode::from_u16(code).unwrap(),
             headers: http::HeaderMap::new(),
             body: format!(r#"{{"type":"error","error":"E","error_code":{code}}}"#).into(),
@@ -278,7 +285,7 @@ mod tests {
         assert!(matches!(response_error(&r, &response(412)), Error::Changed { .. }));
         assert!(response_error(&r, &response(404)).is_not_found());
         // A proxy or a panicking server responds without an envelope.
-        let bare = Answer { body: "<html>".into(), ..response(502) };
+        let bare = Response { body: "<html>".into(), ..response(502) };
         assert_eq!(response_error(&r, &bare).to_string(), "GET /1.0/x failed (502): Bad Gateway");
     }
 }

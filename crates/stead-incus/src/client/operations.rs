@@ -48,7 +48,7 @@ enum PollResult {
 
 impl Operation {
     /// Creates a handle for an operation found elsewhere, such as in a journal or an event.
-    pub fn known(request: impl Into<String>, path: impl Into<String>) -> Self {
+    pub fn new(request: impl Into<String>, path: impl Into<String>) -> Self {
         Self { request: request.into(), path: path.into(), begun: Value::Null }
     }
 }
@@ -130,7 +130,7 @@ impl Client {
         let wait = operations::wait(&operation.path, slice);
         let response = match self.transport().send(&wait).await {
             Ok(response) => response,
-            Err(e) if e.is_silence() => return Ok(PollResult::Unreachable),
+            Err(e) if e.is_unreachable() => return Ok(PollResult::Unreachable),
             Err(e) => return Err(e),
         };
         let ended_with = match (response.status.as_u16(), envelope::parse(&response.body)) {
@@ -152,7 +152,7 @@ impl Client {
             Err(e) if e.is_not_found() => {
                 Err(Error::Operation { request: operation.request.clone(), code: 400, message: ended_with })
             }
-            Err(e) if e.is_silence() => Ok(PollResult::Unreachable),
+            Err(e) if e.is_unreachable() => Ok(PollResult::Unreachable),
             Err(e) => Err(e),
         }
     }

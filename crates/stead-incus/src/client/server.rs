@@ -11,7 +11,7 @@ use crate::{
     },
 };
 use std::time::{Duration, SystemTime};
-use tokio::time::{Instant, sleep};
+use stead_os::poll::Poller;
 
 /// Maximum number of attempts to update a configuration that is being modified concurrently.
 const MAX_UPDATE_ATTEMPTS: u32 = 10;
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A server's response to `GET /1.0`, with timestamps for measuring clock skew.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Greeting {
+pub struct PingResponse {
     /// The server information. Untrusted clients receive only a subset.
     pub server: Server,
     /// The response's `Date` header, which has a resolution of one second.
@@ -39,16 +39,16 @@ impl Client {
         self.fetch_tagged(&requests::server::get()).await
     }
     /// Fetches the configuration, version and extensions of a cluster member, bypassing the cache.
-    pub async fn server_of(&self, member: &str) -> Result<Server, Error> {
-        self.fetch(&requests::server::get_of(member)).await
+    pub async fn member_server(&self, member: &str) -> Result<Server, Error> {
+        self.fetch(&requests::server::get_member(member)).await
     }
     /// Fetches the server information and current time of this server or of a cluster member.
-    pub async fn greet(&self, member: Option<&str>) -> Result<Greeting, Error> {
-        let request = member.map_or_else(requests::server::get, requests::server::get_of);
+    pub async fn ping(&self, member: Option<&str>) -> Result<PingResponse, Error> {
+        let request = member.map_or_else(requests::server::get, requests::server::get_member);
         let response = self.transport().send(&request).await?;
         let answered_at = SystemTime::now();
         let date = response.header(http::header::DATE).map(str::to_owned);
-        Ok(Greeting {
+        Ok(PingResponse {
             server: decode(&request, into_metadata(parse_envelope(&request, &response)?))?,
             date,
             answered_at,
@@ -59,7 +59,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Changed`] if any key was modified after `etag` was read with [`Self::server`].
     pub async fn patch_config_if(&self, config: &Config, etag: ETag) -> Result<(), Error> {
-        let patch = requests::server::patch_config_if(config, etag).within(PROPAGATION_TIMEOUT);
+        let patch = requests::server::patch_config_if(config, etag).with_timeout(PROPAGATION_TIMEOUT);
         self.run(&patch, OPERATION_TIMEOUT).await.map(drop)
     }
     /// Updates the server configuration with the keys that `changed` returns, or does nothing if it returns `None`.
@@ -70,7 +70,7 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Changed`] if every attempt conflicts.
     pub async fn change_config(&self, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
-        let started = Instant::now();
+        let poller = Poller::new(MEMBER_START_TIMEOUT, RETRY_DELAY);
         let mut tries = 1;
         loop {
             let Tagged { value, etag } = self.server().await?;
@@ -79,9 +79,7 @@ impl Client {
             match self.patch_config_if(&config, etag).await {
                 Err(Error::Changed { .. }) if tries < MAX_UPDATE_ATTEMPTS => tries += 1,
                 // The change may have been applied despite the error, so read the configuration again.
-                Err(Error::Api { code: 503, .. }) if started.elapsed() < MEMBER_START_TIMEOUT => {
-                    sleep(RETRY_DELAY).await
-                }
+                Err(Error::Api { code: 503, .. }) if poller.wait().await => {}
                 done => return done,
             }
         }

@@ -62,7 +62,7 @@ impl Client {
     }
     /// Lists a pool's volumes in all projects. `projects` must list every project, because older servers are queried
     /// once per project.
-    pub async fn volumes_of_all(&self, pool: &str, projects: &[Project]) -> Result<Vec<Volume>, Error> {
+    pub async fn all_volumes(&self, pool: &str, projects: &[Project]) -> Result<Vec<Volume>, Error> {
         if self.has(Feature::VolumesAllProjects).await? {
             return self.volumes(pool, Scope::AllProjects).await;
         }

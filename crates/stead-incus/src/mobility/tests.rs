@@ -78,20 +78,23 @@ fn every_device_type_has_a_rule() {
         ("type=unix-hotplug", (false, false, true)),
         ("type=future", (false, false, false)),
     ] {
-        let moves = |settings| rules().tie(&instance(device, settings)).is_none();
-        let found =
-            (moves(""), moves("cluster.evacuate=migrate"), rules().engine_leaves(&instance(device, "")));
+        let moves = |settings| rules().blocker(&instance(device, settings)).is_none();
+        let found = (
+            moves(""),
+            moves("cluster.evacuate=migrate"),
+            rules().engine_keeps_in_place(&instance(device, "")),
+        );
         assert_eq!(found, expected, "{device}");
-        assert!(!rules().engine_leaves(&instance(device, "cluster.evacuate=migrate")), "{device}");
+        assert!(!rules().engine_keeps_in_place(&instance(device, "cluster.evacuate=migrate")), "{device}");
     }
 }
 
 #[test]
 fn only_the_listed_devices_are_portable() {
     let volume = "type=disk path=/srv pool=local source=data";
-    assert_eq!(rules().tie(&instance(volume, "user.stead.portable-devices=gpu,d")), None);
-    let tie = rules().tie(&instance(volume, "user.stead.portable-devices=dd")).unwrap();
-    assert_eq!(tie.to_string(), "disk d uses volume data in local pool local");
+    assert_eq!(rules().blocker(&instance(volume, "user.stead.portable-devices=gpu,d")), None);
+    let blocker = rules().blocker(&instance(volume, "user.stead.portable-devices=dd")).unwrap();
+    assert_eq!(blocker.to_string(), "disk d uses volume data in local pool local");
 }
 
 #[test]
@@ -106,15 +109,18 @@ fn unknown_values_backups_and_protection_prevent_a_move() {
         ("security.protection.delete=true", false),
         ("placement.group=web", true),
     ] {
-        assert_eq!(rules().tie(&instance(ROOT, settings)).is_some(), is_blocked, "{settings}");
+        assert_eq!(rules().blocker(&instance(ROOT, settings)).is_some(), is_blocked, "{settings}");
     }
-    assert!(!rules().engine_leaves(&instance("type=proxy", "cluster.evacuate=future")));
+    assert!(!rules().engine_keeps_in_place(&instance("type=proxy", "cluster.evacuate=future")));
     let backups = Some(vec![Backup { name: "nightly".into() }]);
-    let tie = rules().tie(&Instance { backups, ..instance(ROOT, "") });
-    assert_eq!(tie, Some(Tie::Backups(vec!["nightly".into()])));
+    let blocker = rules().blocker(&Instance { backups, ..instance(ROOT, "") });
+    assert_eq!(blocker, Some(MoveBlocker::Backups(vec!["nightly".into()])));
     let old_lxd = MoveRules { is_old_lxd: true, ..rules() };
-    assert_eq!(old_lxd.tie(&instance(ROOT, "security.protection.delete=1")), Some(Tie::DeleteProtected));
-    assert!(!old_lxd.engine_leaves(&instance("type=disk path=/srv source=/srv", "")));
+    assert_eq!(
+        old_lxd.blocker(&instance(ROOT, "security.protection.delete=1")),
+        Some(MoveBlocker::DeleteProtected)
+    );
+    assert!(!old_lxd.engine_keeps_in_place(&instance("type=disk path=/srv source=/srv", "")));
     let versions = ["4.0.9", "5.0.2", "5.0.3", "5.11", "5.12", "5.21.7 LTS", "6.9", ""];
     assert_eq!(versions.map(lxd_deletes_original), [true, true, false, true, false, false, false, true]);
 }

@@ -35,7 +35,7 @@ pub fn upload_unified(dialect: Dialect, project: &str, file: &Path, properties: 
     let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let request = Request::upload("/1.0/images", Body::Raw(Source::File(file.to_owned())))
         .header(dialect.header(Header::FileName), name);
-    with_properties(dialect, request, properties).query("project", project).within(TRANSFER_TIMEOUT)
+    with_properties(dialect, request, properties).query("project", project).with_timeout(TRANSFER_TIMEOUT)
 }
 /// Uploads a split image, which is a metadata archive plus a root filesystem in tar or squashfs format.
 pub fn upload_split(
@@ -53,7 +53,7 @@ pub fn upload_split(
     let parts = vec![part("metadata", metadata), part("rootfs", rootfs)];
     with_properties(dialect, Request::upload("/1.0/images", Body::Multipart(parts)), properties)
         .query("project", project)
-        .within(TRANSFER_TIMEOUT)
+        .with_timeout(TRANSFER_TIMEOUT)
 }
 fn with_properties(dialect: Dialect, request: Request, properties: &Config) -> Request {
     if properties.is_empty() {
@@ -103,7 +103,7 @@ pub fn fetch(
         }),
     )
     .query("project", project)
-    .within(TRANSFER_TIMEOUT)
+    .with_timeout(TRANSFER_TIMEOUT)
     .needs_if(!aliases.is_empty(), Feature::ImageAliases)
 }
 /// Pulls an image by alias from a public simplestreams server, with auto-update disabled.
@@ -123,12 +123,12 @@ pub fn fetch_public(project: &str, server: &str, alias: &str, kind: InstanceKind
         }),
     )
     .query("project", project)
-    .within(TRANSFER_TIMEOUT)
+    .with_timeout(TRANSFER_TIMEOUT)
 }
 /// Uploads a file that was downloaded with [`export`], using the `Content-Type` of that download.
-pub fn upload_again(project: &str, file: &Path, content_type: &str) -> Request {
+pub fn upload_export(project: &str, file: &Path, content_type: &str) -> Request {
     let body = Body::Again { file: file.to_owned(), content_type: content_type.to_owned() };
-    Request::upload("/1.0/images", body).query("project", project).within(TRANSFER_TIMEOUT)
+    Request::upload("/1.0/images", body).query("project", project).with_timeout(TRANSFER_TIMEOUT)
 }
 /// Creates a secret that lets another server pull a private image.
 pub fn share(project: &str, fingerprint: &str) -> Request {
@@ -143,18 +143,20 @@ pub fn publish(project: &str, instance: &str, properties: &Config, aliases: &[&s
         &json!({ "source": { "type": kind, "name": instance }, "properties": properties, "aliases": aliases }),
     )
     .query("project", project)
-    .within(TRANSFER_TIMEOUT)
+    .with_timeout(TRANSFER_TIMEOUT)
     .needs_if(!aliases.is_empty(), Feature::ImageAliases)
 }
 /// Downloads an image. The response is the raw file, or a multipart form with both files of a split image.
 pub fn export(project: &str, fingerprint: &str) -> Request {
-    Request::get(format!("{}/export", path(fingerprint))).query("project", project).within(TRANSFER_TIMEOUT)
+    Request::get(format!("{}/export", path(fingerprint)))
+        .query("project", project)
+        .with_timeout(TRANSFER_TIMEOUT)
 }
 /// Updates an image from its source, if a newer version exists.
 pub fn refresh(project: &str, fingerprint: &str) -> Request {
     Request::post(format!("{}/refresh", path(fingerprint)), &json!({}))
         .query("project", project)
-        .within(TRANSFER_TIMEOUT)
+        .with_timeout(TRANSFER_TIMEOUT)
         .needs(Feature::ImageRefresh)
 }
 /// Deletes an image.
@@ -193,6 +195,11 @@ fn path(fingerprint: &str) -> String {
 }
 fn alias_path(name: &str) -> String {
     format!("/1.0/images/aliases/{}", encode(name))
+}
+
+#[deprecated = "renamed to `upload_export`"]
+pub fn upload_again(project: &str, file: &Path, content_type: &str) -> Request {
+    upload_export(project, file, content_type)
 }
 
 #[cfg(test)]

@@ -149,7 +149,7 @@ pub struct NewInstance {
 
 impl NewInstance {
     /// Describes an instance created from the local image `alias`.
-    pub fn of_image(name: impl Into<String>, alias: impl Into<String>) -> Self {
+    pub fn from_image(name: impl Into<String>, alias: impl Into<String>) -> Self {
         Self { name: name.into(), source: InstanceSource::Alias(alias.into()), ..Self::default() }
     }
     pub(crate) fn body(&self, source: Value) -> Map<String, Value> {
@@ -402,7 +402,7 @@ mod tests {
     #[test]
     fn create_requests() {
         assert_eq!(
-            format_request(&create("default", Some("node2"), &NewInstance::of_image("c1", "debian"))),
+            format_request(&create("default", Some("node2"), &NewInstance::from_image("c1", "debian"))),
             r#"POST /1.0/instances?project=default&target=node2 {"name":"c1","type":"container","source":{"type":"image","alias":"debian"},"config":{},"devices":{},"profiles":["default"]}"#
         );
         let copy = NewInstance {

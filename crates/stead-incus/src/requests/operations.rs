@@ -15,7 +15,7 @@ pub fn wait(path: &str, timeout: Duration) -> Request {
     let seconds = timeout.as_secs().max(1);
     Request::get(format!("{}/wait", strip_query(path)))
         .query("timeout", &seconds.to_string())
-        .within(Duration::from_secs(seconds + 5))
+        .with_timeout(Duration::from_secs(seconds + 5))
 }
 /// Gets the current state of an operation.
 pub fn get(path: &str) -> Request {

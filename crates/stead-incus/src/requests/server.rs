@@ -9,10 +9,10 @@ const LOCAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Gets the server's configuration, version and extensions.
 pub fn get() -> Request {
-    Request::get("/1.0").within(LOCAL_REQUEST_TIMEOUT)
+    Request::get("/1.0").with_timeout(LOCAL_REQUEST_TIMEOUT)
 }
 /// Gets the configuration, version and extensions of a cluster member.
-pub fn get_of(member: &str) -> Request {
+pub fn get_member(member: &str) -> Request {
     get().query("target", member)
 }
 /// Updates only the given server configuration keys. An empty value removes a key.
@@ -24,7 +24,7 @@ pub fn patch_config_if(config: &Config, etag: ETag) -> Request {
     patch_config(config).if_match(Some(etag))
 }
 /// Updates member-specific configuration keys.
-pub fn patch_config_of(member: &str, config: &Config) -> Request {
+pub fn patch_member_config(member: &str, config: &Config) -> Request {
     patch_config(config).query("target", member)
 }
 /// Replaces the entire server configuration. `user.*` keys are kept unless they are set to an empty value. Get `etag`
@@ -54,6 +54,15 @@ pub const HEARTBEATS: &str =
 /// This is the only way to find a member whose join did not complete.
 pub fn sql(database: &str, query: &str) -> Request {
     Request::post("/internal/sql", &json!({ "database": database, "query": query }))
+}
+
+#[deprecated = "renamed to `get_member`"]
+pub fn get_of(member: &str) -> Request {
+    get_member(member)
+}
+#[deprecated = "renamed to `patch_member_config`"]
+pub fn patch_config_of(member: &str, config: &Config) -> Request {
+    patch_member_config(member, config)
 }
 
 #[cfg(test)]

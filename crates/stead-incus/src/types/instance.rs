@@ -82,7 +82,7 @@ impl Instance {
     pub const LAST_POWER: &str = "volatile.last_state.power";
 
     /// Returns whether the instance was running when its host was shut down or evacuated.
-    pub fn ran_last(&self) -> bool {
+    pub fn was_running(&self) -> bool {
         self.config.get(Self::LAST_POWER).is_some_and(|power| power == "RUNNING")
     }
     /// Returns the fields that a `PUT` can change.

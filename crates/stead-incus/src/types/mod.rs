@@ -9,7 +9,6 @@ mod cluster;
 mod event;
 mod image;
 mod instance;
-mod movable;
 mod network;
 mod operation;
 mod resources;

@@ -96,7 +96,7 @@ impl OperationStatus {
     ///
     /// Pending operations do not count. Without quorum, servers create operations that they cannot start, and list them
     /// until the next restart (`OperationCreate` in internal/server/operations/operations.go).
-    pub fn is_at_work(&self) -> bool {
+    pub fn is_in_progress(&self) -> bool {
         self.outcome() == Outcome::Running && self.status_code != PENDING
     }
     /// Returns the operation's progress. Servers report text under `<stage>_progress`, and for some operations also
@@ -169,8 +169,8 @@ mod tests {
     #[test]
     fn pending_operation_is_not_in_progress() {
         let made = OperationStatus { status_code: PENDING, ..operation(Value::Null) };
-        assert!(made.outcome() == Outcome::Running && !made.is_at_work());
-        assert!(operation(Value::Null).is_at_work());
+        assert!(made.outcome() == Outcome::Running && !made.is_in_progress());
+        assert!(operation(Value::Null).is_in_progress());
     }
 
     #[test]

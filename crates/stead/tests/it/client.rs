@@ -74,7 +74,7 @@ fn check_restart(w: &World, runtime: &tokio::runtime::Runtime, env: &Env, cluste
     let c = unix_client(w, cluster, "node1", dialect);
     let (daemon, sleeping) = runtime.block_on(async {
         let daemon = c.server_info().await.unwrap().environment.server_pid;
-        let new = instances::NewInstance::of_image("stead-r1", "stead-tiny");
+        let new = instances::NewInstance::from_image("stead-r1", "stead-tiny");
         c.create_instance("default", Some(&env.members[0]), &new).await.unwrap();
         // Start a long-running command, so that an operation is in progress when the daemon dies.
         c.set_instance_state("default", "stead-r1", instances::StateAction::Start, Duration::from_secs(20))

@@ -4,7 +4,7 @@
 use super::real::remove;
 use stead_incus::{
     Source,
-    client::{FileKind, OnServer},
+    client::{CopySource, FileKind},
     requests::{
         files::{Attributes, NewFile},
         instances::{NewInstance, StateAction},
@@ -25,7 +25,7 @@ async fn copies(env: &Env) {
     let [first, second] = &env.members;
     let shared = Config::from([("features.profiles".to_owned(), "false".to_owned())]);
     c.send(&projects::create("stead-z", &shared, "")).await.unwrap();
-    let new = NewInstance::of_image("stead-s1", "stead-tiny");
+    let new = NewInstance::from_image("stead-s1", "stead-tiny");
     c.create_instance("default", Some(first), &new).await.unwrap();
     let write = async |text: &'static str| {
         let file = NewFile::File(Source::Bytes(text.into()));
@@ -34,10 +34,10 @@ async fn copies(env: &Env) {
     write("one").await;
     c.create_snapshot("default", "stead-s1", "snap", false).await.unwrap();
     let original = c.instance("default", "stead-s1").await.unwrap().value;
-    let from = OnServer { client: c, project: "default" };
+    let from = CopySource { client: c, project: "default" };
     let mark = async |name: &str| c.read_file("stead-z", name, "/root/mark", 100).await.map(|f| f.kind);
     for (mode, name) in [(Mode::Pull, "pulled"), (Mode::Push, "pushed"), (Mode::Relay, "relayed")] {
-        let new = NewInstance { name: name.into(), ..NewInstance::like(&original) };
+        let new = NewInstance { name: name.into(), ..NewInstance::from_instance(&original) };
         let copy = async |options| {
             c.copy_instance("stead-z", Some(second), &new, from, "stead-s1", mode, options).await
         };
@@ -70,7 +70,7 @@ async fn copies(env: &Env) {
     c.send(&projects::delete("stead-w")).await.unwrap();
 
     // Copying a missing instance fails and leaves nothing behind.
-    let new = NewInstance { name: "nothing".into(), ..NewInstance::like(&original) };
+    let new = NewInstance { name: "nothing".into(), ..NewInstance::from_instance(&original) };
     let missing =
         c.copy_instance("stead-z", None, &new, from, "stead-never", Mode::Pull, CopyOptions::default()).await;
     assert!(missing.unwrap_err().is_not_found());

@@ -42,7 +42,7 @@ pub const COMMANDS: Group = ("commands", |env| Box::pin(commands(env)));
 
 /// Creates and starts an instance on a member.
 pub async fn start(c: &Client, member: &str, name: &str) {
-    c.create_instance(PROJECT, Some(member), &NewInstance::of_image(name, "stead-tiny")).await.unwrap();
+    c.create_instance(PROJECT, Some(member), &NewInstance::from_image(name, "stead-tiny")).await.unwrap();
     c.set_instance_state(PROJECT, name, StateAction::Start, SOON).await.unwrap();
 }
 pub async fn remove(c: &Client, name: &str) {
@@ -299,7 +299,7 @@ async fn export_and_publish_images(env: &Env) {
     assert!(c.export_image(PROJECT, "ffffffffffff", &out).await.unwrap_err().is_not_found());
     assert!(!out.exists());
 
-    c.create_instance(PROJECT, Some(&env.members[1]), &NewInstance::of_image("stead-i1", "stead-tiny"))
+    c.create_instance(PROJECT, Some(&env.members[1]), &NewInstance::from_image("stead-i1", "stead-tiny"))
         .await
         .unwrap();
     let properties = Config::from([("os".to_owned(), "Published".to_owned())]);
@@ -354,7 +354,7 @@ async fn evacuation(env: &Env) {
     c.set_member_state(second, MemberAction::Restore).await.unwrap();
     assert_eq!(c.member(second).await.unwrap().value.status, "Online");
     let again = c.set_member_state(second, MemberAction::Restore).await.unwrap_err();
-    assert!(again.is_done_already(), "{again:?}");
+    assert!(again.is_already_in_state(), "{again:?}");
     let back = c.instance(PROJECT, "stead-v1").await.unwrap().value;
     assert_eq!((&back.location, back.status.as_str()), (second, "Running"));
     remove(c, "stead-v1").await;

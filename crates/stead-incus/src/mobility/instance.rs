@@ -1,7 +1,7 @@
 //! Checks whether an instance's configuration and devices allow it to be moved.
 
-use super::Instance;
-use crate::mobility::{MoveRules, Tie};
+use super::{MoveBlocker, MoveRules};
+use crate::types::{Config, Instance};
 use stead_model::instance::{EVACUATE, Evacuation, PIN, is_true, protects};
 
 impl Instance {
@@ -10,15 +10,17 @@ impl Instance {
         Evacuation::parse_or_stay(self.setting(EVACUATE))
     }
 
-    /// Returns whether any of the instance's devices depends on its host. [`MoveRules::tie`] also checks volumes,
+    /// Returns whether any of the instance's devices depends on its host. [`MoveRules::blocker`] also checks volumes,
     /// networks and backups.
-    pub fn is_tied(&self) -> bool {
-        MoveRules::default().device_blockers(self).any(|tie| !matches!(tie, Tie::LocalVolume { .. }))
+    pub fn has_host_devices(&self) -> bool {
+        MoveRules::default()
+            .device_blockers(self)
+            .any(|blocker| !matches!(blocker, MoveBlocker::LocalVolume { .. }))
     }
 
     /// Returns the storage pool of the root disk.
     pub fn root_pool(&self) -> Option<&str> {
-        let is = |device: &super::Config, key: &str, value: &str| device.get(key).is_some_and(|v| v == value);
+        let is = |device: &Config, key: &str, value: &str| device.get(key).is_some_and(|v| v == value);
         let root = self.expanded_devices.values().find(|d| is(d, "type", "disk") && is(d, "path", "/"))?;
         root.get("pool").map(String::as_str)
     }
@@ -43,7 +45,7 @@ impl Instance {
             Evacuation::LiveOnly if needs_stop => {
                 Some("its cluster.evacuate setting requires live migration, which the server cannot perform")
             }
-            _ if self.is_tied() => Some("one of its devices depends on its member"),
+            _ if self.has_host_devices() => Some("one of its devices depends on its member"),
             _ if protects(self.setting(PIN)) => Some("it is pinned by user.stead.pin"),
             _ => None,
         }
