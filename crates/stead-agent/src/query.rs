@@ -1,37 +1,22 @@
 //! Percent-encoding and decoding of URL query values (RFC 3986).
 
-use std::fmt::Write as _;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// Encodes a query value. Unreserved characters and `/` are kept: `/` is legal in a query, and most values are paths.
 pub fn encode(value: &str) -> String {
-    let mut out = String::with_capacity(value.len());
-    for byte in value.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' | b'/' => {
-                out.push(byte.into())
-            }
-            _ => {
-                let _ = write!(out, "%{byte:02X}");
-            }
-        }
-    }
-    out
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+    utf8_percent_encode(value, ESCAPED).to_string()
 }
 
 /// Decodes a query value, leaving `+` unchanged. Returns `None` for a malformed escape or invalid UTF-8.
 pub fn decode(value: &str) -> Option<String> {
-    let digit = |b: u8| char::from(b).to_digit(16);
-    let mut out = Vec::with_capacity(value.len());
-    let mut bytes = value.bytes();
-    while let Some(byte) = bytes.next() {
-        if byte == b'%' {
-            let (high, low) = (digit(bytes.next()?)?, digit(bytes.next()?)?);
-            out.push((high * 16 + low) as u8);
-        } else {
-            out.push(byte);
-        }
+    // `percent_decode_str` would pass malformed escapes through unchanged.
+    let is_escape = |rest: &str| rest.get(..2).is_some_and(|hex| hex.bytes().all(|b| b.is_ascii_hexdigit()));
+    if !value.split('%').skip(1).all(is_escape) {
+        return None;
     }
-    String::from_utf8(out).ok()
+    percent_decode_str(value).decode_utf8().ok().map(Into::into)
 }
 
 #[cfg(test)]

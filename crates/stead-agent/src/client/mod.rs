@@ -311,7 +311,7 @@ impl Client {
         let request = self.build(operation, head, BodyExt::boxed_unsync(body))?;
         let mut sender = self.connect(operation).await?;
         let mut response = pin!(async {
-            match sender.send_request(request).await {
+            match sender.send(request).await {
                 Ok(response) => self.check(operation, response).await,
                 Err(error) => Err(self.transport_error(operation, error)),
             }

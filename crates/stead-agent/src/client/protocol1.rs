@@ -216,9 +216,7 @@ impl Client {
 
     /// Runs a command on the node and returns its standard output.
     async fn run(&self, operation: &'static str, command: &[&str]) -> Result<String, ClientError> {
-        let command = command.iter().map(ToString::to_string).collect();
-        let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
-        let (mut input, mut output) = self.exec(&request).await?.split();
+        let (mut input, mut output) = self.exec(&ExecRequest::new(command)).await?.split();
         let read = async {
             // Ignore the error: if the command has already exited, its output gives the reason.
             let _ = input.close_stdin().await;

@@ -5,16 +5,14 @@
 use super::{Chunks, Client, Inner, protocol1};
 use crate::error::{ClientError, find};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited, combinators::UnsyncBoxBody};
-use hyper::{
-    Method, Request, Response, StatusCode,
-    body::Incoming,
-    client::conn::http1::{self, SendRequest},
-    header,
-};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
+use hyper::{Method, Request, Response, StatusCode, body::Incoming, header};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{error::Error as StdError, io, sync::PoisonError, time::Duration};
+use stead_http::{
+    client::{Connection, read_body},
+    proxy::set_keepalive,
+};
 use stead_model::agent::{ErrorBody, FIRST_PROTOCOL, PROTOCOL, PROTOCOL_HEADER};
 use tokio::{net::TcpStream, time::timeout};
 
@@ -37,7 +35,7 @@ pub(super) enum Closing {
 }
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
-pub(super) type Sender = SendRequest<Body>;
+pub(super) type Sender = Connection<Body>;
 
 impl Client {
     /// Sends a short read-only request, reusing an idle connection if one is available.
@@ -131,7 +129,7 @@ impl Client {
         operation: &'static str,
         closing: Closing,
     ) -> Result<Sender, ClientError> {
-        let Inner { address, name, tls, dialer, .. } = &*self.inner;
+        let Inner { node, address, name, tls, dialer, .. } = &*self.inner;
         let handshake = async {
             let tcp = dialer.dial(*address).await.map_err(|e| self.unreachable(operation, e))?;
             configure_socket(&tcp, closing).map_err(|e| self.unreachable(operation, e))?;
@@ -139,16 +137,11 @@ impl Client {
                 .connect(name.clone(), tcp)
                 .await
                 .map_err(|error| self.transport_error(operation, error))?;
-            http1::handshake(TokioIo::new(stream))
-                .await
-                .map_err(|error| self.transport_error(operation, error))
+            Connection::open(node, stream).await.map_err(|error| self.transport_error(operation, error))
         };
-        let (sender, connection) = timeout(self.timeouts.connect, handshake)
+        timeout(self.timeouts.connect, handshake)
             .await
-            .map_err(|_| self.unreachable(operation, io::ErrorKind::TimedOut.into()))??;
-        // Connection errors are reported by the request that hits them.
-        tokio::spawn(connection.with_upgrades());
-        Ok(sender)
+            .map_err(|_| self.unreachable(operation, io::ErrorKind::TimedOut.into()))?
     }
 
     /// Sends a request and decodes the JSON response.
@@ -191,8 +184,7 @@ impl Client {
         sender: &mut Sender,
         request: Request<Body>,
     ) -> Result<Response<Incoming>, ClientError> {
-        let response =
-            sender.send_request(request).await.map_err(|error| self.transport_error(operation, error))?;
+        let response = sender.send(request).await.map_err(|error| self.transport_error(operation, error))?;
         self.check(operation, response).await
     }
 
@@ -222,13 +214,10 @@ impl Client {
     }
 
     async fn collect(&self, operation: &'static str, body: Incoming) -> Result<Bytes, ClientError> {
-        match Limited::new(body, MAX_RESPONSE).collect().await {
-            Ok(collected) => Ok(collected.to_bytes()),
-            Err(error) => Err(match error.downcast::<hyper::Error>() {
-                Ok(error) => self.transport_error(operation, *error),
-                Err(error) => self.protocol(operation, error),
-            }),
-        }
+        read_body(body, MAX_RESPONSE).await.map_err(|error| match error.downcast::<hyper::Error>() {
+            Ok(error) => self.transport_error(operation, error),
+            Err(too_large) => self.protocol(operation, too_large),
+        })
     }
 
     pub(super) fn build(
@@ -315,14 +304,10 @@ fn decode<T: DeserializeOwned>(version: u32, json: &[u8]) -> serde_json::Result<
 }
 
 fn configure_socket(tcp: &TcpStream, closing: Closing) -> io::Result<()> {
-    use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepcnt, set_tcp_keepidle, set_tcp_keepintvl};
     // Disable Nagle's algorithm, which would delay small requests and keystrokes.
     tcp.set_nodelay(true)?;
     // A killed VM does not close its connections. Keepalive probes detect this after 30 seconds.
-    set_socket_keepalive(tcp, true)?;
-    set_tcp_keepidle(tcp, Duration::from_secs(15))?;
-    set_tcp_keepintvl(tcp, Duration::from_secs(5))?;
-    set_tcp_keepcnt(tcp, 3)?;
+    set_keepalive(tcp, Duration::from_secs(15), Duration::from_secs(5), 3)?;
     if closing == Closing::Abort {
         tcp.set_zero_linger()?;
     }
