@@ -3,14 +3,13 @@
 //! The cgroup `stead/<cluster>/<node>` is created with its limits before the machine starts, and emptied and removed
 //! after it exits. Inside a container, the path is relative to the container's own cgroup.
 
-use crate::{MachineSpec, TeardownError, teardown::Failures};
+use crate::{MachineSpec, TeardownError};
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::{Bytes, ClusterName, NodeName};
 use stead_os::{
@@ -20,7 +19,9 @@ use stead_os::{
         move_processes_to_leaf, processes, signal_below, subtree, thaw_below,
     },
     mountinfo,
+    poll::Poller,
 };
+use stead_supervisor::teardown::Failures;
 
 /// A failure to create, limit or remove a cgroup.
 #[derive(Debug, thiserror::Error)]
@@ -333,7 +334,7 @@ pub(crate) fn remove(machines: &[&MachineSpec]) -> Result<(), TeardownError> {
 
 /// Kills all processes in a cgroup's subtree and removes its descendants. Also removes `top` if `including_top` is set.
 fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
-    let deadline = Instant::now() + EMPTY_TIMEOUT;
+    let poller = Poller::new(EMPTY_TIMEOUT, Duration::from_millis(10));
     loop {
         let mut all = subtree(top);
         signal_below(top, Signal::KILL);
@@ -348,17 +349,17 @@ fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
         let occupied = !including_top && !processes(top).is_empty();
         match left.collect::<Vec<_>>().pop() {
             None if !occupied => return Ok(()),
-            Some((path, source)) if Instant::now() > deadline => {
+            _ if poller.wait_blocking() => {}
+            Some((path, source)) => {
                 return Err(CgroupError::Remove { path, source });
             }
-            None if Instant::now() > deadline => {
+            None => {
                 let source = io::Error::new(
                     io::ErrorKind::ResourceBusy,
                     "a process in the cgroup did not exit after SIGKILL",
                 );
                 return Err(CgroupError::Remove { path: top.to_owned(), source });
             }
-            _ => thread::sleep(Duration::from_millis(10)),
         }
     }
 }

@@ -1,19 +1,22 @@
 //! Connects a machine's serial console either to `console.log` in its directory or to the terminal of this process.
 
-use crate::{MachineError, files};
+use crate::MachineError;
 use rustix::event::{PollFd, PollFlags, poll};
 use std::{
     fs::File,
-    io::{self, PipeWriter, Read, Write},
+    io,
+    io::{PipeWriter, Read, Write},
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::net::UnixStream,
     },
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
-    thread::{self, JoinHandle},
+    thread,
+    thread::JoinHandle,
     time::Duration,
 };
+use stead_supervisor::files;
 
 /// The size at which the console log is rotated. A machine uses at most twice this much disk space for it.
 const MAX_BYTES: u64 = 16 << 20;

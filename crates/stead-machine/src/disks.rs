@@ -11,11 +11,12 @@ use std::{
     io,
     os::unix::fs::{FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::Bytes;
-use stead_os::{LoopDevice, PathContext, PathError, Program, loop_device, loop_device::Options};
+use stead_os::{
+    LoopDevice, PathContext, PathError, Program, loop_device, loop_device::Options, poll::Poller,
+};
 use tempfile::NamedTempFile;
 
 /// How long the kernel may take to detach a loop device after its machine has exited.
@@ -136,13 +137,12 @@ fn lock_drive(path: &Path) -> io::Result<File> {
 /// Returns the loop device that `file` is attached to, if any. Waits briefly first, because a machine that just exited
 /// may still be detaching it.
 pub fn loop_device_of(file: &Path) -> Option<PathBuf> {
-    let until = Instant::now() + DETACH_TIMEOUT;
+    let poller = Poller::new(DETACH_TIMEOUT, DETACH_TIMEOUT / 50);
     loop {
         let found = loop_device::find(file).ok()?.into_iter().next()?;
-        if Instant::now() > until {
+        if !poller.wait_blocking() {
             return Some(found.device);
         }
-        thread::sleep(DETACH_TIMEOUT / 50);
     }
 }
 

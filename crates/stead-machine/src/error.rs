@@ -1,9 +1,11 @@
 //! The error type shared by all machine backends.
 
-use crate::{CgroupError, DaemonError, LinkError, TeardownError, host::Tool, layers::LayerError};
+use crate::{CgroupError, TeardownError, host::Tool, layers::LayerError};
 use std::{io, path::PathBuf};
 use stead_model::{Failure, FailureKind, cluster::Backend, machine::PublishWord};
+use stead_network::LinkError;
 use stead_os::PathError;
+use stead_supervisor::DaemonError;
 
 impl Failure for MachineError {
     fn failure_kind(&self) -> FailureKind {
@@ -53,17 +55,11 @@ pub enum MachineError {
         #[source]
         source: io::Error,
     },
-    /// A standalone machine's user-mode network (passt) failed to start.
-    #[error("cannot start the machine's user-mode network: {0}")]
-    Uplink(String),
-    /// Firecracker failed or rejected a request.
-    #[error("firecracker: {0}")]
-    Firecracker(String),
-    /// QEMU failed or rejected a command.
-    #[error("{0}")]
-    Qemu(String),
     #[error(transparent)]
-    Remote(#[from] Box<crate::backend::RemoteMachineError>),
+    Passt(#[from] stead_network::passt::PasstError),
+    /// The backend's VMM or remote failed. Each backend has its own error type.
+    #[error(transparent)]
+    Backend(Box<dyn std::error::Error + Send + Sync>),
     /// A system call failed while starting the machine.
     #[error("cannot start machine {name}")]
     Start {
@@ -111,6 +107,15 @@ impl From<io::Error> for MachineError {
 }
 
 impl MachineError {
+    pub(crate) fn backend(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Backend(Box::new(error))
+    }
+
+    /// Returns the error for a spec that `backend` cannot run.
+    pub(crate) fn spec(name: &str, backend: Backend, reason: impl Into<String>) -> Self {
+        Self::Spec { name: name.to_owned(), backend, reason: reason.into() }
+    }
+
     /// Returns a function that wraps an I/O error from starting the machine `name`.
     pub(crate) fn start(name: &str) -> impl FnOnce(io::Error) -> Self + Copy + '_ {
         move |source| Self::Start { name: name.to_owned(), source }

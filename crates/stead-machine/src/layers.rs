@@ -3,7 +3,7 @@
 //! This module manages the mount points under one directory. The layer files belong to the image store, and nodes stack
 //! the layers themselves.
 
-use crate::{TeardownError, files, files::Lock, teardown::Failures};
+use crate::TeardownError;
 use rustix::{
     io::Errno,
     mount::{MountFlags, UnmountFlags},
@@ -16,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_os::{LoopDevice, PathError, loop_device::Options, mountinfo};
+use stead_supervisor::{files, files::Lock, teardown::Failures};
 
 /// A failure to mount or unmount a layer.
 #[derive(Debug, thiserror::Error)]

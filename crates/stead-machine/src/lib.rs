@@ -1,4 +1,4 @@
-//! Starts and supervises machines on every backend, manages their host networks, and implements `stead doctor`.
+//! Starts and supervises machines on every backend, and implements `stead doctor`. Networks are left to `stead-network`.
 //!
 //! Each machine has its own supervisor process (`stead machine supervise FILE`, [`supervise::run`]), which outlives the
 //! command that started it. The supervisor holds an exclusive `flock` on `<dir>/lock` until it exits. That lock, not a
@@ -9,45 +9,28 @@
 
 pub mod backend;
 mod cgroup;
-mod child;
 pub mod console;
-mod daemon;
 pub mod disks;
 pub mod doctor;
 mod error;
-mod files;
-mod frame_relay;
 mod guest;
 pub mod host;
-pub mod kernel_net;
 pub mod layers;
 mod links;
-mod metadata;
-mod netlink;
-pub mod netns;
-pub mod network;
-pub mod passt;
-pub mod relay;
-pub mod session;
+mod markers;
 pub mod spec;
 mod spec_drive;
 pub mod supervise;
-mod sys;
-pub mod teardown;
 pub mod vm;
 
 /// Parsers of untrusted input from guests and VMMs, exported for fuzzing.
 pub mod parsers {
-    pub use crate::{
-        backend::firecracker::client::error_message as firecracker_refusal,
-        metadata::http::Service as MetadataService,
-    };
+    pub use crate::backend::firecracker::client::error_message as firecracker_refusal;
+    pub use stead_network::metadata::http::Service as MetadataService;
 }
 
 pub use cgroup::CgroupError;
 pub use console::Terminal;
-pub use daemon::DaemonError;
 pub use error::MachineError;
-pub use netlink::LinkError;
 pub use spec::{Absence, Accelerator, MachinePhase, MachineSpec, MachineState};
-pub use teardown::TeardownError;
+pub use stead_supervisor::TeardownError;

@@ -1,22 +1,14 @@
 //! Names, creates and deletes the host side of machines' NICs in a cluster's network namespace.
 
-use crate::{
-    LinkError, MachineError, MachineSpec,
-    netlink::{self, Links},
-    netns,
-    network::faults,
-    sys,
-};
+use crate::{MachineError, MachineSpec};
 use sha2::{Digest, Sha256};
 use std::{
     io,
     os::fd::{AsFd, OwnedFd},
-    time::Duration,
 };
 use stead_model::NodeName;
-
-/// The maximum number of attempts to open a busy tap. Its previous owner may just have been killed.
-const MAX_TAP_ATTEMPTS: u32 = 100;
+use stead_network::{LinkError, faults, netlink, netlink::Links, netns};
+use stead_supervisor::sys;
 
 /// The kind of device on the host side of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +63,8 @@ pub(crate) fn open_bridged_tap(
     netns: &str,
 ) -> Result<OwnedFd, MachineError> {
     let cluster = open_netns(netns)?;
-    let open = netns::inside(cluster.as_fd(), || open_tap(tap)).map_err(MachineError::start(machine))?;
+    let open = netns::inside(cluster.as_fd(), || stead_network::tap::open(tap))
+        .map_err(MachineError::start(machine))?;
     netlink::with(Some(cluster.as_fd()), async |links: Links| {
         faults::plug(&links, tap, bridge, async |bridge| links.attach(tap, bridge, mtu).await).await
     })?;
@@ -82,7 +75,7 @@ pub(crate) fn open_bridged_tap(
 pub(crate) fn open_idle_tap() -> io::Result<OwnedFd> {
     netns::on_thread(|| {
         sys::unshare_thread(rustix::thread::UnshareFlags::NEWNET)?;
-        open_tap("idle")
+        stead_network::tap::open("idle")
     })
 }
 
@@ -95,21 +88,7 @@ pub(crate) fn create_persistent_tap(
     netns: &str,
 ) -> Result<(), MachineError> {
     let open = open_bridged_tap(machine, tap, bridge, mtu, netns)?;
-    sys::persist_tap(&open).map_err(MachineError::start(machine))
-}
-
-/// Opens a tap by name, retrying while it is busy.
-pub(crate) fn open_tap(name: &str) -> io::Result<OwnedFd> {
-    let mut tries = 0;
-    loop {
-        match sys::open_tap(name) {
-            Err(e) if e.kind() == io::ErrorKind::ResourceBusy && tries < MAX_TAP_ATTEMPTS => {
-                tries += 1;
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            other => return other,
-        }
-    }
+    stead_network::tap::persist(&open).map_err(MachineError::start(machine))
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ pub struct MachineSpec {
     pub disks: Vec<MachineDisk>,
     /// The NICs, in order.
     pub nics: Vec<MachineNic>,
-    /// The name of the cluster's network namespace (see [`crate::network::HostNetworkSpec::netns`]).
+    /// The name of the cluster's network namespace (see [`stead_network::HostNetworkSpec::netns`]).
     pub netns: String,
     /// How long a graceful shutdown may take before the machine is killed, in seconds.
     pub stop_timeout_s: u32,

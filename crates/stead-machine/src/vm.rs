@@ -3,8 +3,7 @@
 //! A standalone machine is described this way from the start, and the backends convert cluster nodes to it.
 
 use crate::{
-    Accelerator, MachineError, MachineSpec, files,
-    files::Durability,
+    Accelerator, MachineError, MachineSpec,
     links::{LinkKind, link_name},
     spec::MachineDisk,
     spec_drive,
@@ -24,6 +23,7 @@ use stead_model::{
     rate_limit::Limits,
 };
 use stead_os::{PathContext, chain, note};
+use stead_supervisor::{files, files::Durability};
 
 /// The address and prefix length of a machine on its [`Link::Management`] NIC. It is link-local, so no real network
 /// uses it.
@@ -135,12 +135,8 @@ pub struct Owner {
 
 impl Vm {
     /// Converts a cluster node's spec to a virtual machine.
-    pub(crate) fn of_node(spec: &MachineSpec) -> Result<Self, MachineError> {
-        let refuse = |why: &str| MachineError::Spec {
-            name: spec.name.to_string(),
-            backend: spec.backend,
-            reason: why.to_owned(),
-        };
+    pub(crate) fn from_node(spec: &MachineSpec) -> Result<Self, MachineError> {
+        let refuse = |reason: &str| MachineError::spec(spec.name.as_str(), spec.backend, reason);
         let (node, mut drives) = NodeFiles::with_drives(spec.spec_dir.clone(), &spec.layers, &spec.dir);
         let disk =
             |d: &MachineDisk| Drive { serial: d.serial.clone(), path: d.path.clone(), ..Drive::default() };
@@ -184,11 +180,10 @@ impl Vm {
 impl Vm {
     /// Returns the machine's kernel and accelerator. Fails if it has none.
     pub(crate) fn own_kernel(&self, backend: Backend) -> Result<(&Path, Accelerator), MachineError> {
-        self.kernel.as_deref().zip(self.accelerator).ok_or_else(|| MachineError::Spec {
-            name: self.name.clone(),
-            backend,
-            reason: "no kernel is specified".to_owned(),
-        })
+        self.kernel
+            .as_deref()
+            .zip(self.accelerator)
+            .ok_or_else(|| MachineError::spec(&self.name, backend, "no kernel is specified"))
     }
 
     /// Reloads the spec to pick up changes that were made while the machine was running.

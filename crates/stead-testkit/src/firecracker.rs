@@ -6,12 +6,10 @@
 use bytes::Bytes;
 use futures_util::future::pending;
 use http_body_util::{BodyExt, Full};
-use hyper::{Request, Response, StatusCode, body::Incoming, server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
+use hyper::{Request, Response, StatusCode, body::Incoming};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{
-    convert::Infallible,
     fs,
     os::fd::AsRawFd,
     path::Path,
@@ -19,7 +17,8 @@ use std::{
     sync::Mutex,
     time::Duration,
 };
-use stead_os::{qmp, qmp::Qmp};
+use stead_http::server::{Limits, serve_connection};
+use stead_os::{poll::Poller, qmp, qmp::Qmp};
 use tokio::net::UnixListener;
 
 /// A Firecracker version as (major, minor).
@@ -277,7 +276,7 @@ async fn serve(socket: &Path) -> ExitCode {
     let listener = UnixListener::bind(socket).expect("a new socket");
     let config: Mutex<Vec<(String, Value)>> = Mutex::default();
     let (end, mut ended) = tokio::sync::mpsc::unbounded_channel();
-    let answer = service_fn(async |request: Request<Incoming>| {
+    let answer = async |request: Request<Incoming>| {
         let (method, path) = (request.method().clone(), request.uri().path().to_owned());
         let body = request.into_body().collect().await.expect("a body").to_bytes();
         let body: Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -318,15 +317,14 @@ async fn serve(socket: &Path) -> ExitCode {
         }
         let (status, text) = match fault {
             None => (StatusCode::NO_CONTENT, String::new()),
-            Some(why) => (StatusCode::BAD_REQUEST, json!({ "fault_message": why }).to_string()),
+            Some(message) => (StatusCode::BAD_REQUEST, json!({ "fault_message": message }).to_string()),
         };
-        let answer = Response::builder().status(status).body(Full::<Bytes>::from(text)).expect("a response");
-        Ok::<_, Infallible>(answer)
-    });
+        Response::builder().status(status).body(Full::<Bytes>::from(text)).expect("a response")
+    };
     let talk = async {
         loop {
             let (stream, _) = listener.accept().await.expect("a connection");
-            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), &answer).await;
+            serve_connection(stream, Limits::default(), &answer).await;
         }
     };
     let run = async {
@@ -434,12 +432,11 @@ async fn execute(command: &impl qmp::Command, busy: &[&str]) {
     let timeout = Duration::from_secs(20);
     let Ok(qmp) = Qmp::connect(Path::new(KEYS), timeout).await else { return };
     let _ = qmp.execute(command, timeout).await;
-    let until = tokio::time::Instant::now() + timeout;
-    while !busy.is_empty() && tokio::time::Instant::now() < until {
+    let poller = Poller::new(timeout, Duration::from_millis(50));
+    while !busy.is_empty() {
         let state = qmp.execute(&QueryStatus {}, timeout).await.unwrap_or_default();
-        if !busy.iter().any(|busy| state["status"] == *busy) {
+        if !busy.iter().any(|busy| state["status"] == *busy) || !poller.wait().await {
             return;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

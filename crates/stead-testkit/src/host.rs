@@ -8,9 +8,9 @@ use std::{
     path::{Path, PathBuf},
     process::{Command, Stdio},
     sync::atomic::{AtomicU32, Ordering},
-    time::{Duration, Instant},
+    time::Duration,
 };
-use stead_os::command::find;
+use stead_os::{command::find, poll::Poller};
 
 /// Builds a command with no standard input. The program is also searched for in the sbin directories.
 pub fn command(program: &str, arguments: &[&str]) -> Command {
@@ -141,14 +141,13 @@ pub fn assert_no_traces(needle: &str) {
 /// Waits until `left` returns nothing, because the kernel removes some resources asynchronously. Panics on timeout.
 #[track_caller]
 pub fn assert_gone(mut left: impl FnMut() -> BTreeSet<String>) {
-    let deadline = Instant::now() + wait::SOON;
+    let poller = Poller::new(wait::SOON, Duration::from_millis(20));
     loop {
         let left = left();
         if left.is_empty() {
             return;
         }
-        assert!(Instant::now() < deadline, "left behind: {left:#?}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(poller.wait_blocking(), "left behind: {left:#?}");
     }
 }
 

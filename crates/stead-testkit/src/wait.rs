@@ -1,6 +1,7 @@
 //! Polls for a condition. Tests assert that a condition becomes true, never how long that takes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use stead_os::poll::{Poller, poll_until_blocking};
 
 /// The default timeout, far longer than anything takes on an idle host.
 pub const SOON: Duration = Duration::from_secs(60);
@@ -10,15 +11,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Polls until `poll` returns a value. After `timeout`, panics with a message that includes `what`.
 #[track_caller]
-pub fn wait_for_value<T>(timeout: Duration, what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
-        std::thread::sleep(POLL_INTERVAL);
-    }
+pub fn wait_for_value<T>(timeout: Duration, what: &str, poll: impl FnMut() -> Option<T>) -> T {
+    let Some(value) = poll_until_blocking(timeout, POLL_INTERVAL, poll) else {
+        panic!("timed out after {timeout:?} waiting for: {what}")
+    };
+    value
 }
 
 /// Polls until `holds` returns true. After `timeout`, panics with a message that includes `what`.
@@ -35,10 +32,9 @@ pub fn eventually(what: &str, holds: impl FnMut() -> bool) {
 
 /// Like [`eventually`], for asynchronous tests.
 pub async fn eventually_async(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
+    let poller = Poller::new(SOON, POLL_INTERVAL);
     while !holds() {
-        assert!(Instant::now() < deadline, "timed out after {SOON:?} waiting for: {what}");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        assert!(poller.wait().await, "timed out after {SOON:?} waiting for: {what}");
     }
 }
 

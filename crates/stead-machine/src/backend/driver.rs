@@ -1,5 +1,6 @@
 //! The traits that every backend implements, and the values they exchange with the supervisor.
 
+use super::MachineRef;
 use crate::{
     MachineError, MachineSpec, TeardownError,
     guest::Guest,
@@ -10,7 +11,7 @@ use crate::{
 };
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
-use std::{io, os::fd::OwnedFd, path::Path, sync::Arc, time::Duration};
+use std::{io, os::fd::OwnedFd, path::Path, time::Duration};
 use stead_model::{
     Bytes,
     format::{Format, Stored},
@@ -179,23 +180,16 @@ pub(crate) trait Driver: Sync {
     fn link_kind(&self) -> LinkKind;
     /// Creates the resources that persist across a machine's reboots. Leftovers from an earlier supervisor are reused
     /// or replaced.
-    fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError>;
+    ///
+    /// `console` is a socket to attach to the serial console. Without it, console output goes to a log.
+    fn prepare(
+        &self,
+        machine: MachineRef<'_>,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError>;
     /// Records the backend's defaults in a standalone machine's spec, so that they stay fixed when the machine is
     /// edited or Stead is upgraded. Has no side effects.
     fn pin_defaults(&self, _: &mut Vm) {}
-    /// Removes host resources that a standalone machine may have left outside its directory. Idempotent.
-    fn cleanup_standalone(&self, _: &Vm) -> Result<(), TeardownError> {
-        Ok(())
-    }
-    /// Creates the resources that persist across a standalone machine's reboots.
-    ///
-    /// `console` is a socket to attach to the serial console. Without it, console output goes to a log, as it does for
-    /// cluster nodes.
-    fn prepare_standalone(
-        &self,
-        vm: &Vm,
-        console: Option<OwnedFd>,
-    ) -> Result<Box<dyn Prepared>, MachineError>;
     /// Returns the commands and requests that would launch the machine, without running them.
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError>;
     /// Returns the operations available on a running machine, or `None` if the backend can only stop it.
@@ -206,9 +200,9 @@ pub(crate) trait Driver: Sync {
     fn runtime_files(&self) -> &'static [&'static str] {
         &[]
     }
-    /// Removes host resources that a cluster's machines may have left behind when their supervisors were killed.
-    /// Idempotent.
-    fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError>;
+    /// Removes the host resources that machines keep outside their directories, even after their supervisors were
+    /// killed. All nodes among them belong to one cluster. Idempotent.
+    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError>;
     /// Returns whether [`Driver::cleanup`] also stops a machine's remaining processes, which makes it safe to kill the
     /// supervisor.
     fn cleanup_stops_guest(&self) -> bool;

@@ -5,28 +5,24 @@
 mod driver;
 pub(crate) mod firecracker;
 mod incus;
+mod machine;
 mod namespace;
 mod qemu;
 
 pub use driver::{
     ChangedDevices, Device, DiscardScope, LaunchPlan, OnPaused, Profile, StartupTimeouts, Traffic,
 };
-pub use incus::RemoteMachineError;
 
 use crate::{
-    MachineError, MachineSpec,
-    files::Lock,
-    host,
+    MachineError, MachineSpec, host,
     host::{HostFacts, Probed, Tool},
     links::link_name,
-    netlink,
-    netlink::Links,
-    netns,
     spec::Accelerator,
     vm::{Vm, VmSpec},
 };
 pub(crate) use driver::Prepared;
 use driver::{Driver, Hotplug, LiveControl};
+pub(crate) use machine::MachineRef;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
@@ -35,7 +31,9 @@ use std::{
     time::Duration,
 };
 use stead_model::cluster::Backend;
+use stead_network::{netlink, netlink::Links, netns};
 use stead_os::PathContext;
+use stead_supervisor::files::Lock;
 
 /// Defines the backend table. A [`Backend`] variant without a row fails to compile. If two backends suit a host equally
 /// well, `auto` picks the earlier row.
@@ -99,21 +97,25 @@ pub fn has_management_nic(backend: Backend) -> bool {
     driver(backend).has_management_nic()
 }
 
-/// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting and defaults to no.
-///
-/// # Errors
-/// Fails if a fork is requested and the backend does not support it.
-pub fn forks(backend: Backend, requested: Option<bool>) -> Result<bool, String> {
-    match requested {
-        Some(true) if !driver(backend).has_templates() => {
-            let can = ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string);
-            Err(format!(
-                "the {backend} backend does not support forks; use {}",
-                can.collect::<Vec<_>>().join(", ")
-            ))
-        }
-        requested => Ok(requested.unwrap_or(false)),
+/// A fork was requested on a backend that has no boot snapshots.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the {0} backend does not support forks; use {names}", names = fork_backends())]
+pub struct ForksUnsupported(Backend);
+
+fn fork_backends() -> String {
+    ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string).collect::<Vec<_>>().join(", ")
+}
+
+impl From<Box<incus::RemoteMachineError>> for MachineError {
+    fn from(error: Box<incus::RemoteMachineError>) -> Self {
+        Self::Backend(error)
     }
+}
+
+/// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting and defaults to no.
+pub fn forks(backend: Backend, requested: Option<bool>) -> Result<bool, ForksUnsupported> {
+    let requested = requested.unwrap_or(false);
+    if requested && !driver(backend).has_templates() { Err(ForksUnsupported(backend)) } else { Ok(requested) }
 }
 
 /// Deletes all boot snapshots (templates) and returns the number of bytes freed. Running forks keep their memory.
@@ -279,7 +281,7 @@ pub fn choose(host: &HostFacts) -> Choice {
     let works = |b: &Backend| unmet_requirements(*b, host).is_empty();
     let at = backends.iter().position(works).unwrap_or(backends.len() - 1);
     let backend = backends[at];
-    let mut why = match (host.kvm_works(), &host.cpu_virtualisation) {
+    let mut reason = match (host.kvm_works(), &host.cpu_virtualisation) {
         (true, flag) => {
             format!("/dev/kvm is accessible and the CPU supports {}", flag.as_deref().unwrap_or_default())
         }
@@ -287,17 +289,17 @@ pub fn choose(host: &HostFacts) -> Choice {
         (false, None) => "KVM is unavailable (the CPU supports neither vmx nor svm)".to_owned(),
     };
     for skipped in &backends[..at] {
-        why.push_str(&format!(
+        reason.push_str(&format!(
             "; {skipped} does not work: {}",
             unmet_requirements(*skipped, host).join(", ")
         ));
     }
     match accelerator(backend, host) {
         Some(Accelerator::Kvm) => {}
-        None => why.push_str(&format!("; {backend} machines run on this host's kernel")),
-        Some(Accelerator::Tcg) => why.push_str(&format!("; {backend} will use emulation, which is slow")),
+        None => reason.push_str(&format!("; {backend} machines run on this host's kernel")),
+        Some(Accelerator::Tcg) => reason.push_str(&format!("; {backend} will use emulation, which is slow")),
     }
-    Choice { backend, reason: why }
+    Choice { backend, reason }
 }
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 //! [`observe`] collects them without changing anything. [`crate::backend`] and [`crate::doctor`] draw the conclusions.
 
 mod container_limits;
+mod kvm;
 mod observe;
 
 pub use container_limits::containers;
 pub(crate) use observe::go_version;
-pub use observe::observe;
+pub use observe::{host_boot, observe};
 
 use serde::Serialize;
 use std::{

@@ -1,7 +1,6 @@
 //! Collects host facts from /proc, /sys and /dev without changing anything.
 
 use super::{CgroupFacts, Device, HostFacts, KVM_CAPABILITIES};
-use crate::sys;
 use rustix::io::Errno;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,6 +60,11 @@ pub fn observe(state_dir: &Path, programs: impl IntoIterator<Item = &'static str
     }
 }
 
+/// Returns the host's boot ID, which changes on every reboot.
+pub fn host_boot() -> Option<String> {
+    Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
+}
+
 fn device(path: &str) -> Device {
     match File::options().read(true).write(true).open(path) {
         Ok(_) => Device::Accessible,
@@ -71,7 +75,7 @@ fn device(path: &str) -> Device {
 
 fn missing_kvm_capabilities() -> Vec<&'static str> {
     let Ok(kvm) = File::open("/dev/kvm") else { return Vec::new() };
-    let is_missing = |number| sys::kvm_capability(&kvm, number).is_ok_and(|answer| answer == 0);
+    let is_missing = |number| super::kvm::capability(&kvm, number).is_ok_and(|answer| answer == 0);
     KVM_CAPABILITIES.iter().filter(|(_, number)| is_missing(*number)).map(|(name, _)| *name).collect()
 }
 

@@ -2,8 +2,8 @@
 //! one.
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend, daemon, daemon::StopMode,
-    files, files::Durability, teardown::Failures, vm::VmSpec,
+    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend, backend::MachineRef,
+    vm::VmSpec,
 };
 use rustix::process::Signal;
 use std::{
@@ -15,6 +15,7 @@ use std::{
 };
 use stead_model::{cluster::Backend, format::Stored};
 use stead_os::PathContext;
+use stead_supervisor::{daemon, daemon::StopMode, files, files::Durability, teardown::Failures};
 
 /// A supervisor normally writes its state immediately. The margin is for overloaded hosts.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -36,10 +37,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(65);
 /// another backend and cannot be cleaned up, or [`MachineError::Daemon`] if the supervisor exits during startup.
 pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
     let dir = &spec.dir;
-    files::private_dir(dir).at("create", dir)?;
-    if files::is_supervised(dir) {
-        return Err(MachineError::AlreadyRunning(dir.clone()));
-    }
+    prepare_dir(dir)?;
     let file = dir.join("machine.json");
     // A different backend would neither reuse nor remove what a killed supervisor left behind.
     if let Some(old) = files::read_json::<MachineSpec>(&file).filter(|old| old.backend != spec.backend) {
@@ -51,11 +49,14 @@ pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
 /// Like [`spawn`], but for a standalone machine. If `tied` is set, the machine stops when the calling thread exits.
 pub fn spawn_standalone(exe: &Path, spec: &VmSpec, tied: bool) -> Result<i32, MachineError> {
     let dir = &spec.vm.dir;
-    files::private_dir(dir).at("create", dir)?;
-    if files::is_supervised(dir) {
-        return Err(MachineError::AlreadyRunning(dir.clone()));
-    }
+    prepare_dir(dir)?;
     start(exe, dir, spec, if tied { &[STANDALONE_FLAG, TIED_FLAG] } else { &[STANDALONE_FLAG] })
+}
+
+/// Creates a machine's directory, and fails if a supervisor is running in it.
+fn prepare_dir(dir: &Path) -> Result<(), MachineError> {
+    files::private_dir(dir).at("create", dir)?;
+    if files::is_supervised(dir) { Err(MachineError::AlreadyRunning(dir.to_owned())) } else { Ok(()) }
 }
 
 fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i32, MachineError> {
@@ -188,11 +189,15 @@ pub fn cleanup(spec: &MachineSpec) -> Result<(), TeardownError> {
 
 /// Like [`cleanup`], but for several machines of one cluster.
 pub fn cleanup_all(specs: &[MachineSpec]) -> Result<(), TeardownError> {
+    cleanup_machines(&specs.iter().map(MachineRef::Node).collect::<Vec<_>>())
+}
+
+pub(super) fn cleanup_machines(all: &[MachineRef<'_>]) -> Result<(), TeardownError> {
     let mut failures = Failures::default();
     for backend in backend::ALL {
-        let machines: Vec<&MachineSpec> = specs.iter().filter(|s| s.backend == *backend).collect();
+        let machines: Vec<_> = all.iter().copied().filter(|machine| machine.backend() == *backend).collect();
         if !machines.is_empty() {
-            machines.iter().for_each(|machine| remove_runtime_files(*backend, &machine.dir, &mut failures));
+            machines.iter().for_each(|machine| remove_runtime_files(*backend, machine.dir(), &mut failures));
             failures.merge(backend::driver(*backend).cleanup(&machines));
         }
     }
@@ -212,21 +217,7 @@ pub fn discard_all(specs: &[MachineSpec], scope: backend::DiscardScope) -> Resul
 
 /// Like [`cleanup`], but for a standalone machine.
 pub fn cleanup_standalone(spec: &VmSpec) -> Result<(), TeardownError> {
-    let mut failures = Failures::default();
-    remove_runtime_files(spec.backend, &spec.vm.dir, &mut failures);
-    failures.merge(backend::driver(spec.backend).cleanup_standalone(&spec.vm));
-    failures.into_result()
-}
-
-/// Returns the path of the lock held while a machine is being suspended. If the machine is paused and the lock is free,
-/// the supervisor completes or rolls back the suspend.
-pub fn suspend_lock(dir: &Path) -> PathBuf {
-    dir.join("suspending.lock")
-}
-
-/// Returns the path of the marker file that exists while a machine is paused because the host's disk is full.
-pub fn disk_full_marker(dir: &Path) -> PathBuf {
-    dir.join("no-room")
+    cleanup_machines(&[MachineRef::Standalone(spec)])
 }
 
 /// Deletes a suspended machine's saved state, so that its next start is a normal boot.

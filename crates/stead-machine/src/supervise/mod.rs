@@ -15,29 +15,31 @@
 
 mod control;
 
+pub use crate::{
+    host::host_boot,
+    markers::{disk_full_marker, suspend_lock},
+};
 pub use control::{
     cleanup, cleanup_all, cleanup_standalone, directories_of, discard_all, discard_suspended_state,
-    disk_full_marker, finish_stop, is_stopping, kill, kill_all, last_state, mark_stopping, observe, orphans,
-    spawn, spawn_standalone, stop, stop_orphans, suspend_lock,
+    finish_stop, is_stopping, kill, kill_all, last_state, mark_stopping, observe, orphans, spawn,
+    spawn_standalone, stop, stop_orphans,
 };
 
 use crate::{
-    MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend,
-    backend::Prepared,
+    MachineError, MachinePhase, MachineSpec, MachineState, backend,
+    backend::{MachineRef, Prepared},
     console,
     console::Terminal,
-    daemon, files,
-    files::Durability,
     guest::{Exit, Guest},
     vm::VmSpec,
 };
 use std::{
     fs, io,
     path::{Path, PathBuf},
-    sync::Arc,
     time::{Duration, Instant},
 };
 use stead_os::{PathContext, chain, note};
+use stead_supervisor::{daemon, files, files::Durability};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A machine that reboots sooner than this is in a reboot loop, and the delay before its next start doubles.
@@ -60,24 +62,14 @@ pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
         // Specs from the first release left the choice of accelerator to the supervisor.
         spec.accelerator = backend::accelerator(spec.backend, &backend::observe(&spec.dir));
     }
-    let spec = Arc::new(spec);
-    let context = Context {
-        name: spec.name.as_str(),
-        dir: &spec.dir,
-        grace: Duration::from_secs(u64::from(spec.stop_timeout_s)),
-        console: None,
-    };
-    let prepare = || backend::driver(spec.backend).prepare(&spec);
-    runtime(&spec.dir)?.block_on(supervise(&context, false, prepare, || cleanup(&spec)))
+    runtime(&spec.dir)?.block_on(supervise(MachineRef::Node(&spec), false))
 }
 
 /// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the process that started this
 /// one exits.
 pub fn run_standalone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
-    let context = Context::standalone(spec, None);
-    let prepare = || backend::driver(spec.backend).prepare_standalone(&spec.vm, None);
     let dir = &spec.vm.dir;
-    let ended = runtime(dir)?.block_on(supervise(&context, tied, prepare, || cleanup_standalone(spec)));
+    let ended = runtime(dir)?.block_on(supervise(MachineRef::Standalone(spec), tied));
     if tied && !daemon::has_starter() {
         // The command that started the machine is gone, so nothing else would remove its directory.
         fs::remove_dir_all(dir).at("remove", dir)?;
@@ -121,30 +113,20 @@ impl StateFile {
     }
 }
 
-/// Returns the host's boot ID, which changes on every reboot.
-pub fn host_boot() -> Option<String> {
-    Some(fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?.trim().to_owned())
-}
-
-async fn supervise(
-    context: &Context<'_>,
-    tied: bool,
-    prepare: impl FnOnce() -> Result<Box<dyn Prepared>, MachineError>,
-    cleanup: impl FnOnce() -> Result<(), TeardownError>,
-) -> Result<(), MachineError> {
-    let dir = context.dir;
+async fn supervise(spec: MachineRef<'_>, tied: bool) -> Result<(), MachineError> {
+    let dir = spec.dir();
     let mut signals = StopSignals::listen().at("install signal handlers for", dir)?;
     let _lock = daemon::hold(dir, tied)
         .at("lock", dir)?
         .ok_or_else(|| MachineError::AlreadyRunning(dir.to_owned()))?;
     let mut state_file = StateFile::open(dir)?;
-    let ran = match prepare() {
-        Ok(mut machine) => boot_loop(context, &mut *machine, &mut state_file, &mut signals).await,
+    let ran = match backend::driver(spec.backend()).prepare(spec, None) {
+        Ok(mut machine) => boot_loop(spec, None, &mut *machine, &mut state_file, &mut signals).await,
         Err(e) => Err(e),
     };
     state_file.state.machine_pid = None;
     let recorded = state_file.phase(MachinePhase::Stopping);
-    let removed = cleanup().map_err(MachineError::Teardown);
+    let removed = control::cleanup_machines(&[spec]).map_err(MachineError::Teardown);
     let outcome = ran.and(removed).and(recorded);
     if let Err(e) = &outcome {
         state_file.state.error = Some(chain(e));
@@ -166,32 +148,10 @@ pub fn run_foreground(spec: &VmSpec, console: &Terminal) -> Result<(), MachineEr
         let mut signals = StopSignals::listen().at("install signal handlers for", &vm.dir)?;
         let mut state_file = StateFile::open(&vm.dir)?;
         let console_end = console.machine_end().map_err(MachineError::start(&vm.name))?;
-        let mut machine = backend::driver(spec.backend).prepare_standalone(vm, Some(console_end))?;
-        boot_loop(&Context::standalone(spec, Some(console)), &mut *machine, &mut state_file, &mut signals)
-            .await
+        let spec = MachineRef::Standalone(spec);
+        let mut machine = backend::driver(spec.backend()).prepare(spec, Some(console_end))?;
+        boot_loop(spec, Some(console), &mut *machine, &mut state_file, &mut signals).await
     })
-}
-
-/// The settings that the supervisor's main loop needs.
-struct Context<'a> {
-    name: &'a str,
-    dir: &'a Path,
-    /// How long a graceful shutdown may take.
-    grace: Duration,
-    /// The terminal, if the machine runs in the foreground.
-    console: Option<&'a Terminal>,
-}
-
-impl<'a> Context<'a> {
-    fn standalone(spec: &'a VmSpec, console: Option<&'a Terminal>) -> Self {
-        let vm = &spec.vm;
-        Self {
-            name: &vm.name,
-            dir: &vm.dir,
-            grace: Duration::from_secs(u64::from(vm.stop_timeout_s)),
-            console,
-        }
-    }
 }
 
 /// The signals that stop the supervisor.
@@ -231,8 +191,10 @@ impl StopSignals {
     }
 }
 
+/// Boots the machine until it stops. `terminal` is its console if it runs in the foreground.
 async fn boot_loop(
-    context: &Context<'_>,
+    spec: MachineRef<'_>,
+    terminal: Option<&Terminal>,
     machine: &mut dyn Prepared,
     state_file: &mut StateFile,
     signals: &mut StopSignals,
@@ -260,7 +222,7 @@ async fn boot_loop(
                 request = signals.next() => {
                     // Stop the machine even if its state cannot be written.
                     let recorded = state_file.phase(MachinePhase::Stopping);
-                    state_file.state.error = stop_guest(context.grace, &mut *guest, request, signals).await;
+                    state_file.state.error = stop_guest(spec.stop_timeout(), &mut *guest, request, signals).await;
                     return recorded;
                 }
             }
@@ -268,13 +230,13 @@ async fn boot_loop(
         (state_file.state.machine_pid, state_file.state.absence) = (None, None);
         match exit {
             Exit::PowerOff => return Ok(()),
-            Exit::Crashed(why) => {
-                let console = console::tail(context.dir);
-                return Err(MachineError::Crashed { name: context.name.to_owned(), reason: why, console });
+            Exit::Crashed(reason) => {
+                let console = console::tail(spec.dir());
+                return Err(MachineError::Crashed { name: spec.name().to_owned(), reason, console });
             }
             // A kernel panic shows up as a reboot.
-            Exit::Reboot if context.console.is_some_and(Terminal::saw_panic) => {
-                return Err(MachineError::Panicked { name: context.name.to_owned() });
+            Exit::Reboot if terminal.is_some_and(Terminal::saw_panic) => {
+                return Err(MachineError::Panicked { name: spec.name().to_owned() });
             }
             Exit::Reboot => state_file.phase(MachinePhase::Starting)?,
         }
@@ -306,9 +268,9 @@ async fn stop_guest(
             tokio::select! {
                 _ = guest.exit() => return None,
                 () = &mut deadline => {
-                    let why = format!("the machine did not shut down within {} s and was killed", grace.as_secs());
-                    note(&why);
-                    late = Some(why);
+                    let reason = format!("the machine did not shut down within {} s and was killed", grace.as_secs());
+                    note(&reason);
+                    late = Some(reason);
                     break;
                 }
                 again = signals.next() => if again != StopRequest::Graceful { break },

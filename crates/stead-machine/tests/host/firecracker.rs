@@ -32,11 +32,15 @@ use stead_testkit::{
 };
 
 pub const TESTS: &[Test] = &[
-    ("firecracker::a_node_of_an_image", Needs::vm, node_boots_stops_and_powers_off),
-    ("firecracker::a_suspended_machine_goes_on", Needs::vm, suspended_machine_resumes),
-    ("firecracker::a_jail_holds", Needs::vm, jail_confines_the_vmm),
-    ("firecracker::the_real_one", Needs::vm, real_firecracker_accepts_a_node),
-    ("firecracker::the_real_one_takes_everything", Needs::vm, real_firecracker_accepts_every_feature),
+    ("firecracker::node_boots_stops_and_powers_off", Needs::vm, node_boots_stops_and_powers_off),
+    ("firecracker::suspended_machine_resumes", Needs::vm, suspended_machine_resumes),
+    ("firecracker::jail_confines_the_vmm", Needs::vm, jail_confines_the_vmm),
+    ("firecracker::real_firecracker_accepts_a_node", Needs::vm, real_firecracker_accepts_a_node),
+    (
+        "firecracker::real_firecracker_accepts_every_feature",
+        Needs::vm,
+        real_firecracker_accepts_every_feature,
+    ),
 ];
 
 /// A service that prints the node's drives and powers the node off.

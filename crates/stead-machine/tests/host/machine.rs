@@ -22,10 +22,10 @@ use stead_model::{Bytes, cluster::Backend};
 use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
-    ("machine::life_of_a_namespace_machine", Needs::host, lifecycle),
-    ("machine::ends", Needs::host, crash_timeout_and_kill),
+    ("machine::lifecycle", Needs::host, lifecycle),
+    ("machine::crash_timeout_and_kill", Needs::host, crash_timeout_and_kill),
     ("machine::killed_supervisor", Needs::host, killed_supervisor),
-    ("machine::errors_are_told", Needs::host, startup_errors_are_reported),
+    ("machine::startup_errors_are_reported", Needs::host, startup_errors_are_reported),
 ];
 
 /// An init that prints its environment, then runs the commands written to the file `command` next to its boot file.
@@ -294,20 +294,20 @@ fn startup_errors_are_reported() {
     s.stead_node = "/nowhere/stead-node".into();
     let error = supervise::spawn(&exe(), &s).map(drop).map_err(|e| stead_os::chain(&e));
     // Either `spawn` sees the early exit, or the supervisor was briefly up and its last state holds the error.
-    let why = match error {
+    let reason = match error {
         Err(text) => text,
         Ok(()) => {
             eventually("the supervisor to exit", || supervise::observe(&s.dir).is_none());
             supervise::last_state(&s.dir).unwrap().error.unwrap()
         }
     };
-    assert!(why.contains("/nowhere/stead-node"), "{why}");
+    assert!(reason.contains("/nowhere/stead-node"), "{reason}");
     s = spec(&up, "node1", 1);
     s.netns = "stead-nowhere".into();
     let _ = supervise::spawn(&exe(), &s);
     eventually("the supervisor to exit", || supervise::observe(&s.dir).is_none());
-    let why = supervise::last_state(&s.dir).unwrap().error.unwrap();
-    assert!(why.contains("network namespace stead-nowhere"), "{why}");
+    let reason = supervise::last_state(&s.dir).unwrap().error.unwrap();
+    assert!(reason.contains("network namespace stead-nowhere"), "{reason}");
     gone(&s);
     layers::unmount_all(&s.layers_dir).expect("unmount");
     up.down();

@@ -27,7 +27,7 @@ fn main() -> ExitCode {
         ["machine", "supervise", file, "--alone"] => {
             return supervise(stead_machine::supervise::run_standalone(&read(file), false));
         }
-        ["network", "run", file] => return supervise(stead_machine::network::run(read(file))),
+        ["network", "run", file] => return supervise(stead_network::run(read(file))),
         _ => {}
     }
     let mut arguments = Arguments::from_args();

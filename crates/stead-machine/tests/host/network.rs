@@ -15,10 +15,7 @@ use std::{
     },
     time::Duration,
 };
-use stead_machine::{
-    netns,
-    network::{self, BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget},
-};
+use stead_network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget, netns};
 use stead_testkit::{needs::Needs, skip::require_programs};
 
 pub const TESTS: &[Test] = &[
@@ -29,7 +26,7 @@ pub const TESTS: &[Test] = &[
     ("network::killed_and_changed", Needs::host, killed_and_changed),
     ("network::other_releases", Needs::host, other_releases),
     ("network::unreadable_spec", Needs::host, unreadable_spec),
-    ("network::way_out", Needs::host, egress),
+    ("network::egress", Needs::host, egress),
 ];
 
 pub fn spec(cluster: &str, dir: &Path) -> HostNetworkSpec {
@@ -67,15 +64,15 @@ impl Up {
         let mut spec = spec(&name, &scratch);
         change(&mut spec);
         let up = Self(spec, scratch);
-        network::up(&exe(), &up.0).expect("network up");
+        stead_network::up(&exe(), &up.0).expect("network up");
         up
     }
     pub fn netns(&self) -> String {
         self.0.netns()
     }
     pub fn down(self) {
-        network::down(&self.0).expect("network down");
-        network::down(&self.0).expect("network down again");
+        stead_network::down(&self.0).expect("network down");
+        stead_network::down(&self.0).expect("network down again");
         let name = self.0.cluster.to_string();
         drop(self);
         assert_no_traces(&name);
@@ -88,7 +85,7 @@ impl Drop for Up {
             let _ = stead_machine::supervise::kill(&machine.path());
         }
         let _ = stead_machine::layers::unmount_all(&self.0.dir.join("layers"));
-        let _ = network::down(&self.0);
+        let _ = stead_network::down(&self.0);
     }
 }
 
@@ -172,12 +169,12 @@ fn same_addresses_side_by_side() {
         assert!(!in_netns(&client.0, &["ping", "-c1", "-W1", "10.88.0.3"]).status.success());
     }
     assert_eq!(
-        network::up(&exe(), &a.0).unwrap(),
-        network::observe(&a.0).unwrap(),
+        stead_network::up(&exe(), &a.0).unwrap(),
+        stead_network::observe(&a.0).unwrap(),
         "a second up changed something"
     );
     a.down();
-    assert!(network::observe(&b.0).is_some_and(|s| s.ready), "removing one network affected the other");
+    assert!(stead_network::observe(&b.0).is_some_and(|s| s.ready), "removing one network affected the other");
     b.down();
 }
 
@@ -283,7 +280,7 @@ fn published_ports() {
     let up = Up::new("tst-p", |s| {
         s.publish = vec![publish("127.0.0.1:0", "10.88.0.1:80"), publish("[::1]:0", "10.88.0.1:81"), either];
     });
-    let state = network::observe(&up.0).unwrap();
+    let state = stead_network::observe(&up.0).unwrap();
     let [at, v6, either] = state.listening[..] else { panic!("{state:?}") };
     assert!(at.port() != 0 && v6.is_ipv6());
     let server = echo_after_end(&up.netns(), "10.88.0.1:80");
@@ -297,8 +294,8 @@ fn published_ports() {
     // After a kill, a new supervisor reuses the same ports and is not blocked by the old dnsmasq.
     let pid = rustix::process::Pid::from_raw(state.supervisor_pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-    eventually("the supervisor to exit", || network::observe(&up.0).is_none());
-    let again = network::up(&exe(), &up.0).unwrap();
+    eventually("the supervisor to exit", || stead_network::observe(&up.0).is_none());
+    let again = stead_network::up(&exe(), &up.0).unwrap();
     assert_eq!(again.listening, state.listening);
     round_trip(at);
     server.join().unwrap();
@@ -324,19 +321,22 @@ fn other_releases() {
         let (publish, target) = ("127.0.0.1:0:node1:80".parse().unwrap(), "10.88.0.2:80".parse().unwrap());
         spec.publish.push(PublishTarget { publish, target, others: vec![], identity: None });
     });
-    let first = network::observe(&up.0).unwrap();
+    let first = stead_network::observe(&up.0).unwrap();
     let stored = || std::fs::read(up.0.dir.join("network.json")).unwrap();
     let before = stored();
 
-    record_version(&up.0, network::SUPERVISOR_VERSION + 1);
-    let error = network::up(&exe(), &HostNetworkSpec { publish: vec![], ..up.0.clone() }).unwrap_err();
+    record_version(&up.0, stead_network::SUPERVISOR_VERSION + 1);
+    let error = stead_network::up(&exe(), &HostNetworkSpec { publish: vec![], ..up.0.clone() }).unwrap_err();
     assert!(error.to_string().ends_with("upgrade Stead"), "{error}");
-    assert_eq!((stored(), network::observe(&up.0).unwrap().supervisor_pid), (before, first.supervisor_pid));
+    assert_eq!(
+        (stored(), stead_network::observe(&up.0).unwrap().supervisor_pid),
+        (before, first.supervisor_pid)
+    );
 
     record_version(&up.0, 0);
     let links = || sh(&up.netns(), &["ip", "-o", "link", "show", "lan"]);
     let bridge = links();
-    let second = network::up(&exe(), &up.0).unwrap();
+    let second = stead_network::up(&exe(), &up.0).unwrap();
     assert!(second.supervisor_pid != first.supervisor_pid && !second.is_outdated(), "{second:?}");
     assert_eq!((second.listening, links()), (first.listening, bridge));
     assert_eq!(resolve(&up.netns(), "node1", false).len(), 1);
@@ -345,16 +345,16 @@ fn other_releases() {
 
 fn unreadable_spec() {
     let up = Up::new("tst-u", |_| {});
-    let pid = network::observe(&up.0).unwrap().supervisor_pid;
+    let pid = stead_network::observe(&up.0).unwrap().supervisor_pid;
     std::fs::write(up.0.dir.join("network.json"), "{").unwrap();
     let process = rustix::process::Pid::from_raw(pid).unwrap();
     rustix::process::kill_process(process, rustix::process::Signal::HUP).unwrap();
     eventually("the supervisor to report the file", || {
-        network::observe(&up.0)
+        stead_network::observe(&up.0)
             .is_some_and(|s| s.ready && s.reload_error.is_some_and(|e| e.contains("network.json")))
     });
     assert_eq!(resolve(&up.netns(), "node1", false).len(), 1);
-    let repaired = network::up(&exe(), &up.0).unwrap();
+    let repaired = stead_network::up(&exe(), &up.0).unwrap();
     assert_eq!((repaired.supervisor_pid, repaired.reload_error), (pid, None));
     up.down();
 }
@@ -377,15 +377,15 @@ fn killed_and_changed() {
     };
     kill(first[0]);
     eventually("another dnsmasq", || dnsmasq().len() == 1 && dnsmasq() != first);
-    eventually("the network to be ready again", || network::observe(&up.0).is_some_and(|s| s.ready));
+    eventually("the network to be ready again", || stead_network::observe(&up.0).is_some_and(|s| s.ready));
     // Adding a node does not restart the supervisor.
-    let before = network::observe(&up.0).unwrap().supervisor_pid;
+    let before = stead_network::observe(&up.0).unwrap().supervisor_pid;
     up.0.bridges[0].hosts.push(HostEntry {
         name: "node9".parse().unwrap(),
         mac: "02:00:00:00:00:09".parse().unwrap(),
         addresses: vec!["10.88.0.10".parse().unwrap()],
     });
-    let state = network::up(&exe(), &up.0).unwrap();
+    let state = stead_network::up(&exe(), &up.0).unwrap();
     assert_eq!(state.supervisor_pid, before);
     assert_eq!(resolve(&up.netns(), "node9", false).len(), 1);
     // The node has a permanent neighbour entry until it is removed.
@@ -396,7 +396,7 @@ fn killed_and_changed() {
         known()
     );
     up.0.bridges[0].hosts.pop();
-    network::up(&exe(), &up.0).unwrap();
+    stead_network::up(&exe(), &up.0).unwrap();
     let known = sh(&up.netns(), &["ip", "neigh", "show", "dev", "lan", "nud", "permanent"]);
     assert!(!known.contains("10.88.0.10 ") && known.contains("10.88.0.4 "), "{known}");
     // dnsmasq exits with the supervisor. The namespace stays until `down` or the next `up`.
@@ -512,7 +512,7 @@ fn egress() {
     sh(&host, &["nft", "add table ip filter"]);
     sh(&host, &["nft", "add chain ip filter FORWARD { type filter hook forward priority 0; policy drop; }"]);
     let c = nat("tst-w");
-    let warnings = network::observe(&c.0).unwrap().warnings;
+    let warnings = stead_network::observe(&c.0).unwrap().warnings;
     assert!(warnings.len() == 1 && warnings[0].contains("chain FORWARD of table ip filter"), "{warnings:?}");
     for key in ["iifname", "oifname"] {
         let rule = format!("nft insert rule ip filter FORWARD {key} \"stead-*\" accept");

@@ -27,7 +27,7 @@ use stead_testkit::{
 };
 
 pub const TESTS: &[Test] =
-    &[("vm::life", Needs::vm, lifecycle), ("vm::a_node_of_an_image", Needs::vm, node_boots_and_stops)];
+    &[("vm::lifecycle", Needs::vm, lifecycle), ("vm::node_boots_and_stops", Needs::vm, node_boots_and_stops)];
 
 /// The boot timeout, which allows for emulation on a busy host.
 pub const BOOT: Duration = Duration::from_secs(180);

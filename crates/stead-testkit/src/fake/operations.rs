@@ -103,9 +103,10 @@ pub(super) fn begin(shared: &Arc<Shared>, work: Work) -> Value {
                         (o["status"], o["status_code"]) = ("Success".into(), 200.into());
                         o["metadata"] = metadata;
                     }
-                    Err((code, why)) => {
+                    Err((code, reason)) => {
                         let status = if code == 401 { "Cancelled" } else { "Failure" };
-                        (o["status"], o["status_code"], o["err"]) = (status.into(), code.into(), why.into());
+                        (o["status"], o["status_code"], o["err"]) =
+                            (status.into(), code.into(), reason.into());
                     }
                 }
             });

@@ -9,12 +9,16 @@ use super::{
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use http_body_util::{BodyExt, Full};
-use hyper::{body::Incoming, server::conn::http1, service::service_fn};
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use std::{convert::Infallible, io, sync::Arc, time::Duration};
+use std::{convert::Infallible, future::pending, io, sync::Arc, time::Duration};
+use stead_http::server::{Limits, serve_connection};
 use stead_incus::Dialect;
-use tokio::net::{UnixListener, UnixStream};
+use tokio::{
+    net::{UnixListener, UnixStream},
+    sync::Notify,
+};
 use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{Message, handshake::derive_accept_key, protocol::Role},
@@ -41,11 +45,23 @@ async fn halted(generation: &mut tokio::sync::watch::Receiver<u64>, started_at: 
 
 async fn serve(stream: UnixStream, shared: Arc<Shared>, started_at: u64) {
     let mut generation = shared.generation.subscribe();
-    let service = service_fn(|request| handle(request, Arc::clone(&shared), started_at));
-    // If the service returns an error, the connection is closed without a response.
-    let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service).with_upgrades();
+    let dropped = Notify::new();
+    let (shared, dropped) = (&shared, &dropped);
+    let handler = |request| async move {
+        match handle(request, Arc::clone(shared), started_at).await {
+            Ok(response) => response,
+            // Close the connection without a response.
+            Err(_) => {
+                dropped.notify_one();
+                pending().await
+            }
+        }
+    };
+    // Like a real server, the fake keeps idle connections open for longer than any test runs.
+    let limits = Limits { header_timeout: Duration::from_secs(24 * 3600), ..Limits::default() };
     tokio::select! {
-        _ = connection => {}
+        () = serve_connection(stream, limits, handler) => {}
+        () = dropped.notified() => {}
         () = halted(&mut generation, started_at) => {}
     }
 }
@@ -163,7 +179,7 @@ async fn wait(shared: &Shared, id: &str, timeout: Option<Duration>) -> Response 
     let operation = state.borrow().clone();
     match (dialect, operation["err"].as_str()) {
         (Dialect::Incus, _) if !in_time => refusal(500, "context deadline exceeded", 200),
-        (Dialect::Incus, Some(why)) if !why.is_empty() => refusal(500, why, 200),
+        (Dialect::Incus, Some(reason)) if !reason.is_empty() => refusal(500, reason, 200),
         _ => envelope(operation, None),
     }
 }

@@ -240,7 +240,7 @@ async fn server_error_message_is_quoted() {
     let message = "not authorized".to_owned();
     fake.inject(Fault::Refuse { request: "cluster/members".into(), code: 403, message }, 1);
     let e = fake.client().members().await.unwrap_err();
-    assert_eq!(e.to_string(), "GET /1.0/cluster/members?recursion=1 was refused (403): not authorized");
+    assert_eq!(e.to_string(), "GET /1.0/cluster/members?recursion=1 failed (403): not authorized");
 }
 
 #[tokio::test]

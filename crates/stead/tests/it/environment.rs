@@ -112,7 +112,10 @@ fn interrupted_first_up_is_rolled_back() {
         up.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
         let status = up.wait().unwrap();
         assert_eq!(status.code(), Some(130), "{signal:?}: {stderr}");
-        assert!(stderr.contains("interrupted: taking down what was started"), "{signal:?}: {stderr}");
+        assert!(
+            stderr.contains("interrupted; removing the partially created cluster"),
+            "{signal:?}: {stderr}"
+        );
         w.assert_nothing_left("t-ended");
     }
 }

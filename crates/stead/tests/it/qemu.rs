@@ -35,7 +35,7 @@ fn forks_have_their_own_identity() {
         let console = w.state.join("clusters/t-forks/nodes").join(node).join("console.log");
         let console = fs::read_to_string(console).unwrap();
         assert!(!console.contains("rescue"), "{console}");
-        console.matches("went on from a template").count()
+        console.matches("restored from a boot snapshot").count()
     };
     assert_eq!(["kept", "one", "two"].map(restores), [1; 3]);
     // Each fork has its own boot ID, MAC address, hostname and random numbers.
@@ -64,7 +64,7 @@ fn forks_form_a_cluster() {
         machine: {backend: qemu, fork: true, cpus: 1, memory: 1GiB, disks: [{name: data, size: 4GiB, role: data}]}\n";
     w.ok(&["up", &w.file("t-twins", file)]);
     for node in ["node1", "node2", "node3"] {
-        assert!(w.ok(&["console", "t-twins", node]).contains("went on from a template"), "{node}");
+        assert!(w.ok(&["console", "t-twins", node]).contains("restored from a boot snapshot"), "{node}");
     }
     assert_eq!(incus(&w, "t-twins", &["cluster", "list", "-f", "csv"]).matches("ONLINE").count(), 3);
     w.down("t-twins");

@@ -107,12 +107,12 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
     let mut parts = Parts::new();
     parts.run("conflicts are reported and left untouched", || {
         let refused = |text: &str, expected: &str| {
-            let said = w.stead(&["up", &w.file("other", text)]);
-            assert!(said.code != 0 && said.stderr.contains(expected), "{said:?}");
-            assert!(!said.stderr.contains("stead console"), "{said:?}");
+            let output = w.stead(&["up", &w.file("other", text)]);
+            assert!(output.code != 0 && output.stderr.contains(expected), "{output:?}");
+            assert!(!output.stderr.contains("stead console"), "{output:?}");
             w.ok(&["down", away, "--if-exists"]);
         };
-        refused(&text.replace("home", "nowhere"), "there is no remote nowhere");
+        refused(&text.replace("home", "nowhere"), "remote nowhere not found");
         refused(
             &format!("{text}networks: [{{name: lan, ipv4: 10.{network}.0.0/24}}]\n"),
             "choose other addresses",
@@ -187,8 +187,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             let instance = format!("{away}-node2");
             let await_status = |what: &str| {
                 within(EMULATED, what, || {
-                    let said = w.stead(&["status", away]);
-                    format!("{}{}", said.stdout, said.stderr).contains(what)
+                    let output = w.stead(&["status", away]);
+                    format!("{}{}", output.stdout, output.stderr).contains(what)
                 });
             };
             f.runtime
@@ -203,8 +203,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
             let offline = format!("member {member} is offline");
             f.cut_power(&member);
             await_status(&offline);
-            let said = w.stead(&["up", &file]);
-            assert!(said.code == 1 && said.stderr.contains(&offline), "{said:?}");
+            let output = w.stead(&["up", &file]);
+            assert!(output.code == 1 && output.stderr.contains(&offline), "{output:?}");
             w.ok(&["start", f.name, &member]);
             f.await_members();
             within(EMULATED, "the node to come back", || {
@@ -223,8 +223,8 @@ fn nodes_are_instances(f: &Fleet, away: &'static str, network: u8) {
         let guest =
             NewInstance { name: "guest".to_owned(), devices: nic.collect(), ..NewInstance::default() };
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &guest)).unwrap();
-        let said = w.stead(&["down", away]);
-        assert!(said.code == 1 && said.stderr.contains("is still used by instances/guest"), "{said:?}");
+        let output = w.stead(&["down", away]);
+        assert!(output.code == 1 && output.stderr.contains("is still used by instances/guest"), "{output:?}");
         f.delete("guest");
         w.down(away);
         send(storage::delete_volume(&pool, PROJECT, "custom", "copy", Some("node1")));
@@ -243,8 +243,8 @@ fn kubernetes_survives_losing_a_remote_member() {
     let tenant = Tenant(w, "t-awayk");
     let text = "name: t-awayk\nimage: kubernetes-node\nnodes: 3\nkubernetes: {control_planes: 3}\nmachine:\n  backend: incus\n  \
                 remote: home\n  privileged: true\n  disks: [{name: data, size: 4GiB, role: data}]\n";
-    let said = w.stead(&["up", &w.file("other", &text.replace("true", "false"))]);
-    assert!(said.code == 2 && said.stderr.contains("needs `privileged: true`"), "{said:?}");
+    let output = w.stead(&["up", &w.file("other", &text.replace("true", "false"))]);
+    assert!(output.code == 2 && output.stderr.contains("requires `privileged: true`"), "{output:?}");
     w.ok(&["up", &w.file("t-awayk", text)]);
     let kube = Kube::new(w, "t-awayk");
     assert_eq!((kube.ready().len(), members_of(&f, "t-awayk").len()), (3, 3));
@@ -254,8 +254,9 @@ fn kubernetes_survives_losing_a_remote_member() {
     let script = r#"for n in {1..30}; do (exec 3<>/dev/tcp/$0/80; printf 'GET / HTTP/1.0\r\n\r\n' >&3; timeout 5 cat <&3; echo); done"#;
     eventually("all replicas to respond", || {
         let Some(address) = kube.addresses("hello").first().map(ToString::to_string) else { return false };
-        let said = w.stead(&["exec", "-T", "t-awayk", "node1", "--", "bash", "-c", script, &address]).stdout;
-        kube.replicas("hello").iter().filter(|replica| said.contains(*replica)).count() == 2
+        let output =
+            w.stead(&["exec", "-T", "t-awayk", "node1", "--", "bash", "-c", script, &address]).stdout;
+        kube.replicas("hello").iter().filter(|replica| output.contains(*replica)).count() == 2
     });
 
     // Power off the member that hosts the node that clients try first.
@@ -263,8 +264,8 @@ fn kubernetes_survives_losing_a_remote_member() {
     f.cut_power(&lost);
     let writes = ["--request-timeout=10s", "create", "configmap", "written"];
     within(EMULATED, "the remaining nodes to accept a write", || {
-        let said = kube.run(&writes);
-        said.code == 0 || said.stderr.contains("already exists")
+        let output = kube.run(&writes);
+        output.code == 0 || output.stderr.contains("already exists")
     });
     kube.ok(&[
         "run",

@@ -10,7 +10,6 @@ use super::{
         PartialNetworkInterface, RateLimiter, SerialDevice, SnapshotCreateParams, SnapshotLoadParams, State,
         Vsock,
     },
-    jail,
     version::Version,
 };
 use crate::{
@@ -20,7 +19,10 @@ use crate::{
 };
 use serde::Serialize;
 use serde_json::Value;
-use std::{fmt, path::PathBuf};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
 use stead_model::{
     cluster::Backend,
     machine::RngWord,
@@ -58,6 +60,10 @@ pub(super) const MESSAGES: &str = "run/messages";
 pub(super) const SNAPSHOT: &str = "run/snapshot";
 pub(super) const NEW_SNAPSHOT: &str = "run/snapshot.new";
 pub(super) const MEMORY: &str = "run/memory";
+
+/// File names inside a jail. Drives are named after their IDs.
+pub(super) const KERNEL: &str = "kernel";
+pub(super) const INITRD: &str = "initrd";
 
 /// An API request. It serializes as `{"put": "/machine-config", "body": …}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -134,21 +140,41 @@ impl Request {
     }
 }
 
-fn unsupported(vm: &Vm) -> impl Fn(String) -> MachineError + Copy + '_ {
-    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, reason: why }
+/// Returns the path under which Firecracker sees a host file: `/name` in a jail, otherwise the host path.
+fn visible_path(vm: &Vm, file: &Path, name: &str) -> PathBuf {
+    match vm.extras.jail {
+        Some(_) => Path::new("/").join(name),
+        None => file.to_owned(),
+    }
+}
+
+/// Returns the error for a machine that Firecracker cannot run.
+pub(super) fn unsupported(vm: &Vm, reason: impl Into<String>) -> MachineError {
+    MachineError::spec(&vm.name, Backend::Firecracker, reason)
+}
+
+/// Fails if `option` requires a newer version than the `installed` one.
+fn require(vm: &Vm, option: &str, since: Version, installed: Version) -> Result<(), MachineError> {
+    match installed < since {
+        true => Err(unsupported(
+            vm,
+            format!("`{option}` needs Firecracker {since}, but {installed} is installed"),
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Returns the requests that configure a new machine, in order. Send [`Request::start`] after them.
 pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineError> {
-    let refuse = unsupported(vm);
+    let refuse = |reason: String| unsupported(vm, reason);
     if vm.cpus > MAX_CPUS {
         return Err(refuse(format!("{} CPUs exceed Firecracker's limit of {MAX_CPUS}", vm.cpus)));
     }
     let devices = devices(vm);
-    let most = if version >= Version::PCI { MAX_PCI_DEVICES } else { MAX_DEVICES };
-    if devices > most {
+    let limit = if version >= Version::PCI { MAX_PCI_DEVICES } else { MAX_DEVICES };
+    if devices > limit {
         return Err(refuse(format!(
-            "{devices} drives and interfaces are more than the {most} that Firecracker {version} supports"
+            "{devices} drives and interfaces are more than the {limit} that Firecracker {version} supports"
         )));
     }
     let boot_args = command_line(vm);
@@ -168,8 +194,8 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         Request::put(
             "/boot-source",
             BootSource {
-                kernel_image_path: jail::visible_path(vm, kernel, jail::KERNEL),
-                initrd_path: vm.initrd.as_ref().map(|initrd| jail::visible_path(vm, initrd, jail::INITRD)),
+                kernel_image_path: visible_path(vm, kernel, KERNEL),
+                initrd_path: vm.initrd.as_ref().map(|initrd| visible_path(vm, initrd, INITRD)),
                 boot_args,
             },
         ),
@@ -199,9 +225,9 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         requests.push(new_drive(vm, at, drive));
     }
     for (at, nic) in vm.nics.iter().enumerate() {
-        requests.push(new_interface(at, nic, version).map_err(refuse)?);
+        requests.push(new_interface(vm, at, nic, version)?);
     }
-    requests.extend(metadata(vm).map_err(refuse)?);
+    requests.extend(metadata(vm)?);
     if let Some(uds_path) = &extras.vsock {
         if extras.jail.is_some() {
             return Err(refuse(
@@ -211,7 +237,7 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
         requests.push(Request::put("/vsock", Vsock { guest_cid: GUEST_CID, uds_path }));
     }
     if let Some(rate) = extras.console_rate {
-        version.require("console_rate", Version::CONSOLE_RATE).map_err(refuse)?;
+        require(vm, "console_rate", Version::CONSOLE_RATE, version)?;
         requests.push(Request::put("/serial", SerialDevice { rate_limiter: rate.0.into() }));
     }
     Ok(requests)
@@ -222,7 +248,7 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
     Request::put(
         format!("/drives/{drive_id}"),
         ApiDrive {
-            path_on_host: jail::visible_path(vm, &drive.path, &drive_id),
+            path_on_host: visible_path(vm, &drive.path, &drive_id),
             drive_id,
             // Firecracker would move a root device to the front and add its own kernel arguments.
             is_root_device: false,
@@ -234,16 +260,17 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
     )
 }
 
-fn new_interface(at: usize, nic: &Nic, version: Version) -> Result<Request, String> {
-    let host_dev_name =
-        tap(nic).ok_or("Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")?;
+fn new_interface(vm: &Vm, at: usize, nic: &Nic, version: Version) -> Result<Request, MachineError> {
+    let host_dev_name = tap(nic).ok_or_else(|| {
+        unsupported(vm, "Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")
+    })?;
     let mtu = match &nic.link {
         // The bridge's MTU is only a hint, so skip it on versions that cannot pass it to the guest.
         Link::Bridge { mtu, .. } => Some(*mtu).filter(|_| version >= Version::MTU),
         _ => nic.mtu,
     };
     if mtu.is_some() {
-        version.require("mtu", Version::MTU)?;
+        require(vm, "mtu", Version::MTU, version)?;
     }
     let iface_id = format!("eth{at}");
     Ok(Request::put(
@@ -268,12 +295,13 @@ fn tap(nic: &Nic) -> Option<&str> {
 
 /// Returns the requests that set up the metadata service (MMDS) on the selected NICs, or on all NICs if none is
 /// selected.
-fn metadata(vm: &Vm) -> Result<Vec<Request>, String> {
+fn metadata(vm: &Vm) -> Result<Vec<Request>, MachineError> {
     let Some(path) = &vm.extras.metadata else { return Ok(Vec::new()) };
     if vm.nics.is_empty() {
-        return Err(
-            "`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)".to_owned()
-        );
+        return Err(unsupported(
+            vm,
+            "`metadata` needs an interface through which the guest can fetch it (`--nic TAP`)",
+        ));
     }
     let chosen = vm.nics.iter().any(|nic| nic.has_metadata);
     let enabled = vm.nics.iter().enumerate().filter(|(_, nic)| nic.has_metadata || !chosen);
@@ -289,7 +317,7 @@ pub(super) fn adjust(vm: &Vm, changed: &ChangedDevices) -> Vec<Request> {
     let mut requests = Vec::new();
     for (at, drive) in changed.drives.iter().filter_map(|at| Some((at, vm.drives.get(*at)?))) {
         let drive_id = format!("drive{at}");
-        let path_on_host = jail::visible_path(vm, &drive.path, &drive_id);
+        let path_on_host = visible_path(vm, &drive.path, &drive_id);
         let rate_limiter = RateLimiter::for_update(drive.limits);
         let path = format!("/drives/{drive_id}");
         requests.push(Request::patch(path, PartialDrive { drive_id, path_on_host, rate_limiter }));
@@ -332,7 +360,7 @@ pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, Machine
         Request::put("/snapshot/load", load),
     ];
     // A snapshot includes the MMDS configuration but not its data, so send the data again.
-    requests.extend(metadata(vm).map_err(unsupported(vm))?.pop());
+    requests.extend(metadata(vm)?.pop());
     Ok(requests)
 }
 
@@ -405,7 +433,7 @@ mod tests {
     const NEW: Version = Version::NEWEST;
 
     fn node() -> Vm {
-        Vm::of_node(&MachineSpec {
+        Vm::from_node(&MachineSpec {
             backend: Backend::Firecracker,
             accelerator: Some(Accelerator::Kvm),
             ..spec()

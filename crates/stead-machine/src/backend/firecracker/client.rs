@@ -1,15 +1,14 @@
 //! Sends requests to Firecracker's HTTP API over a Unix socket.
 
-use super::api::{Body, Request, Target};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::{
-    body::Bytes,
-    client::conn::http1::{SendRequest, handshake},
-    header,
+use super::{
+    api::{Body, Request, Target},
+    error::ApiError,
 };
-use hyper_util::rt::TokioIo;
+use http_body_util::Full;
+use hyper::header;
 use serde::Deserialize;
 use std::{fs, io, path::Path, time::Duration};
+use stead_http::client::Connection;
 use stead_os::unix_stream;
 use tokio::time::{Instant, timeout};
 
@@ -17,35 +16,6 @@ use tokio::time::{Instant, timeout};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The response size limit in bytes. Responses are at most a short error message.
 const MAX_RESPONSE: usize = 64 << 10;
-
-/// A failed API request.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ApiError {
-    #[error("cannot reach the API socket")]
-    Connection(#[source] io::Error),
-    /// The file with the request body cannot be read.
-    #[error("cannot read {path}")]
-    Unreadable {
-        path: String,
-        #[source]
-        source: io::Error,
-    },
-    /// Firecracker responded with an error.
-    #[error("cannot set {path} to {body}: {message}")]
-    Refused {
-        path: String,
-        /// The request body, or its file name if it may be secret.
-        body: String,
-        /// Firecracker's error message.
-        message: String,
-    },
-}
-
-impl ApiError {
-    fn other(e: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
-        Self::Connection(io::Error::other(e))
-    }
-}
 
 /// The body of an error response.
 #[derive(Deserialize)]
@@ -56,22 +26,15 @@ struct Fault {
 /// Sends requests in order and stops at the first failure. Waits until `until` for Firecracker to open its socket.
 pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) -> Result<(), ApiError> {
     let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
-    let (mut sender, connection) = handshake(TokioIo::new(stream)).await.map_err(ApiError::other)?;
-    let connection = tokio::spawn(connection);
-    let mut outcome = Ok(());
+    let mut connection = Connection::open("firecracker", stream).await.map_err(ApiError::other)?;
     for request in requests {
-        outcome = timeout(TIMEOUT, send_one(&mut sender, request))
-            .await
-            .unwrap_or_else(|_| Err(ApiError::Connection(io::ErrorKind::TimedOut.into())));
-        if outcome.is_err() {
-            break;
-        }
+        let sent = timeout(TIMEOUT, send_one(&mut connection, request)).await;
+        sent.map_err(|_| ApiError::Connection(io::ErrorKind::TimedOut.into()))??;
     }
-    connection.abort();
-    outcome
+    Ok(())
 }
 
-async fn send_one(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> Result<(), ApiError> {
+async fn send_one(connection: &mut Connection, request: &Request) -> Result<(), ApiError> {
     let body = match &request.body {
         Body::Body(body) => body.to_string(),
         Body::BodyFile(path) => fs::read_to_string(path)
@@ -86,11 +49,7 @@ async fn send_one(sender: &mut SendRequest<Full<Bytes>>, request: &Request) -> R
         .header(header::CONTENT_TYPE, "application/json")
         .body(Full::from(body))
         .map_err(ApiError::other)?;
-    sender.ready().await.map_err(ApiError::other)?;
-    let response = sender.send_request(message).await.map_err(ApiError::other)?;
-    let status = response.status();
-    let text =
-        Limited::new(response.into_body(), MAX_RESPONSE).collect().await.map_err(ApiError::other)?.to_bytes();
+    let (status, text) = connection.fetch(message, MAX_RESPONSE).await.map_err(ApiError::Connection)?;
     if status.is_success() {
         return Ok(());
     }
@@ -112,9 +71,11 @@ pub fn error_message(status: &str, text: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use hyper::{Response, StatusCode, server::conn::http1, service::service_fn};
+    use http_body_util::BodyExt;
+    use hyper::{Response, StatusCode, body::Bytes};
     use serde_json::{Value, json};
-    use std::{convert::Infallible, sync::Mutex};
+    use std::sync::Mutex;
+    use stead_http::server::{Limits, serve_connection};
     use stead_testkit::firecracker::validate;
     use tokio::net::UnixListener;
 
@@ -124,18 +85,18 @@ mod tests {
         let socket = dir.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
         let taken = Mutex::new(Vec::new());
-        let serve = service_fn(async |request: hyper::Request<hyper::body::Incoming>| {
+        let serve = async |request: hyper::Request<hyper::body::Incoming>| {
             let (request_method, put) = (request.method().clone(), request.uri().path().to_owned());
             let body = request.into_body().collect().await.unwrap().to_bytes();
             let body: Value = serde_json::from_slice(&body).unwrap();
             let fault = validate((1, 16), request_method.as_str(), &put, &body);
             let (status, text) = match &fault {
                 None => (StatusCode::NO_CONTENT, String::new()),
-                Some(why) => (StatusCode::BAD_REQUEST, json!({ "fault_message": why }).to_string()),
+                Some(reason) => (StatusCode::BAD_REQUEST, json!({ "fault_message": reason }).to_string()),
             };
             taken.lock().unwrap().push(put);
-            Ok::<_, Infallible>(Response::builder().status(status).body(Full::<Bytes>::from(text)).unwrap())
-        });
+            Response::builder().status(status).body(Full::<Bytes>::from(text)).unwrap()
+        };
         let secret = dir.path().join("m.json");
         fs::write(&secret, r#"{"password":"abc"}"#).unwrap();
         let requests = [
@@ -148,7 +109,7 @@ mod tests {
             answer = send(&socket, Instant::now(), &requests) => answer,
             _ = async {
                 let (stream, _) = listener.accept().await.unwrap();
-                http1::Builder::new().serve_connection(TokioIo::new(stream), serve).await.unwrap();
+                serve_connection(stream, Limits::default(), serve).await;
                 std::future::pending::<()>().await
             } => unreachable!(),
         };

@@ -1,10 +1,7 @@
 //! Accumulates a machine's I/O counters. Firecracker reports deltas once a minute and on request.
 
 use super::api::METRICS;
-use crate::{
-    backend::Traffic,
-    files::{self, Durability},
-};
+use crate::backend::Traffic;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use serde::Deserialize;
 use std::{
@@ -12,6 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_model::Bytes;
+use stead_supervisor::{files, files::Durability};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     net::unix::pipe::{OpenOptions, Receiver},

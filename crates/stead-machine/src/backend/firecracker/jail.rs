@@ -3,13 +3,13 @@
 //! Uses Firecracker's `jailer` if it is installed, and otherwise performs the same steps directly. [`Jail::plan`] has
 //! no side effects. All mounts are private to the jailed process and disappear when it exits.
 
-use super::{PROGRAM, api, api::RUN};
+use super::{
+    PROGRAM, api,
+    api::{INITRD, KERNEL, RUN},
+};
 use crate::{
     MachineError,
     cgroup::Cgroups,
-    child::SupervisedChild,
-    sys,
-    sys::ChildSetup,
     vm::{Owner, Vm},
 };
 use rustix::{
@@ -38,12 +38,10 @@ use std::{
     process::{Child, Command, Stdio},
     sync::Arc,
 };
-use stead_model::{Bytes, cluster::Backend};
+use stead_model::Bytes;
 use stead_os::PathContext;
+use stead_supervisor::{child::SupervisedChild, sys, sys::ChildSetup};
 
-/// File names inside a jail. Drives are named after their IDs.
-pub(super) const KERNEL: &str = "kernel";
-pub(super) const INITRD: &str = "initrd";
 /// Memory allowed on top of the guest's, for Firecracker itself and the host's disk buffers.
 const MEMORY_OVERHEAD: Bytes = Bytes::mib(128);
 /// CPUs allowed on top of the guest's vCPUs.
@@ -52,14 +50,6 @@ const CPU_OVERHEAD: u32 = 1;
 /// uses `/dev/urandom` for metadata tokens.
 const DEVICES: [(&str, u32, u32); 3] =
     [("dev/kvm", 10, 232), ("dev/net/tun", 10, 200), ("dev/urandom", 1, 9)];
-
-/// Returns the path under which Firecracker sees a host file: `/name` in a jail, otherwise the host path.
-pub(super) fn visible_path(vm: &Vm, file: &Path, name: &str) -> PathBuf {
-    match vm.extras.jail {
-        Some(_) => Path::new("/").join(name),
-        None => file.to_owned(),
-    }
-}
 
 /// A host file that is bind-mounted into the jail.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -114,9 +104,12 @@ impl Jail {
 
     /// Checks that the jail's user can access the files outside the machine's directory. The error explains how to fix
     /// the problem.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self, vm: &Vm) -> Result<(), MachineError> {
         if !rustix::process::geteuid().is_root() {
-            return Err("`jail` requires root: run the command as root, or without `jail`".into());
+            return Err(api::unsupported(
+                vm,
+                "`jail` requires root: run the command as root, or without `jail`",
+            ));
         }
         let Owner { uid, gid } = self.owner;
         for BindMount { from, read_only, .. } in
@@ -132,10 +125,13 @@ impl Jail {
             let needed = if *read_only { 0o4 } else { 0o6 };
             if (metadata.mode() >> shift) & needed != needed {
                 let access = if *read_only { "read" } else { "write" };
-                return Err(format!(
-                    "`jail`: user {uid} may not {access} {}: chown the file to a dedicated user and pass \
+                return Err(api::unsupported(
+                    vm,
+                    format!(
+                        "`jail`: user {uid} may not {access} {}: chown the file to a dedicated user and pass \
                      that user with `--jail=UID:GID`",
-                    from.display(),
+                        from.display(),
+                    ),
                 ));
             }
         }
@@ -366,18 +362,13 @@ async fn guard() -> Result<Guard, MachineError> {
     Ok(Guard(started.await?))
 }
 
-/// Returns a function that turns a failed jail check into a [`MachineError`].
-pub(super) fn spec_error(vm: &Vm) -> impl Fn(String) -> MachineError + '_ {
-    |why| MachineError::Spec { name: vm.name.clone(), backend: Backend::Firecracker, reason: why }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{Accelerator, MachineSpec, spec::tests::spec, vm::Extras};
 
     fn vm() -> Vm {
-        let vm = Vm::of_node(&MachineSpec { accelerator: Some(Accelerator::Kvm), ..spec() }).unwrap();
+        let vm = Vm::from_node(&MachineSpec { accelerator: Some(Accelerator::Kvm), ..spec() }).unwrap();
         Vm { extras: Extras { jail: Some(Owner { uid: 61_500, gid: 61_500 }), ..Extras::default() }, ..vm }
     }
 
@@ -443,9 +434,9 @@ mod tests {
         if !rustix::process::geteuid().is_root() {
             return;
         }
-        let check = |vm: &Vm| Jail::plan(vm, Path::new("/f"), None).unwrap().check();
-        assert_eq!(check(&vm), Ok(()));
+        let check = |vm: &Vm| Jail::plan(vm, Path::new("/f"), None).unwrap().check(vm);
+        check(&vm).unwrap();
         vm.drives[0].read_only = false;
-        assert!(check(&vm).unwrap_err().contains("may not write"), "{:?}", check(&vm));
+        assert!(check(&vm).unwrap_err().to_string().contains("may not write"), "{:?}", check(&vm));
     }
 }

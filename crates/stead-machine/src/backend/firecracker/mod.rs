@@ -6,27 +6,29 @@ mod api;
 mod body;
 pub(crate) mod client;
 mod counters;
+mod error;
 mod jail;
 mod serial;
 mod version;
 
-use super::driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic};
+use super::{
+    MachineRef,
+    driver::{ChangedDevices, Driver, LaunchPlan, LiveControl, OnPaused, Prepared, Profile, Traffic},
+};
 use crate::{
-    MachineError, MachineSpec, TeardownError,
+    MachineError, TeardownError,
     cgroup::Cgroups,
-    child::SupervisedChild,
-    console, disks, files,
+    console, disks,
     guest::{Exit, Guest},
     host::{Device, HostFacts, Tool},
     links,
     links::LinkKind,
     spec::Accelerator,
-    teardown::Failures,
     vm::{NodeFiles, Vm},
 };
 use api::{API_SOCKET, MEMORY, MESSAGES, METRICS, NEW_SNAPSHOT, RUN, Request, SNAPSHOT};
-use client::ApiError;
 use counters::Counters;
+use error::{ApiError, FirecrackerError};
 use futures_util::future::LocalBoxFuture;
 use jail::{Jail, Streams, VmmProcess};
 use rustix::process::Signal;
@@ -43,7 +45,8 @@ use std::{
     time::Duration,
 };
 use stead_model::cluster::Backend;
-use stead_os::{PathContext, chain, note};
+use stead_os::{PathContext, chain, note, poll::Poller};
+use stead_supervisor::{child::SupervisedChild, files, teardown::Failures};
 use tokio::{io::AsyncReadExt, sync::watch, task::JoinHandle, time::Instant};
 use version::Version;
 
@@ -105,20 +108,14 @@ impl Driver for Firecracker {
         false
     }
 
-    fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        for disk in &spec.disks {
-            disks::ensure_file(&disk.path, disk.size)?;
-        }
-        Ok(Box::new(Machine::new(Vm::of_node(spec)?, Some(spec.netns.clone()), None)?))
-    }
-
-    fn prepare_standalone(
+    fn prepare(
         &self,
-        vm: &Vm,
+        machine: MachineRef<'_>,
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
-        let keyboard = console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
-        Ok(Box::new(Machine::new(vm.clone(), None, keyboard)?))
+        let (vm, netns) = machine.prepare_vm()?;
+        let console = console.map(ConsoleSocket::new).transpose().map_err(MachineError::start(&vm.name))?;
+        Ok(Box::new(Machine::new(vm, netns, console)?))
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
@@ -149,9 +146,9 @@ impl Driver for Firecracker {
     }
 
     /// Deletes the taps. Firecracker itself is killed when its supervisor exits.
-    fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
+    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.record(links::delete(LinkKind::Tap, machines));
+        failures.record(links::delete(LinkKind::Tap, &MachineRef::nodes(machines)));
         failures.into_result()
     }
 
@@ -165,11 +162,9 @@ impl LiveControl for Firecracker {
         Box::pin(async {
             let before = counters::totals(&vm.dir);
             client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::flush_metrics()]).await.ok()?;
-            let until = Instant::now() + METRICS_TIMEOUT;
+            let poller = Poller::new(METRICS_TIMEOUT, METRICS_TIMEOUT / 30);
             // The totals stay unchanged if there was no new I/O, so the wait is bounded.
-            while counters::totals(&vm.dir) == before && Instant::now() < until {
-                tokio::time::sleep(METRICS_TIMEOUT / 30).await;
-            }
+            while counters::totals(&vm.dir) == before && poller.wait().await {}
             counters::totals(&vm.dir)
         })
     }
@@ -211,7 +206,7 @@ impl LiveControl for Firecracker {
 /// Sends API requests to a running machine.
 async fn send_requests(vm: &Vm, requests: &[Request]) -> Result<(), MachineError> {
     let sent = client::send(&vm.dir.join(API_SOCKET), Instant::now(), requests).await;
-    sent.map_err(|e| MachineError::Firecracker(chain(&e)))
+    Ok(sent.map_err(FirecrackerError::Api)?)
 }
 
 /// Rejects a kernel that is not an uncompressed ELF file.
@@ -240,7 +235,7 @@ fn planned_jail(vm: &Vm) -> Result<Option<Jail>, MachineError> {
     let program = program.canonicalize().unwrap_or(program);
     let jail = Jail::plan(vm, &program, stead_os::command::find_preferring_user_path(JAILER));
     if let Some(jail) = &jail {
-        jail.check().map_err(jail::spec_error(vm))?;
+        jail.check(vm)?;
     }
     Ok(jail)
 }
@@ -252,7 +247,7 @@ struct Machine {
     /// The network namespace that Firecracker runs in.
     netns: Option<String>,
     /// The socket attached to the serial console. Without it, console output goes to a log.
-    keyboard: Option<ConsoleSocket>,
+    console_socket: Option<ConsoleSocket>,
     jail: Option<Arc<Jail>>,
     cgroups: Option<Cgroups>,
     /// Holds the drive locks. They are POSIX locks, so closing any descriptor of the file in this process releases
@@ -274,12 +269,16 @@ impl Prepared for Machine {
 }
 
 impl Machine {
-    fn new(vm: Vm, netns: Option<String>, keyboard: Option<ConsoleSocket>) -> Result<Self, MachineError> {
+    fn new(
+        vm: Vm,
+        netns: Option<String>,
+        console_socket: Option<ConsoleSocket>,
+    ) -> Result<Self, MachineError> {
         let version = Version::installed()?;
         let _drives = disks::lock(&vm.drives)?;
         let jail = planned_jail(&vm)?.map(Arc::new);
         let cgroups = jail.as_ref().map(|jail| jail.cgroups(&vm)).transpose()?;
-        Ok(Self { vm, version, netns, keyboard, jail, cgroups, _drives })
+        Ok(Self { vm, version, netns, console_socket, jail, cgroups, _drives })
     }
 
     async fn start(&self) -> Result<Running, MachineError> {
@@ -304,16 +303,16 @@ impl Machine {
         let (stdout_reader, stdout_writer) = io::pipe().map_err(failed)?;
         // Keep the write end open so that Firecracker never sees end of file on stdin.
         let (stdin_reader, stdin_writer) = io::pipe().map_err(failed)?;
-        let halted = match &self.keyboard {
-            Some(keyboard) => {
-                keyboard.connect(stdin_writer.try_clone().map_err(failed)?);
-                serial::copy(stdout_reader, keyboard.output().map_err(failed)?)
+        let halted = match &self.console_socket {
+            Some(console_socket) => {
+                console_socket.connect(stdin_writer.try_clone().map_err(failed)?);
+                serial::copy(stdout_reader, console_socket.output().map_err(failed)?)
             }
             None => serial::copy(stdout_reader, console::writer(&vm.name, &vm.dir)?),
         }
         .map_err(failed)?;
         let streams = Streams { input: stdin_reader, output: stdout_writer, messages };
-        let (inmate, relay) = match (&self.jail, &self.cgroups) {
+        let (vmm, relay) = match (&self.jail, &self.cgroups) {
             (Some(jail), Some(cgroups)) => {
                 let relay = relay(&vm.dir, &streams).map_err(failed)?;
                 (Arc::clone(jail).start(&api::argv(vm), streams, cgroups).await?, Some(relay))
@@ -321,7 +320,7 @@ impl Machine {
             _ => (self.start_unjailed(streams).await?, None),
         };
         let mut running = Running {
-            inmate,
+            vmm,
             vm: vm.clone(),
             halted,
             shutdown_task: std::cell::OnceCell::new(),
@@ -343,23 +342,23 @@ impl Machine {
             }
             client::send(&socket, until, &[last]).await
         };
-        let why = tokio::select! {
+        let reason = tokio::select! {
             result = configure => match result {
                 Ok(()) => return Ok(running),
                 Err(e @ (ApiError::Refused { .. } | ApiError::Unreadable { .. })) => {
-                    let hint = match Firecracker.is_suspended(&vm.dir) {
-                        true => format!("; delete {} to boot from scratch", vm.dir.join(SNAPSHOT).display()),
-                        false => String::new(),
+                    let error = match Firecracker.is_suspended(&vm.dir) {
+                        true => FirecrackerError::Restore { cause: e, snapshot: vm.dir.join(SNAPSHOT) },
+                        false => FirecrackerError::Api(e),
                     };
-                    return Err(MachineError::Firecracker(chain(&e) + &hint));
+                    return Err(error.into());
                 }
                 Err(e) => chain(&e),
             },
-            ended = running.inmate.process.wait() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
+            ended = running.vmm.process.wait() => ended.map_or_else(|e| e.to_string(), |status| format!("the process exited: {status}")),
         };
         // Wait for Firecracker's final output to reach the log.
         tokio::time::sleep(LOG_FLUSH_DELAY).await;
-        Err(MachineError::Firecracker(format!("{why}; {}", running.log_tail())))
+        Err(FirecrackerError::Startup { reason, log: running.log_tail() }.into())
     }
 
     /// Starts Firecracker without a jail, as the current user.
@@ -414,7 +413,7 @@ fn relay(machine: &Path, to: &Streams) -> io::Result<JoinHandle<()>> {
 
 /// A running Firecracker process, which is killed on drop.
 struct Running {
-    inmate: VmmProcess,
+    vmm: VmmProcess,
     vm: Vm,
     halted: watch::Receiver<bool>,
     shutdown_task: std::cell::OnceCell<JoinHandle<()>>,
@@ -472,17 +471,17 @@ impl Drop for Running {
 
 impl Guest for Running {
     fn pid(&self) -> i32 {
-        self.inmate.process.pid
+        self.vmm.process.pid
     }
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
             // Drain the console before reaping the process, because the console output explains a reboot.
-            if wait_for_halt(&mut self.halted, self.inmate.process.pid).await {
-                self.inmate.process.signal(Signal::KILL);
-                let _ = self.inmate.process.wait().await;
+            if wait_for_halt(&mut self.halted, self.vmm.process.pid).await {
+                self.vmm.process.signal(Signal::KILL);
+                let _ = self.vmm.process.wait().await;
                 return Exit::PowerOff;
             }
-            match self.inmate.process.wait().await {
+            match self.vmm.process.wait().await {
                 Err(e) => Exit::Crashed(format!("cannot wait for firecracker: {e}")),
                 // Firecracker exits successfully only when the guest resets.
                 Ok(status) if status.success() => Exit::Reboot,
@@ -502,6 +501,6 @@ impl Guest for Running {
         }));
     }
     fn kill(&self) {
-        self.inmate.process.signal(Signal::KILL);
+        self.vmm.process.signal(Signal::KILL);
     }
 }

@@ -1,9 +1,9 @@
 //! Detects the installed Firecracker version and lists the version that introduced each feature.
 
-use super::PROGRAM;
+use super::{PROGRAM, error::FirecrackerError};
 use crate::MachineError;
 use std::{fmt, str::FromStr, time::Duration};
-use stead_os::{Program, chain};
+use stead_os::Program;
 
 /// `--version` normally returns within milliseconds. The margin is for overloaded hosts.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,30 +30,21 @@ impl Version {
 
     /// Returns the version of the `firecracker` binary on `PATH`.
     pub(super) fn installed() -> Result<Self, MachineError> {
-        let failed = |why: String| MachineError::Firecracker(why);
         let program = stead_os::command::find_preferring_user_path(PROGRAM.name)
             .ok_or(MachineError::Missing(PROGRAM))?;
         let answer = Program::new(program).arg("--version").timeout(TIMEOUT).run();
-        let text = answer.map_err(|e| failed(chain(&e)))?.text();
+        let text = answer.map_err(FirecrackerError::VersionQuery)?.text();
         let version: Self = text
             .split_whitespace()
             .find_map(|word| word.strip_prefix('v')?.parse().ok())
-            .ok_or_else(|| {
-                failed(format!("cannot find a version in the output of `firecracker --version`: {text:?}"))
-            })?;
+            .ok_or_else(|| FirecrackerError::UnknownVersion(text.clone()))?;
         match version < Self::OLDEST {
-            true => {
-                Err(failed(format!("version {version} is too old; {} or newer is required", Self::OLDEST)))
+            true => Err(FirecrackerError::TooOld {
+                found: version.to_string(),
+                required: Self::OLDEST.to_string(),
             }
+            .into()),
             false => Ok(version),
-        }
-    }
-
-    /// Fails if `option` requires a newer version than this one.
-    pub(super) fn require(self, option: &str, since: Self) -> Result<(), String> {
-        match self < since {
-            true => Err(format!("`{option}` needs Firecracker {since}, but {self} is installed")),
-            false => Ok(()),
         }
     }
 }
@@ -83,7 +74,5 @@ mod tests {
         assert_eq!(version("1.16.1"), Version(1, 16));
         assert_eq!(version("1.9-dev"), Version(1, 9));
         assert!(version("1.8.0") < version("1.13.2") && "x".parse::<Version>().is_err());
-        let why = Version::OLDEST.require("console_rate", Version::CONSOLE_RATE).unwrap_err();
-        assert_eq!(why, "`console_rate` needs Firecracker 1.16, but 1.8 is installed");
     }
 }

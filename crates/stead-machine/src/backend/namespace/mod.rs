@@ -10,24 +10,19 @@
 
 mod standalone;
 
-use super::driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
+use super::{
+    MachineRef,
+    driver::{Driver, LaunchPlan, Prepared, Profile, StartupTimeouts},
+};
 use crate::{
     MachineError, MachineSpec, TeardownError, cgroup,
     cgroup::Cgroups,
-    child::SupervisedChild,
-    console, disks, files,
-    files::Durability,
+    console, disks,
     guest::{Exit, Guest},
     host::{Device, HostFacts, NAMESPACES, Tool},
     layers, links,
     links::{LinkKind, link_name, open_netns},
-    netlink,
-    netlink::{Links, VethPeer},
-    network::faults,
     spec::Accelerator,
-    sys,
-    sys::ChildSetup,
-    teardown::Failures,
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
@@ -49,7 +44,14 @@ use std::{
     time::Duration,
 };
 use stead_model::{Bytes, node::NamespaceBoot};
+use stead_network::{
+    faults, netlink,
+    netlink::{Links, VethPeer},
+};
 use stead_os::{LoopDevice, PathContext, cgroup::CgroupHandles};
+use stead_supervisor::{
+    child::SupervisedChild, files, files::Durability, sys, sys::ChildSetup, teardown::Failures,
+};
 
 /// A node normally starts in half a second and a Kubernetes control plane in ten seconds, but a heavily overloaded host
 /// has needed two minutes. The node itself gives up after five minutes and reports the cause, so wait longer than that.
@@ -101,7 +103,18 @@ impl Driver for Namespace {
         None
     }
 
-    fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare(
+        &self,
+        machine: MachineRef<'_>,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
+        let spec = match machine {
+            MachineRef::Node(spec) => spec,
+            MachineRef::Standalone(spec) if console.is_some() => {
+                return Err(standalone::unsupported(&spec.vm, "this backend has no serial console"));
+            }
+            MachineRef::Standalone(spec) => return Ok(Box::new(standalone::Machine::prepare(&spec.vm)?)),
+        };
         let cgroups = Cgroups::create(&spec.cluster, &spec.name, spec.cpus, spec.memory)?;
         let mounted = layers::mount_all(&spec.layers_dir, &spec.layers)?;
         let mut attached = Vec::new();
@@ -114,26 +127,11 @@ impl Driver for Namespace {
         let boot = boot(spec, mounted, nodes);
         let boot_file = spec.dir.join(BOOT_FILE);
         files::write_json(&boot_file, &boot, Durability::Volatile).at("write", &boot_file)?;
-        Ok(Box::new(Machine { spec: Arc::clone(spec), cgroups, boot_file, _disks: attached }))
-    }
-
-    fn prepare_standalone(
-        &self,
-        vm: &Vm,
-        console: Option<OwnedFd>,
-    ) -> Result<Box<dyn Prepared>, MachineError> {
-        match console {
-            Some(_) => Err(standalone::unsupported(vm, "this backend has no serial console")),
-            None => Ok(Box::new(standalone::Machine::prepare(vm)?)),
-        }
+        Ok(Box::new(Machine { spec: Arc::new(spec.clone()), cgroups, boot_file, _disks: attached }))
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
         standalone::launch_plan(vm)
-    }
-
-    fn cleanup_standalone(&self, vm: &Vm) -> Result<(), TeardownError> {
-        standalone::cleanup(vm)
     }
 
     fn has_management_nic(&self) -> bool {
@@ -144,11 +142,19 @@ impl Driver for Namespace {
         &[BOOT_FILE]
     }
 
-    /// Removes the machines' cgroups, killing their processes, and deletes their veths.
-    fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
+    /// Removes the machines' cgroups, killing their processes, and deletes their veths or layer mounts.
+    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
         let mut failures = Failures::default();
-        failures.merge(cgroup::remove(machines));
-        failures.record(links::delete(LinkKind::Veth, machines));
+        let nodes = MachineRef::nodes(machines);
+        if !nodes.is_empty() {
+            failures.merge(cgroup::remove(&nodes));
+            failures.record(links::delete(LinkKind::Veth, &nodes));
+        }
+        for machine in machines {
+            if let MachineRef::Standalone(spec) = machine {
+                failures.merge(standalone::cleanup(&spec.vm));
+            }
+        }
         failures.into_result()
     }
 
@@ -298,6 +304,8 @@ mod tests {
         assert_eq!(exit_reason(ExitStatus::from_raw(1)), Exit::Reboot);
         assert_eq!(exit_reason(ExitStatus::from_raw(2)), Exit::PowerOff);
         assert!(matches!(exit_reason(ExitStatus::from_raw(9)), Exit::Crashed(_)));
-        assert!(matches!(exit_reason(ExitStatus::from_raw(256)), Exit::Crashed(why) if why.contains('1')));
+        assert!(
+            matches!(exit_reason(ExitStatus::from_raw(256)), Exit::Crashed(reason) if reason.contains('1'))
+        );
     }
 }

@@ -9,23 +9,9 @@ use crate::{
     MachineError, TeardownError,
     backend::{driver, driver::LaunchPlan},
     cgroup::Cgroups,
-    child::SupervisedChild,
-    console, disks as files_of_disks, files,
-    files::Durability,
-    frame_relay,
-    frame_relay::{Endpoint, FrameRelay},
+    console, disks as files_of_disks,
     guest::{Exit, Guest},
     layers,
-    metadata::Metadata,
-    netns,
-    network::{
-        PublishTarget,
-        forward::{Connector, Forwarder},
-    },
-    passt,
-    passt::Uplink,
-    sys,
-    teardown::Failures,
     vm::{DriveFormat, Link, Vm},
 };
 use futures_util::future::LocalBoxFuture;
@@ -47,16 +33,26 @@ use stead_model::{
     machine::PublishWord,
     node::{NamespaceBoot, VmBoot},
 };
+use stead_network::{
+    PublishTarget,
+    forward::{Connector, Forwarder},
+    frame_relay,
+    frame_relay::{Endpoint, FrameRelay},
+    metadata::Metadata,
+    netns, passt,
+    passt::Uplink,
+};
 use stead_os::{LoopDevice, PathContext, loop_device::Options};
+use stead_supervisor::{child::SupervisedChild, files, files::Durability, sys, teardown::Failures};
 
 /// Returns the error for a setting that this backend does not support.
-pub(super) fn unsupported(vm: &Vm, why: &str) -> MachineError {
-    MachineError::Spec { name: vm.name.clone(), backend: Backend::Namespace, reason: why.to_owned() }
+pub(super) fn unsupported(vm: &Vm, reason: &str) -> MachineError {
+    MachineError::spec(&vm.name, Backend::Namespace, reason)
 }
 
 /// Rejects settings that require a VM. Returns the node spec directory and the path of `stead-node`.
 fn check(vm: &Vm) -> Result<(&Path, &Path), MachineError> {
-    let refuse = |why: &str| Err(unsupported(vm, why));
+    let refuse = |reason: &str| Err(unsupported(vm, reason));
     let extras = &vm.extras;
     let (Some(node), Some(stead_node)) = (&vm.node, &vm.stead_node) else {
         return refuse(
@@ -245,8 +241,8 @@ impl Network {
                     return Err(unsupported(vm, "host taps are not supported"));
                 }
             };
-            let tap =
-                netns::inside(netns.as_fd(), || sys::open_plain_tap(&format!("eth{at}"))).map_err(failed)?;
+            let tap = netns::inside(netns.as_fd(), || stead_network::tap::open_plain(&format!("eth{at}")))
+                .map_err(failed)?;
             let own = if nic.has_metadata || !chosen { metadata.take() } else { None };
             let wire = FrameRelay::start(Endpoint::Tap(tap), far_end, own);
             network._wires.push(wire.map_err(failed)?);

@@ -11,9 +11,7 @@ const METADATA: &str = "opt/stead/metadata";
 /// Rejects settings that QEMU does not support.
 pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
     let extras = &vm.extras;
-    let refuse = |why: &str| {
-        Err(MachineError::Spec { name: vm.name.clone(), backend: Backend::Qemu, reason: why.to_owned() })
-    };
+    let refuse = |reason: &str| Err(MachineError::spec(&vm.name, Backend::Qemu, reason));
     let bursts = |rate: Option<Rate>| rate.is_some_and(|rate| rate.burst > 0);
     if extras.vsock.is_some() {
         return refuse("`vsock` requires Firecracker (`--backend firecracker`)");
@@ -80,7 +78,7 @@ mod tests {
     use stead_model::Bytes;
 
     fn vm(extras: Extras) -> Vm {
-        Vm { extras, ..Vm::of_node(&MachineSpec { ..spec() }).unwrap() }
+        Vm { extras, ..Vm::from_node(&MachineSpec { ..spec() }).unwrap() }
     }
 
     fn rate(burst: u64) -> Option<Rate> {
@@ -89,15 +87,16 @@ mod tests {
 
     #[test]
     fn extras_are_devices() {
-        let made = vm(Extras {
+        let created = vm(Extras {
             metadata: Some("/m,n.json".into()),
             rng: rate(0).map(RngWord::Limited),
             balloon: Some(Bytes::mib(512)),
             ..Extras::default()
         });
-        let text: Vec<String> = args(&made).iter().map(|word| word.to_string_lossy().into_owned()).collect();
+        let text: Vec<String> =
+            args(&created).iter().map(|word| word.to_string_lossy().into_owned()).collect();
         insta::assert_snapshot!(text.join(" "), @"-object rng-random,id=random,filename=/dev/urandom -device virtio-rng-pci,rng=random,max-bytes=1048576,period=100 -device virtio-balloon-pci,deflate-on-oom=on -fw_cfg name=opt/stead/metadata,file=/m,,n.json");
-        assert_eq!(memory_left(&made), Some(Balloon { value: 1 << 30 }));
+        assert_eq!(memory_left(&created), Some(Balloon { value: 1 << 30 }));
         assert!(args(&vm(Extras { rng: Some(RngWord::None), ..Extras::default() })).is_empty());
     }
 

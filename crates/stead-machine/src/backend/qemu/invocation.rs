@@ -4,7 +4,6 @@ use super::{devices, extras, slots};
 use crate::{
     Accelerator, MachineError,
     host::Tool,
-    passt::{ADDRESS, GATEWAY, RESOLVER},
     vm::{MANAGEMENT_ADDRESS, Nic, Vm},
 };
 use std::{
@@ -16,6 +15,7 @@ use stead_model::{
     cluster::Backend,
     machine::{MachineType, PublishWord},
 };
+use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
 pub(crate) const PROGRAM: Tool = Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") };
 /// The PCI bus has 32 slots. The chipset uses up to four, and the random number generator uses one.
@@ -277,7 +277,7 @@ mod tests {
     };
 
     fn with(accelerator: Accelerator) -> Vm {
-        Vm::of_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap()
+        Vm::from_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap()
     }
 
     fn facts() -> LaunchContext {
@@ -391,8 +391,8 @@ mod tests {
         let netdevs = vec![Netdev::Connected(6), Netdev::Tap(5), ports, own];
         let facts =
             LaunchContext { vhost: false, netdevs, console: Console::Connected(4), start: StartMode::Kernel };
-        let made = invocation(&vm, &facts).unwrap();
-        let line = lines(&made);
+        let created = invocation(&vm, &facts).unwrap();
+        let line = lines(&created);
         for expected in [
             "-name stead:web,, or so\n",
             "-append console=ttyS0 panic=-1 root=/dev/vda\n",
@@ -412,11 +412,11 @@ mod tests {
     #[test]
     fn vhost_user_shares_guest_memory() {
         let vm = with(Accelerator::Tcg);
-        let made = |start| {
+        let created = |start| {
             let netdevs = vec![Netdev::VhostUser("nic.sock".into())];
             lines(&invocation(&vm, &LaunchContext { start, netdevs, ..facts() }).unwrap())
         };
-        for line in [made(StartMode::Kernel), made(StartMode::Resume(None))] {
+        for line in [created(StartMode::Kernel), created(StartMode::Resume(None))] {
             for expected in [
                 "-object memory-backend-memfd,id=ram,size=1536M,share=on\n",
                 "-chardev socket,id=net-020000000001,path=nic.sock,server=on,wait=off\n",
@@ -431,9 +431,9 @@ mod tests {
     #[test]
     fn a_fork_has_the_devices_of_its_template() {
         let vm = with(Accelerator::Tcg);
-        let made = |vm: &Vm, start| lines(&invocation(vm, &LaunchContext { start, ..facts() }).unwrap());
-        let template = made(&vm.template(Path::new("/t"), true), StartMode::Template("/t/memory".into()));
-        let fork = made(&vm, StartMode::Fork("/t/memory".into()));
+        let created = |vm: &Vm, start| lines(&invocation(vm, &LaunchContext { start, ..facts() }).unwrap());
+        let template = created(&vm.template(Path::new("/t"), true), StartMode::Template("/t/memory".into()));
+        let fork = created(&vm, StartMode::Fork("/t/memory".into()));
         let devices = |text: &str| -> Vec<String> {
             let devices = text.lines().filter(|line| line.starts_with("-device "));
             devices.map(|line| line.split(",\"id\":\"nic-").next().unwrap_or_default().to_owned()).collect()

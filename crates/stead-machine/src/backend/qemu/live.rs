@@ -13,8 +13,6 @@ use super::{
 use crate::{
     MachineError,
     backend::driver::{ChangedDevices, Device, Hotplug, LiveControl, OnPaused, Traffic},
-    files,
-    files::Durability,
     vm::{Drive, DriveFormat, Link, Nic, Vm},
 };
 use futures_util::future::LocalBoxFuture;
@@ -28,13 +26,14 @@ use std::{
 };
 use stead_model::{Bytes, MacAddress, format::Plain, machine::MachineType};
 use stead_os::{
-    PathContext, chain,
+    PathContext,
     qmp::{
         BlockResize, BlockSetIoThrottle, BlockdevAdd, BlockdevDel, Command, Cont, DeviceAdd, DeviceDel,
         MigrateSetCapabilities, MigrateSetParameters, MigrationCapability, NetdevAdd, NetdevDel, ObjectAdd,
         ObjectDel, Qmp, QmpError, QomGet, QomSet, QueryBlockstats, QueryChardev, Screendump,
     },
 };
+use stead_supervisor::{files, files::Durability};
 use tokio::time::timeout;
 
 /// The state file of a suspended machine. It holds everything except the disks.
@@ -56,24 +55,35 @@ const UNPLUG_TIMEOUT: Duration = Duration::from_secs(15);
 /// A migration bandwidth, in bytes per second, that is faster than any disk. Suspending does not need to be throttled.
 const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
 
+/// A failed operation on a running machine.
+#[derive(Debug, thiserror::Error)]
+enum ControlError {
+    #[error("cannot reach QEMU: its socket {} is missing; stop the machine and start it again", .0.display())]
+    NoSocket(PathBuf),
+    #[error("the machine has no free slot for another device")]
+    NoFreeSlot,
+    #[error("only tap and switch interfaces can be hotplugged")]
+    NotHotpluggable,
+    /// QEMU's own description.
+    #[error("{0}")]
+    UnplugRejected(String),
+    #[error(
+        "the guest did not release the device: its kernel may still be booting or may not support hot-unplug"
+    )]
+    UnplugTimeout,
+}
+
 async fn connect(vm: &Vm, timeout: Duration) -> Result<Qmp, MachineError> {
     let socket = vm.dir.join(CONTROL_SOCKET);
     let timeout = if socket.exists() { timeout } else { timeout.min(SOCKET_TIMEOUT) };
     Qmp::connect(&socket, timeout).await.map_err(|e| match socket.exists() {
-        true => qemu_error(e),
-        false => MachineError::Qemu(format!(
-            "cannot reach QEMU: its socket {} is missing; stop the machine and start it again",
-            socket.display()
-        )),
+        true => MachineError::backend(e),
+        false => MachineError::backend(ControlError::NoSocket(socket.clone())),
     })
 }
 
-fn qemu_error(error: QmpError) -> MachineError {
-    MachineError::Qemu(chain(&error))
-}
-
 async fn execute(qmp: &Qmp, command: &impl Command) -> Result<(), MachineError> {
-    qmp.execute(command, TIMEOUT).await.map(drop).map_err(qemu_error)
+    qmp.execute(command, TIMEOUT).await.map(drop).map_err(MachineError::backend)
 }
 
 /// Returns the path of a suspended machine's state file.
@@ -142,19 +152,19 @@ impl LiveControl for Qemu {
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
             execute(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
             execute(&qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
-            let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(qemu_error)?;
+            let chardevs = qmp.execute(&QueryChardev {}, TIMEOUT).await.map_err(MachineError::backend)?;
             let is_shared = |nic: &&Nic| chardevs.iter().any(|chardev| chardev.label == nic_ids(nic.mac)[1]);
             let shared: Vec<MacAddress> = vm.nics.iter().filter(is_shared).map(|nic| nic.mac).collect();
             let path = vm.dir.join(SHARED);
             files::write_json(&path, &Plain(shared), Durability::Durable).at("write", &path)?;
             let class = qmp.execute(&QomGet { path: "/machine", property: "type" }, TIMEOUT);
-            let (class, path) = (class.await.map_err(qemu_error)?, vm.dir.join(TYPE));
+            let (class, path) = (class.await.map_err(MachineError::backend)?, vm.dir.join(TYPE));
             let version = class.as_str().and_then(|class| class.strip_suffix("-machine"));
             files::write_json(&path, &Plain(version.map(str::to_owned)), Durability::Durable)
                 .at("write", &path)?;
             let new = vm.dir.join(NEW_SUSPENDED);
             let written = template::save(&qmp, &vm.dir, NEW_SUSPENDED).await;
-            let kept = written.map_err(|e| MachineError::Qemu(chain(&e))).and_then(|()| {
+            let kept = written.map_err(MachineError::backend).and_then(|()| {
                 File::open(&new).and_then(|file| file.sync_all()).at("write", &new)?;
                 on_paused().at("inspect the disks of", &vm.dir)?;
                 Ok(fs::rename(&new, suspended(&vm.dir)).at("rename", &new)?)
@@ -205,7 +215,7 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
             execute(qmp, &BlockSetIoThrottle { id, bps, iops, ..BlockSetIoThrottle::default() }).await?;
             disk
         }
-        Err(e) => return Err(qemu_error(e)),
+        Err(e) => return Err(MachineError::backend(e)),
     };
     // A block device's metadata reports no size, so seek to the end.
     let size = File::open(&drive.path).and_then(|mut file| file.seek(SeekFrom::End(0)));
@@ -220,8 +230,7 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
 
 impl Hotplug for Qemu {
     fn free_slot(&self, vm: &Vm) -> Result<u8, MachineError> {
-        slots::free(vm)
-            .ok_or_else(|| MachineError::Qemu("the machine has no free slot for another device".to_owned()))
+        slots::free(vm).ok_or_else(|| MachineError::backend(ControlError::NoFreeSlot))
     }
 
     fn attach<'a>(&self, vm: &'a Vm, device: &'a Device) -> LocalBoxFuture<'a, Result<(), MachineError>> {
@@ -253,13 +262,13 @@ impl Hotplug for Qemu {
                 Err(QmpError::Rejected { refusal, .. })
                     if !refusal.desc.contains("in the process of unplug") =>
                 {
-                    return Err(MachineError::Qemu(refusal.to_string()));
+                    return Err(MachineError::backend(ControlError::UnplugRejected(refusal.to_string())));
                 }
                 result => {
                     if let Err(e) = result.map(drop)
                         && !matches!(e, QmpError::Rejected { .. })
                     {
-                        return Err(qemu_error(e));
+                        return Err(MachineError::backend(e));
                     }
                     let gone = async {
                         while let Some(event) = qmp.event().await {
@@ -268,11 +277,9 @@ impl Hotplug for Qemu {
                             }
                         }
                     };
-                    timeout(UNPLUG_TIMEOUT, gone).await.map_err(|_| {
-                        let why = "the guest did not release the device: its kernel may still be booting or may not \
-                         support hot-unplug";
-                        MachineError::Qemu(why.to_owned())
-                    })?;
+                    timeout(UNPLUG_TIMEOUT, gone)
+                        .await
+                        .map_err(|_| MachineError::backend(ControlError::UnplugTimeout))?;
                 }
             }
             remove_parts(&qmp, device).await;
@@ -300,8 +307,7 @@ async fn plug_drive(qmp: &Qmp, new: &Drive, machine: MachineType) -> Result<(), 
 }
 
 async fn plug_nic(qmp: &Qmp, new: &Nic, machine: MachineType) -> Result<(), MachineError> {
-    let netdev = netdev(new)
-        .ok_or_else(|| MachineError::Qemu("only tap and switch interfaces can be hotplugged".to_owned()))?;
+    let netdev = netdev(new).ok_or_else(|| MachineError::backend(ControlError::NotHotpluggable))?;
     execute(qmp, &NetdevAdd(netdev)).await?;
     execute(qmp, &DeviceAdd(nic(new, machine))).await
 }

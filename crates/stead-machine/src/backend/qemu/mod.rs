@@ -13,19 +13,16 @@ mod ports;
 mod slots;
 mod template;
 
-use super::driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile};
+use super::{
+    MachineRef,
+    driver::{Driver, LaunchPlan, LiveControl, Prepared, Profile},
+};
 use crate::{
-    MachineError, MachineSpec, TeardownError,
-    child::SupervisedChild,
-    console, disks, files, frame_relay,
-    frame_relay::{Endpoint, FrameRelay},
+    MachineError, TeardownError, console,
     guest::{Exit, Guest},
     host::{Device, HostFacts, Probed, Tool},
     links,
     links::LinkKind,
-    metadata::Metadata,
-    passt,
-    passt::Uplink,
     spec::Accelerator,
     vm::{Link, Nic, NodeFiles, Vm},
 };
@@ -47,12 +44,19 @@ use std::{
     },
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
-    sync::Arc,
+};
+use stead_network::{
+    frame_relay,
+    frame_relay::{Endpoint, FrameRelay},
+    metadata::Metadata,
+    passt,
+    passt::Uplink,
 };
 use stead_os::{
     PathContext, PathError, chain, command, note,
     qmp::{Cont, Qmp, QmpError},
 };
+use stead_supervisor::{child::SupervisedChild, files};
 use stead_switch::{control, control::Transport};
 use template::{TIMEOUT, Template, TemplateError};
 use tokio::task::spawn_blocking;
@@ -102,28 +106,22 @@ impl Driver for Qemu {
         Some(if host.kvm_works() { Accelerator::Kvm } else { Accelerator::Tcg })
     }
 
-    fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
-        for disk in &spec.disks {
-            disks::ensure_file(&disk.path, disk.size)?;
+    fn prepare(
+        &self,
+        machine: MachineRef<'_>,
+        console: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
+        let (mut vm, netns) = machine.prepare_vm()?;
+        // A standalone machine has pinned its type and slots already. A node's devices never change, so it needs no slots.
+        if machine.node().is_some() {
+            slots::choose_type(&mut vm);
         }
-        let netns = Some(spec.netns.clone());
-        let mut vm = Vm::of_node(spec)?;
-        // A cluster node's devices never change, so they need no fixed slots.
-        slots::choose_type(&mut vm);
-        Ok(Box::new(Machine { vm, netns, console: None, template: None }))
+        Ok(Box::new(Machine { vm, netns, console, template: None }))
     }
 
     fn pin_defaults(&self, vm: &mut Vm) {
         slots::choose_type(vm);
         slots::assign(vm);
-    }
-
-    fn prepare_standalone(
-        &self,
-        vm: &Vm,
-        console: Option<OwnedFd>,
-    ) -> Result<Box<dyn Prepared>, MachineError> {
-        Ok(Box::new(Machine { vm: vm.clone(), netns: None, console, template: None }))
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
@@ -176,7 +174,7 @@ impl Driver for Qemu {
     }
 
     /// Does nothing: QEMU is killed when its supervisor exits, and its taps disappear with it.
-    fn cleanup(&self, _: &[&MachineSpec]) -> Result<(), TeardownError> {
+    fn cleanup(&self, _: &[MachineRef<'_>]) -> Result<(), TeardownError> {
         Ok(())
     }
 
@@ -238,6 +236,13 @@ impl Prepared for Machine {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot resume the machine: {}; delete {} to boot from scratch", chain(.cause), .state.display())]
+struct ResumeError {
+    cause: TemplateError,
+    state: PathBuf,
+}
+
 fn log_template_fallback(error: &TemplateError) {
     note(format_args!("cannot use a boot snapshot, booting the kernel instead: {}", chain(error)));
 }
@@ -290,13 +295,10 @@ impl Machine {
             qmp.execute(&Cont {}, TIMEOUT).await?;
             Ok::<_, TemplateError>(qmp)
         };
-        let qmp = process.await_restore(&vm.dir, restore).await.map_err(|e| {
-            MachineError::Qemu(format!(
-                "cannot resume the machine: {}; delete {} to boot from scratch",
-                chain(&e),
-                path.display()
-            ))
-        })?;
+        let qmp = process
+            .await_restore(&vm.dir, restore)
+            .await
+            .map_err(|cause| MachineError::backend(ResumeError { cause, state: path.clone() }))?;
         let monitor = Monitor::with_connection(async { Ok((qmp, ports)) }, &vm.dir, None);
         Ok(self.running(process, monitor, network))
     }
@@ -333,16 +335,15 @@ impl Machine {
                 }
                 Link::Tap(name) => {
                     keep.push(
-                        links::open_tap(name)
+                        stead_network::tap::open(name)
                             .map_err(|source| MachineError::Tap { tap: name.clone(), source })?,
                     );
                     Netdev::Tap(keep[keep.len() - 1].as_raw_fd())
                 }
                 Link::User { publish } => match Uplink::start(&vm.dir, publish).await {
-                    Err(MachineError::Uplink(why))
-                        if (passt::is_confined(&why) || passt::is_offline(&why)) && metadata.is_none() =>
-                    {
-                        note(format_args!("falling back to QEMU's slower user-mode network: {why}"));
+                    Err(e) if metadata.is_none() && e.fallback_reason().is_some() => {
+                        let reason = e.fallback_reason().unwrap_or_default();
+                        note(format_args!("falling back to QEMU's slower user-mode network: {reason}"));
                         Netdev::User(publish.clone())
                     }
                     started => {
@@ -547,7 +548,7 @@ impl Guest for Running {
                 Some(reason) => reason,
                 None => *self.reason.insert(self.monitor.reason().await),
             };
-            let why = match (reason, status.code()) {
+            let message = match (reason, status.code()) {
                 (Some(Reason::Reset), Some(0)) => return Exit::Reboot,
                 (Some(Reason::PowerOff | Reason::Host), Some(0)) => return Exit::PowerOff,
                 (Some(Reason::Panic), Some(0)) => {
@@ -556,7 +557,7 @@ impl Guest for Running {
                 (_, Some(_)) => self.process.diagnose(&self.dir).await,
                 (_, None) => log_tail(&self.dir),
             };
-            Exit::Crashed(format!("qemu exited: {status}; {why}").trim_end_matches("; ").to_owned())
+            Exit::Crashed(format!("qemu exited: {status}; {message}").trim_end_matches("; ").to_owned())
         })
     }
     fn request_shutdown(&self) {

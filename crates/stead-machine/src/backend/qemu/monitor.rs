@@ -8,10 +8,7 @@ use super::{
     live::{NEW_SUSPENDED, suspended},
     ports::Ports,
 };
-use crate::{
-    files::Lock,
-    supervise::{disk_full_marker, suspend_lock},
-};
+use crate::markers::{disk_full_marker, suspend_lock};
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -21,6 +18,7 @@ use stead_os::{
     chain, note,
     qmp::{Balloon, Cont, Event, Qmp, QmpError, QueryStatus, Quit, SystemPowerdown},
 };
+use stead_supervisor::files::Lock;
 use tokio::{sync::Notify, task::JoinHandle, time::timeout};
 
 /// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.

@@ -4,13 +4,13 @@
 //! QEMU does not start until a client has connected.
 
 use std::{mem, path::PathBuf, time::Duration};
-use stead_os::{chain, note};
+use stead_os::{chain, note, poll::Poller};
 use stead_switch::{SwitchError, control, control::Transport, vhost::NullBackend};
 use tokio::{
     io::AsyncReadExt,
     net::UnixStream,
     task::{JoinSet, spawn_blocking},
-    time::{Instant, sleep, timeout},
+    time::timeout,
 };
 
 /// A switch normally responds between two frames. The margin is for overloaded hosts.
@@ -66,19 +66,17 @@ impl Ports {
     /// Connects the `vhost-user` ports, without which QEMU does not start. Uses a placeholder if a switch is
     /// unavailable.
     pub(super) async fn connect_at_start(&mut self) {
-        let deadline = Instant::now() + START_TIMEOUT;
+        let startup = Poller::new(START_TIMEOUT, POLL_INTERVAL);
         for port in mem::take(&mut self.unplugged) {
             if port.transport == Transport::Stream {
                 self.unplugged.push(port);
                 continue;
             }
-            while !port.machine.exists() && Instant::now() < deadline {
-                sleep(POLL_INTERVAL).await;
-            }
-            let listens = Instant::now() + LISTEN_TIMEOUT;
+            while !port.machine.exists() && startup.wait().await {}
+            let listening = Poller::new(LISTEN_TIMEOUT, POLL_INTERVAL);
             let plugged = loop {
                 match port.connect().await {
-                    Err(_) if Instant::now() < listens => sleep(POLL_INTERVAL).await,
+                    Err(_) if listening.wait().await => {}
                     plugged => break plugged,
                 }
             };

@@ -81,7 +81,7 @@ mod tests {
     use crate::{MachineSpec, spec::tests::spec};
 
     fn placed(accelerator: Accelerator) -> (Vm, Vec<Option<u8>>) {
-        let mut vm = Vm::of_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap();
+        let mut vm = Vm::from_node(&MachineSpec { accelerator: Some(accelerator), ..spec() }).unwrap();
         choose_type(&mut vm);
         assign(&mut vm);
         let slots = vm.drives.iter().map(|drive| drive.slot).chain([vm.nics[0].slot]).collect();

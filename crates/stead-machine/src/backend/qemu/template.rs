@@ -14,11 +14,8 @@ use super::{
 };
 use crate::{
     MachineError, backend,
-    child::SupervisedChild,
-    files,
-    files::Lock,
+    host::host_boot,
     links,
-    supervise::host_boot,
     vm::{Drive, DriveFormat, NodeFiles, Vm},
 };
 use rustix::process::Signal;
@@ -47,6 +44,7 @@ use stead_os::{
         QueryMigrate, Quit, Stop,
     },
 };
+use stead_supervisor::{child::SupervisedChild, files, files::Lock};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},
     net::{UnixListener, UnixStream},
@@ -325,12 +323,10 @@ async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     let command = template_invocation(template, dir, netdevs, console_end)?;
     let mut qemu = KillOnDrop(launch(&command, dir, None, keep).await.map_err(Box::new)?);
     let ready_timeout = backend::startup_timeouts(Backend::Qemu, template.accelerator).agent;
-    let output = match timeout(ready_timeout, ready(&mut console)).await {
-        Ok(Ok(())) => None,
-        Ok(Err(output)) => Some(output),
-        Err(_) => Some(format!("timed out after {} s", ready_timeout.as_secs())),
-    };
-    if let Some(output) = output {
+    let failure = timeout(ready_timeout, startup_failure(&mut console))
+        .await
+        .unwrap_or_else(|_| Some(format!("timed out after {} s", ready_timeout.as_secs())));
+    if let Some(output) = failure {
         let log = log_tail(dir);
         let output: Vec<String> = [output, log].into_iter().filter(|text| !text.is_empty()).collect();
         return Err(TemplateError::NotReady(match output.is_empty() {
@@ -357,16 +353,16 @@ async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
 const RESCUE: &str = "rescue: ";
 
 /// Reads the console until the node reports that it is ready. On failure, returns the end of the console output.
-async fn ready(console: &mut UnixStream) -> Result<(), String> {
+async fn startup_failure(console: &mut UnixStream) -> Option<String> {
     let mut text = Vec::new();
     loop {
         let read = console.read_buf(&mut text).await.unwrap_or(0);
         let printed = |what: &str| text.windows(what.len()).any(|part| part == what.as_bytes());
         if printed(VmBoot::READY) {
-            return Ok(());
+            return None;
         }
         if read == 0 || printed(RESCUE) {
-            return Err(String::from_utf8_lossy(&text[text.len().saturating_sub(500)..]).trim().to_owned());
+            return Some(String::from_utf8_lossy(&text[text.len().saturating_sub(500)..]).trim().to_owned());
         }
     }
 }

@@ -1,0 +1,57 @@
+//! Failures of the Firecracker process and its API.
+
+use crate::MachineError;
+use std::{io, path::PathBuf};
+use stead_os::{CommandError, chain};
+
+/// A failed API request.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ApiError {
+    #[error("cannot reach the API socket")]
+    Connection(#[source] io::Error),
+    /// The file with the request body cannot be read.
+    #[error("cannot read {path}")]
+    Unreadable {
+        path: String,
+        #[source]
+        source: io::Error,
+    },
+    /// Firecracker responded with an error.
+    #[error("cannot set {path} to {body}: {message}")]
+    Refused {
+        path: String,
+        /// The request body, or its file name if it may be secret.
+        body: String,
+        /// Firecracker's error message.
+        message: String,
+    },
+}
+
+impl ApiError {
+    pub(super) fn other(e: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self::Connection(io::Error::other(e))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FirecrackerError {
+    #[error("firecracker")]
+    Api(#[source] ApiError),
+    #[error("firecracker: {}; delete {} to boot from scratch", chain(.cause), .snapshot.display())]
+    Restore { cause: ApiError, snapshot: PathBuf },
+    /// The process exited or stopped responding before the guest started.
+    #[error("firecracker: {reason}; {log}")]
+    Startup { reason: String, log: String },
+    #[error("firecracker")]
+    VersionQuery(#[source] CommandError),
+    #[error("firecracker: cannot find a version in the output of `firecracker --version`: {0:?}")]
+    UnknownVersion(String),
+    #[error("firecracker: version {found} is too old; {required} or newer is required")]
+    TooOld { found: String, required: String },
+}
+
+impl From<FirecrackerError> for MachineError {
+    fn from(error: FirecrackerError) -> Self {
+        Self::backend(error)
+    }
+}

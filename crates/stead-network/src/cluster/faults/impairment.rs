@@ -1,0 +1,306 @@
+//! Applies faults to a link, using the host kernel's qdiscs where possible and a userspace thread otherwise.
+//!
+//! ```text
+//! without faults:  node ── device ── network's bridge
+//! with faults:     node ── device ── _b… ══ impairment ══ network's bridge
+//! ```
+//!
+//! `_b…` is a helper bridge for that one device. The node's own interface is never changed.
+
+use super::{
+    schedule::{Wire, WireFaults},
+    userspace,
+    userspace::UserspaceNetem,
+};
+use crate::{
+    LinkError, netlink,
+    netlink::{Links, VethPeer},
+    netns,
+};
+use serde::{Deserialize, Serialize};
+use std::{fmt, io, os::fd::BorrowedFd};
+use stead_model::{MacAddress, faults::Faults};
+use stead_os::{CommandError, Program};
+
+/// The first character of helper link names. Network names start with a letter, so they cannot collide.
+pub const HELPER: char = '_';
+/// The MAC address of the helper bridges, which have no IP addresses.
+const HELPER_MAC: MacAddress = MacAddress([0x02, 0xad, 0xff, 0, 0, 1]);
+/// The maximum time a frame is queued on a rate-limited link, in milliseconds. The switch uses the same value.
+const RATE_QUEUE_MS: u32 = 200;
+/// The minimum burst size of a rate-limited link in bytes, which fits one large segment.
+const MIN_BURST: u64 = 64 << 10;
+
+/// The mechanism that applies a link's faults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ImpairmentBackend {
+    /// The link is disconnected in both directions.
+    #[serde(rename = "nothing")]
+    Cut,
+    /// The kernel's `tbf` qdisc, which only limits the rate.
+    #[serde(rename = "rate")]
+    Tbf,
+    /// The kernel's `netem` qdisc.
+    #[serde(rename = "kernel")]
+    Netem,
+    /// A thread in the network's supervisor that uses the switch's engine.
+    #[serde(rename = "process")]
+    Userspace,
+}
+
+impl fmt::Display for ImpairmentBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Cut => "cut",
+            Self::Tbf => "applied by the host's kernel (tbf)",
+            Self::Netem => "applied by the host's kernel (netem)",
+            Self::Userspace => "applied by stead",
+        })
+    }
+}
+
+/// A failure to apply faults to a link.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ImpairmentError {
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    #[error("cannot apply faults to {wire}")]
+    Setup {
+        wire: String,
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// A link whose faults are in effect. After dropping it, call [`restore`] to reconnect the link.
+#[derive(Debug)]
+pub(super) struct Impairment {
+    pub(super) faults: WireFaults,
+    pub(super) by: ImpairmentBackend,
+    userspace: Option<UserspaceNetem>,
+}
+
+/// Returns the names of a device's helper links: its bridge, and the node-side and network-side ends of the impairment.
+pub(super) fn helpers(device: &str) -> [String; 3] {
+    let rest = device.get(1..).unwrap_or_default();
+    ['b', 'n', 'f'].map(|kind| format!("{HELPER}{kind}{rest}"))
+}
+
+/// Chooses the cheapest backend that can apply these faults.
+pub(super) fn choose(faults: &WireFaults, has_netem: bool) -> ImpairmentBackend {
+    let only_rate = |f: &Faults| Faults { rate_bits: 0, ..*f }.is_none();
+    // netem can reorder only frames that it also delays.
+    let by_netem = |f: &Faults| f.reorder_percent == 0.0;
+    match faults {
+        WireFaults { from: Faults { down: true, .. }, to: Faults { down: true, .. } } => {
+            ImpairmentBackend::Cut
+        }
+        WireFaults { from, to } if only_rate(from) && only_rate(to) => ImpairmentBackend::Tbf,
+        WireFaults { from, to } if has_netem && by_netem(from) && by_netem(to) => ImpairmentBackend::Netem,
+        WireFaults { .. } => ImpairmentBackend::Userspace,
+    }
+}
+
+/// Returns the tc(8) arguments that apply faults to a link's outgoing frames, or `None` if there are no faults.
+fn qdisc_args(link: &str, by: ImpairmentBackend, faults: &Faults) -> Option<Vec<String>> {
+    if faults.is_none() {
+        return None;
+    }
+    let mut args: Vec<String> = ["qdisc", "replace", "dev", link, "root"].map(str::to_owned).to_vec();
+    let mut push = |more: &[&str]| args.extend(more.iter().map(|word| (*word).to_owned()));
+    let rate = format!("{}bit", faults.rate_bits);
+    if by == ImpairmentBackend::Tbf {
+        let burst = (faults.rate_bits / 8 / 100).max(MIN_BURST);
+        push(&["tbf", "rate", &rate, "burst", &burst.to_string(), "latency", &format!("{RATE_QUEUE_MS}ms")]);
+        return Some(args);
+    }
+    let share = |percent: f64| format!("{percent}%");
+    push(&["netem", "limit", "10000"]);
+    if faults.delay_us > 0 || faults.jitter_us > 0 {
+        push(&["delay", &format!("{}us", faults.delay_us), &format!("{}us", faults.jitter_us)]);
+    }
+    let loss = if faults.down { 100.0 } else { faults.loss_percent };
+    if loss > 0.0 {
+        push(&["loss", &share(loss)]);
+    }
+    if faults.duplicate_percent > 0.0 {
+        push(&["duplicate", &share(faults.duplicate_percent)]);
+    }
+    if faults.rate_bits > 0 {
+        push(&["rate", &rate]);
+    }
+    Some(args)
+}
+
+fn set_qdiscs(
+    ns: BorrowedFd<'_>,
+    wire: &Wire,
+    by: ImpairmentBackend,
+    faults: &WireFaults,
+) -> Result<(), ImpairmentError> {
+    let [_, near, far] = helpers(&wire.device);
+    // Frames from the node leave through the near end on their way to the network.
+    for (link, faults) in [(near, &faults.from), (far, &faults.to)] {
+        let args = qdisc_args(&link, by, faults).unwrap_or_else(|| {
+            ["qdisc", "replace", "dev", &link, "root", "pfifo_fast"].map(str::to_owned).to_vec()
+        });
+        let program = Program::new("tc").package("iproute2").args(args);
+        netns::inside(ns, || Ok(program.run()))
+            .map_err(|source| ImpairmentError::Setup { wire: wire.name.clone(), source })??;
+    }
+    Ok(())
+}
+
+/// Inserts an impairment between a device and its network. Blocks.
+pub(super) fn impair(
+    ns: BorrowedFd<'_>,
+    wire: &Wire,
+    faults: WireFaults,
+    by: ImpairmentBackend,
+) -> Result<Impairment, ImpairmentError> {
+    let [bridge, near, far] = helpers(&wire.device);
+    let failed = |source| ImpairmentError::Setup { wire: wire.name.clone(), source };
+    // Remove the helper links of any earlier impairment.
+    netlink::with(Some(ns), async |links: Links| {
+        links.delete(&near).await?;
+        links.delete(&far).await?;
+        links.ensure_bridge(&bridge, HELPER_MAC, wire.mtu, &[]).await?;
+        links.disable_arp(&bridge).await
+    })?;
+    let mut thread = None;
+    match by {
+        ImpairmentBackend::Cut => {}
+        ImpairmentBackend::Tbf | ImpairmentBackend::Netem => {
+            netlink::with(Some(ns), async |links: Links| {
+                let peer = VethPeer { name: &far, netns: ns, mac: None };
+                links.add_veth(&near, Some(bridge.as_str()), wire.mtu, peer).await
+            })?;
+            set_qdiscs(ns, wire, by, &faults)?;
+        }
+        ImpairmentBackend::Userspace => {
+            let [node, network] = netns::inside(ns, || userspace::taps([&near, &far])).map_err(failed)?;
+            netlink::with(Some(ns), async |links: Links| links.attach(&near, &bridge, wire.mtu).await)?;
+            thread = Some(UserspaceNetem::start(node, network, faults).map_err(failed)?);
+        }
+    }
+    // Move the device last, so that its traffic is undisturbed until the impairment is ready.
+    netlink::with(Some(ns), async |links: Links| {
+        if by != ImpairmentBackend::Cut {
+            links.attach(&far, &wire.bridge, wire.mtu).await?;
+        }
+        match links.find(&wire.device).await? {
+            Some(_) => links.attach(&wire.device, &bridge, wire.mtu).await,
+            // The machine is not running.
+            None => Ok(()),
+        }
+    })?;
+    Ok(Impairment { faults, by, userspace: thread })
+}
+
+impl Impairment {
+    /// Changes the faults while keeping the same backend. Blocks.
+    pub(super) fn change(
+        &mut self,
+        ns: BorrowedFd<'_>,
+        wire: &Wire,
+        faults: WireFaults,
+    ) -> Result<(), ImpairmentError> {
+        match self.by {
+            ImpairmentBackend::Cut => {}
+            ImpairmentBackend::Tbf | ImpairmentBackend::Netem => set_qdiscs(ns, wire, self.by, &faults)?,
+            ImpairmentBackend::Userspace => {
+                self.userspace.iter().for_each(|userspace| userspace.change(faults))
+            }
+        }
+        self.faults = faults;
+        Ok(())
+    }
+}
+
+/// Returns whether a link's traffic still passes through its impairment. It may not if the machine started while the
+/// faults were being applied, or if the userspace thread failed. Blocks.
+pub(super) fn is_in_effect(
+    ns: BorrowedFd<'_>,
+    wire: &Wire,
+    by: ImpairmentBackend,
+) -> Result<bool, ImpairmentError> {
+    let [bridge, _, far] = helpers(&wire.device);
+    Ok(netlink::with(Some(ns), async |links: Links| {
+        if by != ImpairmentBackend::Cut && links.find(&far).await?.is_none() {
+            return Ok(false);
+        }
+        let own = links.find(&bridge).await?.map(|link| link.header.index);
+        let exists = links.find(&wire.device).await?.is_some();
+        Ok(!exists || links.bridge_of(&wire.device).await? == own)
+    })?)
+}
+
+/// Reattaches a device to its network and removes the helper links. Idempotent. Blocks.
+pub(super) fn restore(ns: BorrowedFd<'_>, wire: &Wire) -> Result<(), ImpairmentError> {
+    Ok(netlink::with(Some(ns), async |links: Links| {
+        let attach = async || match links.find(&wire.device).await?.and(links.find(&wire.bridge).await?) {
+            Some(_) => links.attach(&wire.device, &wire.bridge, wire.mtu).await,
+            None => Ok(()),
+        };
+        attach().await?;
+        for helper in helpers(&wire.device) {
+            links.delete(&helper).await?;
+        }
+        // Attach again in case the machine started in the meantime.
+        attach().await
+    })?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn one_way(from: Faults) -> WireFaults {
+        WireFaults { from, to: Faults::default() }
+    }
+
+    #[test]
+    fn kernel_backends_are_preferred() {
+        let (slow, late) = (
+            Faults { rate_bits: 10_000_000, ..Faults::default() },
+            Faults { delay_us: 20_000, jitter_us: 5_000, loss_percent: 0.5, ..Faults::default() },
+        );
+        let down = Faults { down: true, ..Faults::default() };
+        let odd = Faults { reorder_percent: 1.0, ..late };
+        for (faults, has_netem, by) in [
+            (WireFaults { from: down, to: down }, false, ImpairmentBackend::Cut),
+            (one_way(down), false, ImpairmentBackend::Userspace),
+            (one_way(down), true, ImpairmentBackend::Netem),
+            (one_way(slow), false, ImpairmentBackend::Tbf),
+            (one_way(late), false, ImpairmentBackend::Userspace),
+            (one_way(late), true, ImpairmentBackend::Netem),
+            (one_way(odd), true, ImpairmentBackend::Userspace),
+        ] {
+            assert_eq!(choose(&faults, has_netem), by, "{faults:?}");
+        }
+        let line = |by, faults| qdisc_args("_nx", by, &faults).unwrap().join(" ");
+        assert_eq!(
+            line(ImpairmentBackend::Tbf, slow),
+            "qdisc replace dev _nx root tbf rate 10000000bit burst 65536 latency 200ms"
+        );
+        assert_eq!(
+            line(ImpairmentBackend::Netem, late),
+            "qdisc replace dev _nx root netem limit 10000 delay 20000us 5000us loss 0.5%"
+        );
+        assert_eq!(
+            line(ImpairmentBackend::Netem, down),
+            "qdisc replace dev _nx root netem limit 10000 loss 100%"
+        );
+        assert_eq!(qdisc_args("_nx", ImpairmentBackend::Netem, &Faults::default()), None);
+    }
+
+    #[test]
+    fn helper_names_are_valid_interface_names() {
+        for name in helpers("v5d41402abc123") {
+            assert!(name.len() <= 15 && name.starts_with(HELPER), "{name}");
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Injects faults into the links between machines and networks. `<dir>/faults.json` holds the desired faults, and
+//! `<dir>/wires.json` the applied ones.
+//!
+//! [`change`] writes the first file, sends SIGUSR1 to the network's supervisor, and waits for it to update the second.
+//! [`FaultController`] is the supervisor's side. Callers decide which links exist.
+
+mod impairment;
+mod schedule;
+mod userspace;
+
+pub use impairment::{HELPER, ImpairmentBackend};
+pub use schedule::{Schedule, TimedFault, Wire, WireFaults};
+
+use super::NetworkError;
+use crate::{LinkError, netlink::Links};
+use impairment::Impairment;
+use rustix::{
+    process::{Pid, Signal, kill_process},
+    time::{ClockId, clock_gettime},
+};
+use serde::{Deserialize, Serialize};
+use std::{
+    collections::BTreeMap,
+    os::fd::{AsFd, OwnedFd},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use stead_model::format::{Format, Stored};
+use stead_os::{PathContext, chain, poll::Poller};
+use stead_supervisor::{
+    files,
+    files::{Durability, Lock},
+};
+
+/// How long the supervisor may take to apply a change. It normally takes a few milliseconds.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval for rechecking links with faults. A userspace thread may fail, or a machine may start while its faults
+/// are being applied.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The faults currently applied to a network's links.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub struct WiresState {
+    /// The schedule revision that this state reflects.
+    pub revision: u64,
+    /// Whether that revision has been fully applied.
+    pub is_settled: bool,
+    /// The links that have faults.
+    pub wires: Vec<WireState>,
+}
+
+impl Stored for WiresState {
+    const FORMAT: Format = Format::new("link state");
+}
+
+/// The applied state of one link with faults.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct WireState {
+    pub wire: Wire,
+    pub faults: WireFaults,
+    /// The backend that applies the faults.
+    #[serde(rename = "by")]
+    pub backend: ImpairmentBackend,
+    /// The error, if the faults could not be applied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+fn schedule_file(dir: &Path) -> PathBuf {
+    dir.join("faults.json")
+}
+
+/// Attaches a machine's device to its network or, if the link has faults, to its helper bridge, so that no frame
+/// bypasses the faults.
+pub async fn plug(
+    links: &Links,
+    device: &str,
+    network: &str,
+    attach: impl AsyncFn(&str) -> Result<(), LinkError>,
+) -> Result<(), LinkError> {
+    let [carrier, ..] = impairment::helpers(device);
+    // The faults may be cleared concurrently, so fall back to the network.
+    if links.find(&carrier).await?.is_some() && attach(&carrier).await.is_ok() {
+        return Ok(());
+    }
+    attach(network).await
+}
+
+/// Returns the time since the host booted, including time spent suspended.
+pub fn since_boot() -> Duration {
+    let now = clock_gettime(ClockId::Boottime);
+    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
+}
+
+/// Reads the desired faults of a network's links.
+pub fn schedule(dir: &Path) -> Schedule {
+    files::read_json(&schedule_file(dir)).unwrap_or_default()
+}
+
+/// Reads the applied faults that the supervisor last reported.
+pub fn state(dir: &Path) -> WiresState {
+    files::read_json(&dir.join("wires.json")).unwrap_or_default()
+}
+
+/// Modifies the desired faults and blocks until the supervisor has applied them.
+///
+/// # Errors
+/// Fails if the network is not running or its supervisor does not respond. Errors for individual links are reported in
+/// the returned state.
+pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresState, NetworkError> {
+    let lock = dir.join("faults.lock");
+    let _one_at_a_time = Lock::wait(&lock).at("lock", &lock)?;
+    let Some(supervisor) = files::supervisor(dir).and_then(Pid::from_raw) else {
+        return Err(NetworkError::NotRunning);
+    };
+    // A supervisor from the first release does not write this file, and SIGUSR1 would terminate it.
+    if !dir.join("wires.json").exists() {
+        return Err(NetworkError::NoFaults);
+    }
+    let mut new = schedule(dir);
+    change(&mut new);
+    new.revision += 1;
+    let file = schedule_file(dir);
+    files::write_json(&file, &new, Durability::Volatile).at("write", &file)?;
+    let _ = kill_process(supervisor, Signal::USR1);
+    let poller = Poller::new(TIMEOUT, Duration::from_millis(1));
+    loop {
+        let now = state(dir);
+        if now.is_settled && now.revision >= new.revision {
+            return Ok(now);
+        }
+        if !files::is_supervised(dir) || !poller.wait_blocking() {
+            return Err(NetworkError::FaultsNotApplied);
+        }
+    }
+}
+
+/// Applies a network's fault schedule. Runs in the network's supervisor.
+#[derive(Debug)]
+pub(super) struct FaultController {
+    dir: PathBuf,
+    netns: OwnedFd,
+    impairments: BTreeMap<Wire, Impairment>,
+    /// Whether the host's kernel has netem and tbf. Both are assumed to work until they fail.
+    has_netem: bool,
+    has_tbf: bool,
+    reported: Option<WiresState>,
+}
+
+impl FaultController {
+    /// Creates the controller and restores any links that an earlier supervisor left impaired. Blocks.
+    pub(super) fn new(dir: PathBuf, netns: OwnedFd) -> Self {
+        let left = state(&dir);
+        for left in left.wires {
+            // The machine may be gone. Any leftover helper links are removed the next time the link gets faults.
+            let _ = impairment::restore(netns.as_fd(), &left.wire);
+        }
+        Self { dir, netns, impairments: BTreeMap::new(), has_netem: true, has_tbf: true, reported: None }
+    }
+
+    /// Applies the faults that are due. Returns the time until the next check, or `None` if none is needed. Blocks.
+    pub(super) fn converge(&mut self) -> Option<Duration> {
+        let schedule = schedule(&self.dir);
+        let now = since_boot();
+        let (active, next) = schedule.at(now);
+        let expired: Vec<Wire> =
+            self.impairments.keys().filter(|wire| !active.contains_key(wire)).cloned().collect();
+        // Record the links before changing them, so that the next supervisor can restore them.
+        let intended = active.iter().map(|(wire, faults)| self.state_of(wire, *faults, None));
+        let leaving = expired.iter().map(|wire| self.state_of(wire, WireFaults::default(), None));
+        let intent: Vec<WireState> = intended.chain(leaving).collect();
+        let reported = self.reported.iter().flat_map(|reported| &reported.wires);
+        let known: Vec<&Wire> = reported.map(|reported| &reported.wire).collect();
+        if intent.iter().any(|one| !known.contains(&&one.wire)) {
+            self.report(WiresState { revision: schedule.revision, is_settled: false, wires: intent });
+        }
+        let mut wires = Vec::new();
+        for wire in expired {
+            self.impairments.remove(&wire);
+            if let Err(e) = impairment::restore(self.netns.as_fd(), &wire) {
+                wires.push(self.state_of(&wire, WireFaults::default(), Some(chain(&e))));
+            }
+        }
+        for (wire, faults) in active {
+            let error = self.impair(&wire, faults).err().map(|e| chain(&e));
+            wires.push(self.state_of(&wire, faults, error));
+        }
+        self.report(WiresState { revision: schedule.revision, is_settled: true, wires });
+        let until = next.map(|next| next.saturating_sub(now));
+        match self.impairments.is_empty() {
+            true => until,
+            false => Some(until.unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)),
+        }
+    }
+
+    fn impair(&mut self, wire: &Wire, faults: WireFaults) -> Result<(), impairment::ImpairmentError> {
+        let ns = self.netns.as_fd();
+        let by = self.backend_for(&faults);
+        if let Some(impairment) = self.impairments.get_mut(wire).filter(|impairment| impairment.by == by)
+            && impairment::is_in_effect(ns, wire, by)?
+        {
+            return if impairment.faults == faults { Ok(()) } else { impairment.change(ns, wire, faults) };
+        }
+        self.impairments.remove(wire);
+        let impairment = match impairment::impair(ns, wire, faults, by) {
+            // The kernel lacks the qdisc, or tc is not installed.
+            Err(impairment::ImpairmentError::Command(_))
+                if matches!(by, ImpairmentBackend::Netem | ImpairmentBackend::Tbf) =>
+            {
+                if by == ImpairmentBackend::Netem {
+                    self.has_netem = false
+                } else {
+                    self.has_tbf = false
+                }
+                impairment::impair(ns, wire, faults, self.backend_for(&faults))?
+            }
+            impairment => impairment?,
+        };
+        self.impairments.insert(wire.clone(), impairment);
+        Ok(())
+    }
+
+    fn backend_for(&self, faults: &WireFaults) -> ImpairmentBackend {
+        match impairment::choose(faults, self.has_netem) {
+            ImpairmentBackend::Tbf if !self.has_tbf => ImpairmentBackend::Userspace,
+            by => by,
+        }
+    }
+
+    fn state_of(&self, wire: &Wire, faults: WireFaults, error: Option<String>) -> WireState {
+        let by = self.impairments.get(wire).map_or(ImpairmentBackend::Userspace, |impairment| impairment.by);
+        WireState { wire: wire.clone(), faults, backend: by, error }
+    }
+
+    fn report(&mut self, state: WiresState) {
+        if self.reported.as_ref() != Some(&state) {
+            // If this write fails, `change` times out and reports it.
+            let _ = files::write_json(&self.dir.join("wires.json"), &state, Durability::Volatile);
+            self.reported = Some(state);
+        }
+    }
+}

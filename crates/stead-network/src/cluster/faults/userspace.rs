@@ -1,0 +1,194 @@
+//! A userspace replacement for netem: forwards frames between two taps and applies faults with the switch's engine.
+
+use super::schedule::WireFaults;
+use crate::tap;
+use rustix::{
+    event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
+    fs::{OFlags, fcntl_setfl},
+    io::Errno,
+};
+use std::{
+    fs::File,
+    io,
+    io::{Read, Write},
+    os::fd::OwnedFd,
+    sync::{
+        Arc,
+        mpsc::{Receiver, Sender, TryRecvError, channel},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+use stead_switch::{
+    frame::MAX_FRAME_BYTES,
+    switch::{Direction, Machine, Switch},
+};
+
+/// The maximum number of frames read from one tap before switching to the other.
+const BATCH_SIZE: usize = 64;
+/// The switch port numbers of the two taps.
+const NODE: usize = 0;
+const NETWORK: usize = 1;
+
+/// A thread that forwards frames. It stops when this value is dropped.
+#[derive(Debug)]
+pub(super) struct UserspaceNetem {
+    updates: Sender<WireFaults>,
+    wakeup: Arc<OwnedFd>,
+}
+
+impl UserspaceNetem {
+    /// Starts forwarding between the node-side and network-side taps. Their frames must have complete checksums.
+    pub(super) fn start(node: OwnedFd, network: OwnedFd, faults: WireFaults) -> io::Result<Self> {
+        for tap in [&node, &network] {
+            fcntl_setfl(tap, OFlags::RDWR | OFlags::NONBLOCK)?;
+        }
+        let wakeup = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
+        let (updates, taken) = channel();
+        let netem = Self { updates, wakeup: Arc::clone(&wakeup) };
+        netem.change(faults);
+        let ends = [File::from(node), File::from(network)];
+        // Use a different seed for each link, or all links would drop the same frames.
+        let seed = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_nsec as u64;
+        thread::Builder::new().name("netem".to_owned()).spawn(move || {
+            // Forwarding fails once the taps are deleted, for example with the cluster's namespace.
+            let _ = forward(&ends, &wakeup, &taken, Switch::new(ends.len(), seed));
+        })?;
+        Ok(netem)
+    }
+
+    pub(super) fn change(&self, faults: WireFaults) {
+        // If the thread has failed, the supervisor notices the missing taps and starts a new one.
+        let _ = self.updates.send(faults);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        let _ = rustix::io::write(&*self.wakeup, &1u64.to_ne_bytes());
+    }
+}
+
+impl Drop for UserspaceNetem {
+    fn drop(&mut self) {
+        // Closing the channel makes the thread exit.
+        self.updates = channel().0;
+        self.wake();
+    }
+}
+
+fn forward(
+    ends: &[File; 2],
+    wakeup: &OwnedFd,
+    updates: &Receiver<WireFaults>,
+    mut switch: Switch,
+) -> io::Result<()> {
+    for _ in ends {
+        switch.plug(Machine::default());
+    }
+    let start = Instant::now();
+    let mut buffer = vec![0; MAX_FRAME_BYTES];
+    loop {
+        wait(ends, wakeup, switch.next_arrival().map(|at| at.saturating_sub(start.elapsed())))?;
+        let _ = rustix::io::read(wakeup, &mut [0; 8]);
+        loop {
+            match updates.try_recv() {
+                Ok(faults) => change(&mut switch, faults, start.elapsed()),
+                Err(TryRecvError::Empty) => break,
+                Err(TryRecvError::Disconnected) => return Ok(()),
+            }
+        }
+        for port in [NODE, NETWORK] {
+            for _ in 0..BATCH_SIZE {
+                match (&ends[port]).read(&mut buffer) {
+                    Ok(bytes) => switch.receive(port, &buffer[..bytes], start.elapsed()),
+                    Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
+                    Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                    Err(e) => return Err(e),
+                }
+            }
+        }
+        switch.advance(start.elapsed());
+        while let Some(port) = switch.take_ready() {
+            let waiting = switch.outbox(port);
+            while let Some(frame) = waiting.front() {
+                // A tap that is down, or out of memory, drops the frame.
+                let _ = (&ends[port]).write(frame);
+                waiting.pop_front();
+            }
+        }
+    }
+}
+
+/// Waits for a frame, a fault update, or the time at which a delayed frame is due.
+fn wait(ends: &[File; 2], wakeup: &OwnedFd, until: Option<Duration>) -> io::Result<()> {
+    let time =
+        |left: Duration| Timespec { tv_sec: left.as_secs() as i64, tv_nsec: i64::from(left.subsec_nanos()) };
+    let [node, network] = ends;
+    let mut watched = [
+        PollFd::new(node, PollFlags::IN),
+        PollFd::new(network, PollFlags::IN),
+        PollFd::new(wakeup, PollFlags::IN),
+    ];
+    match poll(&mut watched, until.map(time).as_ref()) {
+        Ok(_) | Err(Errno::INTR) => Ok(()),
+        Err(e) => Err(e.into()),
+    }
+}
+
+fn change(switch: &mut Switch, faults: WireFaults, now: Duration) {
+    for (direction, faults) in [(Direction::From, faults.from), (Direction::To, faults.to)] {
+        // `Lab::fault` has already validated the faults.
+        let _ = switch.change_faults(NODE, &[direction], &faults.into(), now);
+    }
+}
+
+/// Opens both taps in the calling thread's network namespace.
+pub(super) fn taps(names: [&str; 2]) -> io::Result<[OwnedFd; 2]> {
+    let [node, network] = names;
+    Ok([tap::open_plain(node)?, tap::open_plain(network)?])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
+    use stead_model::faults::Faults;
+
+    /// Returns a socket pair that preserves frame boundaries, as a substitute for a tap.
+    fn pair() -> (File, OwnedFd) {
+        let flags = SocketFlags::CLOEXEC;
+        let (ours, its) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
+        (ours.into(), its)
+    }
+
+    fn frame(from: u8, to: u8, content: u8) -> Vec<u8> {
+        let address = |n| [2, 0, 0, 0, 0, n];
+        [&address(to)[..], &address(from), &[0x08, 0x00], &[content; 46]].concat()
+    }
+
+    #[test]
+    fn frames_are_delayed_dropped_or_passed_as_configured() {
+        let ((mut node, a), (mut network, b)) = (pair(), pair());
+        let late = Faults { delay_us: 50_000, ..Faults::default() };
+        let netem = UserspaceNetem::start(a, b, WireFaults { from: late, to: Faults::default() }).unwrap();
+        let cross = |from: &mut File, to: &mut File, sent: Vec<u8>| {
+            let began = Instant::now();
+            from.write_all(&sent).unwrap();
+            let mut got = vec![0; 100];
+            let bytes = to.read(&mut got).unwrap();
+            assert_eq!(got[..bytes], sent);
+            began.elapsed()
+        };
+        assert!(cross(&mut node, &mut network, frame(1, 2, 1)) >= Duration::from_millis(50));
+        cross(&mut network, &mut node, frame(2, 1, 2));
+        let down = Faults { down: true, ..Faults::default() };
+        netem.change(WireFaults { from: down, to: Faults::default() });
+        // The thread applies updates before it reads later frames.
+        node.write_all(&frame(1, 2, 3)).unwrap();
+        cross(&mut network, &mut node, frame(2, 1, 4));
+        netem.change(WireFaults::default());
+        cross(&mut node, &mut network, frame(1, 2, 5));
+        drop(netem);
+        assert_eq!(network.read(&mut [0; 100]).unwrap(), 0, "the thread did not close its sockets");
+    }
+}

@@ -1,0 +1,265 @@
+//! Port forwarding for published ports: listens in the host's network namespace and connects inside the cluster's.
+//!
+//! A port can have several targets, with failover between them. The network's spec decides which ports are published.
+
+use crate::{cluster::PublishTarget, netns};
+use rustix::net::sockopt;
+use std::{
+    io,
+    net::{SocketAddr, TcpStream as StdStream},
+    os::fd::{AsFd, OwnedFd},
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+use stead_agent::{Identity, tls};
+use stead_http::{
+    proxy::{OnFailure, forward_stream, set_keepalive},
+    server::accept_loop,
+};
+use stead_supervisor::files;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpListener, TcpStream},
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch},
+    task::JoinHandle,
+};
+
+/// The total time allowed for connecting to a node.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time allowed per target when there are several. A running node's kernel responds within milliseconds.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The idle time after which TCP keepalive probes start, for ports with several targets.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+/// The number of unanswered keepalive probes, one second apart, after which a connection is closed.
+const KEEPALIVE_PROBES: u32 = 3;
+/// The connection limit across all published ports. Each connection uses two of the supervisor's descriptors.
+const MAX_CONNECTIONS: usize = 400;
+
+struct Accepted {
+    client: StdStream,
+    targets: Arc<Targets>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// A thread inside the cluster's network namespace that makes the outgoing connections.
+#[derive(Debug, Clone)]
+pub struct Connector {
+    accepted: mpsc::UnboundedSender<Accepted>,
+    permits: Arc<Semaphore>,
+}
+
+impl std::fmt::Debug for Accepted {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "connection to one of {:?}", self.targets.addresses)
+    }
+}
+
+/// The targets of a published port. Each connection goes to one of them.
+#[derive(Debug)]
+struct Targets {
+    addresses: Vec<SocketAddr>,
+    /// The index of the target to try first: the one that responded last.
+    preferred: AtomicUsize,
+    /// The file with the client certificate, for targets that require mutual TLS.
+    identity: Option<PathBuf>,
+}
+
+/// A plain or TLS connection to a node.
+trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Duplex for T {}
+
+impl Targets {
+    fn new(published: &PublishTarget) -> Arc<Self> {
+        let targets = [published.target].into_iter().chain(published.others.iter().copied()).collect();
+        Arc::new(Self {
+            addresses: targets,
+            preferred: AtomicUsize::new(0),
+            identity: published.identity.clone(),
+        })
+    }
+
+    /// Connects to a target, with mutual TLS if an identity is configured.
+    async fn open(&self) -> io::Result<Box<dyn Duplex>> {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connect());
+        let node = connecting.await.map_err(|_| io::ErrorKind::TimedOut)??;
+        // Disable Nagle's algorithm so that small requests are not delayed.
+        let _ = node.set_nodelay(true);
+        let Some(file) = &self.identity else { return Ok(Box::new(node)) };
+        // Read the certificate for each connection, because it gets renewed.
+        let identity: Identity = files::read_json(file).ok_or(io::ErrorKind::NotFound)?;
+        let handshake = tokio::time::timeout(CONNECT_TIMEOUT, tls::connect(&identity, node));
+        Ok(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??))
+    }
+
+    /// Connects to the first target that responds. Later connections try a failed target last.
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let count = self.addresses.len();
+        if count == 1 {
+            return connect_to_node(self.addresses[0]).await;
+        }
+        let first = self.preferred.load(Ordering::Relaxed);
+        let mut failure = io::ErrorKind::NotFound.into();
+        for at in (first..first + count).map(|at| at % count) {
+            let connecting =
+                tokio::time::timeout(FAILOVER_TIMEOUT, connect_to_node(self.addresses[at])).await;
+            match connecting.map_err(|_| io::ErrorKind::TimedOut.into()).flatten() {
+                Ok(node) => {
+                    self.preferred.store(at, Ordering::Relaxed);
+                    enable_keepalive(&node)?;
+                    return Ok(node);
+                }
+                Err(e) => {
+                    self.preferred.store((at + 1) % count, Ordering::Relaxed);
+                    failure = e;
+                }
+            }
+        }
+        Err(failure)
+    }
+}
+
+/// Connects within the cluster's networks, never through the default route that NAT adds.
+async fn connect_to_node(target: SocketAddr) -> io::Result<TcpStream> {
+    stead_os::route::check(target.ip(), &[])?;
+    TcpStream::connect(target).await
+}
+
+/// Enables TCP keepalive. A killed machine does not close its connections, and clients should fail over to another
+/// target quickly.
+fn enable_keepalive(node: &TcpStream) -> io::Result<()> {
+    set_keepalive(node, KEEPALIVE_IDLE, Duration::from_secs(1), KEEPALIVE_PROBES)?;
+    let longest = KEEPALIVE_IDLE + Duration::from_secs(1) * KEEPALIVE_PROBES;
+    sockopt::set_tcp_user_timeout(node, longest.as_millis() as u32)?;
+    Ok(())
+}
+
+impl Connector {
+    /// Starts the thread, which exits when the last clone of this value is dropped.
+    pub fn open(netns: OwnedFd) -> io::Result<Self> {
+        let (accepted, mut arriving) = mpsc::unbounded_channel::<Accepted>();
+        let (ready, is_ready) = std::sync::mpsc::channel();
+        thread::Builder::new().name("port-forward".to_owned()).spawn(move || {
+            let runtime = netns::enter(netns.as_fd())
+                .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+            match runtime {
+                Err(e) => drop(ready.send(Err(e))),
+                Ok(runtime) => {
+                    let _ = ready.send(Ok(()));
+                    runtime.block_on(async {
+                        while let Some(one) = arriving.recv().await {
+                            tokio::spawn(proxy(one));
+                        }
+                    });
+                }
+            }
+        })?;
+        is_ready.recv().map_err(|_| io::Error::other("the port forwarding thread exited unexpectedly"))??;
+        Ok(Self { accepted, permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)) })
+    }
+}
+
+/// Connects to a target and copies data in both directions. Each direction is closed independently.
+async fn proxy(accepted: Accepted) {
+    let Accepted { client, targets, _permit } = accepted;
+    if let Ok(client) = client.set_nonblocking(true).and_then(|()| TcpStream::from_std(client)) {
+        forward_stream(client, targets.open().await, OnFailure::Reset).await;
+    }
+}
+
+/// The listener for one published port.
+#[derive(Debug)]
+pub struct Forwarder {
+    /// The bound address, with port 0 resolved to the actual port.
+    pub listening: SocketAddr,
+    publish: String,
+    targets: watch::Sender<Arc<Targets>>,
+    task: JoinHandle<()>,
+}
+
+impl Forwarder {
+    /// Starts listening. For port 0, reuses the port in `before` if it is still free.
+    pub async fn listen(
+        connector: &Connector,
+        published: &PublishTarget,
+        before: Option<SocketAddr>,
+    ) -> io::Result<Self> {
+        let requested = published.publish.listen;
+        let listener = match before.filter(|b| requested.port() == 0 && b.ip() == requested.ip()) {
+            Some(again) => match TcpListener::bind(again).await {
+                Ok(listener) => listener,
+                Err(_) => TcpListener::bind(requested).await?,
+            },
+            None => TcpListener::bind(requested).await?,
+        };
+        let listening = listener.local_addr()?;
+        let (targets, receiver) = watch::channel(Targets::new(published));
+        let task = tokio::spawn(accept(listener, receiver, connector.clone()));
+        Ok(Self { listening, publish: published.publish.to_string(), targets, task })
+    }
+
+    /// Returns whether this forwarder was created for the same `publish` entry.
+    pub(crate) fn is_for(&self, published: &PublishTarget) -> bool {
+        self.publish == published.publish.to_string()
+    }
+
+    /// Sends new connections to the targets of `published`.
+    pub(crate) fn retarget(&mut self, published: &PublishTarget) {
+        self.publish = published.publish.to_string();
+        self.targets.send_replace(Targets::new(published));
+    }
+
+    /// Stops listening and waits until the address is free. Established connections stay open.
+    pub async fn close(mut self) {
+        self.task.abort();
+        let _ = (&mut self.task).await;
+    }
+}
+
+impl Drop for Forwarder {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Hands clients over to the connector's thread, where their connections outlive this listener.
+async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, connector: Connector) {
+    let hand_over = |client: TcpStream, _| {
+        let (targets, connector) = (targets.clone(), connector.clone());
+        async move {
+            let (Ok(client), Ok(permit)) = (client.into_std(), connector.permits.acquire_owned().await)
+            else {
+                return;
+            };
+            let targets = Arc::clone(&targets.borrow());
+            let _ = connector.accepted.send(Accepted { client, targets, _permit: permit });
+        }
+    };
+    // While one client waits for a permit, the others stay in the kernel's backlog.
+    accept_loop(&listener, 1, hand_over).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_fail_over_to_a_listening_target() {
+        // Returns an address on which nothing is listening.
+        let closed = async || TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let open = listener.local_addr().unwrap();
+        let targets = vec![closed().await, open, closed().await];
+        let aim = Targets { addresses: targets, preferred: AtomicUsize::new(0), identity: None };
+        for _ in 0..2 {
+            assert_eq!(aim.connect().await.unwrap().peer_addr().unwrap(), open);
+            assert_eq!(aim.preferred.load(Ordering::Relaxed), 1);
+        }
+        drop(listener);
+        assert_eq!(aim.connect().await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+    }
+}

@@ -1,0 +1,60 @@
+//! Provides egress for a rootless cluster with pasta, which makes the cluster's connections as the current user.
+
+use super::{HostNetworkSpec, NetworkError, nat::UPLINK};
+use crate::{netlink, netlink::Links, netns};
+use ipnet::Ipv4Net;
+use std::{
+    fs::File,
+    io,
+    net::Ipv4Addr,
+    os::fd::AsFd,
+    process::{Command, Stdio},
+    time::Duration,
+};
+use stead_os::{command, poll::Poller};
+use stead_supervisor::{child::SupervisedChild, files};
+
+/// The addresses of the uplink and its gateway. They can be fixed, because each namespace has its own pasta.
+const NETWORK: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 2), 30);
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 1);
+/// pasta is normally ready within milliseconds. The margin is for overloaded hosts.
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Starts pasta and waits until the uplink exists.
+pub(super) async fn start(spec: &HostNetworkSpec) -> Result<SupervisedChild, NetworkError> {
+    let name = spec.netns();
+    let failed = |source: io::Error| match source.kind() {
+        io::ErrorKind::NotFound => NetworkError::Missing { program: "pasta", package: "passt" },
+        _ => NetworkError::Namespace { operation: "set up egress for", netns: name.clone(), source },
+    };
+    let log_path = spec.dir.join("uplink.log");
+    let log = File::create(&log_path).map_err(failed)?;
+    let mut command = Command::new(command::find("pasta").unwrap_or_else(|| "pasta".into()));
+    let (address, netmask) = (NETWORK.addr().to_string(), NETWORK.netmask().to_string());
+    command
+        .args(["--foreground", "--config-net", "--no-map-gw", "--ipv4-only", "--ns-ifname", UPLINK])
+        .args(["--address", &address, "--netmask", &netmask, "--gateway", &GATEWAY.to_string()])
+        // Forward no ports in either direction, so that nothing can connect in and the host's loopback stays hidden.
+        .args(["-t", "none", "-u", "none", "-T", "none", "-U", "none", "--netns"])
+        .arg(netns::path(&name))
+        .env_clear()
+        .env("PATH", command::PATH)
+        .current_dir("/")
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().map_err(failed)?)
+        .stderr(log);
+    let mut pasta = SupervisedChild::start(command, None, Vec::new()).await.map_err(failed)?;
+    let poller = Poller::new(TIMEOUT, POLL_INTERVAL);
+    let uplink_exists = || -> io::Result<bool> {
+        let ns = netns::open(&name)?;
+        netlink::with(Some(ns.as_fd()), async |links: Links| Ok(links.find(UPLINK).await?.is_some()))
+            .map_err(io::Error::other)
+    };
+    while !uplink_exists().map_err(failed)? {
+        if pasta.try_wait().is_some() || !poller.wait().await {
+            return Err(failed(io::Error::other(files::tail(&log_path, 500))));
+        }
+    }
+    Ok(pasta)
+}

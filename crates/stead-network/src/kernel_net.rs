@@ -1,0 +1,187 @@
+//! Kernel networking (taps, NAT and VXLAN) for a machine whose supervisor has a network namespace to itself, as in a
+//! pod.
+//!
+//! This is faster than passt and the userspace switch, but requires CAP_NET_ADMIN and `/dev/net/tun`.
+
+use crate::{LinkError, netlink, netlink::Links, passt, relay, tap};
+use ipnet::Ipv4Net;
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, Ipv4Addr},
+    path::Path,
+};
+use stead_model::MacAddress;
+use stead_os::{CommandError, PathContext, PathError, Program};
+
+/// The machine's egress tap. It uses the same addresses as passt's network.
+pub const EGRESS_TAP: &str = "node-way";
+/// The machine's tap on the LAN.
+pub const LAN_TAP: &str = "node-lan";
+const BRIDGE: &str = "lan";
+/// The VXLAN device that connects the LAN to its peers.
+const TUNNELS: &str = "lan-peers";
+/// The LAN's VXLAN ID. It can be fixed, because other LANs on the host are in other network namespaces.
+const VNI: u32 = 7331;
+/// The VXLAN encapsulation overhead in bytes: the Ethernet, IPv6, UDP and VXLAN headers.
+const OVERHEAD: u16 = 14 + 40 + 8 + 8;
+/// The standard Ethernet MTU.
+const MTU: u16 = 1500;
+
+/// A failure to set up kernel networking.
+#[derive(Debug, thiserror::Error)]
+pub enum KernelNetError {
+    #[error("cannot create tap {name}")]
+    Tap {
+        name: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Link(#[from] LinkError),
+    /// `nft` is missing or rejected the rules.
+    #[error(transparent)]
+    Nft(#[from] CommandError),
+    /// IP forwarding could not be enabled.
+    #[error(transparent)]
+    Path(#[from] PathError),
+}
+
+const IP_FORWARD: &str = "/proc/sys/net/ipv4/ip_forward";
+
+/// Describes each requirement of kernel networking that this network namespace does not meet. Blocks.
+pub fn unmet_requirements() -> Vec<String> {
+    let mut unmet = Vec::new();
+    if !is_forwarding() && rustix::fs::access(IP_FORWARD, rustix::fs::Access::WRITE_OK).is_err() {
+        unmet.push(
+            "IP forwarding is disabled: set the sysctl net.ipv4.ip_forward in the pod's securityContext"
+                .to_owned(),
+        );
+    }
+    if stead_os::command::find("nft").is_none() {
+        unmet.push("nft is not installed in the image".to_owned());
+    }
+    unmet
+}
+
+fn is_forwarding() -> bool {
+    fs::read_to_string(IP_FORWARD).is_ok_and(|text| text.trim() == "1")
+}
+
+/// Creates the machine's taps, bridge, VXLAN device and NAT rules, replacing any left by an earlier container of the
+/// pod. Returns the LAN's MTU. Blocks.
+///
+/// `port` is the UDP port for VXLAN, and `published` lists the ports to forward to the machine.
+pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
+    // Install the filter first, so that no unknown host can send frames in the meantime.
+    nft(&peer_rules(port, &BTreeSet::new()))?;
+    nft(&rules(published, resolver()))?;
+    for name in [EGRESS_TAP, LAN_TAP] {
+        tap::open(name)
+            .and_then(|fd| tap::persist(&fd))
+            .map_err(|source| KernelNetError::Tap { name, source })?;
+    }
+    let gateway = Ipv4Net::new_assert(passt::GATEWAY, passt::ADDRESS.1);
+    let mtu = netlink::with(None, async |links: Links| {
+        let outer = links.default_interfaces().await?.into_iter().filter_map(|(name, _)| {
+            fs::read_to_string(format!("/sys/class/net/{name}/mtu")).ok()?.trim().parse::<u16>().ok()
+        });
+        let routed = links.default_route_mtu().await?.and_then(|mtu| u16::try_from(mtu).ok());
+        let mtu = outer.chain(routed).min().unwrap_or(MTU).saturating_sub(OVERHEAD);
+        links.add_address_to(EGRESS_TAP, gateway.into()).await?;
+        links.up(EGRESS_TAP).await?;
+        links.ensure_bridge(BRIDGE, MacAddress([2, 0, 0, 0, 0, 1]), mtu, &[]).await?;
+        links.attach(LAN_TAP, BRIDGE, mtu).await?;
+        links.add_vxlan(TUNNELS, VNI, port, mtu, BRIDGE).await?;
+        Ok(mtu)
+    })?;
+    if !is_forwarding() {
+        fs::write(IP_FORWARD, "1").at("write", Path::new(IP_FORWARD))?;
+    }
+    Ok(mtu)
+}
+
+/// Returns the MTU of the egress tap for a LAN with MTU `lan`, or `None` if the standard MTU works.
+pub fn egress_mtu(lan: u16) -> Option<u16> {
+    Some(lan.saturating_add(OVERHEAD)).filter(|mtu| *mtu < MTU)
+}
+
+/// Sets the LAN's peers. Frames from any other address are dropped. Blocks.
+pub fn connect(port: u16, peers: &BTreeSet<IpAddr>) -> Result<(), KernelNetError> {
+    nft(&peer_rules(port, peers))?;
+    Ok(netlink::with(None, async |links: Links| links.connect_vxlan(TUNNELS, peers.clone()).await)?)
+}
+
+/// Proxies local connections on `port` to the machine, because the DNAT rules apply only to external connections. Runs
+/// forever.
+///
+/// # Errors
+/// Fails if the port is in use.
+pub async fn relay(port: u16) -> io::Result<()> {
+    relay::relay(port, false, (passt::ADDRESS.0, port).into()).await
+}
+
+fn nft(rules: &str) -> Result<(), CommandError> {
+    Program::new("nft").package("nftables").arg(rules).run().map(drop)
+}
+
+/// Returns the pod's first IPv4 DNS server.
+fn resolver() -> Option<Ipv4Addr> {
+    let text = fs::read_to_string("/etc/resolv.conf").ok()?;
+    text.lines().find_map(|line| line.strip_prefix("nameserver")?.trim().parse().ok())
+}
+
+/// Returns nftables rules that masquerade the machine's egress and admit only connections to published ports.
+fn rules(published: &[u16], resolver: Option<Ipv4Addr>) -> String {
+    let (machine, prefix) = passt::ADDRESS;
+    let network = Ipv4Net::new_assert(machine, prefix).trunc();
+    let ports: Vec<String> = published.iter().map(u16::to_string).collect();
+    let ports = ports.join(", ");
+    let names = resolver.map_or(String::new(), |resolver| {
+        let virtual_resolver = passt::RESOLVER;
+        format!(
+            "iifname \"{EGRESS_TAP}\" ip daddr {virtual_resolver} meta l4proto {{ tcp, udp }} th dport 53 dnat ip to {resolver}; "
+        )
+    });
+    format!(
+        "table inet node {{ }}; delete table inet node; table inet node {{ \
+         chain in {{ type nat hook prerouting priority dstnat; \
+         {names}iifname != \"{EGRESS_TAP}\" fib daddr type local tcp dport {{ {ports} }} dnat ip to {machine}; }}; \
+         chain out {{ type nat hook postrouting priority srcnat; ip saddr {network} oifname != \"{EGRESS_TAP}\" masquerade; }}; \
+         chain through {{ type filter hook forward priority filter; \
+         oifname \"{EGRESS_TAP}\" ct state new ct status & dnat == 0 drop; }}; }}"
+    )
+}
+
+/// Returns nftables rules that accept VXLAN packets only from `peers`.
+fn peer_rules(port: u16, peers: &BTreeSet<IpAddr>) -> String {
+    let accept = |is_v4: bool, family: &str| {
+        let all: Vec<String> =
+            peers.iter().filter(|peer| peer.is_ipv4() == is_v4).map(IpAddr::to_string).collect();
+        match all.is_empty() {
+            true => String::new(),
+            false => format!("udp dport {port} {family} saddr {{ {} }} accept; ", all.join(", ")),
+        }
+    };
+    format!(
+        "table inet peers {{ }}; delete table inet peers; table inet peers {{ \
+         chain in {{ type filter hook input priority filter; {}{}udp dport {port} drop; }}; }}",
+        accept(true, "ip"),
+        accept(false, "ip6")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_peers_are_dropped() {
+        let no_peers = peer_rules(8485, &BTreeSet::new());
+        assert!(!no_peers.contains("accept") && no_peers.contains("udp dport 8485 drop"), "{no_peers}");
+        let peers = ["10.0.0.1", "10.0.0.2", "fd00::1"].map(|peer| peer.parse().unwrap()).into();
+        let rules = peer_rules(8485, &peers);
+        assert!(rules.contains("ip saddr { 10.0.0.1, 10.0.0.2 } accept"), "{rules}");
+        assert!(rules.contains("ip6 saddr { fd00::1 } accept"), "{rules}");
+    }
+}

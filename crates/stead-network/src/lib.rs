@@ -1,0 +1,28 @@
+//! The host side of machines' networks.
+//!
+//! - A cluster's network ([`up`], [`down`]) is one namespace with bridges, dnsmasq, NAT, published ports, link
+//!   [`faults`] and packet [`capture`]. A rootless [`session`] lets an unprivileged user have one.
+//! - A standalone machine uses [`passt`] or, in a pod, [`kernel_net`]. A [`frame_relay`] can add a [`metadata`] service.
+//! - [`netlink`], [`netns`] and [`tap`] wrap the kernel's interfaces.
+//!
+//! This crate does not start machines. `stead-machine` attaches each machine's interfaces to these networks.
+
+// `eprintln!` panics if the write fails, which would kill a supervisor. Use `stead_os::note` instead.
+#![deny(clippy::print_stderr)]
+
+mod cluster;
+pub mod frame_relay;
+pub mod kernel_net;
+pub mod metadata;
+pub mod netlink;
+pub mod netns;
+pub mod passt;
+pub mod relay;
+pub mod session;
+pub mod tap;
+
+pub use cluster::{
+    BridgeSpec, HostEntry, HostNetworkSpec, NatError, NetworkError, NetworkState, PublishTarget,
+    SUPERVISOR_VERSION, capture, down, faults, forward, observe, pcapng, refuse_newer, run, up,
+};
+pub use netlink::{Drivers, LinkError, drivers};
