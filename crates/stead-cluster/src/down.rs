@@ -5,7 +5,7 @@ use crate::{
     access::remote,
     apply::{machines, machines::save_state},
     blocking::blocking,
-    state::{claim, files, identities},
+    state::{claim, files},
 };
 use futures_util::future::join_all;
 use std::fs;
@@ -151,10 +151,7 @@ pub(crate) async fn kill_orphans(layout: &Layout, events: &Events) -> Result<(),
         return Ok(());
     }
     let pids: Vec<String> = left.iter().map(i32::to_string).collect();
-    Err(ClusterError::NotUp(format!(
-        "cannot stop the machines of cluster {cluster}: processes {} are still running",
-        pids.join(", ")
-    )))
+    Err(ClusterError::StillRunning { cluster: cluster.clone(), pids })
 }
 
 /// Finishes any shutdowns that an interrupted command started. When this returns, no machine is still stopping.
@@ -162,14 +159,14 @@ pub(crate) async fn finish_pending_stops(layout: &Layout) -> Result<(), ClusterE
     let nodes = layout.existing_nodes()?;
     save_state::resume_all(layout, &nodes).await?;
     let ending = nodes.iter().filter(|node| supervise::is_stopping(&layout.node(node)));
-    let ending: Vec<Client> = ending.filter_map(|node| agent(layout, node)).collect();
+    let ending: Vec<Client> = ending.filter_map(|node| remote::running_agent(layout, node)).collect();
     join_all(ending.iter().map(Client::stop_workloads)).await;
     machines::finish_stops(layout).await
 }
 
 /// Shuts down all machines cleanly. Workloads are stopped first, because their engines may need each other to do that.
 pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
-    let agents: Vec<Option<Client>> = nodes.iter().map(|node| agent(layout, node)).collect();
+    let agents: Vec<Option<Client>> = nodes.iter().map(|node| remote::running_agent(layout, node)).collect();
     // Record the intent for all nodes before any workload stops, so that `up` restarts all of them after an
     // interruption.
     let begin = |node: &NodeName| match save_state::required_disk(layout, node) {
@@ -189,12 +186,6 @@ pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Res
         machines::stop(&layout.node(node), node, agent.as_ref()).await
     });
     join_all(stops).await
-}
-
-/// Returns a client for a node's agent, or `None` if the node is not running.
-pub(crate) fn agent(layout: &Layout, node: &NodeName) -> Option<Client> {
-    supervise::observe(&layout.node(node))?;
-    remote::agent(layout, &identities::operator(layout).ok()?, node).ok()
 }
 
 async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), ClusterError> {

@@ -1,10 +1,17 @@
 //! The error type for cluster operations, with its exit code classification and hints.
 
+mod request;
+mod runtime;
+
+pub use request::{FileProblem, ManifestProblem, NodeProblem, RequestError};
+pub use runtime::{ClientConfigError, NotUp, RebootError};
+
 use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
 use stead_machine::{TeardownError, network::capture::CaptureError};
+use stead_metal::ServeError;
 use stead_model::{ClusterName, Failure, FailureKind, NodeName};
 use stead_os::CommandError;
 use tokio::task::JoinError;
@@ -39,9 +46,22 @@ pub enum ClusterError {
     /// The request is invalid for this cluster.
     #[error("{0}")]
     Refused(String),
-    /// The cluster, a node or its engine has not been started, or not completely.
-    #[error("{0}")]
-    NotUp(String),
+    #[error(transparent)]
+    Request(Box<RequestError>),
+    #[error(transparent)]
+    NotUp(#[from] NotUp),
+    #[error("the client configuration from {node} {problem}")]
+    ClientConfig { node: NodeName, problem: Box<ClientConfigError> },
+    #[error(transparent)]
+    Reboot(Box<RebootError>),
+    #[error(transparent)]
+    Serve(Box<ServeError>),
+    #[error("another `stead serve` is already serving these machines")]
+    AlreadyServed,
+    #[error("cannot stop the machines of cluster {cluster}: processes {} are still running", .pids.join(", "))]
+    StillRunning { cluster: ClusterName, pids: Vec<String> },
+    #[error("node {0} has no certificate")]
+    NoCertificate(NodeName),
     /// A task in this process panicked.
     #[error("cannot {task}: an internal task failed")]
     Task {
@@ -182,11 +202,17 @@ pub enum ClusterError {
 
 pub use stead_os::chain;
 
-impl From<ClientError> for ClusterError {
-    fn from(source: ClientError) -> Self {
-        Self::Agent(Box::new(source))
-    }
+/// Implements `From` for errors that are boxed to keep `ClusterError` small.
+macro_rules! from_boxed {
+    ($($variant:ident($source:ty)),+) => {$(
+        impl From<$source> for ClusterError {
+            fn from(source: $source) -> Self {
+                Self::$variant(Box::new(source))
+            }
+        }
+    )+};
 }
+from_boxed!(Agent(ClientError), Request(RequestError), Reboot(RebootError), Serve(ServeError));
 
 impl ClusterError {
     /// Returns a closure for `map_err` that wraps an I/O error.
@@ -210,10 +236,12 @@ impl Failure for ClusterError {
             Self::NoCluster(_)
             | Self::NoNode { .. }
             | Self::NoMachine(_)
+            | Self::Request(_)
             | Self::NameTaken { .. }
             | Self::PoolDropped { .. }
             | Self::Refused(_) => FailureKind::BadInput,
-            Self::Task { .. } | Self::InvalidPlan { .. } => FailureKind::Internal,
+            Self::Task { .. } | Self::InvalidPlan { .. } | Self::NoCertificate(_) => FailureKind::Internal,
+            Self::Serve(source) => source.failure_kind(),
             Self::Image(source) => source.failure_kind(),
             Self::Agent(source) => source.failure_kind(),
             Self::Engine { source, .. } => source.failure_kind(),
@@ -277,6 +305,8 @@ impl Failure for ClusterError {
             Self::Agent(source) => source.hint(),
             Self::Engine { source, .. } => source.hint(),
             Self::NoQuorum { source, .. } => source.hint(),
+            Self::Reboot(source) => source.hint(),
+            Self::Serve(source) => source.hint(),
             Self::Several(errors) => errors.iter().find_map(Failure::hint),
             _ => None,
         }

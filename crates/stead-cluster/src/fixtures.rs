@@ -2,8 +2,10 @@
 
 use crate::{
     ClusterError, Layout, Record,
-    apply::observe::{Observed, ObservedNode},
-    plan::desired::{Desired, Inputs, desired},
+    plan::{
+        desired::{Desired, Inputs, desired},
+        observed::{Observed, ObservedNode},
+    },
 };
 use std::{collections::BTreeMap, path::Path};
 use stead_agent::Identity;
@@ -96,7 +98,7 @@ pub(crate) fn try_desired_state(yaml: &str, layer: u8, engine: EngineKind) -> Re
         templates: "/t".into(),
         fleet: "/f".into(),
     })?;
-    crate::apply::machines::state_disk::add(&mut wanted);
+    crate::plan::state_disk::add(&mut wanted);
     Ok(wanted)
 }
 

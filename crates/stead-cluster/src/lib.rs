@@ -10,13 +10,13 @@
 
 pub mod access;
 pub mod alone;
-pub mod apply;
+mod apply;
 pub mod archive;
 pub mod backup;
 mod blocking;
 pub mod down;
 pub mod error;
-pub mod event;
+mod event;
 #[cfg(test)]
 mod fixtures;
 pub mod lab;
@@ -84,6 +84,18 @@ impl Host {
     }
     pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
         Layout::new(&self.user_dir, cluster)
+    }
+    /// Returns the directory of bare-metal clusters and their delivery records.
+    pub(crate) fn metal(&self) -> PathBuf {
+        self.user_dir.join("metal")
+    }
+    pub(crate) fn metal_layout(&self, cluster: &stead_model::ClusterName) -> Layout {
+        Layout::new(&self.metal(), cluster)
+    }
+    /// Returns whether `cluster` exists as a bare-metal cluster and not as a local one.
+    pub fn is_bare_metal(&self, cluster: &stead_model::ClusterName) -> Result<bool, ClusterError> {
+        Ok(Record::load(&self.layout(cluster))?.is_none()
+            && Record::load(&self.metal_layout(cluster))?.is_some())
     }
     /// Returns the names of this user's clusters, sorted.
     pub fn clusters(&self) -> Result<Vec<stead_model::ClusterName>, ClusterError> {

@@ -1,13 +1,9 @@
 //! `stead status`: reports the state of a cluster's nodes, engine and instances.
 
 use crate::{
-    ClusterError, Host, Record,
-    apply::{
-        machines::state_disk,
-        observe,
-        observe::{Agents, ObservedNode},
-    },
-    plan::health::serde_name,
+    ClusterError, Host, Layout, Record,
+    apply::{observe, observe::Agents},
+    plan::{health::serde_name, observed::ObservedNode, state_disk},
     state::identities,
 };
 use serde::Serialize;
@@ -92,6 +88,12 @@ fn abbreviate(nodes: &[String]) -> String {
         0 => named,
         more => format!("{named} and {more} more"),
     }
+}
+
+/// Returns how many of a cluster's machines are running. Contacts no agent.
+pub async fn running_nodes(layout: &Layout) -> Result<usize, ClusterError> {
+    let (observed, _) = observe::observe(layout, None, Agents::new()).await?;
+    Ok(observed.nodes.values().filter(|node| node.running.is_some()).count())
 }
 
 /// Queries all of a cluster's agents and returns its state.

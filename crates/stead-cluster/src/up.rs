@@ -2,21 +2,25 @@
 
 use crate::{
     ClusterError, Events, Host, Plan, Record,
-    apply::{
-        execute, local::LocalCluster, machines::state_disk, observe, observe::Agents, prepare,
-        prepare::Prepared,
-    },
-    down, lab,
-    plan::{Action, Step, StepId},
+    apply::{execute, local::LocalCluster, observe, observe::Agents, prepare, prepare::Prepared},
+    down,
+    down::DownMode,
+    error::RequestError,
+    lab,
+    plan::{Action, Step, StepId, state_disk},
 };
 use serde::Serialize;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use stead_model::{
     ClusterName, ImageName, NodeName,
     cluster::{Nodes, RoleCounts},
 };
 
 pub use prepare::UpRequest;
+
+/// How often [`roll_back`] is retried, to catch machines that were still starting.
+const ROLLBACK_RETRIES: u32 = 5;
+const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The result of `up`.
 #[derive(Debug, Clone, Serialize)]
@@ -105,11 +109,11 @@ pub async fn reimage_together(
         steps.push(Step { id: answers, action, after: vec![start] });
     }
     let plan = Plan::new(cluster.clone(), engine, steps);
-    let mut site = LocalCluster::new(host, prepared, events);
-    execute::Target::begin(&mut site, &plan).await?;
+    let mut target = LocalCluster::new(host, prepared, events);
+    execute::Target::begin(&mut target, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;
-    ClusterError::all(execute::execute(&plan, &site).await.failed)
+    ClusterError::all(execute::execute(&plan, &target).await.failed)
 }
 
 /// Runs `up`. If `only` is set, all other nodes keep the configuration they were last started with.
@@ -141,10 +145,10 @@ async fn up_to(
     crate::apply::compat::replace_network_supervisor(host, &layout, events).await?;
     let desired = prepared.desired.clone();
     let spec = prepared.record.spec.clone();
-    let mut site = LocalCluster::new(host, prepared, events);
-    let (plan, later) = execute::converge(&mut site, &desired, events).await?;
+    let mut target = LocalCluster::new(host, prepared, events);
+    let (plan, later) = execute::converge(&mut target, &desired, events).await?;
     lab::start_timeline(&layout, &spec, !plan.is_empty()).await?;
-    Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: site.into_agents() })
+    Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: target.into_agents() })
 }
 
 /// Sets the number of nodes, or the number with a given role, and applies the change. If the cluster has roles and
@@ -163,9 +167,7 @@ pub async fn scale(
     let mut spec = record.spec;
     let roles = if let Nodes::Roles(RoleCounts(counts)) = &spec.nodes { &counts[..] } else { &[] };
     if let Some(role) = role.filter(|role| !roles.iter().any(|(own, _)| own == *role)) {
-        return Err(ClusterError::Refused(format!(
-            "the cluster file of {cluster} has no node count for role {role}"
-        )));
+        return Err(RequestError::UnknownRole { cluster: cluster.clone(), role: role.clone() }.into());
     }
     spec.nodes = match spec.nodes {
         Nodes::Roles(RoleCounts(mut counts)) => {
@@ -181,11 +183,9 @@ pub async fn scale(
             Nodes::List(list)
         }
         Nodes::List(list) => {
-            return Err(ClusterError::Refused(format!(
-                "cluster {cluster} lists its {} nodes by name and cannot be scaled to {count}; add the \
-                 nodes to the cluster file and run `stead up FILE`",
-                list.len()
-            )));
+            return Err(
+                RequestError::NodesListed { cluster: cluster.clone(), listed: list.len(), count }.into()
+            );
         }
     };
     // Drop the settings of removed nodes, which would otherwise fail validation.
@@ -193,6 +193,43 @@ pub async fn scale(
     if let Some(kubernetes) = &mut spec.kubernetes {
         kubernetes.nodes.retain(|node, _| names.contains(node));
     }
-    spec.check().map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    spec.check().map_err(|(key, reason)| RequestError::Key { key, reason })?;
     up(host, UpRequest { spec, base_dir: record.base_dir }, events).await
+}
+
+/// Returns the clusters that `up --all` starts: all except those that were stopped deliberately.
+pub fn autostart_clusters(host: &Host) -> Result<Vec<ClusterName>, ClusterError> {
+    let mut clusters = host.clusters()?;
+    // Keep damaged clusters, so that `up` reports them.
+    clusters.retain(|name| {
+        !matches!(Record::load(&host.layout(name)), Ok(None | Some(Record { stopped: true, .. })))
+    });
+    Ok(clusters)
+}
+
+/// Returns the request that an existing cluster was last brought up with.
+pub fn recorded_request(host: &Host, cluster: &ClusterName) -> Result<UpRequest, ClusterError> {
+    let Record { spec, base_dir, .. } = Record::require(&host.layout(cluster))?;
+    Ok(UpRequest { spec, base_dir })
+}
+
+/// Returns whether `up` would create the cluster from nothing, which makes it safe to [`roll_back`].
+pub fn is_new(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
+    let layout = host.layout(cluster);
+    // Disks may exist without a record, and a rollback must not delete them.
+    Ok(Record::load(&layout).is_ok_and(|record| record.is_none()) && layout.existing_nodes()?.is_empty())
+}
+
+/// Deletes a cluster whose first `up` was interrupted. Only call this if [`is_new`] was true before that `up`.
+pub async fn roll_back(host: &Host, cluster: &ClusterName, events: &Events) -> Result<(), ClusterError> {
+    let mut retries = 0;
+    loop {
+        match down::down(host, cluster, DownMode::Delete, events).await {
+            Ok(()) | Err(ClusterError::NoCluster(_)) => return Ok(()),
+            Err(e) if retries == ROLLBACK_RETRIES => return Err(e),
+            // A machine that was starting when `up` was interrupted may have come up since.
+            Err(_) => tokio::time::sleep(ROLLBACK_RETRY_DELAY).await,
+        }
+        retries += 1;
+    }
 }

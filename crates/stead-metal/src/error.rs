@@ -3,7 +3,7 @@
 use std::{io, net::SocketAddr, path::PathBuf};
 use stead_agent::{pki::PkiError, tls::TlsError};
 use stead_image::ImageError;
-use stead_model::{Failure, FailureKind, MacAddress};
+use stead_model::{Failure, FailureKind, MacAddress, SpecError, names::NameError};
 
 /// An error that prevents the netboot server from running.
 #[derive(Debug, thiserror::Error)]
@@ -24,9 +24,24 @@ pub enum ServeError {
         #[source]
         source: io::Error,
     },
-    /// An argument or input file is invalid.
-    #[error("{0}")]
-    Input(String),
+    /// A node spec, or the directory of specs, cannot be read.
+    #[error("{}: {error}", .path.display())]
+    UnreadableSpec { path: PathBuf, error: io::Error },
+    #[error("{}: the file must be named after the machine's MAC address, such as 52-54-00-00-00-01.json", .0.display())]
+    SpecName(PathBuf),
+    #[error(transparent)]
+    InvalidSpec(SpecError),
+    #[error("node {node}: {reason}")]
+    KernelArguments { node: String, reason: String },
+    #[error("no machine has the MAC address {0}")]
+    UnknownMac(MacAddress),
+    #[error("--proxy-dhcp: {0:?} is not a valid interface name")]
+    InterfaceName(String),
+    #[error("--proxy-dhcp requires --listen with this host's IPv4 address on that interface")]
+    ProxyAddress,
+    /// A built-in certificate name is invalid.
+    #[error(transparent)]
+    Name(#[from] NameError),
     #[error("two machines have the MAC address {0}")]
     DuplicateMac(MacAddress),
     #[error(transparent)]
@@ -40,7 +55,14 @@ pub enum ServeError {
 impl Failure for ServeError {
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Input(_) | Self::DuplicateMac(_) => FailureKind::BadInput,
+            Self::UnreadableSpec { .. }
+            | Self::SpecName(_)
+            | Self::InvalidSpec(_)
+            | Self::KernelArguments { .. }
+            | Self::UnknownMac(_)
+            | Self::InterfaceName(_)
+            | Self::ProxyAddress
+            | Self::DuplicateMac(_) => FailureKind::BadInput,
             Self::Image(source) => source.failure_kind(),
             _ => FailureKind::Failed,
         }
@@ -53,7 +75,7 @@ impl Failure for ServeError {
             Self::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => Some(
                 "run `ss -lntup` to see which process is using the port; a DHCP server on this host would use port 67".to_owned(),
             ),
-            Self::File { path, .. } if path.starts_with(crate::tftp::IPXE_DIR) => {
+            Self::File { path, .. } if path.starts_with(crate::IPXE_DIR) => {
                 Some("install iPXE with `apt-get install ipxe`".to_owned())
             }
             Self::Image(source) => source.hint(),

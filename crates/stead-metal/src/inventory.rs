@@ -91,7 +91,7 @@ pub enum Refusal {
     InvalidTicket,
     #[error(
         "this spec has already been delivered, but the machine did not find it on its data disk; check \
-         that disk. If the disk was replaced, run `stead serve --again MAC` to deliver the spec again and \
+         that disk. If the disk was replaced, run `stead serve --reissue MAC` to deliver the spec again and \
          let the machine format a blank disk"
     )]
     AlreadyDelivered,
@@ -134,7 +134,7 @@ impl Inventory {
         }
         for mac in reissue {
             if !known.contains_key(mac) {
-                return Err(ServeError::Input(format!("no machine has the MAC address {mac}")));
+                return Err(ServeError::UnknownMac(*mac));
             }
         }
         Ok(Self {
@@ -244,7 +244,7 @@ fn hash(token: &str) -> [u8; 32] {
 pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
-        move |source: std::io::Error| ServeError::Input(format!("{}: {source}", path.display()))
+        move |source: std::io::Error| ServeError::UnreadableSpec { path, error: source }
     };
     let mut machines = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed(dir))? {
@@ -253,16 +253,12 @@ pub fn read_spec_dir(dir: &Path) -> Result<Vec<Machine>, ServeError> {
             continue;
         }
         let name = path.file_stem().unwrap_or_default().to_string_lossy().replace('-', ":");
-        let mac: MacAddress = name.parse().map_err(|_| {
-            ServeError::Input(format!(
-                "{}: the file must be named after the machine's MAC address, such as 52-54-00-00-00-01.json",
-                path.display()
-            ))
+        let mac: MacAddress = name.parse().map_err(|_| ServeError::SpecName(path.clone()))?;
+        let spec = stead_files::input::read_text(&path, MAX_TEXT_BYTES as u64).map_err(|e| {
+            ServeError::UnreadableSpec { path: path.clone(), error: std::io::Error::other(e) }
         })?;
-        let spec = stead_files::input::read_text(&path, MAX_TEXT_BYTES as u64)
-            .map_err(|e| ServeError::Input(format!("{}: {e}", path.display())))?;
         let node = check::spec_from_json(&path.display().to_string(), &spec)
-            .map_err(|e| ServeError::Input(e.to_string()))?
+            .map_err(ServeError::InvalidSpec)?
             .name
             .to_string();
         machines.push(Machine { mac, node, spec, arguments: spec_arguments(&path)? });

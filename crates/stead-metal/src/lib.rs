@@ -12,11 +12,14 @@
 pub mod dhcp;
 mod error;
 mod event;
-pub mod inventory;
+mod inventory;
 pub mod server;
 pub mod tftp;
 
 pub use error::ServeError;
 pub use event::{Event, EventSink};
-pub use inventory::{Inventory, Machine};
+pub use inventory::{Inventory, Machine, Refusal, read_spec_dir};
 pub use server::{Server, Settings};
+
+/// Where Debian's `ipxe` package installs the binaries.
+const IPXE_DIR: &str = "/usr/lib/ipxe";

@@ -10,10 +10,7 @@ use hyper::{
     body::{Frame, Incoming},
     header,
     header::HeaderValue,
-    server::conn::http1,
-    service::service_fn,
 };
-use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::rand::{GetRandomFlags, getrandom};
 use std::{
     collections::BTreeMap,
@@ -27,6 +24,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 use stead_agent::{pki::ClusterCa, tls};
+use stead_http::server::{Limits, accept_loop, serve_connection};
 use stead_image::boot_media::{BootImage, initrd_part, join_arguments, pxe, pxe::Chunk};
 use stead_model::{
     ClusterName, MacAddress, NodeName,
@@ -48,8 +46,6 @@ const MAX_CONNECTIONS_PER_PEER: usize = 32;
 const STALLED_MS: u32 = 60_000;
 /// Timeout for the TLS handshake and for reading request headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay after a failed `accept`, for example when file descriptors run out.
-const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_CLAIM_BYTES: usize = 4096;
 /// Chunk size for streaming an image.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -78,15 +74,11 @@ impl Settings {
         let Some(interface) = &self.proxy_dhcp else { return Ok(None) };
         // The kernel treats an empty name as all interfaces, and truncates a long name.
         if !(1..=15).contains(&interface.len()) {
-            return Err(ServeError::Input(format!(
-                "--proxy-dhcp: {interface:?} is not a valid interface name"
-            )));
+            return Err(ServeError::InterfaceName(interface.clone()));
         }
         match self.listen.ip() {
             IpAddr::V4(server) if !server.is_unspecified() => Ok(Some((interface.clone(), server))),
-            _ => Err(ServeError::Input(
-                "--proxy-dhcp requires --listen with this host's IPv4 address on that interface".to_owned(),
-            )),
+            _ => Err(ServeError::ProxyAddress),
         }
     }
 }
@@ -151,20 +143,21 @@ impl Server {
     ) -> Result<Self, ServeError> {
         for machine in lock(&inventory).machines() {
             let arguments = join_arguments(&[&machine.arguments, &settings.arguments]);
-            cmdline::check(&arguments)
-                .map_err(|e| ServeError::Input(format!("node {}: {e}", machine.node)))?;
+            cmdline::check(&arguments).map_err(|e| ServeError::KernelArguments {
+                node: machine.node.clone(),
+                reason: e.to_string(),
+            })?;
         }
         let proxy = settings.proxy()?;
-        let tftp = settings.tftp.then(|| tftp::files(tftp::IPXE_DIR.as_ref())).transpose()?;
+        let tftp = settings.tftp.then(|| tftp::files(crate::IPXE_DIR.as_ref())).transpose()?;
         let address = settings.listen;
         let listen = |source| ServeError::Listen { what: "TCP", address, source };
         let listener = TcpListener::bind(address).await.map_err(listen)?;
         let port = listener.local_addr().map_err(listen)?.port();
         // Create a temporary CA that only signs this server's certificate.
         let now = SystemTime::now().into();
-        let name = |e: stead_model::names::NameError| ServeError::Input(e.to_string());
-        let ca = ClusterCa::create(&ClusterName::new("serve").map_err(name)?, now)?;
-        let identity = ca.issue_node(&NodeName::new(Ticket::SERVER).map_err(name)?, &[], now)?;
+        let ca = ClusterCa::create(&ClusterName::new("serve")?, now)?;
+        let identity = ca.issue_node(&NodeName::new(Ticket::SERVER)?, &[], now)?;
         let kernel = image.file("kernel")?;
         let open = |source| ServeError::File { what: "open", path: kernel.to_owned(), source };
         let file = File::open(kernel).map_err(open)?;
@@ -211,24 +204,21 @@ impl Server {
 async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Shared>) {
     // Each connection holds a clone of its address's `Arc`, so the strong count is the number of connections.
     let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
-    loop {
-        let Ok((stream, from)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_BACKOFF).await;
-            continue;
-        };
+    let handle = |stream: TcpStream, from: SocketAddr| {
         open.retain(|_, count| Arc::strong_count(count) > 1);
         let all: usize = open.values().map(|count| Arc::strong_count(count) - 1).sum();
         let permit = Arc::clone(open.entry(from.ip()).or_default());
-        if all >= MAX_CONNECTIONS || Arc::strong_count(&permit) - 1 > MAX_CONNECTIONS_PER_PEER {
-            continue;
-        }
-        let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
+        let is_admitted = all < MAX_CONNECTIONS && Arc::strong_count(&permit) - 1 <= MAX_CONNECTIONS_PER_PEER;
+        // Close an excess connection here, so that it does not count against the limits until its task runs.
+        let admitted = is_admitted.then_some((stream, permit));
         let (acceptor, shared) = (acceptor.clone(), Arc::clone(shared));
-        tokio::spawn(async move {
+        async move {
+            let Some((stream, _permit)) = admitted else { return };
+            let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, STALLED_MS);
             connection(stream, from.ip(), &acceptor, shared).await;
-            drop(permit);
-        });
-    }
+        }
+    };
+    accept_loop(listener, usize::MAX, handle).await;
 }
 
 async fn connection(stream: TcpStream, from: IpAddr, acceptor: &TlsAcceptor, shared: Arc<Shared>) {
@@ -256,16 +246,17 @@ struct Peer {
     is_tls: bool,
 }
 
-async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send, caller: Peer, shared: Arc<Shared>) {
-    let service = service_fn(move |request| {
+async fn serve_http(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    caller: Peer,
+    shared: Arc<Shared>,
+) {
+    let limits = Limits { header_timeout: HEADER_TIMEOUT, ..Limits::default() };
+    let handler = move |request| {
         let shared = Arc::clone(&shared);
-        async move { io::Result::Ok(shared.handle(request, caller).await) }
-    });
-    let _ = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(HEADER_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
+        async move { shared.handle(request, caller).await }
+    };
+    serve_connection(stream, limits, handler).await;
 }
 
 /// A request path that the server recognises.

@@ -14,8 +14,6 @@ use std::{
 };
 use tokio::{net::UdpSocket, sync::Semaphore, time::timeout};
 
-/// Where Debian's `ipxe` package installs the binaries.
-pub const IPXE_DIR: &str = "/usr/lib/ipxe";
 /// iPXE for BIOS. It uses the firmware's own network driver (UNDI).
 pub const FOR_BIOS: &str = "undionly.kpxe";
 /// iPXE for UEFI on amd64.

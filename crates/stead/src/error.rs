@@ -2,7 +2,6 @@
 //!
 //! Each underlying error classifies itself and supplies its own hint through [`stead_model::Failure`].
 
-use crate::output::Output;
 use serde::Serialize;
 use std::fmt::Display;
 use stead_model::{Failure, FailureKind, text::excerpt};
@@ -117,17 +116,17 @@ pub trait ResultExt<T> {
 impl<T, E: Into<Error>> ResultExt<T> for std::result::Result<T, E> {
     fn context(self, what: impl Display) -> Result<T> {
         self.map_err(|e| match e.into() {
-            Error::Failed { context: mut doing, kind, source } => {
-                doing.insert(0, what.to_string());
-                Error::Failed { context: doing, kind, source }
+            Error::Failed { context: mut context, kind, source } => {
+                context.insert(0, what.to_string());
+                Error::Failed { context, kind, source }
             }
             gone => gone,
         })
     }
     fn input_context(self, what: impl Display) -> Result<T> {
         self.context(what).map_err(|e| match e {
-            Error::Failed { context: doing, source, .. } => {
-                Error::Failed { context: doing, kind: Some(FailureKind::BadInput), source }
+            Error::Failed { context, source, .. } => {
+                Error::Failed { context, kind: Some(FailureKind::BadInput), source }
             }
             gone => gone,
         })
@@ -146,24 +145,24 @@ struct Report {
 
 impl Report {
     fn from_error(error: &Error) -> Option<Self> {
-        let Error::Failed { context: doing, kind, source } = error else { return None };
+        let Error::Failed { context, kind, source } = error else { return None };
         let kind = kind.unwrap_or_else(|| source.failure_kind());
         let hint = source.hint().or_else(|| (kind == FailureKind::Internal).then(|| BUG_HINT.to_owned()));
         let chain = stead_os::chain(&**source);
-        let parts: Vec<&str> = doing.iter().map(String::as_str).chain([chain.trim_end()]).collect();
+        let parts: Vec<&str> = context.iter().map(String::as_str).chain([chain.trim_end()]).collect();
         let limit = if kind == FailureKind::BadInput { MAX_INPUT_MESSAGE_BYTES } else { MAX_MESSAGE_BYTES };
         let message = excerpt(&parts.join(": "), limit);
         let hint = hint.map(|hint| excerpt(&hint, limit));
         Some(Self { kind, message, hint, exit_code: kind.exit_code() })
     }
 
-    fn print(&self, output: &Output, json: bool) -> u8 {
+    fn print(&self, output: &impl ErrorSink, json: bool) -> u8 {
         if json {
-            output.print_err(serde_json::json!({ "error": self }));
+            output.print_line(serde_json::json!({ "error": self }));
         } else {
-            output.print_err(format_args!("error: {}", indented(&self.message)));
+            output.print_line(format_args!("error: {}", indented(&self.message)));
             if let Some(hint) = &self.hint {
-                output.print_err(format_args!("hint: {}", indented(hint)));
+                output.print_line(format_args!("hint: {}", indented(hint)));
             }
         }
         self.exit_code
@@ -179,13 +178,18 @@ fn indented(text: &str) -> String {
     text.split_inclusive('\n').enumerate().map(indent).collect()
 }
 
+/// The stream that errors are printed on.
+pub trait ErrorSink {
+    fn print_line(&self, line: impl Display);
+}
+
 /// Prints an error with its causes and hint, and returns the exit code.
-pub fn report(error: &Error, output: &Output, json: bool) -> u8 {
+pub fn report(error: &Error, output: &impl ErrorSink, json: bool) -> u8 {
     Report::from_error(error).map_or(0, |report| report.print(output, json))
 }
 
 /// Prints an argument parsing error as JSON.
-pub fn report_usage(text: &str, output: &Output) -> u8 {
+pub fn report_usage(text: &str, output: &impl ErrorSink) -> u8 {
     let message = text.trim().strip_prefix("error: ").unwrap_or(text.trim()).to_owned();
     let kind = FailureKind::BadInput;
     Report { kind, message, hint: None, exit_code: kind.exit_code() }.print(output, true)
@@ -197,7 +201,10 @@ mod tests {
     use crate::Output;
     use std::io;
     use stead_agent::ClientError;
-    use stead_cluster::ClusterError;
+    use stead_cluster::{
+        ClusterError,
+        error::{NotUp, RequestError},
+    };
     use stead_fleet::{
         channel::ChannelError,
         facts::FactsError,
@@ -253,7 +260,7 @@ mod tests {
     #[test]
     fn exit_codes_and_hints() {
         let several = |errors: Vec<ClusterError>| ClusterError::Several(errors);
-        let refused = || ClusterError::Refused("node node1: image base has no kernel".into());
+        let refused = || ClusterError::from(RequestError::NotBootable(image()));
         let not_token = stead_incus::TrustToken::decode("c2VjcmV0").unwrap_err();
         let stopped = || Error::failed_hint("node node1 did not come back", "see its console");
         let errors: Vec<Error> = vec![
@@ -282,7 +289,7 @@ mod tests {
             // Failed.
             Error::from(no_entry()),
             ClusterError::Busy(cluster()).into(),
-            ClusterError::NotUp("cluster demo is not up".into()).into(),
+            ClusterError::NotUp(NotUp::Cluster(cluster())).into(),
             ClusterError::Machine { action: "start", node: node(), source: "no such device".into() }.into(),
             ClusterError::Node {
                 cluster: Some(cluster()),

@@ -22,7 +22,6 @@ mod logging;
 mod member_shell;
 mod output;
 mod progress;
-mod slots;
 mod ssh_link;
 mod systemd_unit;
 
@@ -50,7 +49,7 @@ pub fn main() -> ExitCode {
 
 /// Returns the clap definition of all commands and flags.
 pub fn command() -> clap::Command {
-    <cli::Cli as clap::CommandFactory>::command()
+    <commands::Cli as clap::CommandFactory>::command()
 }
 
 /// Runs a command line and returns its exit code. The first argument is the program name.
@@ -64,7 +63,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     if ssh_link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
-    cli::run(&arguments, context, output)
+    commands::run(&arguments, context, output)
 }
 
 #[cfg(test)]

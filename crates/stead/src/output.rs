@@ -1,6 +1,6 @@
 //! Output streams, and formatting for tables, JSON and sizes.
 
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorSink, Result};
 use serde::Serialize;
 use std::{
     fmt::Display,
@@ -130,6 +130,12 @@ impl Output {
         let mut err = self.err();
         let line = format!("{}\n", printable(&text.to_string()));
         let _ = err.write_all(line.as_bytes()).and_then(|()| err.flush());
+    }
+}
+
+impl ErrorSink for Output {
+    fn print_line(&self, line: impl Display) {
+        self.print_err(line);
     }
 }
 

@@ -6,6 +6,7 @@
 use crate::{
     ClusterError, Host, Record,
     access::{kubeconfig, quorum::probe, remote},
+    error::{ClientConfigError, NotUp, RequestError},
     state::{files, identities},
 };
 use serde::Serialize;
@@ -41,6 +42,9 @@ pub struct ClientEnv {
     pub dir: PathBuf,
     /// URL of the engine on this host, as `https://127.0.0.1:PORT`.
     pub url: String,
+    /// The node that supplied the configuration.
+    #[serde(skip)]
+    node: NodeName,
 }
 
 /// A connection to an engine that trusts the operator's certificate.
@@ -61,9 +65,7 @@ async fn engine_access(
 ) -> Result<EngineAccess, ClusterError> {
     let layout = host.layout(cluster);
     if record.engine.is_none() {
-        return Err(ClusterError::Refused(format!(
-            "cluster {cluster} has no engine, so there is nothing for a client to connect to"
-        )));
+        return Err(RequestError::NoEngine(cluster.clone()).into());
     }
     let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
     // A control plane's certificate only covers addresses that are known in advance.
@@ -71,7 +73,7 @@ async fn engine_access(
     let address = network
         .as_ref()
         .and_then(|network| address(network, &stead_machine::network::observe(network)?.listening, port))
-        .ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
+        .ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     let operator = identities::operator(&layout)?;
     let (node, agent) = api_node(host, cluster, record).await?;
@@ -119,16 +121,11 @@ async fn connect(
     operator: &stead_agent::Identity,
 ) -> Result<(Client, String), ClusterError> {
     let status = agent.engine().await?;
-    let dialect = Dialect::of(status.kind).ok_or_else(|| {
-        ClusterError::Refused(format!(
-            "cluster {cluster} runs {}, which is neither Incus nor LXD",
-            status.kind
-        ))
-    })?;
-    let certificate = status.certificate.ok_or_else(|| {
-        ClusterError::NotUp(
-            format!("the engine on {} is not ready yet ({:?})", agent.node(), status.state).to_lowercase(),
-        )
+    let dialect = Dialect::of(status.kind)
+        .ok_or_else(|| RequestError::NotIncusOrLxd { cluster: cluster.clone(), engine: status.kind })?;
+    let certificate = status.certificate.ok_or_else(|| NotUp::Engine {
+        node: agent.node().clone(),
+        state: format!("{:?}", status.state).to_lowercase(),
     })?;
     let der =
         tls::certificate_from_pem(&certificate).map_err(engine_error(cluster, "read the certificate"))?;
@@ -206,7 +203,7 @@ pub async fn probe_members(
             return Ok(crate::access::quorum::probe_members(known, &netns).await.unwrap_or_default());
         }
     }
-    Err(ClusterError::NotUp(format!("cluster {cluster} is not up")))
+    Err(NotUp::Cluster(cluster.clone()).into())
 }
 
 /// Picks a node whose engine API is published: the first with a running engine, or else the first whose agent responds.
@@ -251,19 +248,16 @@ fn is_serving(engine: EngineState) -> bool {
 /// # Errors
 /// Fails if the cluster does not run Kubernetes, or for the same reasons as [`client_env`].
 pub async fn kubeconfig(host: &Host, cluster: &ClusterName) -> Result<Value, ClusterError> {
-    let engine = Record::require(&host.layout(cluster))?.engine;
-    let refused = |reason: String| ClusterError::Refused(format!("cluster {cluster}: {reason}"));
-    let facts = engine.facts().filter(|f| f.control_planes);
-    let facts = facts
-        .ok_or_else(|| refused(format!("its engine is {engine}, and only Kubernetes has a kubeconfig")))?;
+    Record::require(&host.layout(cluster))?.require_kubernetes("kubeconfigs")?;
     let env = client_env(host, cluster).await?;
-    let path = env.environment.get(facts.client_variable).map(PathBuf::from);
-    let path = path.ok_or_else(|| refused("the node did not send a kubeconfig".to_owned()))?;
+    let invalid = |problem| ClusterError::ClientConfig { node: env.node.clone(), problem: Box::new(problem) };
+    let path = env.environment.get(EngineFacts::KUBERNETES.client_variable).map(PathBuf::from);
+    let path = path.ok_or_else(|| invalid(ClientConfigError::Missing("kubeconfig".to_owned())))?;
     let text = std::fs::read_to_string(&path).map_err(ClusterError::file("read", &path))?;
-    let config = text::from_yaml(&path.display().to_string(), &text).map_err(|e| refused(e.to_string()))?;
+    let config = text::from_yaml(&path.display().to_string(), &text);
+    let config = config.map_err(|e| invalid(ClientConfigError::Syntax(e)))?;
     let base_dir = path.parent().unwrap_or(&env.dir);
-    kubeconfig::embedded(cluster, &config, |file| std::fs::read(base_dir.join(file)))
-        .map_err(|reason| refused(format!("the engine's kubeconfig {reason}")))
+    kubeconfig::embedded(cluster, &config, |file| std::fs::read(base_dir.join(file))).map_err(invalid)
 }
 
 /// Returns a client for the cluster's Incus or LXD, and makes the engine trust the operator's certificate.
@@ -287,31 +281,35 @@ pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv,
         engine_access(host, cluster, &Record::require(&layout)?).await?;
     let dir = layout.client();
     check(&access, &dir)
-        .map_err(|reason| ClusterError::Refused(format!("the client configuration from {node} {reason}")))?;
+        .map_err(|reason| ClusterError::ClientConfig { node: node.clone(), problem: Box::new(reason) })?;
     let own = |name: &str, text: &str| AccessFile { name: name.into(), mode: 0o600, bytes: text.into() };
     let own = [own(CLIENT_CERTIFICATE, &operator.certificate_pem), own(CLIENT_KEY, &operator.key_pem)];
     for file in own.iter().chain(&access.files) {
         write(&dir, file)?;
     }
-    Ok(ClientEnv { environment: access.environment, dir, url: format!("https://{address}") })
+    Ok(ClientEnv { environment: access.environment, dir, url: format!("https://{address}"), node })
 }
 
 /// Validates the files and variables that a node sent. Files must stay inside the client directory, and only the
 /// clients' configuration variables may be set.
-fn check(access: &Access, dir: &Path) -> Result<(), String> {
+fn check(access: &Access, dir: &Path) -> Result<(), ClientConfigError> {
     for file in &access.files {
         let plain = Path::new(&file.name).components().all(|c| matches!(c, Component::Normal(_)));
         if file.name.is_empty() || !plain || [CLIENT_CERTIFICATE, CLIENT_KEY].contains(&file.name.as_str()) {
-            return Err(format!("has a file with the invalid name {:?}", file.name));
+            return Err(ClientConfigError::FileName(file.name.clone()));
         }
     }
     for (name, value) in &access.environment {
         if !EngineFacts::all().any(|f| f.client_variable == name) {
-            return Err(format!("sets the variable {name:?}, which is not allowed"));
+            return Err(ClientConfigError::Variable(name.clone()));
         }
         let inside = Path::new(value).strip_prefix(dir);
         if !inside.is_ok_and(|i| i.components().all(|c| matches!(c, Component::Normal(_)))) {
-            return Err(format!("sets {name} to {value:?}, which is outside {}", dir.display()));
+            return Err(ClientConfigError::Outside {
+                name: name.clone(),
+                value: value.clone(),
+                dir: dir.to_owned(),
+            });
         }
     }
     Ok(())
@@ -342,7 +340,7 @@ mod tests {
     fn node_may_only_set_client_files_and_variables() {
         let dir = Path::new("/s/client");
         for (variable, value) in [("INCUS_CONF", "/s/client"), ("LXD_CONF", "/s/client/a/b")] {
-            assert_eq!(check(&access(variable, value, "servercerts/demo.crt"), dir), Ok(()));
+            check(&access(variable, value, "servercerts/demo.crt"), dir).unwrap();
         }
         for (variable, value, file) in [
             ("PATH", "/s/client", "a"),

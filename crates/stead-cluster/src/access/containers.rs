@@ -23,12 +23,7 @@ pub async fn load(
     events: &Events,
 ) -> Result<Vec<NodeName>, ClusterError> {
     let record = Record::require(&host.layout(cluster))?;
-    if !record.engine.has_control_planes() {
-        return Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs {}; container images can only be loaded into Kubernetes nodes",
-            record.engine
-        )));
-    }
+    record.require_kubernetes("container images")?;
     let nodes = record.spec.node_names();
     let loads = nodes.iter().map(|node| async {
         let agent = remote::connect(host, cluster, node.as_str())?;
@@ -46,13 +41,7 @@ async fn import(agent: &Client, archive: &Path, events: &Events) -> Result<(), C
     let node = agent.node();
     let mut file = File::open(archive).await.map_err(ClusterError::file("read", archive))?;
     let size = file.metadata().await.map_err(ClusterError::file("read", archive))?.len();
-    let request = ExecRequest {
-        command: IMPORT.map(str::to_owned).into(),
-        environment: Default::default(),
-        cwd: None,
-        tty: None,
-    };
-    let session = agent.exec(&request).await?;
+    let session = agent.exec(&ExecRequest::new(IMPORT)).await?;
     let (mut input, mut output) = session.split();
     let name = archive.file_name().unwrap_or_default().to_string_lossy().into_owned();
     let send = async {

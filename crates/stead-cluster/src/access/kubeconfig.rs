@@ -2,7 +2,10 @@
 //!
 //! The merge is the only operation here that writes a file. It takes the same lock as kubectl.
 
-use crate::ClusterError;
+use crate::{
+    ClusterError,
+    error::{ClientConfigError, FileProblem, RequestError},
+};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 use std::{
@@ -15,10 +18,10 @@ use std::{
         unix::fs::{MetadataExt, OpenOptionsExt, fchown, lchown},
     },
     path::{Path, PathBuf},
-    thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 use stead_model::{ClusterName, text};
+use stead_os::poll::Poller;
 
 /// How long to wait while another process holds the kubeconfig lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,26 +33,26 @@ pub fn context_name(cluster: &ClusterName) -> String {
 }
 
 /// Returns a copy of the engine's kubeconfig with all referenced certificate files embedded.
-///
-/// # Errors
-/// Returns a phrase that names the missing field or unreadable file.
 pub(crate) fn embedded(
     cluster: &ClusterName,
     engine: &Value,
     read: impl Fn(&str) -> io::Result<Vec<u8>>,
-) -> Result<Value, String> {
+) -> Result<Value, ClientConfigError> {
+    let missing = |field: &str| ClientConfigError::Missing(field.to_owned());
     let data = |at: &str, key: &str| {
-        let within = engine.pointer(at).ok_or_else(|| format!("has no {at}"))?;
+        let within = engine.pointer(at).ok_or_else(|| missing(at))?;
         if let Some(data) = within.get(format!("{key}-data")).and_then(Value::as_str) {
             return Ok(data.to_owned());
         }
-        let file = within.get(key).and_then(Value::as_str).ok_or_else(|| format!("has no {key}"))?;
+        let file = within.get(key).and_then(Value::as_str).ok_or_else(|| missing(key))?;
         read(file)
             .map(|bytes| STANDARD.encode(bytes))
-            .map_err(|e| format!("refers to unreadable file {file}: {e}"))
+            .map_err(|error| ClientConfigError::Unreadable { file: file.to_owned(), error })
     };
-    let server =
-        engine.pointer("/clusters/0/cluster/server").and_then(Value::as_str).ok_or("has no server")?;
+    let server = engine
+        .pointer("/clusters/0/cluster/server")
+        .and_then(Value::as_str)
+        .ok_or_else(|| missing("server"))?;
     let name = context_name(cluster);
     Ok(json!({
         "apiVersion": "v1",
@@ -72,7 +75,7 @@ pub fn to_yaml(config: &Value) -> Result<String, ClusterError> {
     // Keep certificates on one line, because other tools expect that.
     let options = serde_saphyr::ser_options! { prefer_block_scalars: false };
     serde_saphyr::to_string_with_options(config, options)
-        .map_err(|e| ClusterError::Refused(format!("cannot serialise the kubeconfig: {e}")))
+        .map_err(|e| ClusterError::file("serialise", "the kubeconfig")(io::Error::other(e.to_string())))
 }
 
 /// Returns whether kubectl would accept the value as a kubeconfig. `kind` is optional.
@@ -87,17 +90,17 @@ fn is_config(own: &Value) -> bool {
 }
 
 /// Merges `new` into a user's kubeconfig. Entries with the same names are replaced; everything else is kept.
-fn merged(own: Option<Value>, new: &Value) -> Result<Value, String> {
+fn merged(own: Option<Value>, new: &Value) -> Result<Value, FileProblem> {
     let mut own = match own {
         None | Some(Value::Null) => json!({"apiVersion": "v1", "kind": "Config"}),
         Some(own) if is_config(&own) => own,
-        Some(_) => return Err("is not a kubeconfig".to_owned()),
+        Some(_) => return Err(FileProblem::NotKubeconfig),
     };
     for list in ["clusters", "users", "contexts"] {
         let all = match own.get(list) {
             None | Some(Value::Null) => Vec::new(),
             Some(Value::Array(all)) => all.clone(),
-            Some(_) => return Err(format!("is not a kubeconfig: {list} is not a list")),
+            Some(_) => return Err(FileProblem::KubeconfigList(list)),
         };
         let added = new[list].as_array().cloned().unwrap_or_default();
         let replaced = |entry: &Value| added.iter().any(|a| a["name"] == entry["name"]);
@@ -116,13 +119,11 @@ impl KubectlLock {
         let mut name = config.file_name().unwrap_or_default().to_owned();
         name.push(".lock");
         let path = config.with_file_name(name);
-        let began = Instant::now();
+        let poller = Poller::new(LOCK_TIMEOUT, LOCK_POLL_INTERVAL);
         loop {
             match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
                 Ok(_) => return Ok(Self(path)),
-                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && began.elapsed() < LOCK_TIMEOUT => {
-                    thread::sleep(LOCK_POLL_INTERVAL);
-                }
+                Err(e) if e.kind() == io::ErrorKind::AlreadyExists && poller.wait_blocking() => {}
                 Err(e) => return Err(ClusterError::file("create the kubeconfig lock", path)(e)),
             }
         }
@@ -141,27 +142,29 @@ impl Drop for KubectlLock {
 /// # Errors
 /// Fails if the file is not a kubeconfig, is locked by another process, or cannot be written.
 pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
-    let refused = |reason: &str| Err(ClusterError::Refused(format!("{} {reason}", file.display())));
+    let refused = |problem: FileProblem| Err(problem.at(file).into());
     // Write through a symlink instead of replacing it.
     let real = match fs::canonicalize(file) {
         Ok(real) => real,
-        Err(_) if fs::symlink_metadata(file).is_ok() => return refused("is a dangling symlink"),
+        Err(_) if fs::symlink_metadata(file).is_ok() => return refused(FileProblem::DanglingSymlink),
         Err(_) => file.to_owned(),
     };
     if fs::metadata(&real).is_ok_and(|found| !found.is_file()) {
-        return refused("is not a file");
+        return refused(FileProblem::NotAFile);
     }
-    let (Some(dir), Some(name)) = (real.parent(), real.file_name()) else { return refused("is not a file") };
+    let (Some(dir), Some(name)) = (real.parent(), real.file_name()) else {
+        return refused(FileProblem::NotAFile);
+    };
     let pinned = PinnedDir::create_all(dir).map_err(ClusterError::file("create", dir))?;
     let _lock = KubectlLock::take(file)?;
     let at = pinned.path.join(name);
     let (own, owner) = match fs::symlink_metadata(&at) {
-        Ok(found) if !found.is_file() => return refused("is not a file"),
+        Ok(found) if !found.is_file() => return refused(FileProblem::NotAFile),
         Ok(found) => {
             let text = stead_files::input::read_text(&at, text::MAX_TEXT_BYTES as u64)
-                .map_err(|e| ClusterError::Refused(format!("cannot read {}: {e}", file.display())))?;
+                .map_err(|e| FileProblem::Unreadable(io::Error::other(e)).at(file))?;
             let shown = file.display().to_string();
-            let own = text::from_yaml(&shown, &text).map_err(|e| ClusterError::Refused(e.to_string()))?;
+            let own = text::from_yaml(&shown, &text).map_err(RequestError::Syntax)?;
             (Some(own), found)
         }
         Err(e) if e.kind() == io::ErrorKind::NotFound => {
@@ -169,8 +172,7 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
         }
         Err(e) => return Err(ClusterError::file("read", file)(e)),
     };
-    let all =
-        merged(own, new).map_err(|reason| ClusterError::Refused(format!("{} {reason}", file.display())))?;
+    let all = merged(own, new).map_err(|reason| reason.at(file))?;
     let replace = || {
         // Use an unpredictable temporary name.
         let mut temp = tempfile::Builder::new().prefix(".stead-").tempfile_in(&pinned.path)?;
@@ -257,7 +259,7 @@ mod tests {
         assert_eq!(config["users"][0]["user"]["client-key-data"], STANDARD.encode("client.key"));
         let reason =
             embedded(&"demo".parse().unwrap(), &json!({"clusters": []}), |_| Ok(vec![])).unwrap_err();
-        assert_eq!(reason, "has no server");
+        assert_eq!(reason.to_string(), "has no server");
     }
 
     #[test]

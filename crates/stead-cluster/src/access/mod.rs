@@ -1,5 +1,6 @@
 //! Connections to a cluster's agents and engine, and client configuration for users.
 
+pub(crate) mod backup_file;
 pub mod client_env;
 pub mod containers;
 pub mod dial;

@@ -2,16 +2,21 @@
 
 use crate::{
     ClusterError, Host, Layout, Record,
-    access::{dial, dial::NetnsDialer},
-    apply::observe,
-    metal,
+    access::{
+        dial,
+        dial::{HostDialer, NetnsDialer},
+    },
+    error::NotUp,
     state::{files, identities},
 };
-use std::{net::SocketAddr, time::Duration};
-use stead_agent::{Dial, Event, Identity, client::Client};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+use stead_agent::{Dial, Identity, client::Client};
 use stead_machine::{MachineSpec, backend, network::HostNetworkSpec, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
 use tokio::net::TcpStream;
+
+/// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.
+const METAL_BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Returns a client for the named node's agent.
 ///
@@ -19,21 +24,25 @@ use tokio::net::TcpStream;
 /// Fails if the cluster or node does not exist, or the node is not running.
 pub fn connect(host: &Host, cluster: &ClusterName, node: &str) -> Result<Client, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if let Some(agent) = metal::agent(host, cluster, &name)? {
-        return Ok(agent);
+    if host.is_bare_metal(cluster)? {
+        let layout = host.metal_layout(cluster);
+        let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(&name).join("node.json"))?;
+        if let Some(address) = spec.as_ref().and_then(dial::agent_address) {
+            return Ok(Client::new(&identities::operator(&layout)?, &name, address, Arc::new(HostDialer))?);
+        }
     }
     let layout = host.layout(cluster);
     let agent = agent(&layout, &identities::operator(&layout)?, &name)?;
     match supervise::observe(&layout.node(&name)) {
         Some(_) => Ok(agent),
-        None => Err(ClusterError::NotUp(format!("node {name} is stopped"))),
+        None => Err(NotUp::Stopped(name).into()),
     }
 }
 
 /// Returns a client for a node's agent, using the specs that its machine was last started with.
 pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Result<Client, ClusterError> {
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
-    let address = spec.as_ref().and_then(observe::agent_address).ok_or_else(|| never_started(node))?;
+    let address = spec.as_ref().and_then(dial::agent_address).ok_or_else(|| never_started(node))?;
     Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
 }
 
@@ -45,15 +54,15 @@ pub async fn dial(
 ) -> Result<TcpStream, ClusterError> {
     let network: Option<HostNetworkSpec> =
         files::read_json(&host.layout(cluster).network().join("network.json"))?;
-    let network = network.ok_or_else(|| ClusterError::NotUp(format!("cluster {cluster} is not up")))?;
+    let network = network.ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
     let dialled = NetnsDialer::new(network.netns()).dial(address).await;
-    dialled.map_err(|e| ClusterError::NotUp(format!("cannot connect to {address} in cluster {cluster}: {e}")))
+    dialled.map_err(|e| NotUp::Unreachable { cluster: cluster.clone(), address, error: e }.into())
 }
 
 /// Returns why the node's machine has exited, or `None` if it is running or rebooting.
 pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Option<String>, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if metal::is_bare_metal(host, cluster)? {
+    if host.is_bare_metal(cluster)? {
         // A bare-metal machine that is powered off cannot be distinguished from an unreachable one.
         return Ok(None);
     }
@@ -68,8 +77,8 @@ pub fn exit_reason(host: &Host, cluster: &ClusterName, node: &str) -> Result<Opt
 /// Returns how long the named node may take to boot.
 pub fn boot_timeout(host: &Host, cluster: &ClusterName, node: &str) -> Result<Duration, ClusterError> {
     let name = require_node(host, cluster, node)?;
-    if metal::is_bare_metal(host, cluster)? {
-        return Ok(metal::BOOT_TIMEOUT);
+    if host.is_bare_metal(cluster)? {
+        return Ok(METAL_BOOT_TIMEOUT);
     }
     let machine = machine(&host.layout(cluster), &name)?;
     Ok(backend::startup_timeouts(machine.backend, machine.accelerator).running)
@@ -81,16 +90,12 @@ pub(crate) fn machine(layout: &Layout, node: &NodeName) -> Result<MachineSpec, C
 }
 
 pub(crate) fn never_started(node: &NodeName) -> ClusterError {
-    ClusterError::NotUp(format!("node {node} has never been started"))
+    NotUp::NeverStarted(node.clone()).into()
 }
 
 /// Returns the node's name, or fails with [`ClusterError::NoCluster`] or [`ClusterError::NoNode`].
 pub fn require_node(host: &Host, cluster: &ClusterName, node: &str) -> Result<NodeName, ClusterError> {
-    let layout = if metal::is_bare_metal(host, cluster)? {
-        metal::layout(host, cluster)
-    } else {
-        host.layout(cluster)
-    };
+    let layout = if host.is_bare_metal(cluster)? { host.metal_layout(cluster) } else { host.layout(cluster) };
     let record = Record::require(&layout)?;
     let mut names = record.spec.node_names();
     names.extend(record.remaining(&layout));
@@ -109,32 +114,16 @@ pub(crate) fn command_error(agent: &Client, command: &[&str], reason: &str) -> C
 
 /// Runs a command on a node with the given stdin and returns its stdout. Fails if the exit status is not zero.
 pub(crate) async fn run(agent: &Client, command: &[&str], input: &str) -> Result<String, ClusterError> {
-    let request = ExecRequest {
-        command: command.iter().map(ToString::to_string).collect(),
-        environment: Default::default(),
-        cwd: None,
-        tty: None,
-    };
-    let (mut to, mut from) = agent.exec(&request).await?.split();
-    // Ignore write errors: the command has exited, and its exit event explains why.
-    let _ = to.stdin(input.as_bytes().to_vec()).await;
-    let _ = to.close_stdin().await;
-    let (mut out, mut stderr) = (Vec::new(), Vec::new());
-    loop {
-        match from.next().await {
-            Ok(Some(Event::Stdout(bytes))) => out.extend_from_slice(&bytes),
-            Ok(Some(Event::Stderr(bytes))) => stderr.extend_from_slice(&bytes),
-            Ok(Some(Event::Exit(exit))) if exit.code == 0 => {
-                return Ok(String::from_utf8_lossy(&out).into_owned());
-            }
-            Ok(Some(Event::Exit(exit))) => {
-                let message = String::from_utf8_lossy(&stderr).trim().to_owned();
-                return Err(command_error(agent, command, exit.error.as_deref().unwrap_or(&message)));
-            }
-            Ok(None) => {
-                return Err(command_error(agent, command, "the connection closed without an exit status"));
-            }
-            Err(e) => return Err(command_error(agent, command, &e.to_string())),
-        }
+    let session = agent.exec(&ExecRequest::new(command)).await?;
+    match session.collect(input.as_bytes()).await {
+        Ok(output) if output.code == 0 => Ok(output.stdout),
+        Ok(output) => Err(command_error(agent, command, output.stderr.trim())),
+        Err(e) => Err(command_error(agent, command, &e.to_string())),
     }
+}
+
+/// Returns a client for a node's agent, or `None` if the node is not running.
+pub(crate) fn running_agent(layout: &Layout, node: &NodeName) -> Option<Client> {
+    supervise::observe(&layout.node(node))?;
+    agent(layout, &identities::operator(layout).ok()?, node).ok()
 }

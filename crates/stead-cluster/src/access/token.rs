@@ -4,9 +4,10 @@
 use crate::{
     ClusterError, Host, Layout, Record,
     access::{
-        client_env,
+        client_env, remote,
         remote::{command_error, run},
     },
+    error::ClientConfigError,
     state::files,
 };
 use serde_json::{Value, json};
@@ -33,18 +34,15 @@ const KUBEADM_INIT_CONFIG: &str = "/etc/kubernetes/kubeadm-init.yaml";
 pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
-    if !record.engine.has_control_planes() {
-        return Err(ClusterError::Refused(format!(
-            "cluster {cluster} runs {}; join tokens are only supported for Kubernetes",
-            record.engine
-        )));
-    }
+    record.require_kubernetes("join tokens")?;
     let (node, agent) = client_env::api_node(host, cluster, &record).await?;
     let part = kubernetes_spec(&layout, &node)?;
     let version = agent.engine().await.ok().and_then(|e| e.version).unwrap_or_default();
     let admin = run(&agent, &["cat", ADMIN], "").await?;
-    let mut config: Value =
-        text::from_yaml(ADMIN, &admin).map_err(|e| ClusterError::Refused(format!("{node}: {e}")))?;
+    let mut config: Value = text::from_yaml(ADMIN, &admin).map_err(|e| ClusterError::ClientConfig {
+        node: node.clone(),
+        problem: Box::new(ClientConfigError::Syntax(e)),
+    })?;
     let endpoint = endpoint(&part);
     config["clusters"][0]["cluster"]["server"] = format!("https://{endpoint}").into();
     write(&agent, KUBECONFIG, &config.to_string()).await?;
@@ -72,7 +70,7 @@ pub async fn join_command(host: &Host, cluster: &ClusterName) -> Result<String, 
 fn kubernetes_spec(layout: &Layout, node: &stead_model::NodeName) -> Result<KubernetesSpec, ClusterError> {
     let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
     let part = spec.and_then(|s| s.engine?.kubernetes);
-    part.map(|part| *part).ok_or_else(|| ClusterError::NotUp(format!("node {node} has never been started")))
+    part.map(|part| *part).ok_or_else(|| remote::never_started(node))
 }
 
 /// Returns the API address that other machines use.

@@ -7,9 +7,11 @@
 
 use crate::{
     ClusterError, Events, Host, Layout,
-    apply::observe::Observed,
     blocking::blocking,
-    plan::desired::{Desired, DesiredNode},
+    plan::{
+        desired::{Desired, DesiredNode},
+        observed::Observed,
+    },
     state::files,
 };
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
@@ -158,7 +160,7 @@ pub(crate) async fn replace_network_supervisor(
 /// Fails if any node runs an agent from a newer release.
 pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterError> {
     let newer = observed.nodes.values().find_map(|node| node.other_version.clone());
-    newer.map_or(Ok(()), |reason| Err(ClusterError::Refused(reason)))
+    newer.map_or(Ok(()), |reason| Err(crate::error::RequestError::NewerAgent(reason).into()))
 }
 
 #[cfg(test)]

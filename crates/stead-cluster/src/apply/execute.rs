@@ -6,9 +6,9 @@
 
 use crate::{
     ClusterError, Events, Plan,
-    apply::observe::Observed,
+    error::RequestError,
     plan,
-    plan::{Action, Deletion, Step, StepId, check, desired::Desired, supported_changes},
+    plan::{Action, Deletion, Step, StepId, check, desired::Desired, observed::Observed, supported_changes},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeSet;
@@ -88,7 +88,7 @@ pub(crate) fn verified_plan(desired: &Desired, observed: &Observed) -> Result<Pl
     if let Some(reason) =
         supported_changes::unsupported_change(desired, observed).filter(|_| plan.initialises().is_none())
     {
-        return Err(ClusterError::Refused(format!("cluster {}: {reason}", plan.cluster)));
+        return Err(RequestError::UnsupportedChange { cluster: plan.cluster, reason }.into());
     }
     check::check(&plan, desired, observed)
         .map_err(|flaw| ClusterError::InvalidPlan { cluster: plan.cluster.clone(), flaw: Box::new(flaw) })?;

@@ -2,25 +2,26 @@
 
 use crate::{
     ClusterError, Events, Host, Layout, Plan, Record,
-    access::{dial, remote},
+    access::{backup_file, dial, remote},
     apply::{
         execute::{StepError, Target},
         machines,
-        machines::{save_state, state_disk},
+        machines::save_state,
         members,
         members::{JoinOptions, Peer, Removal},
         observe,
-        observe::{Agents, Observed},
+        observe::Agents,
         prepare::Prepared,
         start_limiter::StartLimiter,
         wait::Watch,
     },
-    backup,
     blocking::blocking,
     plan::{
         Action, Deletion, StopMode,
         desired::{Desired, DesiredNode},
         health,
+        observed::Observed,
+        state_disk,
     },
     state::{claim, files, identities::Pki},
 };
@@ -231,12 +232,12 @@ impl LocalCluster {
                 let (member_agent, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
                 members::readmit(&watch(&quiet), Peer { machine, agent: &member_agent }).await?;
             }
-            Action::Join { through, rejoin: anew, worker, .. } => {
+            Action::Join { through, rejoin, worker, .. } => {
                 let (member_agent, machine) = (self.agent(through).await?, &self.desired(through)?.machine);
                 let through = Peer { machine, agent: &member_agent };
                 let options = JoinOptions {
                     engine: self.engine,
-                    rejoin: *anew,
+                    rejoin: *rejoin,
                     worker: *worker,
                     deletes: &self.deletes,
                 };
@@ -284,7 +285,7 @@ impl LocalCluster {
             | Action::Readmit { node, .. }
             | Action::Join { node, .. } => self.bring_up(node, action).await?,
             Action::Backup { node } => {
-                let file = backup::save_automatic(&self.layout, &self.agent(node).await?).await?;
+                let file = backup_file::save_automatic(&self.layout, &self.agent(node).await?).await?;
                 self.events.node(node, "engine", format!("saved a backup to {}", file.display()));
             }
             Action::Drain { node, through } => self.remove(node, through, Removal::Drain).await?,

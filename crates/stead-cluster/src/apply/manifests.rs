@@ -1,6 +1,9 @@
 //! Reads and validates the Kubernetes manifests that a cluster file refers to.
 
-use crate::ClusterError;
+use crate::{
+    ClusterError,
+    error::{ManifestProblem, RequestError},
+};
 use serde_json::Value;
 use std::{collections::BTreeMap, fs, path::Path};
 use stead_files::input;
@@ -22,38 +25,32 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
     let mut bytes = 0;
     let paths = spec.kubernetes.iter().flat_map(|k| k.manifest_paths());
     for (at, given) in paths.enumerate() {
-        let refused = |reason: String| ClusterError::Refused(format!("manifests {given}: {reason}"));
+        let refused = |problem| RequestError::Manifests { entry: given.to_string(), problem };
         let path = base_dir.join(given);
         let mut files = vec![path.clone()];
         if path.is_dir() {
             let entries = fs::read_dir(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-            let entries = entries.map_err(|e| refused(e.to_string()))?;
+            let entries = entries.map_err(|e| refused(e.into()))?;
             let named = |p: &std::path::PathBuf| {
                 p.extension().is_some_and(|e| EXTENSIONS.iter().any(|end| e == *end))
             };
             files = entries.into_iter().map(|e| e.path()).filter(named).collect();
             files.sort();
             if files.is_empty() {
-                return Err(refused(format!(
-                    "the directory contains no *.{} files",
-                    EXTENSIONS.join(", *.")
-                )));
+                return Err(refused(ManifestProblem::EmptyDirectory).into());
             }
         }
         for file in files {
-            if !file.metadata().map_err(|e| refused(e.to_string()))?.is_file() {
-                return Err(refused("not a regular file".to_owned()));
+            if !file.metadata().map_err(|e| refused(e.into()))?.is_file() {
+                return Err(refused(ManifestProblem::NotAFile).into());
             }
-            let text = input::read_text(&file, MAX_BYTES as u64).map_err(|e| refused(e.to_string()))?;
+            let text = input::read_text(&file, MAX_BYTES as u64)
+                .map_err(|e| refused(std::io::Error::other(e).into()))?;
             bytes += text.len();
             if bytes > MAX_BYTES {
-                return Err(refused(format!(
-                    "the total size of all manifests exceeds {} MiB",
-                    MAX_BYTES >> 20
-                )));
+                return Err(refused(ManifestProblem::TooLarge { limit_mib: MAX_BYTES >> 20 }).into());
             }
-            check(&text)
-                .map_err(|reason| ClusterError::Refused(format!("manifest {}: {reason}", file.display())))?;
+            check(&text).map_err(|reason| RequestError::Manifest { path: file.clone(), problem: reason })?;
             let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
             found.insert(format!("{at:02}-{name}"), text);
         }
@@ -63,7 +60,7 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
 
 /// Checks that every YAML document is a Kubernetes resource. Only rejects input that kubectl would certainly reject
 /// too.
-fn check(text: &str) -> Result<(), String> {
+fn check(text: &str) -> Result<(), ManifestProblem> {
     let options = serde_saphyr::options! {
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
         // The size limit already bounds these counts, but not the depth, which could overflow the stack.
@@ -75,12 +72,10 @@ fn check(text: &str) -> Result<(), String> {
         },
     };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options)
-        .map_err(|e| e.without_snippet().to_string())?;
+        .map_err(|e| ManifestProblem::Syntax(e.without_snippet().to_string()))?;
     let has = |d: &Value, key: &str| d[key].is_string();
     match documents.iter().position(|d| !(d.is_null() || has(d, "apiVersion") && has(d, "kind"))) {
-        Some(at) => {
-            Err(format!("document {} is not a Kubernetes resource: apiVersion or kind is missing", at + 1))
-        }
+        Some(at) => Err(ManifestProblem::NotAResource(at + 1)),
         None => Ok(()),
     }
 }
@@ -105,10 +100,11 @@ mod tests {
         ] {
             check(text).unwrap();
         }
-        assert!(check(&format!("{good}---\na: [\n")).unwrap_err().contains("line "));
+        assert!(check(&format!("{good}---\na: [\n")).unwrap_err().to_string().contains("line "));
         assert!(
             check(&format!("{good}---\nname: a\n"))
                 .unwrap_err()
+                .to_string()
                 .starts_with("document 2 is not a Kubernetes resource")
         );
     }

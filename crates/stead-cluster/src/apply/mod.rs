@@ -6,7 +6,7 @@ pub(crate) mod local;
 pub(crate) mod machines;
 pub(crate) mod manifests;
 pub(crate) mod members;
-pub mod observe;
+pub(crate) mod observe;
 pub(crate) mod prepare;
 pub(crate) mod start_limiter;
 pub(crate) mod wait;

@@ -10,7 +10,13 @@
 
 mod scan;
 
-use crate::{ClusterError, Host, Layout, Record, blocking::blocking, state::files, up::UpRequest};
+use crate::{
+    ClusterError, Host, Layout, Record,
+    blocking::blocking,
+    error::{FileProblem, RequestError},
+    state::files,
+    up::UpRequest,
+};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use std::{
     collections::BTreeMap,
@@ -45,19 +51,16 @@ pub async fn pack(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
     let record = Record::require(&layout)?;
     record.check_not_restoring()?;
     if let Some(remote) = &record.spec.machine.remote {
-        return Err(ClusterError::Refused(format!(
-            "the disks of cluster {cluster} are volumes on remote {remote}; export them there"
-        )));
+        return Err(
+            RequestError::SaveOnRemote { cluster: cluster.clone(), remote: remote.to_string() }.into()
+        );
     }
     let nodes = layout.existing_nodes()?;
     if nodes.iter().any(|node| supervise::observe(&layout.node(node)).is_some()) {
-        return Err(ClusterError::Refused(format!(
-            "cluster {cluster} is running, so its disks are not consistent; stop it with `stead down \
-             {cluster} --keep-disks` and restart it later with `stead up`"
-        )));
+        return Err(RequestError::SaveWhileRunning(cluster.clone()).into());
     }
     if file.exists() {
-        return Err(ClusterError::Refused(format!("{} already exists", file.display())));
+        return Err(FileProblem::Exists.at(file).into());
     }
     let store = host.import_to_user_store(&record.image)?;
     let mut images: BTreeMap<ImageName, Digest> = BTreeMap::new();
@@ -80,9 +83,13 @@ fn referenced_files(record: &Record) -> Result<Vec<PathBuf>, ClusterError> {
             .all(|part| matches!(part, Component::Normal(_) | Component::CurDir));
         match plain {
             true => Ok(PathBuf::from(path)),
-            false => Err(ClusterError::Refused(format!(
-                "{key}: {path} is outside the cluster file's directory and cannot be saved with the cluster"
-            ))),
+            false => Err(RequestError::Key {
+                key: key.to_string(),
+                reason: format!(
+                    "{path} is outside the cluster file's directory and cannot be saved with the cluster"
+                ),
+            }
+            .into()),
         }
     });
     named.collect()
@@ -135,7 +142,7 @@ fn write(
     let of_nodes = layout
         .existing_nodes()?
         .into_iter()
-        .flat_map(|node| ["spec", "disks"].map(|folder| Path::new("nodes").join(node.as_str()).join(folder)));
+        .flat_map(|node| ["spec", "disks"].map(|dir| Path::new("nodes").join(node.as_str()).join(dir)));
     let more = of_nodes.chain([PathBuf::from("backup.tar")]);
     let tar = tar("write", file)?
         .args(["--create", "--sparse", "--file"])
@@ -222,8 +229,7 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     files::private_dir(&clusters)?;
     let _one_at_a_time = files::wait_lock(&host.user_dir.join("unpack.lock"))?;
     let scratch = scratch(&clusters)?;
-    let invalid =
-        |reason: &str| ClusterError::Refused(format!("{} is not a saved cluster: {reason}", file.display()));
+    let invalid = |reason: &str| ClusterError::from(FileProblem::NotSavedCluster(reason.to_owned()).at(file));
     let copy = scan::check(file, scratch.path()).map_err(|e| match e {
         scan::ScanError::Space(e) => e.into(),
         scan::ScanError::Io(e) => ClusterError::file("unpack", file)(e),
@@ -252,21 +258,17 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
     let _lock = layout.take_lock()?;
     if layout.dir().exists() {
         let name = &record.spec.name;
-        return Err(ClusterError::Refused(format!(
-            "cluster {name} already exists on this host; stop it with `stead down {name} --keep-disks` and \
-             load the saved cluster into another `--state-dir`"
-        )));
+        return Err(RequestError::AlreadyExists(name.clone()).into());
     }
     import_images(host, &mut record, scratch.path())?;
     record.base_dir = layout.dir().join(FILES);
     record.stopped = false;
     files::write_json(&scratch.path().join("cluster.json"), &record)?;
     // Remove the images, which are now in the host's store.
-    for folder in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten()
-    {
-        let name = folder.file_name();
+    for entry in fs::read_dir(scratch.path()).map_err(ClusterError::file("read", scratch.path()))?.flatten() {
+        let name = entry.file_name();
         if !["cluster.json", "pki", "nodes", "backup.tar", FILES].iter().any(|known| name == **known) {
-            let path = folder.path();
+            let path = entry.path();
             let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
             removed.map_err(ClusterError::file("remove", &path))?;
         }
@@ -320,7 +322,7 @@ fn import_images(host: &Host, record: &mut Record, unpacked: &Path) -> Result<()
             true => image.name.clone(),
             false => {
                 let name = format!("{:.30}-{}", image.name.as_str(), image.digest.short());
-                name.parse().map_err(|e| ClusterError::Refused(format!("{e}")))?
+                name.parse().map_err(RequestError::Name)?
             }
         };
         store.tag(&name, &image.digest)?;

@@ -7,7 +7,12 @@ mod trace;
 
 pub use trace::{Hop, TracedPath, trace};
 
-use crate::{ClusterError, Host, Layout, Record, blocking::blocking, state::files};
+use crate::{
+    ClusterError, Host, Layout, Record,
+    blocking::blocking,
+    error::{NotUp, RequestError},
+    state::files,
+};
 use std::{collections::BTreeMap, path::PathBuf};
 use stead_machine::{
     MachineSpec, backend,
@@ -41,16 +46,16 @@ impl Lab {
         let layout = host.layout(cluster);
         let spec = Record::require(&layout)?.spec;
         if let Some(remote) = &spec.machine.remote {
-            return Err(ClusterError::Refused(format!(
-                "the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host"
-            )));
+            return Err(
+                RequestError::LinksOnRemote { cluster: cluster.clone(), remote: remote.to_string() }.into()
+            );
         }
         Self::from_spec(&layout, &spec)
     }
 
     fn from_spec(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
-        let topology = Topology::from_spec(spec)
-            .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+        let topology =
+            Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<MachineSpec> =
@@ -81,13 +86,8 @@ impl Lab {
     /// # Errors
     /// Fails if the name is unknown or ambiguous, or if the node has never been started.
     pub fn wire(&self, link: &str) -> Result<Wire, ClusterError> {
-        let found = self.topology.wire(link).map_err(ClusterError::Refused)?;
-        self.on_host(&found).ok_or_else(|| {
-            ClusterError::NotUp(format!(
-                "node {} of cluster {} has never been started",
-                found.node, self.cluster
-            ))
-        })
+        let found = self.topology.wire(link).map_err(|e| RequestError::UnknownLink(e.to_string()))?;
+        self.on_host(&found).ok_or_else(|| NotUp::NeverStarted(found.node.clone()).into())
     }
 
     /// Returns the links of all nodes that have been started.
@@ -146,7 +146,7 @@ impl Lab {
     /// Fails if the link is unknown, a value is out of range, or the cluster's network is not up.
     pub async fn fault(&self, link: &str, one_way: bool, change: Change) -> Result<WiresState, ClusterError> {
         let wire = self.wire(link)?;
-        Faults::default().changed(&change).map_err(|e| ClusterError::Refused(e.to_string()))?;
+        Faults::default().changed(&change).map_err(RequestError::Fault)?;
         let own = wire.clone();
         let state = self.change(move |schedule| {
             let now = schedule.persistent(&wire);
@@ -178,7 +178,7 @@ impl Lab {
         let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
         match network.as_ref().and_then(stead_machine::network::observe) {
             Some(_) => Ok(()),
-            None => Err(ClusterError::NotUp(format!("the network of cluster {} is not up", self.cluster))),
+            None => Err(NotUp::Network(self.cluster.clone()).into()),
         }
     }
 
@@ -221,7 +221,7 @@ pub(crate) async fn start_timeline(
 pub async fn play(host: &Host, cluster: &ClusterName) -> Result<WiresState, ClusterError> {
     let spec = Record::require(&host.layout(cluster))?.spec;
     if spec.faults.is_empty() {
-        return Err(ClusterError::Refused(format!("the cluster file of {cluster} defines no `faults`")));
+        return Err(RequestError::NoFaults(cluster.clone()).into());
     }
     let lab = Lab::open(host, cluster)?;
     let timeline = lab.timeline(&spec)?;

@@ -4,7 +4,7 @@
 //! the mark, which reveals the return path. The source node only needs bash.
 
 use super::Lab;
-use crate::{ClusterError, Host, access::remote, blocking::blocking};
+use crate::{ClusterError, Host, access::remote, blocking::blocking, error::RequestError};
 use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
@@ -109,8 +109,7 @@ fn destination(lab: &Lab, from: &str, target: &str) -> Result<IpAddr, ClusterErr
         .or_else(|| place.nics.iter().find(matches_network));
     let address = nic.and_then(|nic| nic.addresses.first()).map(IpNet::addr);
     address.ok_or_else(|| {
-        let on = network.map(|net| format!(" on {net}")).unwrap_or_default();
-        ClusterError::Refused(format!("node {name} has no address{on}"))
+        RequestError::NoAddress { node: name.to_owned(), network: network.map(str::to_owned) }.into()
     })
 }
 
@@ -119,13 +118,13 @@ fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<
     let mut devices: BTreeMap<String, (&TopologyNode, usize)> = BTreeMap::new();
     for place in &lab.topology().nodes {
         for (at, nic) in place.nics.iter().enumerate().filter(|(_, nic)| nic.is_physical()) {
-            let found = lab.wire(&format!("{}:{}", place.name, nic.name));
-            devices.extend(found.ok().map(|wire| (wire.device, (place, at))));
+            let link = lab.wire(&format!("{}:{}", place.name, nic.name));
+            devices.extend(link.ok().map(|wire| (wire.device, (place, at))));
         }
     }
     let mut connections: BTreeMap<u32, Vec<&Sighting>> = BTreeMap::new();
     sightings.iter().for_each(|sight| connections.entry(sight.number).or_default().push(sight));
-    let mut ways: Vec<TracedPath> = Vec::new();
+    let mut found: Vec<TracedPath> = Vec::new();
     for mut seen in connections.into_values() {
         seen.sort_by_key(|sight| sight.at);
         let (forward, last) = hops(&devices, seen.iter().copied().filter(|sight| !sight.is_icmp));
@@ -137,20 +136,20 @@ fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<
         let took = seen.first().zip(seen.iter().rfind(|sight| !sight.is_icmp));
         let took_us = took.map_or(0, |(first, last)| last.at.saturating_sub(first.at).as_micros() as u64);
         let same = |path: &&mut TracedPath| path.forward == forward && path.arrives == arrives;
-        match ways.iter_mut().find(same) {
+        match found.iter_mut().find(same) {
             Some(path) => {
                 path.connections += 1;
                 if path.back.is_empty() {
                     path.back = back;
                 }
             }
-            None if is_first => ways.push(TracedPath { forward, arrives, back, connections: 1, took_us }),
+            None if is_first => found.push(TracedPath { forward, arrives, back, connections: 1, took_us }),
             // This packet was not sent by the trace.
             None => {}
         }
     }
-    ways.sort_by(|a, b| (b.connections, &a.forward).cmp(&(a.connections, &b.forward)));
-    ways
+    found.sort_by(|a, b| (b.connections, &a.forward).cmp(&(a.connections, &b.forward)));
+    found
 }
 
 /// Returns a packet's hops in order, and the node that received it last unless that node forwarded it.
@@ -260,13 +259,13 @@ mod tests {
         }
         sightings.push(sight("node1", 1, true, mac("router1", "inside"), 1, 4));
         let to = "10.1.2.221".parse().unwrap();
-        let ways = paths(&lab, &"node1".parse().unwrap(), to, &sightings);
-        let shown: Vec<(String, u32)> = ways.iter().map(|path| (path.text(), path.connections)).collect();
+        let found = paths(&lab, &"node1".parse().unwrap(), to, &sightings);
+        let shown: Vec<(String, u32)> = found.iter().map(|path| (path.text(), path.connections)).collect();
         let want =
             [("node1 -> router1 -> tester1", 2), ("node1 -> lost", 1), ("node1 -> router2 -> tester1", 1)];
         assert_eq!(shown, want.map(|(text, n)| (text.to_owned(), n)));
-        assert_eq!(ways[0].asymmetric_return().unwrap(), "tester1 -> router2 -> node1");
-        assert_eq!((ways[2].asymmetric_return(), ways[0].took_us), (None, 3));
+        assert_eq!(found[0].asymmetric_return().unwrap(), "tester1 -> router2 -> node1");
+        assert_eq!((found[2].asymmetric_return(), found[0].took_us), (None, 3));
         assert_eq!(destination(&lab, "node1", "tester1").unwrap(), to);
         assert!(destination(&lab, "node1", "tester1:inside").is_err());
         let devices: BTreeSet<String> = lab.wires().into_iter().map(|wire| wire.device).collect();

@@ -1,7 +1,10 @@
 //! Computes the desired state of a cluster's network and machines from its record, image and certificates. Has no side
 //! effects, and leaves no choice to later stages.
 
-use crate::{ClusterError, Layout, Record};
+use crate::{
+    ClusterError, Layout, Record,
+    error::{NodeProblem, RequestError},
+};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -89,17 +92,14 @@ pub struct Inputs<'a> {
 /// Fails if the image cannot run as requested, for example because it has no kernel for QEMU.
 pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
-    let refused = |reason: String| Err(ClusterError::Refused(reason));
     let resolved = spec.resolve();
-    let topology = Topology::from_spec(spec)
-        .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let topology = Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
     let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
     let kind = inputs.record.engine;
     if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
-        return refused(format!(
-            "node {}: the first node must initialise the {kind} cluster, but its role {} does not run the \
-             engine; list another role first",
-            first.name, first.role
+        return Err(node_error(
+            &first.name,
+            NodeProblem::FirstIsNotMember { engine: kind, role: first.role.to_string() },
         ));
     }
     let parts = kubernetes(inputs)?;
@@ -109,7 +109,7 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
         let engine = if node.is_member { kind } else { EngineKind::None };
         let image = node.image.as_ref().and_then(|name| inputs.images.get(name)).unwrap_or(inputs.manifest);
         let Some(boot) = &image.boot else {
-            return refused(format!("image {} is an instance image and cannot boot as a node", image.name));
+            return Err(RequestError::NotBootable(image.name.clone()).into());
         };
         let backend = node.backend.or(inputs.auto);
         let profile = backend::profile(backend);
@@ -120,27 +120,23 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             Vec::new()
         };
         if !obstacles.is_empty() {
-            return refused(format!(
-                "node {}: backend {backend} is not available on this host: {}",
-                node.name,
-                obstacles.join(", ")
+            return Err(node_error(
+                &node.name,
+                NodeProblem::BackendUnavailable { backend, missing: obstacles },
             ));
         }
         if backend.has_kernel() && (boot.vmlinux.is_none() || boot.initrd.is_none()) {
-            return refused(format!(
-                "node {}: image {} has no kernel, which the {backend} backend requires; add a kernel to \
-                 the recipe, or use one of these backends: {}",
-                node.name,
-                image.name,
-                backends_without_kernel()
+            return Err(node_error(
+                &node.name,
+                NodeProblem::NoKernel {
+                    image: image.name.clone(),
+                    backend,
+                    alternatives: backends_without_kernel(),
+                },
             ));
         }
         if !backend.has_kernel() && !node.kernel_arguments.is_empty() {
-            return refused(format!(
-                "node {}: kernel_arguments cannot be used with the {backend} backend, which shares the \
-                 host's kernel; use `backend: qemu`",
-                node.name
-            ));
+            return Err(node_error(&node.name, NodeProblem::KernelArguments(backend)));
         }
         let layers = image
             .layers
@@ -150,10 +146,10 @@ pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
             .collect();
         let dir = inputs.layout.node(&node.name);
         let forks = backend::forks(backend, node.fork)
-            .map_err(|reason| ClusterError::Refused(format!("node {}: fork: {reason}", node.name)))?;
+            .map_err(|reason| node_error(&node.name, NodeProblem::Fork(reason.to_string())))?;
         let part = if node.is_member { member_parts.next() } else { None };
         let Some(identity) = inputs.identities.get(&node.name) else {
-            return refused(format!("node {} has no certificate", node.name));
+            return Err(ClusterError::NoCertificate(node.name.clone()));
         };
         // Control planes must run on different members of the remote, regardless of where the workers run.
         let anti_affinity = part.is_some_and(|part| part.control_plane)
@@ -221,16 +217,13 @@ fn hosting(
     let spec = &inputs.record.spec;
     let Some(remote) = spec.machine.remote.clone() else { return Ok(None) };
     let privileged = node.privileged.unwrap_or(false);
-    let refused = |reason: String| Err(ClusterError::Refused(format!("node {}: {reason}", node.name)));
     if !engine.is_none() && !engine.has_control_planes() {
-        return refused(format!(
-            "engine {engine} cannot run on a remote, because its instances would get no IP addresses"
-        ));
+        return Err(node_error(&node.name, NodeProblem::EngineOnRemote(engine)));
     }
     if !engine.is_none() && !privileged {
-        return refused(format!(
-            "{engine} requires `privileged: true` in `machine`; this gives root on a node root access to \
-             the member of {remote} that hosts it"
+        return Err(node_error(
+            &node.name,
+            NodeProblem::NotPrivileged { engine, remote: remote.to_string() },
         ));
     }
     let owner = digest::of_bytes(identity.ca_pem.as_bytes()).hex()[..16].to_owned();
@@ -249,14 +242,13 @@ fn hosting(
 /// already exists.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
-    let topology = Topology::from_spec(spec)
-        .map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let topology = Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
     for (at, (node, place)) in spec.resolve().iter().zip(&topology.nodes).enumerate() {
         let Some(identity) = inputs.identities.get(&node.name) else {
-            return Err(ClusterError::Refused(format!("node {} has no certificate", node.name)));
+            return Err(ClusterError::NoCertificate(node.name.clone()));
         };
         let (engine, part) = match node.is_member {
             true => (inputs.record.engine, member_parts.next()),
@@ -278,25 +270,34 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
     if !engine.has_control_planes() {
         return match &spec.kubernetes {
             None => Ok(Vec::new()),
-            Some(_) => Err(ClusterError::Refused(format!(
-                "cluster {} has a `kubernetes` section, but the engine of image {} is {engine}",
-                spec.name, spec.image
-            ))),
+            Some(_) => Err(RequestError::UnusedKubernetesSection {
+                cluster: spec.name.clone(),
+                image: spec.image.clone(),
+                engine,
+            }
+            .into()),
         };
     }
-    let mut parts =
-        spec.kubernetes_nodes().map_err(|(key, reason)| ClusterError::Refused(format!("{key}: {reason}")))?;
+    let mut parts = spec.kubernetes_nodes().map_err(|(key, reason)| RequestError::Key { key, reason })?;
     let image = inputs.manifest;
     if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
-        return Err(ClusterError::Refused(format!(
-            "kubernetes.registry: image {} does not contain the package {REGISTRY_PACKAGE}; add it to the recipe",
-            image.name
-        )));
+        return Err(RequestError::Key {
+            key: "kubernetes.registry".to_owned(),
+            reason: format!(
+                "image {} does not contain the package {REGISTRY_PACKAGE}; add it to the recipe",
+                image.name
+            ),
+        }
+        .into());
     }
     for part in parts.iter_mut().filter(|part| part.control_plane) {
         part.manifests.clone_from(inputs.manifests);
     }
     Ok(parts)
+}
+
+fn node_error(node: &NodeName, problem: NodeProblem) -> ClusterError {
+    RequestError::Node { node: node.clone(), problem }.into()
 }
 
 fn backends_without_kernel() -> String {

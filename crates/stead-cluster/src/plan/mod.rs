@@ -1,26 +1,78 @@
 //! Plans: the steps that lead from the observed state to the desired state, and their dependencies.
 //!
-//! A plan is a serialisable value. [`plan()`] computes it without side effects and [`check`] verifies it independently.
+//! A plan is a serialisable value. `plan` computes it without side effects and `check` verifies it independently.
 //! Applying it involves no choices: the steps name the member that handles each join or removal, the way each machine
 //! stops, and the node that initialises the cluster.
 
-pub mod check;
+pub(crate) mod check;
 mod deletions;
-pub mod desired;
+pub(crate) mod desired;
 pub(crate) mod health;
-pub(crate) mod non_members;
+mod non_members;
+pub(crate) mod observed;
 mod planner;
+pub(crate) mod state_disk;
 mod steps;
 pub mod summary;
 pub(crate) mod supported_changes;
+#[cfg(test)]
+mod tests;
 mod text;
 mod view;
 
-pub use deletions::{Deletion, DeletionKind};
-pub use planner::plan;
-pub use steps::{Action, NetworkChange, Plan, Step, StepId, StopMode};
+pub(crate) use planner::plan;
+pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;
 
-#[cfg(test)]
-mod tests;
+use serde::{Deserialize, Serialize};
+use stead_model::{ClusterName, EngineKind, NodeName};
+use summary::Summary;
+
+/// The steps that bring a cluster to its desired state.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    pub cluster: ClusterName,
+    pub engine: EngineKind,
+    /// Each step depends only on earlier ones. Steps whose dependencies have succeeded run concurrently.
+    pub steps: Vec<Step>,
+    pub warnings: Vec<String>,
+    /// Everything that the steps delete.
+    #[serde(default)]
+    pub deletes: Vec<Deletion>,
+    /// The outcome for the network and for each node.
+    #[serde(flatten)]
+    pub summary: Summary,
+}
+
+impl Plan {
+    /// Creates a plan with these steps and no deletions.
+    pub(crate) fn new(cluster: ClusterName, engine: EngineKind, steps: Vec<Step>) -> Self {
+        Self {
+            cluster,
+            engine,
+            steps,
+            warnings: Vec::new(),
+            deletes: Vec::new(),
+            summary: Summary::default(),
+        }
+    }
+    /// Returns whether the plan changes nothing. It may still contain wait steps.
+    pub fn is_empty(&self) -> bool {
+        self.steps.iter().all(|s| s.action.only_waits())
+    }
+    /// Returns the node that initialises a new engine cluster, if the plan creates one.
+    pub fn initialises(&self) -> Option<&NodeName> {
+        self.steps.iter().find_map(|s| match &s.action {
+            Action::Initialise { node } => Some(node),
+            _ => None,
+        })
+    }
+    /// Returns the nodes whose machines the plan starts.
+    pub fn started(&self) -> impl Iterator<Item = &NodeName> {
+        self.steps.iter().filter_map(|s| match &s.action {
+            Action::Start { node, .. } => Some(node),
+            _ => None,
+        })
+    }
+}

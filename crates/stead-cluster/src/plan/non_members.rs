@@ -2,9 +2,9 @@
 //!
 //! The two parts are planned and checked separately. Non-member nodes are treated like a cluster without an engine.
 
-use crate::{
-    apply::observe::{Observed, ObservedNode},
-    plan::desired::Desired,
+use crate::plan::{
+    desired::Desired,
+    observed::{Observed, ObservedNode},
 };
 use std::collections::BTreeMap;
 use stead_model::{EngineKind, NodeName, NodeSpec};
@@ -50,9 +50,8 @@ pub(crate) fn split(desired: &Desired, observed: &Observed) -> Option<(Part, Par
 #[cfg(test)]
 mod tests {
     use crate::{
-        apply::observe::Observed,
         fixtures::{as_applied, desired_state},
-        plan::{Action, check::check, plan},
+        plan::{Action, check::check, observed::Observed, plan},
     };
     use stead_model::{EngineKind, agent::EngineState};
 

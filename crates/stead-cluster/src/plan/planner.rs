@@ -13,17 +13,16 @@
 //! state. Members are drained before a restart.
 
 use super::{
-    deletions,
-    steps::{Action, NetworkChange, Plan, Step, StepId, StopMode},
+    Plan, deletions,
+    steps::{Action, NetworkChange, Step, StepId, StopMode},
     summary,
     view::{Membership, View, is_worker},
 };
-use crate::{
-    apply::{
-        machines::state_disk,
-        observe::{Observed, ObservedNode},
-    },
-    plan::{desired::Desired, health, non_members},
+use crate::plan::{
+    desired::Desired,
+    health, non_members,
+    observed::{Observed, ObservedNode},
+    state_disk,
 };
 use std::collections::BTreeMap;
 use stead_model::{NodeName, agent::EngineState, node::EngineRole};
@@ -252,7 +251,7 @@ impl<'a> Planner<'a> {
     fn existing_cluster(&mut self) {
         // Start the nodes, roll back interrupted removals, and wait for the agents.
         let count = self.views.len();
-        let the_cluster = self.surviving_cluster();
+        let surviving = self.surviving_cluster();
         let mut fresh = vec![false; count];
         let mut before: Vec<Vec<StepId>> = vec![Vec::new(); count];
         for at in 0..count {
@@ -265,7 +264,7 @@ impl<'a> Planner<'a> {
             } else {
                 let reasons = match &view.changes {
                     Some(reasons) if !reasons.is_empty() => Some(reasons.clone()),
-                    _ => other_cluster(view, the_cluster).map(|reasons| vec![reasons.to_owned()]),
+                    _ => other_cluster(view, surviving).map(|reasons| vec![reasons.to_owned()]),
                 };
                 let mode = match view.membership {
                     Membership::NonMember => stop_mode(view.keeps_state),
@@ -318,13 +317,13 @@ impl<'a> Planner<'a> {
             for at in others.iter().chain(&workers).copied() {
                 let view = &self.views[at];
                 if member_since[at].is_none() && !self.is_rolled(view) {
-                    let (node, anew, worker) =
+                    let (node, rejoin, worker) =
                         (view.name().clone(), view.membership == Membership::Lost, view.is_worker());
                     let mut after: Vec<StepId> = before[at].iter().chain(&online).copied().collect();
                     if worker {
                         after.extend(&joins);
                     }
-                    let join = Action::Join { node, through: through.clone(), rejoin: anew, worker };
+                    let join = Action::Join { node, through: through.clone(), rejoin, worker };
                     let step = self.push(join, &after);
                     if !worker {
                         joins.push(step);

@@ -1,25 +1,8 @@
-//! The types that make up a plan.
+//! The steps of a plan, and the deletions that they cause.
 
-use super::{deletions::Deletion, summary::Summary};
 use serde::{Deserialize, Serialize};
 use std::fmt;
-use stead_model::{ClusterName, EngineKind, NodeName};
-
-/// The steps that bring a cluster to its desired state.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan {
-    pub cluster: ClusterName,
-    pub engine: EngineKind,
-    /// Each step depends only on earlier ones. Steps whose dependencies have succeeded run concurrently.
-    pub steps: Vec<Step>,
-    pub warnings: Vec<String>,
-    /// Everything that the steps delete.
-    #[serde(default)]
-    pub deletes: Vec<Deletion>,
-    /// The outcome for the network and for each node.
-    #[serde(flatten)]
-    pub summary: Summary,
-}
+use stead_model::NodeName;
 
 /// A step's number in its plan, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -202,34 +185,52 @@ impl Action {
     }
 }
 
-impl Plan {
-    /// Creates a plan with these steps and no deletions.
-    pub(crate) fn new(cluster: ClusterName, engine: EngineKind, steps: Vec<Step>) -> Self {
-        Self {
-            cluster,
-            engine,
-            steps,
-            warnings: Vec::new(),
-            deletes: Vec::new(),
-            summary: Summary::default(),
+/// A resource that a plan deletes irreversibly.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Deletion {
+    /// The node that holds the resource.
+    pub node: NodeName,
+    pub kind: DeletionKind,
+    /// `[PROJECT/]INSTANCE`, `[PROJECT/]POOL/VOLUME`, a disk name, or the engine name for
+    /// [`DeletionKind::AllInstances`].
+    pub name: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum DeletionKind {
+    /// An Incus or LXD instance, including its snapshots.
+    Instance,
+    /// A custom storage volume.
+    Volume,
+    /// One of the node's disks, including its contents.
+    Disk,
+    /// All of the node's instances and volumes. Their names are unknown because the engine's database is unavailable.
+    AllInstances,
+}
+
+impl fmt::Display for Deletion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = self.name.escape_debug();
+        match self.kind {
+            DeletionKind::Instance => write!(f, "instance {name}"),
+            DeletionKind::Volume => write!(f, "volume {name}"),
+            DeletionKind::Disk => write!(f, "disk {name}"),
+            DeletionKind::AllInstances => write!(f, "any instances and volumes ({name} cannot list them)"),
         }
     }
-    /// Returns whether the plan changes nothing. It may still contain wait steps.
-    pub fn is_empty(&self) -> bool {
-        self.steps.iter().all(|s| s.action.only_waits())
+}
+
+impl Deletion {
+    /// Formats deletions as `instance c1, disk pool`.
+    pub fn list<'a>(deletions: impl IntoIterator<Item = &'a Self>) -> String {
+        deletions.into_iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
-    /// Returns the node that initialises a new engine cluster, if the plan creates one.
-    pub fn initialises(&self) -> Option<&NodeName> {
-        self.steps.iter().find_map(|s| match &s.action {
-            Action::Initialise { node } => Some(node),
-            _ => None,
-        })
-    }
-    /// Returns the nodes whose machines the plan starts.
-    pub fn started(&self) -> impl Iterator<Item = &NodeName> {
-        self.steps.iter().filter_map(|s| match &s.action {
-            Action::Start { node, .. } => Some(node),
-            _ => None,
-        })
+
+    /// Formats a sorted list as one line per node, such as `on node3: instance c1, disk pool`.
+    pub fn by_node(deletions: &[Self]) -> impl Iterator<Item = String> {
+        deletions
+            .chunk_by(|a, b| a.node == b.node)
+            .map(|own| format!("on {}: {}", own[0].node, Self::list(own)))
     }
 }

@@ -1,8 +1,11 @@
 //! Summarises a plan per node, for the JSON keys `network`, `nodes` and `removals`. The summary is derived from the
 //! steps and is never executed.
 
-use super::steps::{Action, NetworkChange, Plan};
-use crate::{apply::observe::Observed, plan::desired::Desired};
+use super::{
+    Plan,
+    steps::{Action, NetworkChange},
+};
+use crate::plan::{desired::Desired, observed::Observed};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use stead_model::NodeName;

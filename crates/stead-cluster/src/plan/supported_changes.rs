@@ -3,7 +3,7 @@
 //! For Kubernetes this enforces the version skew policy; the planner does its part by restarting control planes before
 //! workers. For Incus and LXD it rejects rolling upgrades across release series.
 
-use crate::{apply::observe::Observed, plan::desired::Desired};
+use crate::plan::{desired::Desired, observed::Observed};
 use ipnet::IpNet;
 use std::net::IpAddr;
 use stead_model::{NodeName, NodeSpec, agent::EngineState, kubernetes::Bootstrap};

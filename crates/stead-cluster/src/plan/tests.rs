@@ -2,9 +2,12 @@
 
 use super::{Deletion, DeletionKind, Plan, plan};
 use crate::{
-    apply::observe::{Observed, ObservedNode},
     fixtures::{DATA, POOL, as_applied, desired_state, name, try_desired_state},
-    plan::{check::check, desired::Desired},
+    plan::{
+        check::check,
+        desired::Desired,
+        observed::{Observed, ObservedNode},
+    },
 };
 use stead_machine::{Accelerator, MachinePhase};
 use stead_model::{
@@ -79,12 +82,12 @@ fn a_member_of_another_cluster_starts_over() {
     show(&mut observed, "node2", "two");
     insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
-      1  node2: kill (its engine is in a cluster that no longer exists)
-      2  node2: start                                                    after 1
-      3  node2: wait for its agent                                       after 2
-      4  node2: join incus through node1                                 after 3
-      5  wait until all members are online at once                       after 4
-      warning: node2 has no disk of role data: the restart loses its incus state
+      1  node2: kill (its engine belongs to a cluster that no longer exists)
+      2  node2: start                                                         after 1
+      3  node2: wait for its agent                                            after 2
+      4  node2: join incus through node1                                      after 3
+      5  wait until all members are online                                    after 4
+      warning: node2 has no data disk, so the restart loses its incus state
     ");
 }
 
@@ -102,18 +105,18 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
        1  node3: stop cleanly (layers changed)
-       2  node3: start                               after 1
-       3  node3: wait for its agent                  after 2
-       4  node3: wait until incus is online          after 3
-       5  node1: stop cleanly (layers changed)       after 4
-       6  node1: start                               after 5
-       7  node1: wait for its agent                  after 6
-       8  node1: wait until incus is online          after 7
-       9  node2: stop cleanly (layers changed)       after 8
-      10  node2: start                               after 9
-      11  node2: wait for its agent                  after 10
-      12  node2: wait until incus is online          after 11
-      13  wait until all members are online at once  after 12
+       2  node3: start                          after 1
+       3  node3: wait for its agent             after 2
+       4  node3: wait until incus is online     after 3
+       5  node1: stop cleanly (layers changed)  after 4
+       6  node1: start                          after 5
+       7  node1: wait for its agent             after 6
+       8  node1: wait until incus is online     after 7
+       9  node2: stop cleanly (layers changed)  after 8
+      10  node2: start                          after 9
+      11  node2: wait for its agent             after 10
+      12  node2: wait until incus is online     after 11
+      13  wait until all members are online     after 12
     ");
     // Without quorum no member can come online alone, so all restart in parallel.
     for n in ["node1", "node2", "node3"] {
@@ -122,18 +125,18 @@ fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     insta::assert_snapshot!(verified(&d, &observed), @r"
     cluster demo:
        1  node1: stop cleanly (layers changed)
-       2  node1: start                               after 1
-       3  node1: wait for its agent                  after 2
+       2  node1: start                          after 1
+       3  node1: wait for its agent             after 2
        4  node2: stop cleanly (layers changed)
-       5  node2: start                               after 4
-       6  node2: wait for its agent                  after 5
+       5  node2: start                          after 4
+       6  node2: wait for its agent             after 5
        7  node3: stop cleanly (layers changed)
-       8  node3: start                               after 7
-       9  node3: wait for its agent                  after 8
-      10  node1: wait until incus is online          after 3
-      11  node2: wait until incus is online          after 6
-      12  node3: wait until incus is online          after 9
-      13  wait until all members are online at once  after 10-12
+       8  node3: start                          after 7
+       9  node3: wait for its agent             after 8
+      10  node1: wait until incus is online     after 3
+      11  node2: wait until incus is online     after 6
+      12  node3: wait until incus is online     after 9
+      13  wait until all members are online     after 10-12
     ");
 }
 
@@ -153,7 +156,7 @@ fn in_memory_state_is_saved_at_the_next_restart_but_does_not_cause_one() {
     let observed = with_state_in_memory(&["node1"]);
     insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 7), &observed), @r"
     cluster demo: nothing to do
-      warning: node1 keeps the state of incus in memory: `stead reboot demo node1` moves it to a disk
+      warning: node1 keeps its incus state in memory; run `stead reboot demo node1` to move it to a disk
     ");
     insta::assert_snapshot!(verified(&incus(&format!("nodes: 1\n{POOL}"), 8), &observed), @r"
     cluster demo:
@@ -161,7 +164,7 @@ fn in_memory_state_is_saved_at_the_next_restart_but_does_not_cause_one() {
       2  node1: start                                             after 1
       3  node1: wait for its agent                                after 2
       4  node1: wait until incus is online                        after 3
-      5  wait until all members are online at once                after 4
+      5  wait until all members are online                        after 4
     ");
 }
 

@@ -1,8 +1,8 @@
 //! Formats a plan as text: one numbered line per step, followed by its dependencies.
 
 use super::{
-    deletions::Deletion,
-    steps::{Action, NetworkChange, Plan, StepId, StopMode},
+    Plan,
+    steps::{Action, Deletion, NetworkChange, StepId, StopMode},
 };
 use std::fmt;
 use stead_model::{EngineKind, NodeName};
@@ -69,8 +69,8 @@ pub(crate) fn text(action: &Action, engine: EngineKind) -> String {
         Action::Readmit { node, through, .. } => {
             format!("{node}: restore in {engine} through {through}: its {operation} was interrupted")
         }
-        Action::Join { node, through, rejoin: anew, worker } => {
-            let join = if *anew { "rejoin" } else { "join" };
+        Action::Join { node, through, rejoin, worker } => {
+            let join = if *rejoin { "rejoin" } else { "join" };
             let part = if engine.has_control_planes() && !worker { " as a control plane" } else { "" };
             format!("{node}: {join} {engine}{part} through {through}")
         }

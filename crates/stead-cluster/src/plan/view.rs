@@ -1,11 +1,9 @@
 //! Pairs a desired node with its observed state and derives the facts that the planner needs.
 
-use crate::{
-    apply::{
-        machines::state_disk,
-        observe::{Observed, ObservedNode},
-    },
-    plan::desired::DesiredNode,
+use crate::plan::{
+    desired::DesiredNode,
+    observed::{Observed, ObservedNode},
+    state_disk,
 };
 use std::collections::BTreeMap;
 use stead_model::{

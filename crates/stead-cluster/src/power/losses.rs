@@ -3,9 +3,8 @@
 use crate::{
     Host, Layout, Record,
     access::remote,
-    apply::{machines::state_disk, members, members::records::Records, observe::ObservedNode},
-    down, metal,
-    plan::{Deletion, DeletionKind},
+    apply::{members, members::records::Records},
+    plan::{Deletion, DeletionKind, observed::ObservedNode, state_disk},
     state::files,
 };
 use futures_util::future::{join_all, select_ok};
@@ -22,7 +21,7 @@ const MEMBERS_QUERIED: usize = 2;
 ///
 /// `clean` is false if the nodes are killed. An empty `nodes` selects all nodes.
 pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String], clean: bool) -> Vec<String> {
-    if metal::is_bare_metal(host, cluster).unwrap_or(false) {
+    if host.is_bare_metal(cluster).unwrap_or(false) {
         return join_all(nodes.iter().map(|node| bare_metal_warning(host, cluster, node)))
             .await
             .into_iter()
@@ -72,7 +71,7 @@ pub async fn stop_warnings(host: &Host, cluster: &ClusterName, nodes: &[String],
 /// Returns warnings about these members' ephemeral instances, or nothing if the database does not respond.
 async fn ephemeral(layout: &Layout, record: &Record, nodes: &[&NodeName]) -> Vec<String> {
     let engine = record.engine.facts().filter(|_| state_disk::has_pools(record.engine));
-    let agent = nodes.iter().find_map(|node| down::agent(layout, node));
+    let agent = nodes.iter().find_map(|node| remote::running_agent(layout, node));
     let (Some(engine), Some(agent)) = (engine, agent) else { return Vec::new() };
     let Ok(Ok(records)) = tokio::time::timeout(LIST_TIMEOUT, Records::read_ephemeral(&agent, engine)).await
     else {
@@ -135,8 +134,11 @@ async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<
         record.members.iter().filter(|node| supervise::observe(&layout.node(node)).is_some()).collect();
     // A node that is being reset may be hung, so query the others first.
     running.sort_by_key(|node| nodes.contains(node));
-    let agents: Vec<_> =
-        running.into_iter().filter_map(|node| down::agent(layout, node)).take(MEMBERS_QUERIED).collect();
+    let agents: Vec<_> = running
+        .into_iter()
+        .filter_map(|node| remote::running_agent(layout, node))
+        .take(MEMBERS_QUERIED)
+        .collect();
     let mut records = None;
     if !agents.is_empty() {
         let first = select_ok(agents.iter().map(|agent| Box::pin(Records::read(agent, engine))));

@@ -4,12 +4,15 @@
 //! stopped nodes.
 
 pub mod losses;
+pub mod reboot;
+mod slots;
 
 use crate::{
     ClusterError, Events, Host, Layout, Record,
     access::remote,
     apply::{machines, machines::save_state, wait::Watch},
-    down, metal,
+    down,
+    error::{NotUp, RequestError},
     plan::{StopMode, health},
     state::{files, identities},
 };
@@ -70,10 +73,8 @@ pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> R
 
 /// Locks a cluster and checks that its network is up.
 fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), ClusterError> {
-    if metal::is_bare_metal(host, cluster)? {
-        return Err(ClusterError::Refused(format!(
-            "{cluster} is a bare-metal cluster; Stead cannot power its machines on or off"
-        )));
+    if host.is_bare_metal(cluster)? {
+        return Err(RequestError::MetalPower(cluster.clone()).into());
     }
     let layout = host.layout(cluster);
     let lock = layout.take_lock()?;
@@ -81,7 +82,7 @@ fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cl
     let spec: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
     match spec.as_ref().and_then(network::observe) {
         Some(_) => Ok((layout, lock)),
-        None => Err(ClusterError::NotUp(format!("cluster {cluster} is not up"))),
+        None => Err(NotUp::Cluster(cluster.clone()).into()),
     }
 }
 
@@ -91,7 +92,7 @@ async fn stop(layout: &Layout, node: &NodeName, mode: StopMode, events: &Events)
     match mode {
         StopMode::Clean | StopMode::SaveState => match save_state::required_disk(layout, node) {
             Some(disk) => save_state::save_and_stop(layout, node, &disk).await?,
-            None => machines::stop(&dir, node, down::agent(layout, node).as_ref()).await?,
+            None => machines::stop(&dir, node, remote::running_agent(layout, node).as_ref()).await?,
         },
         StopMode::Kill => machines::kill(&dir, node).await?,
     }

@@ -4,12 +4,12 @@
 use super::{data, simulator::Simulator};
 use crate::{
     Events,
-    apply::observe::Observed,
     fixtures::{as_applied, desired_state, name},
     plan::{
         Action, Plan, Step, StepId, StopMode,
         check::{Flaw, check},
         desired::Desired,
+        observed::Observed,
         plan,
     },
 };
@@ -269,11 +269,11 @@ proptest! {
         });
         for (at, step) in made.steps.iter().enumerate() {
             match step.action.clone() {
-                Action::Join { node, rejoin: anew, worker, .. } => {
-                    refused(at, Action::Join { node: node.clone(), through: node.clone(), rejoin: anew, worker })?;
-                    refused(at, Action::Join { node: node.clone(), through: name("nobody"), rejoin: anew, worker })?;
+                Action::Join { node, rejoin, worker, .. } => {
+                    refused(at, Action::Join { node: node.clone(), through: node.clone(), rejoin, worker })?;
+                    refused(at, Action::Join { node: node.clone(), through: name("nobody"), rejoin, worker })?;
                     if let Some(through) = joins_later(at).find(|n| !observed.members.contains(n)) {
-                        refused(at, Action::Join { node, through, rejoin: anew, worker })?;
+                        refused(at, Action::Join { node, through, rejoin, worker })?;
                     }
                 }
                 Action::Evacuate { node, through, worker } => {

@@ -3,13 +3,15 @@
 
 use crate::{
     ClusterError, Events, Plan,
-    apply::{
-        execute::{StepError, Target, converge},
-        observe::{Observed, ObservedNode},
-    },
+    apply::execute::{StepError, Target, converge},
     event::Event,
     fixtures::{desired_state, machine_state, name, status},
-    plan::{Action, StopMode, desired::Desired, text},
+    plan::{
+        Action, StopMode,
+        desired::Desired,
+        observed::{Observed, ObservedNode},
+        text,
+    },
 };
 use std::{
     cell::RefCell,
@@ -239,12 +241,12 @@ impl Simulator {
     pub(super) fn is_healthy(&self) -> bool {
         let f = self.state.borrow();
         let names: BTreeSet<&NodeName> = self.desired.nodes.iter().map(|d| &d.machine.name).collect();
-        let houses: BTreeSet<&NodeName> = f.nodes.keys().collect();
+        let existing: BTreeSet<&NodeName> = f.nodes.keys().collect();
         let is_healthy =
             |n: &&NodeName| f.nodes.get(*n).is_some_and(|h| h.runs) && (self.engine.is_none() || f.online(n));
         // An evacuated Incus member counts as healthy, but a drained Kubernetes node must have been uncordoned.
         let drained = self.engine.has_control_planes() && !f.evacuated.is_empty();
-        names == houses && names.iter().all(is_healthy) && !drained
+        names == existing && names.iter().all(is_healthy) && !drained
     }
     /// Returns the steps during which the cluster lost quorum since the last call.
     pub(super) fn outages(&self) -> Vec<String> {
@@ -412,14 +414,14 @@ impl Simulator {
                 }
                 self.state.borrow_mut().evacuated.remove(node);
             }
-            Action::Join { node, through, rejoin: anew, worker } => {
+            Action::Join { node, through, rejoin, worker } => {
                 self.until(node, "its engine", |_| true).await?;
                 let other = |f: &SimState| *worker && f.nodes[node].state != Some(f.cluster);
                 if self.state.borrow().engine(node) == EngineState::Waiting || other(&self.state.borrow()) {
                     self.require_online(node, through)?;
                     let mut f = self.state.borrow_mut();
                     if f.registry.contains(node) {
-                        assert!(*anew, "{node} is still a member");
+                        assert!(*rejoin, "{node} is still a member");
                         f.remove_member(node);
                     }
                     f.registry.insert(node.clone());

@@ -1,6 +1,6 @@
 //! Manages a cluster's CA and the certificates of the operator and the nodes.
 
-use crate::{ClusterError, Layout, Record, state::files};
+use crate::{ClusterError, Layout, Record, error::NotUp, state::files};
 use std::{collections::BTreeMap, fs, io, net::IpAddr, path::Path, time::SystemTime};
 use stead_agent::{
     Identity,
@@ -65,8 +65,7 @@ impl Pki {
 
 /// Loads the operator's identity. Fails if the first `up` was interrupted before writing it.
 pub(crate) fn operator(layout: &Layout) -> Result<Identity, ClusterError> {
-    files::read_json(&layout.operator())?
-        .ok_or_else(|| ClusterError::NotUp(format!("cluster {} was not fully created", layout.cluster())))
+    files::read_json(&layout.operator())?.ok_or_else(|| NotUp::Incomplete(layout.cluster().clone()).into())
 }
 
 fn read_text(path: &Path) -> Result<Option<String>, ClusterError> {

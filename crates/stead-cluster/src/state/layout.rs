@@ -12,15 +12,11 @@
 //!   backup.tar      the backup saved before a rolling restart of the control planes
 //! ```
 
-use crate::{
-    ClusterError,
-    state::{files, formats},
-};
+use crate::ClusterError;
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
-use stead_files::Lock;
 use stead_model::{ClusterName, NodeName};
 
 /// The paths of one cluster's files.
@@ -49,6 +45,10 @@ impl Layout {
     }
     pub fn cluster(&self) -> &ClusterName {
         &self.cluster
+    }
+    /// Returns the directory that contains all clusters.
+    pub(super) fn parent(&self) -> &Path {
+        &self.clusters
     }
     pub fn dir(&self) -> PathBuf {
         self.clusters.join(self.cluster.as_str())
@@ -109,20 +109,5 @@ impl Layout {
             entries.flatten().filter_map(|e| NodeName::new(e.file_name().to_str()?).ok()).collect();
         names.sort();
         Ok(names)
-    }
-    /// Takes the cluster's lock and deletes any trash left by an interrupted `down`.
-    ///
-    /// # Errors
-    /// Fails with [`ClusterError::Busy`] if another command holds the lock. Also fails if a newer Stead wrote the
-    /// cluster's state.
-    pub fn take_lock(&self) -> Result<Lock, ClusterError> {
-        files::private_dir(&self.clusters)?;
-        let lock = files::try_lock(&self.lock())?.ok_or_else(|| ClusterError::Busy(self.cluster.clone()))?;
-        formats::check_cluster(self)?;
-        let trash = self.trash();
-        if trash.exists() {
-            files::remove_tree(&trash)?;
-        }
-        Ok(lock)
     }
 }

@@ -4,5 +4,6 @@ pub(crate) mod claim;
 pub mod files;
 pub(crate) mod formats;
 pub(crate) mod identities;
-pub mod layout;
-pub mod record;
+pub(crate) mod layout;
+mod lock;
+pub(crate) mod record;

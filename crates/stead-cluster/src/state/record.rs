@@ -1,6 +1,6 @@
 //! The cluster record: the desired configuration, and the progress that commands must remember across runs.
 
-use crate::{ClusterError, Layout, state::files};
+use crate::{ClusterError, Layout, error::RequestError, state::files};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,14 +60,18 @@ impl Record {
         let members = self.members.iter().filter(|m| !wanted.contains(m));
         members.filter(|m| layout.node(m).exists()).cloned().collect()
     }
+    /// Fails unless the cluster runs Kubernetes. `feature` is a plural noun for the error message.
+    pub(crate) fn require_kubernetes(&self, feature: &'static str) -> Result<(), ClusterError> {
+        if self.engine.has_control_planes() {
+            return Ok(());
+        }
+        Err(RequestError::NotKubernetes { cluster: self.spec.name.clone(), engine: self.engine, feature }
+            .into())
+    }
     /// Fails if a restore was interrupted.
     pub fn check_not_restoring(&self) -> Result<(), ClusterError> {
         let Some(file) = &self.restoring else { return Ok(()) };
-        let (cluster, file) = (&self.spec.name, file.display());
-        Err(ClusterError::Refused(format!(
-            "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it \
-             with `stead kubernetes restore {cluster} {file}`"
-        )))
+        Err(RequestError::RestoreInterrupted { cluster: self.spec.name.clone(), backup: file.clone() }.into())
     }
     pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
         files::private_dir(&layout.dir())?;

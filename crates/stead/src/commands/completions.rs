@@ -1,7 +1,8 @@
 //! `stead completions`.
 
+use super::Cli;
 use crate::{
-    cli::{App, Cli, Exit, Run},
+    cli::{App, Exit, Run},
     error::Result,
 };
 use clap::{Args, CommandFactory};

@@ -265,14 +265,14 @@ fn unpack(mut tar: File, source: &Path, to: &Path, local: &Path, several: bool) 
     let slash = to.as_os_str().as_bytes().ends_with(b"/");
     // `absolute` strips a trailing slash, so restore it.
     let shaped = if slash { local.join("") } else { local.to_owned() };
-    let goes = resolve_destination(
+    let destination = resolve_destination(
         base_name(source).as_deref(),
         is_tree(&mut &tar).context("the node did not send a tar archive")?,
         &shaped,
         local.is_dir(),
         several,
     );
-    let (dir, top) = match goes.as_ref().map_err(|reason| refuse(reason))? {
+    let (dir, top) = match destination.as_ref().map_err(|reason| refuse(reason))? {
         Destination::Under(dir, name) => (dir, Top::Renamed(name)),
         Destination::Into(dir) => (dir, Top::Removed),
     };
@@ -304,7 +304,7 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
         let local = app.context.absolute(path);
         let local = if follows(path) { local.join(".") } else { local };
         let source = Source::find(local).input_context(format!("cannot read {shown}"))?;
-        let goes = resolve_destination(
+        let destination = resolve_destination(
             base_name(path).as_deref(),
             source.is_dir(),
             Path::new(&to.path),
@@ -312,14 +312,14 @@ async fn to_node(app: &App, sources: &[Place], to: &OnNode) -> Result<()> {
             several,
         )
         .map_err(|reason| Error::bad_input(format!("{} {reason} on {}", to.path, client.node())))?;
-        copies.push((shown, source, goes));
+        copies.push((shown, source, destination));
     }
     // One archive is enough, because multiple sources always go into the same directory.
     let mut spool = spool(app)?;
     let mut packer = Packer::new(&mut spool);
     let mut dir = PathBuf::from(&to.path);
-    for (shown, source, goes) in &copies {
-        let name = match goes {
+    for (shown, source, destination) in &copies {
+        let name = match destination {
             Destination::Under(parent, name) => {
                 dir.clone_from(parent);
                 name.as_os_str()

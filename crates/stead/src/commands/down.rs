@@ -61,7 +61,7 @@ impl Run for Down {
 /// Stops every running cluster, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
-    for cluster in super::up::autostart_clusters(app)? {
+    for cluster in stead_cluster::up::autostart_clusters(&app.host)? {
         let stopped = app.block_on(async {
             super::stop::warn_of_losses(app, &cluster, &[], true).await;
             let (events, display) = progress::start(app);

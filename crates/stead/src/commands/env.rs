@@ -8,7 +8,7 @@ use clap::Args;
 use stead_cluster::{Record, access::client_env};
 use stead_model::ClusterName;
 
-/// Print the environment variables that point `incus`, `lxc` or `kubectl` at a cluster.
+/// Print shell variables that point `incus`, `lxc` or `kubectl` at a cluster.
 ///
 /// Example: eval "$(stead env demo)"
 #[derive(Debug, Args)]

@@ -93,18 +93,9 @@ pub struct ExecOptions {
 
 /// Runs a command on a node and returns its stdout, ignoring its exit code.
 pub async fn capture_stdout(agent: &Client, command: &[&str]) -> Result<Vec<u8>> {
-    let command = command.iter().map(|word| (*word).to_owned()).collect();
-    let request = ExecRequest { command, environment: Default::default(), cwd: None, tty: None };
-    let (_input, mut output) = agent.exec(&request).await?.split();
-    let mut text = Vec::new();
-    while let Some(event) = output.next().await? {
-        match event {
-            Event::Stdout(bytes) => text.extend_from_slice(&bytes),
-            Event::Stderr(_) => {}
-            Event::Exit(_) => break,
-        }
-    }
-    Ok(text)
+    let mut stdout = Vec::new();
+    agent.exec(&ExecRequest::new(command)).await?.output_to(&[], &mut stdout).await?;
+    Ok(stdout)
 }
 
 impl Run for Exec {

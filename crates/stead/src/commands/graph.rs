@@ -99,7 +99,7 @@ async fn serve(app: &App, lab: &Lab, name: &str, picture: &Picture<'_>, port: u1
     app.output.print(format!("{}\n", server.address()?))?;
     let (sender, receiver) = watch::channel("{}".to_owned());
     tokio::select! {
-        result = server.run(page::text(name, picture), receiver) => result?,
+        never = server.run(page::text(name, picture), receiver) => match never {},
         result = follow(app, lab, name, picture, &sender) => result?,
         stopped = interrupted() => stopped?,
     }

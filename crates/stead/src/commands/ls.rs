@@ -6,7 +6,7 @@ use crate::{
     output,
 };
 use clap::Args;
-use stead_cluster::{Record, apply::observe};
+use stead_cluster::{Record, status};
 use stead_model::format::NewerFormat;
 
 /// List the clusters on this host.
@@ -44,9 +44,7 @@ impl Run for Ls {
                     continue;
                 }
             };
-            let (observed, _) =
-                app.block_on(async { Ok(observe::observe(&layout, None, observe::Agents::new()).await?) })?;
-            let running = observed.nodes.values().filter(|n| n.running.is_some()).count();
+            let running = app.block_on(async { Ok(status::running_nodes(&layout).await?) })?;
             let total = record.spec.node_names().len() + record.remaining(&layout).len();
             rows.push(vec![
                 name.to_string(),

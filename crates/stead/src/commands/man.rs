@@ -1,7 +1,8 @@
 //! `stead man`.
 
+use super::Cli;
 use crate::{
-    cli::{App, Cli, Exit, Run},
+    cli::{App, Exit, Run},
     error::{Result, ResultExt},
 };
 use clap::{Args, CommandFactory, ValueHint};

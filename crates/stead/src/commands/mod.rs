@@ -1,5 +1,7 @@
-//! The commands, one per file. Each file defines a command's arguments, calls the library that does the work, and
-//! renders the result. [`crate::cli`] lists them.
+//! The top-level command line: global options, the list of commands, and dispatch.
+//!
+//! Each command has its own file, which defines its arguments, calls the library that does the work, and renders the
+//! result.
 
 pub mod capture;
 pub mod completions;
@@ -40,12 +42,227 @@ pub mod switch;
 pub mod token;
 pub mod up;
 
-use crate::input::{read_spec, read_text};
+use crate::{
+    Context, Output, Terminals,
+    cli::{App, Run, host, join_session, verb_list},
+    error,
+    error::Result,
+    input::{read_spec, read_text},
+};
+use clap::{CommandFactory, FromArgMatches, Parser, ValueHint, error::ErrorKind};
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
+use stead_model::text::excerpt;
+
+/// The default state directory.
+const STATE_DIR: &str = "/var/lib/stead";
+/// The default state directory of a rootless user, relative to their home directory.
+const STATE_AT_HOME: &str = ".local/state/stead";
+
+// Listed in help order. See docs/extending.md for how to add a command.
+verb_list! {
+    Image(image::Image),
+    Up(up::Up),
+    Down(down::Down),
+    Status(status::Status),
+    Ls(ls::Ls),
+    Scale(scale::Scale),
+    Stop(stop::Stop),
+    Start(start::Start),
+    Reboot(reboot::Reboot),
+    Reset(reset::Reset),
+    Save(save::Save),
+    Kubernetes(kubernetes::Kubernetes),
+    Exec(exec::Exec),
+    Shell(shell::Shell),
+    Logs(logs::Logs),
+    Cp(cp::Cp),
+    Console(console::Console),
+    Env(env::Env),
+    Kubeconfig(kubeconfig::Kubeconfig),
+    Token(token::Token),
+    Inventory(inventory::Inventory),
+    Graph(graph::Graph),
+    Net(net::Net),
+    Capture(capture::Capture),
+    Machine(machine::Machine),
+    Switch(switch::Switch),
+    Pod(pod::Pod),
+    Serve(serve::Serve),
+    Fleet(fleet::Fleet),
+    Provision(Box<provision::Provision>),
+    One(one::One),
+    Doctor(doctor::Doctor),
+    Kernel(kernel::Kernel),
+    Schema(schema::Schema),
+    Completions(completions::Completions),
+    Man(man::Man),
+    Network(network::Network),
+    Session(session::Session),
+}
+
+impl Verb {
+    /// Returns whether the command may access cluster nodes. A rootless user then joins a session, whose user namespace
+    /// allows creating networks.
+    fn needs_session(&self) -> bool {
+        if let Self::Image(image) = self {
+            return image.is_for_cluster();
+        }
+        !matches!(
+            self,
+            Self::Ls(_)
+                | Self::Console(_)
+                | Self::Machine(_)
+                | Self::One(_)
+                | Self::Doctor(_)
+                | Self::Schema(_)
+                | Self::Completions(_)
+                | Self::Man(_)
+                | Self::Network(_)
+                | Self::Session(_)
+                | Self::Switch(_)
+                | Self::Pod(_)
+                | Self::Serve(_)
+        )
+    }
+}
+
+/// Build small immutable Linux nodes and run clusters of them.
+///
+/// `stead image build` builds an image from a recipe. `stead up` boots the image in namespaces or VMs and joins the
+/// nodes into an Incus, LXD or Kubernetes cluster.
+#[derive(Debug, Parser)]
+#[command(name = "stead", version, propagate_version = true, max_term_width = 110)]
+pub struct Cli {
+    /// Directory for images and cluster state [default: $STEAD_STATE_DIR, or /var/lib/stead]
+    #[arg(long, global = true, display_order = 900, value_hint = ValueHint::DirPath, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+    /// Log the commands that Stead runs and the requests that it sends (see also $STEAD_LOG)
+    #[arg(long, global = true, display_order = 901)]
+    verbose: bool,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+/// Parses the arguments, runs the command and returns its exit code.
+pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
+    let command = || match context.columns {
+        Some(columns) => Cli::command().term_width(columns),
+        None => Cli::command(),
+    };
+    let matches = command().try_get_matches_from(arguments).or_else(|_| {
+        // Help and suggestions need the full command tree, so build it only now.
+        let mut all = command();
+        all.build();
+        crate::help::with_groups(all).try_get_matches_from(arguments)
+    });
+    let parsed = matches.and_then(|mut m| {
+        let json = wants_json(&m);
+        Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, json))
+    });
+    let (cli, json) = match parsed {
+        Ok(parsed) => parsed,
+        Err(error) => return usage(&error, arguments, context.terminals, &output),
+    };
+    // `status --verbose` predates the global flag and only adds details to the table.
+    let verbose = cli.verbose && !matches!(cli.verb, Verb::Status(_));
+    if let Err(e) = crate::logging::init(verbose, context.log_filter.as_deref(), &output) {
+        return error::report(&e, &output, json);
+    }
+    let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());
+    let state_dir = context.absolute(state_dir.map_or(STATE_DIR.as_ref(), PathBuf::as_path));
+    let own = match &context.home {
+        // A rootless user cannot write to the default directory, so their state goes into their home.
+        Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
+        _ => state_dir.clone(),
+    };
+    if cli.verb.needs_session()
+        && let Err(e) = join_session(&context, &own, matches!(cli.verb, Verb::Up(_)))
+    {
+        return error::report(&e, &output, json);
+    }
+    let host = host(state_dir, &own, &context);
+    let app = App { host, context, output };
+    match cli.verb.run(&app) {
+        Ok(exit) => exit.0,
+        Err(error) => error::report(&error, &app.output, json),
+    }
+}
+
+/// Returns whether the selected command was given `--json`.
+fn wants_json(matches: &clap::ArgMatches) -> bool {
+    match matches.subcommand() {
+        Some((_, subcommand)) => wants_json(subcommand),
+        None => matches.try_get_one::<bool>("json").ok().flatten().is_some_and(|json| *json),
+    }
+}
+
+/// Prints the parser's output: help and version on stdout, errors on stderr.
+fn usage(error: &clap::Error, arguments: &[OsString], terminals: Terminals, output: &Output) -> u8 {
+    let text = error.render();
+    if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) {
+        let text = if terminals.stdout { text.ansi().to_string() } else { text.to_string() };
+        return output.print_raw(text).map_or(1, |()| 0);
+    }
+    let text = match error.kind() {
+        // This text is the help page and quotes no user input.
+        ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => text.to_string(),
+        _ => reword_number_errors(&excerpt(&text.to_string(), error::MAX_INPUT_MESSAGE_BYTES)),
+    };
+    // Arguments after `--` belong to another program.
+    if arguments.iter().take_while(|a| *a != "--").any(|a| a == "--json") {
+        return error::report_usage(&text, output);
+    }
+    output.print_err(text.trim_end());
+    2
+}
+
+/// Replaces Rust's number parsing errors with wording that makes sense to users.
+fn reword_number_errors(text: &str) -> String {
+    [
+        ("invalid digit found in string", "not a whole number"),
+        ("cannot parse integer from empty string", "empty, not a whole number"),
+        ("number too large to fit in target type", "too large"),
+        ("number too small to fit in target type", "too small"),
+        ("invalid float literal", "not a number"),
+        ("cannot parse float from empty string", "empty, not a number"),
+    ]
+    .iter()
+    .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+}
 
 /// Parses a `KEY=VALUE` argument.
-fn parse_key_value(text: &str) -> Result<(String, String), String> {
+fn parse_key_value(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("expected KEY=VALUE".to_owned()),
+        _ => Err("expected KEY=VALUE"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn number_errors_are_reworded() {
+        let refused = |count: &str| {
+            let error = Cli::command().try_get_matches_from(["stead", "scale", "demo", count]).unwrap_err();
+            reword_number_errors(&error.render().to_string()).lines().next().unwrap_or_default().to_owned()
+        };
+        for (count, message) in [
+            ("many", "not a whole number"),
+            ("", "empty, not a whole number"),
+            ("1.5", "not a whole number"),
+            ("99999999999999999999", "too large"),
+        ] {
+            assert_eq!(refused(count), format!("error: invalid value '{count}' for '<COUNT>': {message}"));
+        }
     }
 }

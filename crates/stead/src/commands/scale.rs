@@ -9,7 +9,9 @@ use crate::{
 use clap::Args;
 use stead_model::{ClusterName, NodeName, cluster::MAX_NODES};
 
-/// Add or remove nodes. Removed nodes are evacuated first, then deleted.
+/// Add or remove nodes.
+///
+/// Removed nodes are evacuated first, then deleted.
 #[derive(Debug, Args)]
 pub struct Scale {
     /// Cluster name.

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{App, Exit, Run},
-    error::{Error, Result, ResultExt},
+    error::{Error, Result},
     output,
     progress::interrupted,
 };
@@ -10,17 +10,17 @@ use clap::{Args, ValueHint};
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
 use stead_cluster::{
-    ClusterError, Event as ClusterEvent, Events, metal,
-    metal::{MetalCluster, MetalNode},
+    Event as ClusterEvent, Events,
+    metal::{Netboot, NetbootOptions, Source},
     up::UpRequest,
 };
 use stead_image::boot_media::CONSOLES;
-use stead_metal::{Event, EventSink, Inventory, Machine, Server, Settings, inventory};
+use stead_metal::{Event, EventSink, Settings};
 use stead_model::{
-    ClusterSpec, Digest, ImageName, MacAddress,
+    ImageName, MacAddress,
     metal::{check, cmdline},
 };
 use tokio::sync::mpsc;
@@ -60,8 +60,8 @@ pub struct Serve {
     #[arg(long)]
     strict: bool,
     /// Deliver this machine's spec once more, and let it format a blank disk if its data disk is gone; can be repeated.
-    #[arg(long, value_name = "MAC")]
-    again: Vec<MacAddress>,
+    #[arg(long, alias = "again", value_name = "MAC")]
+    reissue: Vec<MacAddress>,
     /// Deliver specs on every boot, for diskless machines. Any host on the network can then obtain their keys.
     #[arg(long)]
     every_time: bool,
@@ -79,45 +79,11 @@ impl Run for Serve {
     }
 }
 
-/// The machines and image to serve.
-struct Rack {
-    machines: Vec<Machine>,
-    image: ImageName,
-    overlays: Vec<Digest>,
-    cluster: Option<MetalCluster>,
-}
-
 async fn serve(app: &App, args: Serve) -> Result<Exit> {
     let (events, receiver) = mpsc::unbounded_channel();
     let events = Events::to(events);
     cmdline::check(&args.cmdline)?;
     let source = source(app, &args)?;
-    let state = app.host.user_dir.join("metal");
-    stead_files::private_dir(&state).context("cannot create the state directory")?;
-    let name = match &source {
-        Source::File(spec) => spec.name.to_string(),
-        Source::Directory(_) => {
-            let dir =
-                app.context.absolute(&args.what).canonicalize().context("cannot resolve the directory")?;
-            format!("folder.{}", stead_image::digest::of_bytes(dir.as_os_str().as_encoded_bytes()).short())
-        }
-    };
-    // Take a lock, because a second server would deliver each spec a second time.
-    let lock = stead_files::Lock::take(&state.join(format!("{name}.lock")), std::time::Duration::ZERO);
-    let _lock = lock
-        .context("cannot lock the state directory")?
-        .ok_or_else(|| Error::failed("another `stead serve` is already serving these machines"))?;
-    let site = load_rack(app, &args, source, &events).await?;
-    let mut again = args.again;
-    if site.cluster.as_ref().is_some_and(MetalCluster::is_new) {
-        // Ignore delivery records from an earlier cluster with the same name.
-        again.extend(site.machines.iter().map(|machine| machine.mac));
-    }
-    let given = state.join(format!("{name}.given.json"));
-    let book = Inventory::open(site.machines, &given, &again, args.every_time)?;
-    let count = book.machines().count();
-    let book = Arc::new(Mutex::new(book));
-    let image = metal::image(&app.host, site.image, site.overlays).await?;
     let settings = Settings {
         listen: args.listen,
         arguments: args.cmdline,
@@ -125,54 +91,29 @@ async fn serve(app: &App, args: Serve) -> Result<Exit> {
         tftp: args.tftp,
         proxy_dhcp: args.proxy_dhcp,
     };
-    let server = Server::bind(settings, &image, Arc::clone(&book), event_printer(app, args.json)).await?;
-    // Store state only now, so that a failed start leaves a running rack's files unchanged.
-    book.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
-    if let Some(cluster) = &site.cluster {
-        cluster.save()?;
-        cluster.warnings().into_iter().for_each(|warning| events.warning(warning));
-    }
-    let size = image.files.iter().filter_map(|(_, path)| path.metadata().ok()).map(|about| about.len()).sum();
+    let options = NetbootOptions { settings, reissue: args.reissue, every_time: args.every_time };
+    let netboot = Netboot::bind(&app.host, source, options, event_printer(app, args.json), &events).await?;
     app.output.print_err(format_args!(
-        "stead: serving {count} machine{} with image {} ({}) at http://{}:{}/boot.ipxe",
-        if count == 1 { "" } else { "s" },
-        image.contents.name,
-        output::size(size),
+        "stead: serving {} machine{} with image {} ({}) at http://{}:{}/boot.ipxe",
+        netboot.machines,
+        if netboot.machines == 1 { "" } else { "s" },
+        netboot.image,
+        output::size(netboot.image_bytes),
         args.listen.ip(),
-        server.port()
+        netboot.port()
     ));
-    // The server keeps the image's files open, so the store may be pruned from here on.
-    drop(image);
-    let joining = async {
-        let Some(cluster) = site.cluster else { return std::future::pending().await };
-        let changed = |nodes: &[MetalNode]| -> Result<(), ClusterError> {
-            let mut book = book.lock().unwrap_or_else(PoisonError::into_inner);
-            nodes.iter().try_for_each(|node| {
-                book.change(node.mac, node.spec_json()?);
-                Ok(())
-            })
-        };
-        cluster.run_join_loop(&events, changed).await
-    };
     tokio::select! {
-        result = server.run() => result?,
-        result = joining => result?,
+        result = netboot.run(&events) => result?,
         () = show(app, receiver, args.json) => {}
         signal = interrupted() => signal?,
     }
     Ok(Exit::SUCCESS)
 }
 
-/// The command's positional argument, resolved.
-enum Source {
-    /// A directory of node specs, and the image that they boot.
-    Directory(ImageName),
-    File(Box<ClusterSpec>),
-}
-
 fn source(app: &App, args: &Serve) -> Result<Source> {
-    if app.context.absolute(&args.what).is_dir() {
-        return args.image.clone().map(Source::Directory).ok_or_else(|| {
+    let path = app.context.absolute(&args.what);
+    if path.is_dir() {
+        return args.image.clone().map(|image| Source::Directory { path, image }).ok_or_else(|| {
             Error::bad_input_hint("a directory of node specs requires an image", "specify one with --image")
         });
     }
@@ -186,43 +127,13 @@ fn source(app: &App, args: &Serve) -> Result<Source> {
     for unsupported in check::cluster(&name, &text, &spec)? {
         // Only warn for an existing rack: earlier releases accepted these keys, and its machines need this server to
         // boot.
-        if !metal::is_bare_metal(&app.host, &spec.name)? {
+        if !app.host.is_bare_metal(&spec.name)? {
             return Err(unsupported.into());
         }
         app.output.print_err(format_args!("warning: {unsupported}"));
     }
-    Ok(Source::File(spec.into()))
-}
-
-async fn load_rack(app: &App, args: &Serve, source: Source, events: &Events) -> Result<Rack> {
-    let path = app.context.absolute(&args.what);
-    let spec = match source {
-        Source::File(spec) => *spec,
-        Source::Directory(image) => {
-            return Ok(Rack {
-                machines: inventory::read_spec_dir(&path)?,
-                image,
-                overlays: Vec::new(),
-                cluster: None,
-            });
-        }
-    };
     let base_dir = path.parent().unwrap_or(Path::new("/")).to_owned();
-    let cluster = MetalCluster::prepare(&app.host, UpRequest { spec, base_dir }, events).await?;
-    let machine = |node: &MetalNode| {
-        Ok(Machine {
-            mac: node.mac,
-            node: node.spec.name.to_string(),
-            spec: node.spec_json()?,
-            arguments: node.arguments.clone(),
-        })
-    };
-    Ok(Rack {
-        machines: cluster.nodes().iter().map(machine).collect::<Result<_, ClusterError>>()?,
-        image: cluster.image().clone(),
-        overlays: cluster.overlays().to_vec(),
-        cluster: Some(cluster),
-    })
+    Ok(Source::Cluster(Box::new(UpRequest { spec, base_dir })))
 }
 
 /// Returns an event sink that prints boot events.

@@ -8,7 +8,7 @@ use clap::Args;
 use stead_cluster::access::token;
 use stead_model::ClusterName;
 
-/// Print a `kubeadm join` command that adds another machine to a Kubernetes cluster as a worker.
+/// Print a `kubeadm join` command that adds an external machine as a worker.
 ///
 /// The machine must be able to reach the cluster's first network, and needs a container runtime, kubelet and kubeadm.
 /// The token is valid for one day.

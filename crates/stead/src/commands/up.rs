@@ -8,23 +8,15 @@ use crate::{
 };
 use clap::{Args, ValueHint};
 use serde::Serialize;
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::{Path, PathBuf};
 use stead_cluster::{
-    ClusterError, Plan, Record, archive, down,
-    down::DownMode,
+    Plan, archive,
     status::{ClusterStatus, NodeLine},
     up as cluster,
     up::{UpReport, UpRequest},
 };
 use stead_machine::{doctor, doctor::Verdict, host};
 use stead_model::{ClusterName, FailureKind, SpecError, Topology, cluster::BackendChoice};
-
-/// How often the rollback of an interrupted first `up` is retried, to catch machines that were still starting.
-const ROLLBACK_RETRIES: u32 = 5;
-const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Create or update a cluster from a cluster file. Safe to rerun.
 #[derive(Debug, Args)]
@@ -91,28 +83,16 @@ impl Run for Up {
     }
 }
 
-/// Returns all clusters except those that were stopped deliberately.
-pub fn autostart_clusters(app: &App) -> Result<Vec<ClusterName>> {
-    let mut wanted = app.host.clusters()?;
-    // Keep damaged clusters, so that `up` reports them.
-    wanted.retain(|name| {
-        !matches!(Record::load(&app.host.layout(name)), Ok(None | Some(Record { stopped: true, .. })))
-    });
-    Ok(wanted)
-}
-
 /// Starts every cluster that was not stopped deliberately, continuing after failures.
 fn all(app: &App) -> Result<Exit> {
     let mut failed = None;
-    let clusters = autostart_clusters(app)?;
+    let clusters = cluster::autostart_clusters(&app.host)?;
     if clusters.is_empty() {
         app.output.print_err("no clusters to start");
     }
     for cluster in clusters {
-        let done = Record::require(&app.host.layout(&cluster)).map_err(Error::from).and_then(|record| {
-            let Record { spec, base_dir, .. } = record;
-            app.block_on(up(app, UpRequest { spec, base_dir }, false))
-        });
+        let request = cluster::recorded_request(&app.host, &cluster).map_err(Error::from);
+        let done = request.and_then(|request| app.block_on(up(app, request, false)));
         if let Err(e) = done {
             app.output.print_err(format_args!("cluster {cluster}: {}", e.message()));
             failed = Some(e);
@@ -140,9 +120,7 @@ async fn dry_run(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
 async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
     let host = &app.host;
     let cluster = request.spec.name.clone();
-    // Disks may exist without a record, and an interruption must not delete them.
-    let layout = host.layout(&cluster);
-    let is_new = Record::load(&layout).is_ok_and(|r| r.is_none()) && layout.existing_nodes()?.is_empty();
+    let is_new = cluster::is_new(host, &cluster)?;
     let (events, display) = progress::start(app);
     let result = tokio::select! {
         result = cluster::up(host, request, &events) => Some(result),
@@ -154,20 +132,10 @@ async fn up(app: &App, request: UpRequest, json: bool) -> Result<Exit> {
         None if is_new => {
             app.output.print_err("\ninterrupted; removing the partially created cluster");
             let (events, display) = progress::start(app);
-            let mut result = down::down(host, &cluster, DownMode::Delete, &events).await;
-            for _ in 0..ROLLBACK_RETRIES {
-                if matches!(result, Ok(()) | Err(ClusterError::NoCluster(_))) {
-                    break;
-                }
-                // A machine that was starting when `up` was interrupted may have come up since.
-                tokio::time::sleep(ROLLBACK_RETRY_DELAY).await;
-                result = down::down(host, &cluster, DownMode::Delete, &events).await;
-            }
+            let result = cluster::roll_back(host, &cluster, &events).await;
             display.end(events).await;
-            match result {
-                Ok(()) | Err(ClusterError::NoCluster(_)) => Ok(Exit(FailureKind::Interrupted.exit_code())),
-                Err(e) => Err(e.into()),
-            }
+            result?;
+            Ok(Exit(FailureKind::Interrupted.exit_code()))
         }
         None => Err(Error::interrupted(format!(
             "interrupted; cluster {cluster} already existed and was left as it is; run `stead up` to resume"

@@ -17,7 +17,7 @@ events.onmessage = event => {
     (shown.querySelector("text:last-of-type") ?? shown).textContent = text;
   }
 };
-events.onerror = () => { document.getElementById("state").textContent = "stead has ended"; };
+events.onerror = () => { document.getElementById("state").textContent = "stead has exited"; };
 "#;
 const STYLE: &str = "body { font: 15px/1.45 system-ui, sans-serif; margin: 1.5rem } h1 { font-size: 1.4rem; margin: 0 } #state { color: #777 }";
 

@@ -1,18 +1,16 @@
 //! Serves one page and its server-sent events on loopback. The URL contains a secret token.
 
-use crate::error::{Error, Result, ResultExt};
+use crate::error::{Result, ResultExt};
 use futures_util::stream;
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     Method, Request, Response, StatusCode,
     body::{Bytes, Frame, Incoming},
     header,
-    server::conn::http1,
-    service::service_fn,
 };
-use hyper_util::rt::TokioIo;
 use rustix::rand::{GetRandomFlags, getrandom};
-use std::{convert::Infallible, io, net::Ipv4Addr, sync::Arc};
+use std::{convert::Infallible, future::ready, io, net::Ipv4Addr, sync::Arc};
+use stead_http::server::{Limits, accept_loop, serve_connection};
 use tokio::{net::TcpListener, sync::watch};
 
 type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -40,24 +38,15 @@ impl Server {
         Ok(format!("http://{}/{}/", self.listener.local_addr()?, self.token))
     }
 
-    /// Serves the page and broadcasts each event to all connected browsers. Only returns on error.
-    pub async fn run(self, page: String, events: watch::Receiver<String>) -> Result<()> {
+    /// Serves the page and broadcasts each event to all connected browsers.
+    pub async fn run(self, page: String, events: watch::Receiver<String>) -> Infallible {
         let (page, token) = (Arc::new(page), Arc::new(self.token));
-        loop {
-            let (socket, _) = match self.listener.accept().await {
-                Ok(accepted) => accepted,
-                Err(e) => return Err(Error::from(e)).context("cannot accept connections"),
-            };
+        let handle = |socket, _| {
             let (page, token, events) = (Arc::clone(&page), Arc::clone(&token), events.clone());
-            tokio::spawn(async move {
-                let answer = service_fn(move |request: Request<Incoming>| {
-                    let answer = respond(&request, &page, &token, &events);
-                    async move { Ok::<_, Infallible>(answer) }
-                });
-                // An error only affects this connection.
-                let _ = http1::Builder::new().serve_connection(TokioIo::new(socket), answer).await;
-            });
-        }
+            let handler = move |request| ready(respond(&request, &page, &token, &events));
+            serve_connection(socket, Limits::default(), handler)
+        };
+        accept_loop(&self.listener, usize::MAX, handle).await
     }
 }
 

@@ -155,7 +155,7 @@ fn links_are_bad_as_long_as_they_shall_be() {
     assert_eq!(trace().0, 0);
     // Send 1.4 MB at once. A 1 Mbit/s link would need 11 s, so it drops most of it.
     let result = w.ok(&["net", "fault", "t-faults", "node1:ether", "--rate", "1mbit"]);
-    assert!(result.contains("1mbit") && result.contains("carried by"), "{result}");
+    assert!(result.contains("1mbit") && result.contains("applied by"), "{result}");
     let got = || {
         let links: Vec<Value> =
             serde_json::from_str(&w.ok(&["net", "status", "t-faults", "--json"])).unwrap();

@@ -138,13 +138,16 @@ fn a_disk_boots_and_falls_back_from_a_broken_image() {
 
     let mut by_uefi = Machine::boot(&w, "uefi", command(QEMU, &["-bios", UEFI]), &["-drive", &drive(&path)]);
     let console = by_uefi.wait_for_reboot();
-    assert!(console.contains("is tried in slot b") && console.contains("is given up"), "{console}");
+    assert!(
+        console.contains("is on trial in slot b") && console.contains("rolling back from image"),
+        "{console}"
+    );
     // The same disk now boots the good image, this time with a BIOS.
     let by_bios = Machine::boot(&w, "bios", command(QEMU, &[]), &["-drive", &drive(&path)]);
     by_bios.expect_output("] running");
     let console = by_bios.text();
     assert!(
-        console.contains("was blank and has been formatted") && !console.contains("is tried"),
+        console.contains("was blank and has been formatted") && !console.contains("is on trial"),
         "{console}"
     );
     assert!(
@@ -337,7 +340,7 @@ fn a_refused_server_changes_nothing() {
         ("", &["--cmdline", "quiet\nshell"], "kernel arguments"),
         ("", &["--cmdline", "ip=${ip}"], "iPXE would interpret"),
         ("", &["--tftp", "--proxy-dhcp", ""], "is not a valid interface name"),
-        ("", &["--again", "52:54:00:00:00:09"], "no machine has the MAC address"),
+        ("", &["--reissue", "52:54:00:00:00:09"], "no machine has the MAC address"),
     ] {
         let refused = serve(&rack(more), options);
         assert!(refused.code == 2 && refused.stderr.contains(expected), "{refused:?}");

@@ -3,9 +3,8 @@
 //! This module acts on a machine's supervisor and files. The plan decides when and why that happens.
 
 pub(crate) mod save_state;
-pub(crate) mod state_disk;
 
-use crate::{ClusterError, Layout, blocking::blocking, state::files};
+use crate::{ClusterError, Layout, blocking::blocking, plan::state_disk, state::files};
 use futures_util::future::join_all;
 use std::{
     fs, io,
@@ -38,7 +37,7 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     }
     files::write_json(&spec.spec_dir.join("node.json"), node)?;
     let name = spec.name.clone();
-    let renamed = state_disk::follow_rename(&spec)?;
+    let renamed = follow_rename(&spec)?;
     blocking("start a machine", move || supervise::spawn(&exe, &spec))
         .await?
         .map_err(machine_error("start", &name))?;
@@ -158,4 +157,46 @@ pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterErr
     fs::remove_dir_all(dir).map_err(ClusterError::file("remove", dir))?;
     drop(guard);
     Ok(())
+}
+
+/// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
+///
+/// Returns the old path, which the caller removes once `machine.json` has the new one.
+fn follow_rename(new: &MachineSpec) -> Result<Option<PathBuf>, ClusterError> {
+    let Some(disk) = state_disk::data_disk(new) else { return Ok(None) };
+    let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
+    // Use the current disk directory, because the state directory may have been moved.
+    let name = last.as_ref().and_then(state_disk::data_disk).and_then(|disk| disk.path.file_name());
+    let old = new.dir.join("disks").join(name.map_or(Path::new(state_disk::FILE), Path::new));
+    if new.disks.iter().any(|disk| disk.path == old) || !old.exists() || disk.path.exists() {
+        return Ok(None);
+    }
+    fs::hard_link(&old, &disk.path).map_err(ClusterError::file("rename", &old))?;
+    Ok(Some(old))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        fixtures::{DATA, desired_state},
+        plan::state_disk::FILE,
+    };
+    use stead_model::EngineKind;
+
+    #[test]
+    fn a_data_disk_that_is_added_to_the_file_takes_over_the_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let disks = dir.path().join("disks");
+        fs::create_dir(&disks).unwrap();
+        fs::write(disks.join(FILE), "state").unwrap();
+        let mut new =
+            desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
+        new.dir = dir.path().to_owned();
+        new.disks[0].path = disks.join("data.raw");
+        assert_eq!(follow_rename(&new).unwrap(), Some(disks.join(FILE)));
+        assert_eq!(fs::read_to_string(&new.disks[0].path).unwrap(), "state");
+        // An existing disk is never replaced.
+        assert_eq!(follow_rename(&new).unwrap(), None);
+    }
 }

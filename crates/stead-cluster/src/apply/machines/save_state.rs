@@ -13,8 +13,9 @@
 //! The daemon never runs after the copy, so the copy cannot be older than what other members have acknowledged. If the
 //! copy fails, the daemon is restarted and the node keeps running.
 
-use super::state_disk;
-use crate::{ClusterError, Layout, Record, access::remote, blocking::blocking, down, state::files};
+use crate::{
+    ClusterError, Layout, Record, access::remote, blocking::blocking, plan::state_disk, state::files,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -100,7 +101,7 @@ pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), Clust
     let intent = dir.join(INTENT);
     let Some(Intent { disk }) = files::read_json(&intent)? else { return Ok(()) };
     let done = || fs::remove_file(&intent).map_err(ClusterError::file("remove", &intent));
-    let agent = down::agent(layout, node);
+    let agent = remote::running_agent(layout, node);
     if let Some(agent) = agent.as_ref().filter(|_| !disk.path.exists()) {
         let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
         if let Some(engine) = spec.and_then(|spec| spec.engine?.kind.facts()) {
@@ -157,9 +158,8 @@ async fn script(
     arguments: &[&str],
     mut output: Option<(&mut File, &MachineDisk)>,
 ) -> Result<(), ClusterError> {
-    let command = ["sh", "-c", SCRIPT, "save-state"].iter().chain(arguments).map(ToString::to_string);
-    let request =
-        ExecRequest { command: command.collect(), environment: Default::default(), cwd: None, tty: None };
+    let command = ["sh", "-c", SCRIPT, "save-state"].iter().chain(arguments);
+    let request = ExecRequest::new(command);
     let failed = |reason: &str| remote::command_error(agent, &["save-state", arguments[0]], reason);
     let (_input, mut events) = agent.exec(&request).await?.split();
     let (mut stderr, mut received) = (Vec::new(), 0);

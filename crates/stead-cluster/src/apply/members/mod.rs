@@ -10,12 +10,12 @@ use crate::{
     ClusterError, Events,
     apply::{
         execute::StepError,
-        machines::state_disk,
         wait::{Watch, node_error},
     },
     plan::{
         Deletion, DeletionKind, health,
         health::{is_online, serde_name, serves},
+        state_disk,
     },
     state::files,
 };
@@ -35,6 +35,7 @@ use stead_model::{
         RestoreMemberRequest, Token,
     },
 };
+use stead_os::poll::Poller;
 
 /// How many times a node tries to join before `up` fails.
 const JOIN_ATTEMPTS: u32 = 3;
@@ -153,8 +154,8 @@ async fn settled_state(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
 
 /// Waits until a member is online and all services on its node are running.
 pub(crate) async fn await_healthy(watch: &Watch<'_>) -> Result<NodeStatus, ClusterError> {
-    let well = |s: &NodeStatus| health::engine_state(s).is_some_and(is_online) && health::is_running(s);
-    watch.until("its engine to come online", well).await
+    let is_healthy = |s: &NodeStatus| health::engine_state(s).is_some_and(is_online) && health::is_running(s);
+    watch.until("its engine to come online", is_healthy).await
 }
 
 /// Waits until a member is online. Other nodes can then join through it, even while its services are still starting.
@@ -224,16 +225,16 @@ async fn join_once(
     events: &Events,
 ) -> Result<(), ClusterError> {
     let name = node.name();
-    let JoinOptions { engine, rejoin: anew, worker, .. } = options;
+    let JoinOptions { engine, rejoin, worker, .. } = options;
     let mut token_request = JoinTokenRequest {
         member: name.clone(),
         address: engine_address(&node.machine.spec_dir),
         control_plane: engine.has_control_planes() && !worker,
         replaces: false,
     };
-    let given =
-        if anew { None } else { token_unless_refused(through.agent.join_token(&token_request).await)? };
-    let token = match given {
+    let issued =
+        if rejoin { None } else { token_unless_refused(through.agent.join_token(&token_request).await)? };
+    let token = match issued {
         Some(token) => token,
         None => {
             protect_records(node, through, options, events).await?;
@@ -339,7 +340,7 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
         let Err(e) = through.agent.restore_member(&request).await else { break };
         match classify_error(&watch.machine.name, through, e.into()).await {
             StepError::Failed(_) if attempt < RESTORE_ATTEMPTS => {}
-            setback => return Err(setback),
+            error => return Err(error),
         }
     }
     Ok(())
@@ -420,7 +421,7 @@ pub(crate) async fn await_forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus]
 /// Waits until all members report that they are online in the same round of queries. This keeps `up` from succeeding
 /// during a leader election or on a stale status.
 pub(crate) async fn await_steady(peers: &[Peer<'_>]) -> Result<(), ClusterError> {
-    let deadline = Instant::now() + STEADY_TIMEOUT;
+    let poller = Poller::new(STEADY_TIMEOUT, POLL_INTERVAL);
     loop {
         let looks = join_all(peers.iter().map(|p| p.agent.engine())).await;
         let not_yet = looks.iter().zip(peers).find_map(|(look, peer)| {
@@ -436,9 +437,8 @@ pub(crate) async fn await_steady(peers: &[Peer<'_>]) -> Result<(), ClusterError>
             Some((peer.machine, reason))
         });
         let Some((machine, reason)) = not_yet else { return Ok(()) };
-        if Instant::now() > deadline {
+        if !poller.wait().await {
             return Err(node_error(machine.into(), format!("went offline again: {reason}"), None, &[]));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     ClusterError, Events, Host, Layout, Record,
     apply::{compat, manifests},
     blocking::blocking,
+    error::{NodeProblem, RequestError},
     plan::{
         desired,
         desired::{Desired, Inputs},
@@ -20,7 +21,8 @@ use std::{
 use stead_image::Store;
 use stead_machine::supervise;
 use stead_model::{
-    ClusterSpec, Digest, NodeName, cluster::ResolvedNode, node::Interface, recipe::OverlaySource,
+    ClusterSpec, Digest, EngineKind, Manifest, NodeName, cluster::ResolvedNode, node::Interface,
+    recipe::OverlaySource,
 };
 
 /// Default MTU for a network on a remote. Tunnels between members use up to 70 of the usual 1500 bytes. Incus uses the
@@ -79,13 +81,7 @@ pub(crate) async fn prepare(
     }
     let store = host.store()?;
     let (digest, manifest) = store.manifest(&spec.image)?;
-    let engine = spec.engine_kind().unwrap_or(manifest.engine);
-    if !engine.is_none() && engine != manifest.engine {
-        return Err(ClusterError::Refused(format!(
-            "cluster {} requires engine {engine}, but image {} contains {}",
-            spec.name, spec.image, manifest.engine
-        )));
-    }
+    let engine = resolve_engine(&spec, &manifest)?;
     let mut images = BTreeMap::new();
     let mut digests = vec![digest.clone()];
     let names: BTreeSet<_> = spec.resolve().into_iter().filter_map(|node| node.image).collect();
@@ -110,11 +106,9 @@ pub(crate) async fn prepare(
     if let Some(old) = &old {
         old.check_not_restoring()?;
         if old.spec.machine.remote != spec.machine.remote {
-            return Err(ClusterError::Refused(format!(
-                "machine.remote cannot change, because the disks of cluster {0} cannot be moved between \
-                 hosts; `stead down {0}` deletes the cluster and its disks",
-                spec.name
-            )));
+            return Err(RequestError::Key { key: "machine.remote".to_owned(), reason: format!(
+                "the disks of cluster {0} cannot be moved between hosts; `stead down {0}` deletes the cluster and its disks",
+                spec.name) }.into());
         }
     }
     let record = Record {
@@ -148,7 +142,10 @@ pub(crate) async fn prepare(
     compat::adapt(&mut desired, &record.spec, &store, images.values().chain([&manifest]))?;
     if let Some(hosting) = desired.nodes.first().and_then(|node| node.machine.hosting.as_ref()) {
         let hint = "list remotes with `stead fleet remotes`, or add one with `stead fleet trust`";
-        hosting.check().map_err(|e| ClusterError::Refused(format!("machine.remote: {e}; {hint}")))?;
+        hosting.check().map_err(|e| RequestError::Key {
+            key: "machine.remote".to_owned(),
+            reason: format!("{e}; {hint}"),
+        })?;
     }
     disks::check_pools(&layout, &record, &desired, events)?;
     check_drivers(&desired).await?;
@@ -169,16 +166,16 @@ async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
     if bonds.is_none() && vlans.is_none() {
         return Ok(());
     }
-    let kernel = blocking("inspect the host kernel", stead_machine::network::drivers)
-        .await?
-        .map_err(|e| ClusterError::Refused(e.to_string()))?;
+    let kernel =
+        blocking("inspect the host kernel", stead_machine::network::drivers).await?.map_err(|e| {
+            ClusterError::Network { cluster: desired.network.cluster.clone(), source: Box::new(e) }
+        })?;
     let features = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
     match features.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
         None => Ok(()),
-        Some((node, what)) => Err(ClusterError::Refused(format!(
-            "node {node}: the host kernel does not support {what}; use `machine: {{backend: qemu}}` to \
-             give nodes their own kernel"
-        ))),
+        Some((node, what)) => {
+            Err(RequestError::Node { node: node.clone(), problem: NodeProblem::NoDriver(what) }.into())
+        }
     }
 }
 
@@ -190,20 +187,14 @@ async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
         return Ok(());
     }
     let cluster = layout.cluster();
-    Err(ClusterError::Refused(format!(
-        "machines of cluster {cluster} are still running, although its files were deleted; stop them with \
-         `stead down {cluster}`"
-    )))
+    Err(RequestError::Orphans(cluster.clone()).into())
 }
 
 /// Removes IPv6 from the cluster file, for a host kernel that does not support it.
 fn disable_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
-    let had = spec.remove_ipv6().map_err(|network| {
-        ClusterError::Refused(format!(
-            "network {network} of cluster {} is IPv6-only, but the host kernel has IPv6 disabled; add \
-             `ipv4` to the network, or boot the host without ipv6.disable=1",
-            spec.name
-        ))
+    let had = spec.remove_ipv6().map_err(|network| RequestError::Ipv6Disabled {
+        cluster: spec.name.clone(),
+        network: network.to_string(),
     })?;
     if had {
         events
@@ -261,4 +252,14 @@ async fn container_layer(
     let (layer, warnings) = blocking("pack container images", build).await??;
     warnings.into_iter().for_each(|text| events.warning(text));
     Ok(Some(layer.artifact.digest))
+}
+
+/// Returns the cluster's engine: the one that the cluster file names, or else the image's.
+pub(crate) fn resolve_engine(spec: &ClusterSpec, manifest: &Manifest) -> Result<EngineKind, ClusterError> {
+    let (engine, found) = (spec.engine_kind().unwrap_or(manifest.engine), manifest.engine);
+    if engine.is_none() || engine == found {
+        return Ok(engine);
+    }
+    Err(RequestError::EngineMismatch { cluster: spec.name.clone(), engine, image: spec.image.clone(), found }
+        .into())
 }

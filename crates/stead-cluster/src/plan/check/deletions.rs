@@ -1,10 +1,7 @@
 //! Checks that a plan lists exactly the resources that its steps delete. Shares no code with the planner.
 
 use super::Flaw;
-use crate::{
-    apply::observe::Observed,
-    plan::{Action, Deletion, DeletionKind, Plan},
-};
+use crate::plan::{Action, Deletion, DeletionKind, Plan, observed::Observed};
 use std::collections::BTreeSet;
 use stead_model::NodeName;
 

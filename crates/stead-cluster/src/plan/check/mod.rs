@@ -23,16 +23,12 @@ mod order;
 
 pub use flaw::Flaw;
 
-use crate::{
-    apply::{
-        machines::state_disk,
-        observe::{Observed, ObservedNode},
-    },
-    plan::{
-        Action, NetworkChange, Plan, Step, StepId, StopMode,
-        desired::{Desired, DesiredNode},
-        non_members,
-    },
+use crate::plan::{
+    Action, NetworkChange, Plan, Step, StepId, StopMode,
+    desired::{Desired, DesiredNode},
+    non_members,
+    observed::{Observed, ObservedNode},
+    state_disk,
 };
 use order::Order;
 use std::collections::BTreeSet;

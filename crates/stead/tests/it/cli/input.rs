@@ -118,7 +118,7 @@ fn recipe_on_stdin_expands_tilde() {
         serde_json::from_slice::<Value>(&output.stdout).unwrap()
     };
     let without = plan();
-    assert!(without["warnings"][0].as_str().unwrap().starts_with("/key is left out"), "{without}");
+    assert!(without["warnings"][0].as_str().unwrap().starts_with("skipping /key"), "{without}");
     fs::write(sandbox.path("home/key"), "key").unwrap();
     let with = plan();
     assert!(with["warnings"].is_null() && with["recipe"] != without["recipe"], "{with}");

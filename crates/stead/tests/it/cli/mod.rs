@@ -132,7 +132,7 @@ fn each_command_file_defines_a_command() {
         }
         count
     }
-    let commands = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/verbs");
+    let commands = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/commands");
     assert!(visit(&commands, &[]) >= 34);
 }
 
@@ -143,8 +143,8 @@ fn usage_mistakes_exit_with_2() {
         (&[], "Usage: stead"),
         (&["image"], "Usage: stead image"),
         (&["up"], "<FILE>"),
-        (&["status", "No_Such"], "cluster name \"No_Such\" may hold only"),
-        (&["image", "show", "../x"], "image name \"../x\" may hold only"),
+        (&["status", "No_Such"], "cluster name \"No_Such\" must contain only"),
+        (&["image", "show", "../x"], "image name \"../x\" must contain only"),
         (&["image", "rm", "_"], "image name \"_\""),
         (&["scale", "demo", "0"], "0 is not in 1..=1000"),
         (&["up", "a.yaml", "--all"], "cannot be used with"),
@@ -156,21 +156,21 @@ fn usage_mistakes_exit_with_2() {
         (&["exec", "demo", "node1", "-e", "X", "true"], "expected KEY=VALUE"),
         (&["reboot", "demo", "node1", "--image", "x", "--no-wait"], "cannot be used with"),
         (&["serve", "rack.yaml", "--proxy-dhcp", "eth0"], "--tftp"),
-        (&["fleet", "rebalance", "--window", "6-8"], "a window is two times of day"),
-        (&["fleet", "rebalance", "--window", "06:00-06:00"], "a window that ends when it begins"),
+        (&["fleet", "rebalance", "--window", "6-8"], "a range of two times of day"),
+        (&["fleet", "rebalance", "--window", "06:00-06:00"], "starts and ends at the same time"),
         (&["fleet", "rebalance", "--no-wait"], "--window"),
-        (&["fleet", "plan", "--remote", "../x"], "may hold only"),
+        (&["fleet", "plan", "--remote", "../x"], "must contain only"),
         (&["fleet", "plan", "--remote", "a", "--cluster", "b"], "cannot be used with"),
         (&["fleet", "plan", "--snapshot", "a", "--cluster", "b"], "cannot be used with"),
         (&["fleet", "place"], "<NAME>"),
         (&["fleet", "place", "a", "-c", "memory"], "expected KEY=VALUE"),
-        (&["fleet", "place", "a", "-d", "size=1GiB"], "not of the form DEVICE,KEY=VALUE"),
+        (&["fleet", "place", "a", "-d", "size=1GiB"], "expected DEVICE,KEY=VALUE"),
         (&["fleet", "scriptlet", "--install", "--remove"], "cannot be used with"),
         (&["fleet", "evacuate"], "<MEMBER>"),
         (&["fleet", "upgrade"], "--reboot"),
         (&["fleet", "upgrade", "--image", "base"], "--cluster"),
         (&["fleet", "sysctl"], "Usage: stead fleet sysctl"),
-        (&["fleet", "channel", "set", "a b", "x"], "a channel's name has letters"),
+        (&["fleet", "channel", "set", "a b", "x"], "a channel name may contain only"),
         (&["fleet", "channel", "sync"], "--from"),
         (&["fleet", "health", "--watch", "0"], "0 is not in 1.."),
         (&["fleet", "frontend", "haproxy"], "--address"),
@@ -182,9 +182,9 @@ fn usage_mistakes_exit_with_2() {
         (&["switch", "run", "lan", "--size", "1"], "1 is not in 2..=512"),
         (&["switch", "fault", "lan", "1"], "--delay"),
         (&["switch", "fault", "lan", "1", "--up", "--down"], "cannot be used with"),
-        (&["switch", "fault", "lan", "1", "--delay", "20"], "write a time with its unit"),
+        (&["switch", "fault", "lan", "1", "--delay", "20"], "expected a duration with a unit"),
         (&["switch", "fault", "lan", "1", "--loss", "101%"], "101% is not between"),
-        (&["switch", "fault", "lan", "1", "--rate", "fast"], "write bits a second"),
+        (&["switch", "fault", "lan", "1", "--rate", "fast"], "expected a bit rate"),
     ] {
         let result = stead(args);
         assert!(result.code == 2 && result.stdout.is_empty(), "{args:?}: {}", result.code);
@@ -225,11 +225,11 @@ fn a_plan_from_a_snapshot_needs_no_server() {
         result.stdout,
         "INSTANCE  FROM   TO     COPIES   IMBALANCE     WHY\n\
          db1       node1  node2  unknown  2.00 -> 1.00  balance\n\n\
-         Terraform manages db1: if its configuration has a target, the next apply may destroy it and create it anew; \
-         user.stead.pin in that configuration prevents the move\n\
-         1 move; imbalance 2.00 -> 1.00, no less than 1.00\n"
+         Terraform manages db1: if the Terraform configuration sets a target, the next apply may destroy and \
+         recreate a moved instance; set user.stead.pin in that configuration to prevent the move\n\
+         1 move; imbalance 2.00 -> 1.00 (lower bound 1.00)\n"
     );
-    assert!(result.stderr.starts_with("without a server it is unknown whether "), "{}", result.stderr);
+    assert!(result.stderr.starts_with("this plan is offline"), "{}", result.stderr);
 }
 
 /// Checks the message and exit code 2 for bad input to each command, as text and as JSON.

@@ -38,7 +38,7 @@ pub struct CommandOutput {
 }
 
 impl World {
-    /// Returns `None` and skips the test if clusters of `images` cannot run on this host.
+    /// Creates the state directory. Skips the test if clusters of `images` cannot run on this host.
     pub fn new(images: &[&str]) -> Self {
         let store = require_images(images);
         sweep();
@@ -225,8 +225,8 @@ fn sweep() {
     }
 }
 
-/// Returns the host's helm, or builds the version pinned in charts/helm/go.mod once. Returns `None` and skips the test
-/// if neither is possible.
+/// Returns the host's helm, or builds the version pinned in charts/helm/go.mod once. Skips the test if
+/// neither is possible.
 pub fn helm() -> PathBuf {
     if let Some(helm) = find_preferring_user_path("helm") {
         return helm;

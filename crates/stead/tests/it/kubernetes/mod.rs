@@ -288,7 +288,7 @@ fn one_of_three_control_planes_is_lost() {
     faults::damage(&w, "t-kube3", "node2");
     eventually("node2 restores its database from the other members", || {
         let events = w.ok(&["logs", "t-kube3", "node2"]);
-        events.contains("the database is replaced") && faults::voters(&w, "t-kube3", "node2") == all
+        events.contains("resyncing etcd") && faults::voters(&w, "t-kube3", "node2") == all
     });
     let own = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "get", "configmap", "kept", "written"];
     eventually("node2's API server has all objects", || {
@@ -392,7 +392,7 @@ fn clusters_by_kubeadm() {
         );
         ask("bare1", "/run/kubeadm-run", "start\n");
         eventually("an unknown action is rejected", || {
-            w.ok(&["logs", "t-bare", "bare1"]).contains("\"start\" is not one of init, join")
+            w.ok(&["logs", "t-bare", "bare1"]).contains("unknown command \"start\"")
         });
         ask("bare1", "/run/kubeadm-run", "init\n");
         within(KUBEADM_TIMEOUT, "the node is ready", || on("t-bare", "bare1", &nodes).code == 0);

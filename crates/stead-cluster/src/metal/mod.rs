@@ -3,14 +3,18 @@
 //! These clusters use the usual [`Layout`], under `metal` in the state directory. Stead creates no machines or networks
 //! for them, so `up` and `down` do not manage them.
 
+mod netboot;
+
+pub use netboot::{Netboot, NetbootOptions, Source};
+
 use crate::{
     ClusterError, Events, Host, Layout, Record,
-    access::dial::HostDialer,
+    access::{dial, dial::HostDialer},
     apply::{
-        manifests, observe,
-        prepare::{UpRequest, overlay_layers},
+        manifests,
+        prepare::{UpRequest, overlay_layers, resolve_engine},
     },
-    blocking::blocking,
+    error::RequestError,
     plan::{
         desired,
         desired::Inputs,
@@ -29,68 +33,41 @@ use std::{
 use stead_agent::{Client, ClientError};
 use stead_image::boot_media::CMDLINE_EXTENSION;
 use stead_model::{
-    ClusterName, Digest, ImageName, MacAddress, NodeName, NodeSpec,
+    Digest, MacAddress, NodeName, NodeSpec,
     agent::{EngineState, JoinRequest, JoinTokenRequest},
     cluster::ResolvedNode,
     metal::cmdline,
     node::RootUpper,
 };
 
-/// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.
-pub(crate) const BOOT_TIMEOUT: Duration = Duration::from_secs(900);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Returns the file layout of a bare-metal cluster.
-pub(crate) fn layout(host: &Host, cluster: &ClusterName) -> Layout {
-    Layout::new(&host.user_dir.join("metal"), cluster)
-}
-
-/// Returns whether `cluster` is a bare-metal cluster.
-pub fn is_bare_metal(host: &Host, cluster: &ClusterName) -> Result<bool, ClusterError> {
-    Ok(Record::load(&host.layout(cluster))?.is_none() && Record::load(&layout(host, cluster))?.is_some())
-}
-
-/// Returns a client for a node's agent, or `None` if the node is not a bare-metal machine.
-pub(crate) fn agent(
-    host: &Host,
-    cluster: &ClusterName,
-    node: &NodeName,
-) -> Result<Option<Client>, ClusterError> {
-    if !is_bare_metal(host, cluster)? {
-        return Ok(None);
-    }
-    let layout = layout(host, cluster);
-    let spec: Option<NodeSpec> = files::read_json(&layout.node_spec_dir(node).join("node.json"))?;
-    let Some(address) = spec.as_ref().and_then(observe::agent_address) else { return Ok(None) };
-    let operator = identities::operator(&layout)?;
-    Ok(Some(Client::new(&operator, node, address, Arc::new(HostDialer))?))
-}
 
 /// A node and the bare-metal machine it is assigned to.
 #[derive(Debug, Clone)]
-pub struct MetalNode {
+struct MetalNode {
     /// MAC address of the boot interface.
-    pub mac: MacAddress,
-    pub spec: NodeSpec,
+    mac: MacAddress,
+    spec: NodeSpec,
     /// Node-specific kernel arguments: its disks and its `kernel_arguments`.
-    pub arguments: String,
+    arguments: String,
 }
 
 impl MetalNode {
     /// Serialises the spec as JSON. The output is deterministic.
-    pub fn spec_json(&self) -> Result<String, ClusterError> {
+    fn spec_json(&self) -> Result<String, ClusterError> {
         serde_json::to_string(&self.spec)
             .map_err(|e| ClusterError::file("write", format!("the spec of {}", self.spec.name))(e.into()))
     }
 }
 
 /// A bare-metal cluster.
-pub struct MetalCluster {
+struct MetalCluster {
     layout: Layout,
     record: Record,
     inputs: SpecInputs,
     nodes: Vec<MetalNode>,
     pki: Pki,
+    /// Whether the cluster had no saved state, which means that none of its machines has been set up.
     is_new: bool,
 }
 
@@ -108,27 +85,17 @@ impl MetalCluster {
     ///
     /// # Errors
     /// Fails if another cluster has the same name or the image is unsuitable.
-    pub async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
+    async fn prepare(host: &Host, request: UpRequest, events: &Events) -> Result<Self, ClusterError> {
         let UpRequest { spec, base_dir } = request;
-        let refused = |reason: String| Err(ClusterError::Refused(reason));
         if Record::load(&host.layout(&spec.name))?.is_some() {
-            return refused(format!(
-                "a local cluster named {} already exists; choose another name for the bare-metal cluster",
-                spec.name
-            ));
+            return Err(RequestError::LocalClusterExists(spec.name).into());
         }
         let store = host.store()?;
         let (image, manifest) = store.manifest(&spec.image)?;
         crate::apply::compat::ImageNode::read(&store, &manifest)?
             .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
-        let engine = spec.engine_kind().unwrap_or(manifest.engine);
-        if !engine.is_none() && engine != manifest.engine {
-            return refused(format!(
-                "cluster {} requires engine {engine}, but image {} contains {}",
-                spec.name, spec.image, manifest.engine
-            ));
-        }
-        let layout = layout(host, &spec.name);
+        let engine = resolve_engine(&spec, &manifest)?;
+        let layout = host.metal_layout(&spec.name);
         crate::state::formats::check_cluster(&layout)?;
         let old = Record::load(&layout)?;
         let is_new = old.is_none();
@@ -147,9 +114,7 @@ impl MetalCluster {
         let overlays = overlay_layers(&store, &record, events).await?;
         let shared = overlays.values().next().cloned().unwrap_or_default();
         if let Some((node, _)) = overlays.iter().find(|(_, own)| **own != shared) {
-            return refused(format!(
-                "node {node} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
-            ));
+            return Err(RequestError::MetalOverlays(node.clone()).into());
         }
         let pki = Pki::load(&layout, &record)?;
         let inputs = SpecInputs {
@@ -160,23 +125,6 @@ impl MetalCluster {
         let mut cluster = Self { layout, record, inputs, nodes: Vec::new(), pki, is_new };
         cluster.generate_specs()?;
         Ok(cluster)
-    }
-
-    pub fn name(&self) -> &ClusterName {
-        &self.record.spec.name
-    }
-
-    pub fn image(&self) -> &ImageName {
-        &self.record.spec.image
-    }
-
-    /// Returns the overlay layers that are applied on top of the image.
-    pub fn overlays(&self) -> &[Digest] {
-        &self.inputs.overlays
-    }
-
-    pub fn nodes(&self) -> &[MetalNode] {
-        &self.nodes
     }
 
     fn generate_specs(&mut self) -> Result<(), ClusterError> {
@@ -208,13 +156,8 @@ impl MetalCluster {
         Ok(())
     }
 
-    /// Returns whether the cluster had no saved state, which means that none of its machines has been set up.
-    pub fn is_new(&self) -> bool {
-        self.is_new
-    }
-
     /// Writes the certificates, the node specs and the record.
-    pub fn save(&self) -> Result<(), ClusterError> {
+    fn save(&self) -> Result<(), ClusterError> {
         let _lock = self.layout.take_lock()?;
         self.record.save(&self.layout)?;
         self.pki.save(&self.layout)?;
@@ -232,9 +175,9 @@ impl MetalCluster {
     }
 
     /// Returns warnings about settings and host conditions that the operator may not expect.
-    pub fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let addresses = self.nodes.iter().filter_map(|node| observe::agent_address(&node.spec));
+        let addresses = self.nodes.iter().filter_map(|node| dial::agent_address(&node.spec));
         if let Some(e) = addresses.filter_map(|address| HostDialer::check(address).err()).next() {
             warnings.push(format!("this host cannot manage the nodes: {}", e.into_io_error_with_hint()));
         }
@@ -259,7 +202,7 @@ impl MetalCluster {
     ///
     /// Calls `changed` whenever the node specs change. That happens once the cluster exists, because from then on no
     /// node may initialise a second one.
-    pub async fn run_join_loop(
+    async fn run_join_loop(
         mut self,
         events: &Events,
         mut changed: impl FnMut(&[MetalNode]) -> Result<(), ClusterError>,
@@ -270,7 +213,7 @@ impl MetalCluster {
         let operator = identities::operator(&self.layout)?;
         let mut agents = Vec::new();
         for node in self.nodes.iter().filter(|node| node.spec.engine.is_some()) {
-            if let Some(address) = observe::agent_address(&node.spec) {
+            if let Some(address) = dial::agent_address(&node.spec) {
                 agents.push(Client::new(&operator, &node.spec.name, address, Arc::new(HostDialer))?);
             }
         }
@@ -338,15 +281,23 @@ impl MetalCluster {
     }
 }
 
-/// Returns the state of a node's engine, or a description of why the node failed.
-async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, ClientError> {
+#[derive(Debug, thiserror::Error)]
+enum BootFailure {
+    #[error("is in rescue mode: {0}")]
+    Rescue(String),
+    #[error("cannot start its engine: {0}")]
+    Engine(String),
+}
+
+/// Returns the state of a node's engine, or why the node failed to boot.
+async fn engine_state(agent: &Client) -> Result<Result<EngineState, BootFailure>, ClientError> {
     // Read the status first: querying the engine overwrites a failed bootstrap with `Waiting`.
     let status = agent.status().await?;
     if let Some(reason) = status.rescue {
-        return Ok(Err(format!("is in rescue mode: {reason}")));
+        return Ok(Err(BootFailure::Rescue(reason)));
     }
     match status.engine.filter(|engine| engine.state == EngineState::Failed) {
-        Some(failed) => Ok(Err(format!("cannot start its engine: {}", failed.detail.unwrap_or_default()))),
+        Some(failed) => Ok(Err(BootFailure::Engine(failed.detail.unwrap_or_default()))),
         None => Ok(Ok(agent.engine().await?.state)),
     }
 }
@@ -354,16 +305,4 @@ async fn engine_state(agent: &Client) -> Result<Result<EngineState, String>, Cli
 /// Returns whether the error is expected from a machine that is powered off or still booting.
 fn is_not_booted(error: &ClientError) -> bool {
     matches!(error, ClientError::Unreachable { source, .. } if source.kind() != io::ErrorKind::NetworkUnreachable)
-}
-
-/// Builds the bare-metal boot files for an image and its overlays. This can take seconds, so it runs on a blocking
-/// thread.
-pub async fn image(
-    host: &Host,
-    name: ImageName,
-    overlays: Vec<Digest>,
-) -> Result<stead_image::boot_media::BootImage, ClusterError> {
-    let store = host.store()?;
-    Ok(blocking("read the image", move || stead_image::boot_media::BootImage::load(&store, &name, &overlays))
-        .await??)
 }

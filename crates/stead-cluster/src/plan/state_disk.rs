@@ -4,8 +4,7 @@
 //! uses the serial that every node image mounts as its data disk, so it works with every pool driver and with older
 //! images.
 
-use crate::{ClusterError, plan::desired::Desired, state::files};
-use std::{fs, path::Path};
+use crate::plan::desired::Desired;
 use stead_machine::{MachineSpec, spec::MachineDisk};
 use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
 
@@ -61,22 +60,6 @@ pub(crate) fn add(desired: &mut Desired) {
     }
 }
 
-/// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
-///
-/// Returns the old path, which the caller removes once `machine.json` has the new one.
-pub(super) fn follow_rename(new: &MachineSpec) -> Result<Option<std::path::PathBuf>, ClusterError> {
-    let Some(disk) = data_disk(new) else { return Ok(None) };
-    let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();
-    // Use the current disk directory, because the state directory may have been moved.
-    let name = last.as_ref().and_then(data_disk).and_then(|disk| disk.path.file_name());
-    let old = new.dir.join("disks").join(name.map_or(Path::new(FILE), Path::new));
-    if new.disks.iter().any(|disk| disk.path == old) || !old.exists() || disk.path.exists() {
-        return Ok(None);
-    }
-    fs::hard_link(&old, &disk.path).map_err(ClusterError::file("rename", &old))?;
-    Ok(Some(old))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,21 +76,5 @@ mod tests {
         assert!(automatic("machine: {disks: [{name: lvm, size: 1GiB}]}", EngineKind::Incus));
         assert!(!automatic("", EngineKind::Incus) && !automatic(DATA, EngineKind::Incus));
         assert!(!automatic(POOL, EngineKind::None) && !automatic(POOL, EngineKind::Kubernetes));
-    }
-
-    #[test]
-    fn a_data_disk_that_is_added_to_the_file_takes_over_the_state() {
-        let dir = tempfile::tempdir().unwrap();
-        let disks = dir.path().join("disks");
-        fs::create_dir(&disks).unwrap();
-        fs::write(disks.join(FILE), "state").unwrap();
-        let mut new =
-            desired_state(&format!("nodes: 1\n{DATA}"), 1, EngineKind::Incus).nodes.remove(0).machine;
-        new.dir = dir.path().to_owned();
-        new.disks[0].path = disks.join("data.raw");
-        assert_eq!(follow_rename(&new).unwrap(), Some(disks.join(FILE)));
-        assert_eq!(fs::read_to_string(&new.disks[0].path).unwrap(), "state");
-        // An existing disk is never replaced.
-        assert_eq!(follow_rename(&new).unwrap(), None);
     }
 }

@@ -1,0 +1,132 @@
+//! Downloads a Kubernetes backup from a control plane, and checks that a backup file is complete.
+
+use crate::{ClusterError, Layout, blocking::blocking, error::FileProblem};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    path::{Path, PathBuf},
+};
+use stead_agent::Client;
+use stead_model::{EngineFacts, agent::BACKUP};
+use tokio::fs::OpenOptions;
+
+/// Kubernetes' state directory on a node.
+pub(crate) const ENGINE_DIR: &str = EngineFacts::KUBERNETES.directory;
+
+/// The files that a complete backup contains.
+const BACKUP_PARTS: [&str; 2] = ["keys.json", "snapshot.db"];
+
+/// Saves a backup in the cluster's state directory, replacing the previous one. Returns its path.
+pub(crate) async fn save_automatic(layout: &Layout, agent: &Client) -> Result<PathBuf, ClusterError> {
+    let file = layout.backup();
+    fetch(layout, agent, &file).await?;
+    Ok(file)
+}
+
+pub(crate) async fn fetch(layout: &Layout, agent: &Client, file: &Path) -> Result<u64, ClusterError> {
+    // The control plane stores only one backup at a time, so concurrent backups must be serialised.
+    let lock = layout.dir().join("backup.lock");
+    let path = lock.clone();
+    let guard = blocking("wait for another backup", move || stead_files::Lock::wait(&path)).await?;
+    let _guard = guard.map_err(ClusterError::file("lock", lock))?;
+    agent.back_up().await?;
+    let mut part = file.as_os_str().to_owned();
+    part.push(".part");
+    let PartialFile(part) = &PartialFile(part.into());
+    let mut open = OpenOptions::new();
+    open.write(true).create(true).truncate(true).mode(0o600);
+    let mut to = open.open(part).await.map_err(ClusterError::file("create", part))?;
+    let path = format!("{ENGINE_DIR}/{BACKUP}");
+    let size = agent.get_files(&path, &mut to).await?;
+    to.sync_all().await.map_err(ClusterError::file("write", part))?;
+    check(part)?;
+    fs::rename(part, file).map_err(ClusterError::file("create", file))?;
+    Ok(size)
+}
+
+/// A partially written file, removed on drop unless it has been renamed.
+struct PartialFile(PathBuf);
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Checks that the file is a complete backup.
+pub(crate) fn check(file: &Path) -> Result<(), ClusterError> {
+    let refused = |problem: FileProblem| Err(problem.at(file).into());
+    let mut sizes = BTreeMap::new();
+    let mut read = || -> io::Result<()> {
+        let length = fs::metadata(file)?.len();
+        let mut archive = tar::Archive::new(fs::File::open(file)?);
+        for entry in archive.entries_with_seek()? {
+            let entry = entry?;
+            // A truncated entry can only be detected by comparing its end with the file length.
+            let complete = entry.raw_file_position() + entry.size() <= length;
+            sizes.insert(entry.path()?.into_owned(), if complete { entry.size() } else { 0 });
+        }
+        Ok(())
+    };
+    let done = read();
+    match done {
+        Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied) => {
+            return refused(FileProblem::Unreadable(e));
+        }
+        // The file is not a tar archive, or is truncated inside a header.
+        _ if !sizes.keys().any(|path| path.starts_with(BACKUP)) => {
+            return refused(FileProblem::NotBackup);
+        }
+        _ => {}
+    }
+    match BACKUP_PARTS
+        .iter()
+        .find(|part| sizes.get(&Path::new(BACKUP).join(part)).is_none_or(|size| *size == 0))
+    {
+        Some(part) => refused(FileProblem::IncompleteBackup(part)),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_files_are_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("x");
+        assert!(check(&file).unwrap_err().to_string().contains("cannot be read"));
+        for content in [vec![], vec![0; 1024], b"backup".repeat(100)] {
+            fs::write(&file, content).unwrap();
+            assert!(check(&file).unwrap_err().to_string().ends_with("is not a cluster backup"));
+        }
+    }
+
+    #[test]
+    fn truncated_backup_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("x");
+        let archive = |parts: &[(&str, usize)]| {
+            let mut tar = tar::Builder::new(Vec::new());
+            for (name, size) in parts {
+                let mut header = tar::Header::new_gnu();
+                header.set_size(*size as u64);
+                let path = Path::new(BACKUP).join(name);
+                tar.append_data(&mut header, path, vec![7; *size].as_slice()).unwrap();
+            }
+            tar.into_inner().unwrap()
+        };
+        let error_of = |content: &[u8]| {
+            fs::write(&file, content).unwrap();
+            check(&file).err().map(|e| e.to_string()).unwrap_or_default()
+        };
+        let complete = archive(&[("keys.json", 9), ("snapshot.db", 5000)]);
+        assert_eq!(error_of(&complete), "");
+        assert!(error_of(&archive(&[("keys.json", 9)])).ends_with("snapshot.db is missing or truncated"));
+        assert!(error_of(&archive(&[("keys.json", 9), ("snapshot.db", 0)])).ends_with("truncated"));
+        for cut in (0..complete.len() - 1024).step_by(512) {
+            assert_ne!(error_of(&complete[..cut]), "", "truncated after {cut} bytes");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Requests that cannot succeed as given. All of them are bad input, because retrying cannot help.
+
+use std::{io, path::PathBuf};
+use stead_model::{
+    ClusterName, EngineKind, ImageName, NodeName, SpecError, cluster::Backend, faults::FaultError,
+    names::NameError,
+};
+
+/// Why a request is invalid for this cluster, image or host.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    /// A key of the cluster file has an invalid value.
+    #[error("{key}: {reason}")]
+    Key { key: String, reason: String },
+    #[error(transparent)]
+    Syntax(SpecError),
+    #[error(transparent)]
+    Name(NameError),
+    #[error("node {node}: {problem}")]
+    Node { node: NodeName, problem: NodeProblem },
+    #[error("{} {problem}", .path.display())]
+    File { path: PathBuf, problem: FileProblem },
+    #[error("directory {} does not exist", .0.display())]
+    NoDirectory(PathBuf),
+    #[error("manifests {entry}: {problem}")]
+    Manifests { entry: String, problem: ManifestProblem },
+    #[error("manifest {}: {problem}", .path.display())]
+    Manifest { path: PathBuf, problem: ManifestProblem },
+
+    #[error("cluster {0} has no engine, so there is nothing for a client to connect to")]
+    NoEngine(ClusterName),
+    #[error("cluster {cluster} runs {engine}, which is neither Incus nor LXD")]
+    NotIncusOrLxd { cluster: ClusterName, engine: EngineKind },
+    #[error("cluster {cluster} runs {engine}; {feature} are only supported for Kubernetes")]
+    NotKubernetes { cluster: ClusterName, engine: EngineKind, feature: &'static str },
+    #[error("cluster {cluster} requires engine {engine}, but image {image} contains {found}")]
+    EngineMismatch { cluster: ClusterName, engine: EngineKind, image: ImageName, found: EngineKind },
+    #[error("cluster {cluster} has a `kubernetes` section, but the engine of image {image} is {engine}")]
+    UnusedKubernetesSection { cluster: ClusterName, image: ImageName, engine: EngineKind },
+    #[error("image {0} is an instance image and cannot boot as a node")]
+    NotBootable(ImageName),
+    #[error(
+        "network {network} of cluster {cluster} is IPv6-only, but the host kernel has IPv6 disabled; add `ipv4` \
+         to the network, or boot the host without ipv6.disable=1"
+    )]
+    Ipv6Disabled { cluster: ClusterName, network: String },
+
+    /// A version, role or address change that a running cluster does not support.
+    #[error("cluster {cluster}: {reason}")]
+    UnsupportedChange { cluster: ClusterName, reason: String },
+    /// A node's agent speaks a newer protocol. Contains the agent client's message.
+    #[error("{0}")]
+    NewerAgent(String),
+    #[error(
+        "machines of cluster {0} are still running, although its files were deleted; stop them with `stead down {0}`"
+    )]
+    Orphans(ClusterName),
+    #[error(
+        "the restore of cluster {cluster} was interrupted and its nodes may be inconsistent; finish it with \
+         `stead kubernetes restore {cluster} {}`", .backup.display()
+    )]
+    RestoreInterrupted { cluster: ClusterName, backup: PathBuf },
+    #[error("the cluster file of {cluster} has no node count for role {role}")]
+    UnknownRole { cluster: ClusterName, role: NodeName },
+    #[error(
+        "cluster {cluster} lists its {listed} nodes by name and cannot be scaled to {count}; add the nodes to the \
+         cluster file and run `stead up FILE`"
+    )]
+    NodesListed { cluster: ClusterName, listed: usize, count: u32 },
+
+    #[error("the disks of cluster {cluster} are volumes on remote {remote}; export them there")]
+    SaveOnRemote { cluster: ClusterName, remote: String },
+    #[error(
+        "cluster {0} is running, so its disks are not consistent; stop it with `stead down {0} --keep-disks` and \
+         restart it later with `stead up`"
+    )]
+    SaveWhileRunning(ClusterName),
+    #[error(
+        "cluster {0} already exists on this host; stop it with `stead down {0} --keep-disks` and load the saved \
+         cluster into another `--state-dir`"
+    )]
+    AlreadyExists(ClusterName),
+
+    #[error("the links of cluster {cluster} are on remote {remote} and cannot be accessed from this host")]
+    LinksOnRemote { cluster: ClusterName, remote: String },
+    /// A link name is unknown or ambiguous. Contains the topology's explanation.
+    #[error("{0}")]
+    UnknownLink(String),
+    #[error(transparent)]
+    Fault(FaultError),
+    #[error("the cluster file of {0} defines no `faults`")]
+    NoFaults(ClusterName),
+    #[error("node {node} has no address{}", .network.as_ref().map(|name| format!(" on {name}")).unwrap_or_default())]
+    NoAddress { node: String, network: Option<String> },
+
+    #[error("a local cluster named {0} already exists; choose another name for the bare-metal cluster")]
+    LocalClusterExists(ClusterName),
+    #[error(
+        "node {0} has node-specific overlays, but all nodes of a bare-metal cluster must boot the same image"
+    )]
+    MetalOverlays(NodeName),
+    #[error("{0} is a bare-metal cluster; Stead cannot power its machines on or off")]
+    MetalPower(ClusterName),
+}
+
+/// Why a node cannot run as the cluster file describes it.
+#[derive(Debug, thiserror::Error)]
+pub enum NodeProblem {
+    #[error(
+        "the first node must initialise the {engine} cluster, but its role {role} does not run the engine; list \
+         another role first"
+    )]
+    FirstIsNotMember { engine: EngineKind, role: String },
+    #[error("backend {backend} is not available on this host: {}", .missing.join(", "))]
+    BackendUnavailable { backend: Backend, missing: Vec<String> },
+    #[error(
+        "image {image} has no kernel, which the {backend} backend requires; add a kernel to the recipe, or use one \
+         of these backends: {alternatives}"
+    )]
+    NoKernel { image: ImageName, backend: Backend, alternatives: String },
+    #[error(
+        "kernel_arguments cannot be used with the {0} backend, which shares the host's kernel; use `backend: qemu`"
+    )]
+    KernelArguments(Backend),
+    #[error("fork: {0}")]
+    Fork(String),
+    #[error("engine {0} cannot run on a remote, because its instances would get no IP addresses")]
+    EngineOnRemote(EngineKind),
+    #[error(
+        "{engine} requires `privileged: true` in `machine`; this gives root on a node root access to the member of \
+         {remote} that hosts it"
+    )]
+    NotPrivileged { engine: EngineKind, remote: String },
+    #[error(
+        "the host kernel does not support {0}; use `machine: {{backend: qemu}}` to give nodes their own kernel"
+    )]
+    NoDriver(&'static str),
+}
+
+/// Why a file that the user named cannot be used. Each message continues a sentence that starts with the path.
+#[derive(Debug, thiserror::Error)]
+pub enum FileProblem {
+    #[error("already exists")]
+    Exists,
+    #[error("cannot be read: {0}")]
+    Unreadable(io::Error),
+    #[error("is a dangling symlink")]
+    DanglingSymlink,
+    #[error("is not a file")]
+    NotAFile,
+    #[error("is not a kubeconfig")]
+    NotKubeconfig,
+    #[error("is not a kubeconfig: {0} is not a list")]
+    KubeconfigList(&'static str),
+    #[error("is not a cluster backup")]
+    NotBackup,
+    #[error("is an incomplete backup: {0} is missing or truncated")]
+    IncompleteBackup(&'static str),
+    #[error("is not a saved cluster: {0}")]
+    NotSavedCluster(String),
+}
+
+impl FileProblem {
+    pub(crate) fn at(self, path: impl Into<PathBuf>) -> RequestError {
+        RequestError::File { path: path.into(), problem: self }
+    }
+}
+
+/// Why a Kubernetes manifest cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ManifestProblem {
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    #[error("the directory contains no *.yaml, *.yml, *.json files")]
+    EmptyDirectory,
+    #[error("not a regular file")]
+    NotAFile,
+    #[error("the total size of all manifests exceeds {limit_mib} MiB")]
+    TooLarge { limit_mib: usize },
+    /// The YAML parser's message.
+    #[error("{0}")]
+    Syntax(String),
+    #[error("document {0} is not a Kubernetes resource: apiVersion or kind is missing")]
+    NotAResource(usize),
+}

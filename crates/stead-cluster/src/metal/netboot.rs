@@ -1,0 +1,125 @@
+//! `stead serve`: connects the netboot server of `stead-metal` to a cluster file or a directory of node specs.
+
+use super::{MetalCluster, MetalNode};
+use crate::{ClusterError, Events, Host, apply::prepare::UpRequest, blocking::blocking, state::files};
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+use stead_files::Lock;
+use stead_image::{boot_media::BootImage, digest};
+use stead_metal::{EventSink, Inventory, Machine, Server, Settings, read_spec_dir};
+use stead_model::{ImageName, MacAddress};
+
+/// The machines to serve.
+#[derive(Debug)]
+pub enum Source {
+    /// A directory of node specs, and the image that they boot.
+    Directory { path: PathBuf, image: ImageName },
+    /// A cluster file that has passed [`stead_model::metal::check::cluster`].
+    Cluster(Box<UpRequest>),
+}
+
+#[derive(Debug)]
+pub struct NetbootOptions {
+    pub settings: Settings,
+    /// Machines that may claim their spec once more.
+    pub reissue: Vec<MacAddress>,
+    /// Whether every machine may claim its spec on every boot.
+    pub every_time: bool,
+}
+
+/// A netboot server that is listening but not serving yet.
+pub struct Netboot {
+    pub machines: usize,
+    pub image: String,
+    /// Total size of the boot files.
+    pub image_bytes: u64,
+    server: Server,
+    inventory: Arc<Mutex<Inventory>>,
+    cluster: Option<MetalCluster>,
+    /// A second server would deliver each spec a second time.
+    _lock: Lock,
+}
+
+impl Netboot {
+    /// Generates the specs, binds the HTTP port and stores the cluster. A failure before the port is bound leaves a
+    /// running rack's files unchanged.
+    pub async fn bind(
+        host: &Host,
+        source: Source,
+        options: NetbootOptions,
+        boot_events: EventSink,
+        events: &Events,
+    ) -> Result<Self, ClusterError> {
+        let NetbootOptions { settings, mut reissue, every_time } = options;
+        files::private_dir(&host.metal())?;
+        let name = match &source {
+            Source::Cluster(request) => request.spec.name.to_string(),
+            Source::Directory { path, .. } => {
+                let real = path.canonicalize().map_err(ClusterError::file("resolve", path))?;
+                format!("folder.{}", digest::of_bytes(real.as_os_str().as_encoded_bytes()).short())
+            }
+        };
+        let lock = host.metal().join(format!("{name}.lock"));
+        let lock = Lock::take(&lock, Duration::ZERO).map_err(ClusterError::file("lock", &lock))?;
+        let lock = lock.ok_or(ClusterError::AlreadyServed)?;
+        let (machines, image, overlays, cluster) = match source {
+            Source::Directory { path, image } => (read_spec_dir(&path)?, image, Vec::new(), None),
+            Source::Cluster(request) => {
+                let cluster = MetalCluster::prepare(host, *request, events).await?;
+                let machines = cluster.nodes.iter().map(machine).collect::<Result<Vec<_>, _>>()?;
+                if cluster.is_new {
+                    // Ignore delivery records from an earlier cluster with the same name.
+                    reissue.extend(machines.iter().map(|machine| machine.mac));
+                }
+                (machines, cluster.record.spec.image.clone(), cluster.inputs.overlays.clone(), Some(cluster))
+            }
+        };
+        let count = machines.len();
+        let delivered = host.metal().join(format!("{name}.given.json"));
+        let inventory = Arc::new(Mutex::new(Inventory::open(machines, &delivered, &reissue, every_time)?));
+        let store = host.store()?;
+        let image = blocking("read the image", move || BootImage::load(&store, &image, &overlays)).await??;
+        // The server keeps the image's files open, so the store may be pruned once `image` is dropped.
+        let server = Server::bind(settings, &image, Arc::clone(&inventory), boot_events).await?;
+        inventory.lock().unwrap_or_else(PoisonError::into_inner).commit()?;
+        if let Some(cluster) = &cluster {
+            cluster.save()?;
+            cluster.warnings().into_iter().for_each(|warning| events.warning(warning));
+        }
+        let image_bytes = image.files.iter().filter_map(|(_, path)| Some(path.metadata().ok()?.len())).sum();
+        let image = image.contents.name.to_string();
+        Ok(Self { machines: count, image, image_bytes, server, inventory, cluster, _lock: lock })
+    }
+
+    pub fn port(&self) -> u16 {
+        self.server.port()
+    }
+
+    /// Serves the machines and joins their nodes into a cluster, until the future is dropped.
+    pub async fn run(self, events: &Events) -> Result<(), ClusterError> {
+        let Self { server, inventory, cluster, _lock, .. } = self;
+        let joining = async {
+            let Some(cluster) = cluster else { return std::future::pending().await };
+            let changed = |nodes: &[MetalNode]| -> Result<(), ClusterError> {
+                let mut inventory = inventory.lock().unwrap_or_else(PoisonError::into_inner);
+                for node in nodes {
+                    inventory.change(node.mac, node.spec_json()?);
+                }
+                Ok(())
+            };
+            cluster.run_join_loop(events, changed).await
+        };
+        tokio::select! {
+            result = server.run() => Ok(result?),
+            result = joining => result,
+        }
+    }
+}
+
+fn machine(node: &MetalNode) -> Result<Machine, ClusterError> {
+    let (spec, arguments) = (node.spec_json()?, node.arguments.clone());
+    Ok(Machine { mac: node.mac, node: node.spec.name.to_string(), spec, arguments })
+}

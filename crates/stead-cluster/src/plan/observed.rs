@@ -1,0 +1,90 @@
+//! The observed state of a cluster, which is the planner's input.
+
+use crate::plan::{Deletion, DeletionKind, state_disk};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use stead_machine::{MachinePhase, MachineSpec, MachineState, network::HostNetworkSpec};
+use stead_model::{
+    NodeName, NodeSpec,
+    agent::{EngineState, NodePhase, NodeStatus},
+};
+
+/// The observed state of a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Observed {
+    /// The most recently applied network spec, if any.
+    pub network: Option<HostNetworkSpec>,
+    /// Whether the network's supervisor is running.
+    pub network_runs: bool,
+    /// The members of the engine's cluster, according to the record.
+    pub members: BTreeSet<NodeName>,
+    /// Members whose removal was interrupted, each with the node that was removing it.
+    pub leaving: BTreeMap<NodeName, NodeName>,
+    /// Every node that has a directory.
+    pub nodes: BTreeMap<NodeName, ObservedNode>,
+    /// The instances and custom volumes of all members. Only read when a plan may delete some; `None` when unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records: Option<Vec<Deletion>>,
+}
+
+/// The observed state of one node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct ObservedNode {
+    /// The supervisor's report, if the machine is running.
+    pub running: Option<MachineState>,
+    /// The spec that the machine was last started with.
+    pub machine: Option<MachineSpec>,
+    /// The node spec that the machine was last started with.
+    pub spec: Option<NodeSpec>,
+    /// The agent's status, if it responded.
+    pub status: Option<NodeStatus>,
+    /// Whether the machine is running but its links to the cluster's network were removed manually.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlinked: bool,
+    /// The error message if the agent speaks an incompatible protocol version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_version: Option<String>,
+    /// File names in the node's `disks` directory.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_files: Vec<String>,
+    /// Whether the node's storage disk has been written to.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_pool: bool,
+}
+
+impl ObservedNode {
+    /// Returns whether the node was last started with a data disk. A saved cluster has no `machine.json`, so there a
+    /// node whose only disk is its pool is assumed to have none.
+    pub(crate) fn has_data_disk(&self) -> bool {
+        match &self.machine {
+            Some(machine) => state_disk::data_disk(machine).is_some(),
+            None => !self.has_pool || self.disk_files.len() > 1,
+        }
+    }
+    /// Returns the node's disks, including any that were removed from the cluster file.
+    pub(crate) fn disks(&self, node: &NodeName) -> Vec<Deletion> {
+        let attached =
+            self.machine.iter().flat_map(|m| &m.disks).filter_map(|d| d.path.file_name()?.to_str());
+        let files: BTreeSet<&str> = attached.chain(self.disk_files.iter().map(String::as_str)).collect();
+        let disk = |file: &str| {
+            let name = file.strip_suffix(".raw").unwrap_or(file).to_owned();
+            Deletion { node: node.clone(), kind: DeletionKind::Disk, name }
+        };
+        files.into_iter().map(disk).collect()
+    }
+    /// Returns whether the node is shutting down or rebooting, or has been asked to.
+    pub fn is_stopping(&self) -> bool {
+        self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping)
+            || self.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Stopping)
+    }
+    /// Returns whether the machine is running, has its links, and is not stopping.
+    pub fn is_up(&self) -> bool {
+        let stopping = self.status.as_ref().is_some_and(|s| s.phase == NodePhase::Stopping);
+        let runs = |s: &MachineState| matches!(s.phase, MachinePhase::Starting | MachinePhase::Running);
+        self.running.as_ref().is_some_and(runs) && !stopping && !self.unlinked
+    }
+    /// Returns the engine's state, if the agent responded.
+    pub fn engine(&self) -> Option<EngineState> {
+        Some(self.status.as_ref()?.engine.as_ref()?.state)
+    }
+}
