@@ -116,7 +116,7 @@ pub trait ResultExt<T> {
 impl<T, E: Into<Error>> ResultExt<T> for std::result::Result<T, E> {
     fn context(self, what: impl Display) -> Result<T> {
         self.map_err(|e| match e.into() {
-            Error::Failed { context: mut context, kind, source } => {
+            Error::Failed { mut context, kind, source } => {
                 context.insert(0, what.to_string());
                 Error::Failed { context, kind, source }
             }
