@@ -26,6 +26,7 @@ pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, Sto
 pub(crate) use text::text;
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use stead_model::{ClusterName, EngineKind, NodeName};
 use summary::Summary;
 
@@ -40,6 +41,9 @@ pub struct Plan {
     /// Everything that the steps delete.
     #[serde(default)]
     pub deletes: Vec<Deletion>,
+    /// The member on which each started node runs, if the nodes are instances of a clustered remote.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub members: BTreeMap<NodeName, String>,
     /// The outcome for the network and for each node.
     #[serde(flatten)]
     pub summary: Summary,
@@ -54,6 +58,7 @@ impl Plan {
             steps,
             warnings: Vec::new(),
             deletes: Vec::new(),
+            members: BTreeMap::new(),
             summary: Summary::default(),
         }
     }

@@ -162,13 +162,15 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         let json = wants_json(&m);
         Cli::from_arg_matches_mut(&mut m).map(|cli| (cli, json))
     });
-    let (cli, json) = match parsed {
+    let (mut cli, json) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
     // `status --verbose` predates the global flag and only adds details to the table.
-    let verbose = cli.verbose && !matches!(cli.verb, Verb::Status(_));
-    if let Err(e) = crate::logging::init(verbose, context.log_filter.as_deref(), &output) {
+    if let Verb::Status(status) = &mut cli.verb {
+        status.details |= std::mem::take(&mut cli.verbose);
+    }
+    if let Err(e) = crate::logging::init(cli.verbose, context.log_filter.as_deref(), &output) {
         return error::report(&e, &output, json);
     }
     let state_dir = cli.state_dir.as_ref().or(context.state_dir.as_ref());

@@ -24,9 +24,9 @@ pub struct Status {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// Also show each node's boot timeline and services.
-    #[arg(long, short)]
-    verbose: bool,
+    /// Also show each node's boot timeline and services. Here, --verbose does the same.
+    #[arg(short = 'v')]
+    pub details: bool,
 }
 
 impl Run for Status {
@@ -35,7 +35,7 @@ impl Run for Status {
         if self.json {
             app.output.json(&status)?;
         } else {
-            app.output.print(render(&status, self.verbose))?;
+            app.output.print(render(&status, self.details))?;
         }
         Ok(Exit::SUCCESS)
     }

@@ -90,8 +90,10 @@ fn help(args: &[&str], all: &mut String) {
     let result = stead(&[args, &["--help"]].concat());
     assert_eq!((result.code, result.stderr.as_str()), (0, ""), "{args:?}");
     all.push_str(&format!("## stead {}\n\n{}\n", args.join(" "), result.stdout));
-    let commands = result.stdout.split_once("Commands:\n").map_or("", |(_, rest)| rest);
-    for line in commands.lines().take_while(|l| !l.is_empty()) {
+    // The top-level help groups its commands under several headings.
+    let lists_commands = |heading: &str| heading == "Commands" || (args.is_empty() && heading != "Options");
+    let sections = result.stdout.split("\n\n").filter_map(|section| section.split_once(":\n"));
+    for line in sections.filter(|(heading, _)| lists_commands(heading)).flat_map(|(_, list)| list.lines()) {
         if let Some(command) = line
             .strip_prefix("  ")
             .and_then(|l| l.split(' ').next())
