@@ -4,7 +4,7 @@ use crate::frame::{self, Frame, FrameError};
 use bytes::{Bytes, BytesMut};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use std::io;
+use std::io::{self, Write};
 use stead_model::agent::{ExecExit, TerminalSize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 
@@ -42,6 +42,35 @@ pub struct ExecOutput {
     ended: bool,
 }
 
+/// Limit for each collected output stream.
+const MAX_OUTPUT_BYTES: usize = 64 << 20;
+
+/// A buffer that fails instead of growing past [`MAX_OUTPUT_BYTES`].
+#[derive(Default)]
+struct Bounded(Vec<u8>);
+
+impl Bounded {
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.0).into_owned()
+    }
+}
+
+impl Write for Bounded {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > MAX_OUTPUT_BYTES {
+            return Err(io::Error::other(format!(
+                "the command printed more than {} MiB",
+                MAX_OUTPUT_BYTES >> 20
+            )));
+        }
+        Write::write(&mut self.0, bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 /// The result of a command that has exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandOutput {
@@ -54,18 +83,15 @@ pub struct CommandOutput {
 
 impl ExecSession {
     /// Writes `input` to the command, closes its standard input, and collects its output until it exits.
+    /// Fails if either stream exceeds 64 MiB.
     pub async fn collect(self, input: &[u8]) -> io::Result<CommandOutput> {
-        let mut stdout = Vec::new();
+        let mut stdout = Bounded::default();
         let output = self.output_to(input, &mut stdout).await?;
-        Ok(CommandOutput { stdout: String::from_utf8_lossy(&stdout).into_owned(), ..output })
+        Ok(CommandOutput { stdout: stdout.text(), ..output })
     }
 
     /// Like [`ExecSession::collect`], but streams standard output to a writer, for large or binary output.
-    pub async fn output_to(
-        self,
-        input: &[u8],
-        stdout: &mut (dyn io::Write + Send),
-    ) -> io::Result<CommandOutput> {
+    pub async fn output_to(self, input: &[u8], stdout: &mut (dyn Write + Send)) -> io::Result<CommandOutput> {
         let (mut to_command, mut events) = self.split();
         let send = async {
             // A write fails when the command exits without reading; its exit event then explains why.
@@ -75,14 +101,13 @@ impl ExecSession {
             std::future::pending().await
         };
         let receive = async {
-            let mut stderr = Vec::new();
+            let mut stderr = Bounded::default();
             loop {
                 match events.next().await?.ok_or(io::ErrorKind::UnexpectedEof)? {
                     Event::Stdout(bytes) => stdout.write_all(&bytes)?,
-                    Event::Stderr(bytes) => stderr.extend_from_slice(&bytes),
+                    Event::Stderr(bytes) => stderr.write_all(&bytes)?,
                     Event::Exit(exit) => {
-                        stderr.extend(exit.error.unwrap_or_default().into_bytes());
-                        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+                        let stderr = stderr.text() + &exit.error.unwrap_or_default();
                         return Ok(CommandOutput { code: exit.code, stdout: String::new(), stderr });
                     }
                 }

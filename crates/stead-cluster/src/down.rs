@@ -10,8 +10,9 @@ use crate::{
 use futures_util::future::join_all;
 use std::fs;
 use stead_agent::Client;
-use stead_machine::{network::HostNetworkSpec, supervise};
+use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName};
+use stead_network::HostNetworkSpec;
 
 /// How a cluster is taken down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -200,7 +201,7 @@ async fn network_down(layout: &Layout, cluster: &ClusterName) -> Result<(), Clus
     });
     // The state directory may have been moved.
     spec.dir = layout.network();
-    blocking("tear down the network", move || stead_machine::network::down(&spec))
+    blocking("tear down the network", move || stead_network::down(&spec))
         .await?
         .map_err(|e| ClusterError::Network { cluster: cluster.clone(), source: Box::new(e) })
 }

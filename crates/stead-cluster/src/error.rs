@@ -8,11 +8,13 @@ pub use runtime::{ClientConfigError, NotUp, RebootError};
 
 use std::{io, path::PathBuf};
 use stead_agent::{ClientError, pki::PkiError};
+use stead_files::state::StateError;
 use stead_image::ImageError;
 use stead_incus::quorum::NoQuorum;
-use stead_machine::{TeardownError, network::capture::CaptureError};
+use stead_machine::{TeardownError, node::compat::CompatError};
 use stead_metal::ServeError;
 use stead_model::{ClusterName, Failure, FailureKind, NodeName};
+use stead_network::capture::CaptureError;
 use stead_os::CommandError;
 use tokio::task::JoinError;
 
@@ -23,13 +25,6 @@ pub enum ClusterError {
     NoCluster(ClusterName),
     #[error("node {node} not found in cluster {cluster}; its nodes are {}", .have.join(", "))]
     NoNode { cluster: ClusterName, node: String, have: Vec<String> },
-    #[error("machine {0} not found")]
-    NoMachine(NodeName),
-    #[error("machine {0} is not running")]
-    MachineStopped(NodeName),
-    /// Another command holds this machine's lock, or has held the host-wide machine lock for too long.
-    #[error("machine {0} is busy: another command is changing this host's machines")]
-    MachineBusy(NodeName),
     #[error("cluster {0} is locked by another command")]
     Busy(ClusterName),
     #[error("the name {cluster} is already used on this host by a cluster in state directory {}", .state_dir.display())]
@@ -43,9 +38,6 @@ pub enum ClusterError {
     },
     #[error("state file {path} is damaged: {reason}")]
     Damaged { path: PathBuf, reason: String },
-    /// The request is invalid for this cluster.
-    #[error("{0}")]
-    Refused(String),
     #[error(transparent)]
     Request(Box<RequestError>),
     #[error(transparent)]
@@ -85,6 +77,11 @@ pub enum ClusterError {
     },
     #[error(transparent)]
     Image(#[from] ImageError),
+    #[error(transparent)]
+    Compat(#[from] CompatError),
+    /// A state directory cannot be removed safely.
+    #[error(transparent)]
+    State(StateError),
     #[error("cannot set up or remove the network of cluster {cluster}")]
     Network {
         cluster: ClusterName,
@@ -114,8 +111,7 @@ pub enum ClusterError {
     /// A node did not reach its desired state.
     #[error("node {node}: {reason}{}", if .tail.is_empty() { String::new() } else { format!("\n{}", .tail) })]
     Node {
-        /// `None` for a standalone machine.
-        cluster: Option<ClusterName>,
+        cluster: ClusterName,
         node: NodeName,
         reason: String,
         /// The last lines of the node's console and logs.
@@ -214,6 +210,16 @@ macro_rules! from_boxed {
 }
 from_boxed!(Agent(ClientError), Request(RequestError), Reboot(RebootError), Serve(ServeError));
 
+impl From<StateError> for ClusterError {
+    fn from(error: StateError) -> Self {
+        match error {
+            StateError::Io { action, path, source } => Self::File { action, path, source },
+            StateError::Damaged { path, reason } => Self::Damaged { path, reason },
+            other => Self::State(other),
+        }
+    }
+}
+
 impl ClusterError {
     /// Returns a closure for `map_err` that wraps an I/O error.
     pub fn file(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
@@ -235,14 +241,14 @@ impl Failure for ClusterError {
         match self {
             Self::NoCluster(_)
             | Self::NoNode { .. }
-            | Self::NoMachine(_)
             | Self::Request(_)
             | Self::NameTaken { .. }
-            | Self::PoolDropped { .. }
-            | Self::Refused(_) => FailureKind::BadInput,
+            | Self::PoolDropped { .. } => FailureKind::BadInput,
             Self::Task { .. } | Self::InvalidPlan { .. } | Self::NoCertificate(_) => FailureKind::Internal,
             Self::Serve(source) => source.failure_kind(),
             Self::Image(source) => source.failure_kind(),
+            Self::Compat(source) => source.failure_kind(),
+            Self::State(source) => source.failure_kind(),
             Self::Agent(source) => source.failure_kind(),
             Self::Engine { source, .. } => source.failure_kind(),
             Self::Watch { source, .. } => source.failure_kind(),
@@ -277,17 +283,10 @@ impl Failure for ClusterError {
             Self::DownWithData { .. } => {
                 Some("rerun the command with the previous number of nodes to start the node, so that it can be evacuated".into())
             }
-            Self::NoMachine(_) => {
-                Some("run `stead machine ls` to list machines, or `stead machine run -d` to create one".into())
-            }
-            Self::MachineStopped(name) => Some(format!("start it with `stead machine start {name}`")),
-            Self::Busy(_) | Self::MachineBusy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
+            Self::Busy(_) => Some("wait for the other command to finish, or interrupt it; it can be resumed later".into()),
             Self::NotUp(_) => Some("run `stead up FILE` to start it".into()),
-            Self::Node { cluster: None, node, .. } => Some(format!(
-                "check `stead machine console {node}`, then retry with `stead machine start {node}`"
-            )),
             Self::Node { tail, .. } if tail.is_empty() => Some("run `stead up FILE` to resume".into()),
-            Self::Node { cluster: Some(cluster), node, .. } => Some(format!(
+            Self::Node { cluster, node, .. } => Some(format!(
                 "check `stead logs {cluster} {node}` and `stead console {cluster} {node}`, then run `stead \
                  up FILE` to resume"
             )),

@@ -9,7 +9,6 @@
 //! `stead-image`.
 
 pub mod access;
-pub mod alone;
 mod apply;
 pub mod archive;
 pub mod backup;
@@ -19,6 +18,7 @@ pub mod error;
 mod event;
 #[cfg(test)]
 mod fixtures;
+pub mod fleet;
 pub mod lab;
 pub mod lost;
 pub mod metal;
@@ -29,7 +29,6 @@ mod scenarios;
 pub mod state;
 pub mod status;
 pub mod up;
-pub mod vm_config;
 
 pub use error::ClusterError;
 pub use event::{Event, Events};
@@ -51,10 +50,6 @@ pub struct Host {
 }
 
 impl Host {
-    /// Returns the directory of standalone machines.
-    pub fn machines(&self) -> PathBuf {
-        self.user_dir.join("machines")
-    }
     /// Returns the image store that this user's clusters and machines boot from.
     pub fn user_images(&self) -> PathBuf {
         self.user_dir.join("images")

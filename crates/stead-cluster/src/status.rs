@@ -8,12 +8,12 @@ use crate::{
 };
 use serde::Serialize;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
-use stead_machine::network::HostNetworkSpec;
 use stead_model::{
     ClusterName, EngineKind, NodeName,
     agent::{EngineState, InstanceStatus, NodePhase, NodeStatus},
     cluster::{BackendChoice, Kubernetes, ResolvedNode},
 };
+use stead_network::HostNetworkSpec;
 
 /// Timeout for listing instances. Without quorum, the engine never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -203,7 +203,7 @@ pub async fn status_with_agents(
 
 /// Returns the published ports of a running network.
 fn published(network: &HostNetworkSpec) -> Vec<Published> {
-    let listening = stead_machine::network::observe(network).map(|state| state.listening).unwrap_or_default();
+    let listening = stead_network::observe(network).map(|state| state.listening).unwrap_or_default();
     let pairs = network.publish.iter().zip(listening);
     pairs
         .map(|(one, listen)| Published { listen, node: one.publish.node.clone(), port: one.publish.port })

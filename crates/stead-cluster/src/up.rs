@@ -112,7 +112,7 @@ pub async fn reimage_together(
     }
     let mut plan = Plan::new(cluster.clone(), engine, steps);
     let mut target = LocalCluster::new(host, prepared, events);
-    execute::Target::place(&mut site, &mut plan).await?;
+    execute::Target::place(&mut target, &mut plan).await?;
     execute::Target::begin(&mut target, &plan).await?;
     let stopped = down::stop_cleanly(&layout, nodes).await;
     ClusterError::all(stopped.into_iter().filter_map(Result::err).collect())?;
@@ -196,7 +196,7 @@ pub async fn scale(
     if let Some(kubernetes) = &mut spec.kubernetes {
         kubernetes.nodes.retain(|node, _| names.contains(node));
     }
-    spec.check().map_err(|(key, reason)| RequestError::Key { key, reason })?;
+    spec.check().map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     up(host, UpRequest { spec, base_dir: record.base_dir }, events).await
 }
 

@@ -3,6 +3,7 @@
 //! Callers decide where the files live and what they contain.
 
 pub mod input;
+pub mod state;
 
 use rustix::fs::{FlockOperation, flock, ioctl_ficlone, seek};
 use serde::Serialize;

@@ -34,7 +34,7 @@ use std::{
 };
 use stead_files::Lock;
 use stead_incus::{
-    Client, Error, Printed, Source,
+    Client, Error, ExecChunk, Source,
     client::{FileKind, FileStat},
     requests::{
         exec::Command,
@@ -531,7 +531,11 @@ impl Task<'_> {
 
     /// Runs the script in the instance and passes its output to `print`. The script is recorded as completed only if it
     /// succeeds.
-    pub async fn bootstrap(&self, script: &Script, print: impl FnMut(Printed)) -> Result<(), ProvisionError> {
+    pub async fn bootstrap(
+        &self,
+        script: &Script,
+        print: impl FnMut(ExecChunk),
+    ) -> Result<(), ProvisionError> {
         let InstanceId { project, name } = self.instance;
         let failed = request_failed("run the bootstrap script");
         write(self.client, self.instance, SCRIPT, &script.contents, 0o700).await.map_err(&failed)?;

@@ -8,7 +8,10 @@ use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{
     Request, Response, StatusCode,
     body::{Body, Incoming},
-    client::conn::http1::{SendRequest, handshake},
+    client::conn::{
+        TrySendError,
+        http1::{SendRequest, handshake},
+    },
 };
 use hyper_util::rt::TokioIo;
 use std::{error::Error, io, time::Instant};
@@ -62,17 +65,23 @@ where
 
     /// Sends a request and returns the response as soon as its headers have arrived.
     pub async fn send(&mut self, request: Request<B>) -> hyper::Result<Response<Incoming>> {
+        self.ready().await?;
+        self.try_send(request).await.map_err(TrySendError::into_error)
+    }
+
+    /// Like [`Connection::send`], for a connection that is ready. The error returns the request if it was never sent.
+    pub async fn try_send(
+        &mut self,
+        request: Request<B>,
+    ) -> Result<Response<Incoming>, TrySendError<Request<B>>> {
         let (method, uri, started) = (request.method().clone(), request.uri().clone(), Instant::now());
         let (peer, path) = (&self.peer, if self.log_paths { uri.path() } else { "/..." });
         tracing::trace!("{peer}: sending {method} {path}");
-        let response = match self.sender.ready().await {
-            Ok(()) => self.sender.send_request(request).await,
-            Err(error) => Err(error),
-        };
+        let response = self.sender.try_send_request(request).await;
         let ms = started.elapsed().as_millis();
         match &response {
             Ok(response) => tracing::debug!("{peer}: {method} {path} -> {} in {ms} ms", response.status()),
-            Err(error) => tracing::debug!("{peer}: {method} {path} failed after {ms} ms: {error}"),
+            Err(error) => tracing::debug!("{peer}: {method} {path} failed after {ms} ms: {}", error.error()),
         }
         response
     }

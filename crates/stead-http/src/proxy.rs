@@ -2,7 +2,10 @@
 
 use rustix::net::sockopt;
 use std::{io, time::Duration};
-use tokio::{io::AsyncWriteExt, net::TcpStream};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+};
 
 /// How long a client may keep sending after a graceful close.
 const LINGER: Duration = Duration::from_secs(10);
@@ -18,11 +21,21 @@ pub enum OnFailure {
 }
 
 /// Copies data in both directions until both are closed. Failures affect only these two peers and are logged.
-pub async fn forward(mut client: TcpStream, upstream: io::Result<TcpStream>, on_failure: OnFailure) {
+pub async fn forward(client: TcpStream, upstream: io::Result<TcpStream>, on_failure: OnFailure) {
+    let _ = upstream.as_ref().map(|upstream| upstream.set_nodelay(true));
+    forward_stream(client, upstream, on_failure).await;
+}
+
+/// Like [`forward`], for any kind of upstream, such as a TLS stream.
+pub async fn forward_stream(
+    mut client: TcpStream,
+    upstream: io::Result<impl AsyncRead + AsyncWrite + Unpin>,
+    on_failure: OnFailure,
+) {
     let connected = upstream.is_ok();
     let copy = async {
         let mut upstream = upstream?;
-        let _ = (client.set_nodelay(true), upstream.set_nodelay(true));
+        let _ = client.set_nodelay(true);
         tokio::io::copy_bidirectional(&mut client, &mut upstream).await
     };
     let Err(error) = copy.await else { return };

@@ -2,7 +2,7 @@
 
 use crate::{CgroupError, TeardownError, host::Tool, layers::LayerError};
 use std::{io, path::PathBuf};
-use stead_model::{Failure, FailureKind, cluster::Backend, machine::PublishWord};
+use stead_model::{Failure, FailureKind, cluster::Backend, machine::PublishArg};
 use stead_network::LinkError;
 use stead_os::PathError;
 use stead_supervisor::DaemonError;
@@ -51,7 +51,7 @@ pub enum MachineError {
     /// A host port could not be forwarded to the machine.
     #[error("cannot publish {port}")]
     Publish {
-        port: PublishWord,
+        port: PublishArg,
         #[source]
         source: io::Error,
     },

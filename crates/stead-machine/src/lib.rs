@@ -18,6 +18,7 @@ pub mod host;
 pub mod layers;
 mod links;
 mod markers;
+pub mod node;
 pub mod spec;
 mod spec_drive;
 pub mod supervise;

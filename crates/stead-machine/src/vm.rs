@@ -18,7 +18,7 @@ use stead_model::{
     Bytes, MacAddress, NodeSpec,
     cluster::Backend,
     format::{Format, Stored},
-    machine::{ConsoleRate, MachineType, PublishWord, RngWord},
+    machine::{ConsoleRate, MachineType, PublishArg, RngArg},
     node::{Fork, RootUpper, VmBoot},
     rate_limit::Limits,
 };
@@ -95,7 +95,7 @@ pub struct Extras {
     pub metadata: Option<PathBuf>,
     /// The random number generator's setting. The default is an unlimited generator.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub rng: Option<RngWord>,
+    pub rng: Option<RngArg>,
     /// The memory that the host reclaims for as long as the guest can spare it, rounded down to MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
@@ -380,11 +380,11 @@ pub enum Link {
     /// A private user-mode network with rootless egress, provided by passt.
     User {
         /// The host ports to forward to the machine.
-        publish: Vec<PublishWord>,
+        publish: Vec<PublishArg>,
     },
     /// A management NIC that only forwards host ports to the machine at [`MANAGEMENT_ADDRESS`]. It provides no egress.
     #[serde(rename = "in")]
-    Management(Vec<PublishWord>),
+    Management(Vec<PublishArg>),
     /// A socket that carries Ethernet frames, each prefixed with a four-byte length, as in QEMU's `stream` netdev.
     Socket(PathBuf),
 }

@@ -19,7 +19,7 @@ use std::{
     process::{Command, Stdio},
     time::Duration,
 };
-use stead_model::machine::PublishWord;
+use stead_model::machine::PublishArg;
 use stead_os::{PathContext, PathError, Program, chain, note, poll::Poller};
 use stead_supervisor::{child::SupervisedChild, files};
 use stead_switch::frame::length_prefix;
@@ -77,7 +77,7 @@ pub enum PasstError {
     Exec(#[source] io::Error),
     #[error("cannot publish {port}")]
     Publish {
-        port: PublishWord,
+        port: PublishArg,
         #[source]
         source: io::Error,
     },
@@ -116,7 +116,7 @@ impl Uplink {
     ///
     /// Returns a listener with a pending connection from passt; each restarted passt connects to it too. The
     /// connections carry Ethernet frames, each prefixed with a four-byte length.
-    pub async fn start(dir: &Path, publish: &[PublishWord]) -> Result<(Self, UnixListener), PasstError> {
+    pub async fn start(dir: &Path, publish: &[PublishArg]) -> Result<(Self, UnixListener), PasstError> {
         let handle = File::open(dir).at("open", dir)?;
         // Go through /proc, because the full path may be too long for a socket address.
         let socket = |dir: &File| format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd());
@@ -173,7 +173,7 @@ struct Passt(SupervisedChild);
 
 impl Passt {
     /// Starts passt on the given connection and waits until its ports are open.
-    async fn start(dir: &Path, publish: &[PublishWord], theirs: UnixStream) -> Result<Self, PasstError> {
+    async fn start(dir: &Path, publish: &[PublishArg], theirs: UnixStream) -> Result<Self, PasstError> {
         check_ports_free(publish).await?;
         let (log_path, log) = log(dir)?;
         let failed = PasstError::Exec;
@@ -217,14 +217,14 @@ fn filters(pid: &str) -> u32 {
 }
 
 /// Checks that the ports to publish are free, because passt and QEMU give no useful error if they are not.
-pub async fn check_ports_free(publish: &[PublishWord]) -> Result<(), PasstError> {
+pub async fn check_ports_free(publish: &[PublishArg]) -> Result<(), PasstError> {
     for one in publish {
         is_free(one).await.map_err(|source| PasstError::Publish { port: *one, source })?;
     }
     Ok(())
 }
 
-async fn is_free(port: &PublishWord) -> io::Result<()> {
+async fn is_free(port: &PublishArg) -> io::Result<()> {
     // A test socket on `::` would be dual-stack and also claim the IPv4 port.
     if port.listen.ip() == IpAddr::from(Ipv6Addr::UNSPECIFIED) {
         return Ok(());
@@ -255,7 +255,7 @@ impl Drop for Passt {
 }
 
 /// Returns passt's command line.
-pub fn argv(publish: &[PublishWord], socket: i32) -> Vec<String> {
+pub fn argv(publish: &[PublishArg], socket: i32) -> Vec<String> {
     // Keep the host's loopback unreachable. Use a private address, because a machine that shared the host's address
     // could not reach the host.
     let mut words: Vec<String> =

@@ -208,7 +208,7 @@ fn system_spec(spec: &NodeSpec) -> Result<SystemSpec, BootError> {
         Err(e) => return Err(PathError::new("read", Path::new(SYSTEM_SPEC_PATH))(e).into()),
     };
     let merged = image.merged(&spec.system);
-    merged.check().map_err(|(key, reason)| BootError::SystemSpec { key, reason })?;
+    merged.check().map_err(|stead_model::KeyError { key, reason }| BootError::SystemSpec { key, reason })?;
     Ok(merged)
 }
 

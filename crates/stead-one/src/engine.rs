@@ -19,7 +19,7 @@ use std::{
 };
 use stead_incus::{
     Client, Dialect, Endpoint, Error, Scope, Tagged,
-    quorum::{Known, KnownMember, NoQuorum, by_majority},
+    quorum::{KnownMember, MemberList, NoQuorum, with_quorum_check},
     requests,
     requests::instances::{Detail, InstanceSource, NewInstance, StateAction, list},
     types::{Config, Devices, Instance, OperationStatus},
@@ -110,7 +110,7 @@ pub struct Engine {
     /// How long an instance may take to shut down cleanly.
     pub shutdown_timeout: Duration,
     /// The cluster's members, used to detect a loss of quorum.
-    known: Known,
+    known: MemberList,
 }
 
 /// A marker file in the runtime directory. It records, until the next reboot, that idmapped mounts failed although the
@@ -141,7 +141,7 @@ impl Engine {
             Some(parent) if !parent.starts_with("/run") => parent.to_owned(),
             _ => PathBuf::from(client.dialect().facts().directory),
         };
-        let mut known = Known::default();
+        let mut known = MemberList::default();
         if clustered == Some(true) {
             let certificate = text("/environment/certificate_fingerprint").to_owned();
             known = require_database(&client, certificate, &context.run.join("members.json")).await?;
@@ -162,7 +162,7 @@ impl Engine {
         &self,
         request: impl Future<Output = Result<T, Error>>,
     ) -> Result<Result<T, Error>, NoQuorum> {
-        by_majority(async || self.known.probe_patiently().await, request).await
+        with_quorum_check(async || self.known.probe_with_retry().await, request).await
     }
 
     /// Returns the host path of an instance's root filesystem.
@@ -208,7 +208,7 @@ impl Engine {
                 Err(e) => match self.offline_member_of(name).await {
                     Some(member) => return Err(EngineError::MemberDown { name: name.clone(), member }),
                     // The instance's member is starting, or has just failed and is not yet marked offline.
-                    None if e.is_unready() && poller.wait().await => {}
+                    None if e.is_not_ready() && poller.wait().await => {}
                     None => return Err(e.into()),
                 },
             }
@@ -236,7 +236,7 @@ impl Engine {
             let is_pending = |o: &OperationStatus| {
                 let mut paths = o.resources.values().flatten().flatten();
                 o.class == "task"
-                    && o.is_at_work()
+                    && o.is_in_progress()
                     && paths.any(|p| p.split_once('?').map_or(p.as_str(), |(path, _)| path) == path)
             };
             if !all.iter().any(is_pending) || !poller.wait().await {
@@ -385,11 +385,15 @@ impl Engine {
 
 /// Waits until the engine can reach the cluster database, and fails early if the cluster has lost quorum. The member
 /// list is cached in the file `cache`, because the engine cannot list members without quorum.
-async fn require_database(client: &Client, fingerprint: String, cache: &Path) -> Result<Known, EngineError> {
-    let known = Known::read(cache);
+async fn require_database(
+    client: &Client,
+    fingerprint: String,
+    cache: &Path,
+) -> Result<MemberList, EngineError> {
+    let known = MemberList::read(cache);
     let members = retry_until_ready(async || client.members().await);
-    let members = by_majority(async || known.probe_patiently().await, members).await??;
-    let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
+    let members = with_quorum_check(async || known.probe_with_retry().await, members).await??;
+    let known = MemberList { fingerprint, members: members.iter().map(KnownMember::from_member).collect() };
     // Ignore write errors. The cache only provides member names for a later error message.
     let _ = known.write(cache);
     Ok(known)
@@ -400,7 +404,7 @@ async fn retry_until_ready<T>(request: impl AsyncFn() -> Result<T, Error>) -> Re
     let poller = Poller::new(READY_TIMEOUT, POLL_INTERVAL);
     loop {
         match request().await {
-            Err(e) if !e.is_unready() => return Err(e.into()),
+            Err(e) if !e.is_not_ready() => return Err(e.into()),
             Err(e) if !poller.wait().await => return Err(EngineError::NotReady(e)),
             Err(_) => {}
             Ok(answer) => return Ok(answer),

@@ -5,10 +5,10 @@ use ipnet::Ipv4Net;
 use kube::config::InClusterError;
 use std::path::PathBuf;
 use stead_agent::{ClientError, pki::PkiError};
-use stead_machine::kernel_net::KernelNetError;
 use stead_model::{
     Bytes, EngineKind, Failure, FailureKind, ImageName, NodeName, format::NewerFormat, names::NameError,
 };
+use stead_network::kernel_net::KernelNetError;
 use stead_os::PathError;
 use stead_standalone::StandaloneError;
 use stead_switch::SwitchError;

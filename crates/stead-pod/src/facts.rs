@@ -4,8 +4,9 @@ use crate::memory;
 use rustix::{io::Errno, thread::UnshareFlags};
 use serde::Serialize;
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
-use stead_machine::{backend, host::HostFacts, kernel_net};
+use stead_machine::{backend, host::HostFacts};
 use stead_model::Bytes;
+use stead_network::kernel_net;
 
 /// Bits of `CapEff` (linux/capability.h).
 const SYS_ADMIN: u64 = 1 << 21;

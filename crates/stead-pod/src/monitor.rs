@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 use stead_machine::supervise;
-use stead_model::{Bytes, machine::DiskWord, pod::PodMode};
+use stead_model::{Bytes, machine::DiskArg, pod::PodMode};
 use stead_os::{PathContext, chain, loop_device};
 use stead_standalone::{Adjustment, Detached, Phase, StandaloneError};
 use tokio::{
@@ -132,7 +132,7 @@ impl Monitor<'_> {
                 .iter()
                 .try_for_each(|attached| loop_device::refresh_size(&attached.device))?);
         }
-        let word = DiskWord { path: disk.to_owned(), ..DiskWord::default() };
+        let word = DiskArg { path: disk.to_owned(), ..DiskArg::default() };
         Ok(self.machine.adjust(&Adjustment { disks: vec![word], ..Adjustment::default() }).await?)
     }
 

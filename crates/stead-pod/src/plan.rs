@@ -11,16 +11,16 @@ use std::{
     net::{Ipv4Addr, SocketAddr},
     path::PathBuf,
 };
-use stead_machine::{kernel_net, passt};
 use stead_model::{
     Bytes, ClusterName, EngineFacts, ImageName, MachineFile, Memory, NodeName, PodFile,
     cluster::BackendChoice,
-    machine::{DiskWord, NicKind, NicWord, PublishWord},
+    machine::{DiskArg, NicArg, NicKind, PublishArg},
     node::{AGENT_PORT, ENGINE_PORT, EngineRole, EngineSpec},
     pod,
     pod::PodMode,
     recipe::{Onboot, Restart, Scalar, Service, SystemSpec},
 };
+use stead_network::{kernel_net, passt};
 
 /// The serials that the image expects for its two disks.
 pub const SERIALS: [&str; 2] = ["data", "storage"];
@@ -210,14 +210,10 @@ impl Plan {
             ),
         };
         let has_taps = matches!(lan, Lan::Kernel { .. });
-        let egress =
-            NicWord { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicWord::default() };
-        let lan = NicWord { kind, mtu, address: Some(self.address), ..NicWord::default() };
-        let publish = |listen: (Ipv4Addr, u16), port| PublishWord {
-            listen: SocketAddr::from(listen),
-            port,
-            udp: false,
-        };
+        let egress = NicArg { kind: egress, mtu: mtu.and_then(kernel_net::egress_mtu), ..NicArg::default() };
+        let lan = NicArg { kind, mtu, address: Some(self.address), ..NicArg::default() };
+        let publish =
+            |listen: (Ipv4Addr, u16), port| PublishArg { listen: SocketAddr::from(listen), port, udp: false };
         let [engine, agent] = self.ports;
         let published = vec![publish(RELAY_TARGET, engine), publish((Ipv4Addr::UNSPECIFIED, agent), agent)];
         MachineFile {
@@ -226,7 +222,7 @@ impl Plan {
             backend: backend_for(self.mode).map_or(BackendChoice::Auto, BackendChoice::Fixed),
             cpus: Some(file.cpus),
             memory: Some(self.memory),
-            disks: volumes.map(|path| DiskWord { path, ..DiskWord::default() }).to_vec(),
+            disks: volumes.map(|path| DiskArg { path, ..DiskArg::default() }).to_vec(),
             nics: Some(vec![egress, lan]),
             // With taps, the kernel's NAT rules forward the ports.
             publish: if has_taps { Vec::new() } else { published },

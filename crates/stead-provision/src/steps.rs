@@ -3,7 +3,7 @@
 use crate::{error::Result, host::AnsibleHost};
 use std::path::Path;
 use stead_fleet::provision::{Step, Task};
-use stead_incus::Printed;
+use stead_incus::ExecChunk;
 use stead_model::instance::GROUP;
 
 /// The user's inputs for the SSH and Ansible steps.
@@ -26,7 +26,7 @@ pub async fn configure(
     host: &AnsibleHost,
     options: AnsibleOptions<'_>,
     on_step: impl Fn(&Step),
-    on_output: impl Fn(Printed),
+    on_output: impl Fn(ExecChunk),
 ) -> Result<()> {
     task.wait_until_ready().await?;
     let mut groups = options.groups.to_vec();

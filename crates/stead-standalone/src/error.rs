@@ -22,7 +22,7 @@ pub(crate) type Result<T, E = StandaloneError> = std::result::Result<T, E>;
 pub enum StandaloneError {
     // Invalid machine files.
     #[error("{key} {reason}")]
-    InvalidKey { key: &'static str, reason: String },
+    InvalidKey { key: String, reason: String },
     #[error(transparent)]
     InvalidName(#[from] NameError),
     #[error("{key}: {value} is not between {min} and {max}")]

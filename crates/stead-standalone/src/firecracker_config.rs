@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf};
 use stead_model::{
     Bytes, MacAddress, MachineFile, Memory, SpecError,
-    machine::{Cpus, DiskWord, NicKind, NicWord, RngWord},
+    machine::{Cpus, DiskArg, NicArg, NicKind, RngArg},
     rate_limit::{Limits, Rate},
     text,
 };
@@ -173,7 +173,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
     let mut nics = Vec::new();
     for interface in config.network_interfaces {
         report_unknown(&format!(" of interface {}", interface.iface_id), &interface.others);
-        nics.push(NicWord {
+        nics.push(NicArg {
             kind: NicKind::Tap(interface.host_dev_name),
             mac: interface.guest_mac,
             mtu: interface.mtu,
@@ -201,7 +201,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
             words.splice(0..0, [format!("root={root}"), if read_only { "ro" } else { "rw" }.to_owned()]);
         }
         let is_async = drive.io_engine.is_some_and(|engine| engine == "Async");
-        disks.push(DiskWord {
+        disks.push(DiskArg {
             path,
             read_only,
             limits: limits(drive.rate_limiter),
@@ -240,7 +240,7 @@ pub fn import(name: &str, json: &str) -> Result<Imported, SpecError> {
         memory: Some(Memory::Amount(Bytes::mib(memory))),
         disks,
         nics: Some(nics),
-        rng: entropy.and_then(|limits| limits.bytes).map(RngWord::Limited),
+        rng: entropy.and_then(|limits| limits.bytes).map(RngArg::Limited),
         balloon: config.balloon.map(|balloon| Bytes::mib(balloon.amount_mib)),
         vsock: config.vsock.map(|vsock| vsock.uds_path),
         ..MachineFile::default()

@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_files::state;
-use stead_image::{BuildRequest, Progress, build::plan::architecture, oci};
+use stead_image::{BuildRequest, Progress, architecture, oci};
 use stead_model::{Digest, ImageName, MachineFile, recipe::OciBase};
 
 /// The image that supplies the kernel, if the store has it.
@@ -90,7 +90,7 @@ impl Program {
 
 /// Validates the keys of a machine file against each other.
 pub(crate) fn check_file(file: &MachineFile) -> Result<()> {
-    file.check().map_err(|(key, reason)| StandaloneError::InvalidKey { key, reason })
+    file.check().map_err(|stead_model::KeyError { key, reason }| StandaloneError::InvalidKey { key, reason })
 }
 
 /// Parses `PATH` or `PATH:REFERENCE`. Returns `None` if the path is not a container image.

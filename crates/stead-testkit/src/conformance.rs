@@ -7,7 +7,7 @@ use crate::image::TinyImage;
 use std::{collections::BTreeSet, pin::Pin, time::Duration};
 use stead_incus::{
     Client, Delivery, Dialect, ETag, Error, EventFilter, Feature, Operation, Scope, Tagged,
-    client::Moved,
+    client::MoveOutcome,
     requests::{
         cluster, images, instances,
         instances::{Detail, InstanceSource, Move, NewInstance, StateAction},
@@ -279,7 +279,7 @@ async fn gone(c: &Client, name: &str) {
 pub async fn instances(env: &Env) {
     let c = &env.client;
     let [first, _] = &env.members;
-    let mut new = NewInstance::of_image("stead-c1", "stead-tiny");
+    let mut new = NewInstance::from_image("stead-c1", "stead-tiny");
     new.config.insert("user.stead.group".into(), "web".into());
     c.create_instance(PROJECT, Some(first), &new).await.unwrap();
     let created = c.instance(PROJECT, "stead-c1").await.unwrap();
@@ -295,7 +295,7 @@ pub async fn instances(env: &Env) {
     let other = |name: &str| NewInstance { name: name.into(), ..new.clone() };
     refused(c.create_instance(PROJECT, Some("nobody"), &other("stead-c9")).await, &[404]);
     refused(c.create_instance(PROJECT, None, &other("no name")).await, &[400]);
-    let unknown = NewInstance::of_image("stead-c9", "stead-nothing");
+    let unknown = NewInstance::from_image("stead-c9", "stead-nothing");
     refused(c.create_instance(PROJECT, None, &unknown).await, &[400, 404, 500]);
     refused(c.instance(PROJECT, "stead-c9").await, &[404]);
 
@@ -405,13 +405,18 @@ pub async fn moves(env: &Env) {
     let c = &env.client;
     let [first, second] = &env.members;
     let location = async || c.instance(PROJECT, "stead-m1").await.unwrap().value.location;
-    c.create_instance(PROJECT, Some(first), &NewInstance::of_image("stead-m1", "stead-tiny")).await.unwrap();
+    c.create_instance(PROJECT, Some(first), &NewInstance::from_image("stead-m1", "stead-tiny"))
+        .await
+        .unwrap();
     c.create_snapshot(PROJECT, "stead-m1", "snap", false).await.unwrap();
-    assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::Done);
+    assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), MoveOutcome::Done);
     assert_eq!(&location().await, second);
     assert_eq!(c.snapshots(PROJECT, "stead-m1").await.unwrap().len(), 1);
     // The client skips a move to the current member. The servers would reject it.
-    assert_eq!(c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(), Moved::AlreadyThere);
+    assert_eq!(
+        c.move_instance(PROJECT, "stead-m1", &Move::to(second)).await.unwrap(),
+        MoveOutcome::AlreadyThere
+    );
     let same = c.run(&instances::relocate(PROJECT, "stead-m1", &Move::to(second)), SOON).await;
     refused(same, &[400, 500]);
     refused(c.move_instance(PROJECT, "stead-m1", &Move::to("nobody")).await, &[404]);
@@ -424,7 +429,7 @@ pub async fn moves(env: &Env) {
     // Create an instance in a cluster group.
     let group = ClusterGroupPut { members: vec![first.clone()], ..ClusterGroupPut::default() };
     c.send(&cluster::create_group("stead-g", &group)).await.unwrap();
-    c.create_instance(PROJECT, Some("@stead-g"), &NewInstance::of_image("stead-m2", "stead-tiny"))
+    c.create_instance(PROJECT, Some("@stead-g"), &NewInstance::from_image("stead-m2", "stead-tiny"))
         .await
         .unwrap();
     assert_eq!(&c.instance(PROJECT, "stead-m2").await.unwrap().value.location, first);
@@ -437,7 +442,7 @@ pub async fn moves(env: &Env) {
     let shared = Config::from([("features.profiles".to_owned(), "false".to_owned())]);
     c.send(&projects::create("stead-y", &shared, "")).await.unwrap();
     let over = Move { project: Some("stead-y".into()), ..Move::default() };
-    assert_eq!(c.move_instance(PROJECT, "stead-m1", &over).await.unwrap(), Moved::Done);
+    assert_eq!(c.move_instance(PROJECT, "stead-m1", &over).await.unwrap(), MoveOutcome::Done);
     refused(c.instance(PROJECT, "stead-m1").await, &[404]);
     let moved = c.instance("stead-y", "stead-m1").await.unwrap().value;
     assert_eq!(moved.project, "stead-y");
@@ -464,7 +469,7 @@ async fn moves_of_a_running_instance(env: &Env) {
             second
         }
         Dialect::Lxd => {
-            assert_eq!(moved.unwrap(), Moved::Done);
+            assert_eq!(moved.unwrap(), MoveOutcome::Done);
             first
         }
     };
@@ -488,7 +493,7 @@ pub async fn operations_and_events(env: &Env) {
     gone(c, "stead-o1").await;
     let filter = EventFilter::of([EventKind::Lifecycle, EventKind::Operation]);
     let mut events = c.events(filter).await.unwrap();
-    let new = NewInstance::of_image("stead-o1", "stead-tiny");
+    let new = NewInstance::from_image("stead-o1", "stead-tiny");
     let request = instances::create(PROJECT, Some(&env.members[1]), &new);
     let operation = c.begin(&request).await.unwrap().expect("an operation");
     let id = operation.path.rsplit('/').next().unwrap().split('?').next().unwrap().to_owned();
@@ -515,7 +520,7 @@ pub async fn operations_and_events(env: &Env) {
     drop(events);
     // Waiting on a finished operation returns its result. Waiting on an unknown one returns `OutcomeUnknown`.
     c.wait(&operation, SOON).await.unwrap();
-    let unknown = Operation::known("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
+    let unknown = Operation::new("POST /1.0/x", "/1.0/operations/11111111-1111-4111-8111-111111111111");
     match c.wait(&unknown, SOON).await.unwrap_err() {
         Error::OutcomeUnknown { operation, interrupted, .. } => {
             assert_eq!((operation, interrupted), (unknown.path.clone(), false));

@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 use stead_cluster::{Host, Layout};
-use stead_machine::session;
+use stead_network::session;
 
 /// A command, implemented by the struct that holds its arguments.
 pub trait Run: Sized {
@@ -38,21 +38,21 @@ impl Exit {
 }
 
 /// Declares a subcommand enum and its dispatch. Each variant holds a type that implements clap's `Args` and [`Run`].
-macro_rules! verb_list {
-    ($($verb:ident($arguments:ty)),+ $(,)?) => {
+macro_rules! subcommands {
+    ($($subcommand:ident($arguments:ty)),+ $(,)?) => {
         #[derive(Debug, clap::Subcommand)]
         // Build only the selected subcommand: building all of them takes longer than most commands run.
         #[command(defer = true)]
-        pub enum Verb { $($verb($arguments),)+ }
+        pub enum Subcommand { $($subcommand($arguments),)+ }
 
-        impl $crate::cli::Run for Verb {
+        impl $crate::cli::Run for Subcommand {
             fn run(self, app: &$crate::cli::App) -> $crate::error::Result<$crate::cli::Exit> {
-                match self { $(Self::$verb(verb) => verb.run(app),)+ }
+                match self { $(Self::$subcommand(subcommand) => subcommand.run(app),)+ }
             }
         }
     };
 }
-pub(crate) use verb_list;
+pub(crate) use subcommands;
 
 /// The environment that a command runs in.
 #[derive(Debug)]
@@ -63,6 +63,12 @@ pub struct App {
 }
 
 impl App {
+    /// Returns the paths that standalone machines use, which are those of this user's clusters.
+    pub fn standalone_host(&self) -> stead_standalone::Host {
+        let Host { state_dir, user_dir, exe } = self.host.clone();
+        stead_standalone::Host { state_dir, user_dir, exe }
+    }
+
     /// Runs a future to completion on a single-threaded runtime. Commands are I/O-bound, so one thread is enough.
     pub fn block_on<T>(&self, future: impl Future<Output = Result<T>>) -> Result<T> {
         runtime()?.block_on(future)

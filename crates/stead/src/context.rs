@@ -5,7 +5,7 @@ use std::{
     io::IsTerminal,
     path::{Path, PathBuf},
 };
-use stead_model::text::Home;
+use stead_model::Home;
 
 /// The process environment that a command runs in.
 #[derive(Debug, Clone)]

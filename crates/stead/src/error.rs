@@ -207,9 +207,9 @@ mod tests {
     };
     use stead_fleet::{
         channel::ChannelError,
-        facts::FactsError,
-        newcomers::NewInstanceError,
+        observe::FactsError,
         plan::PlanError,
+        plan::new_instances::NewInstanceError,
         rebalance::{RebalanceError, journal::JournalError},
         remote::RemoteError,
         scriptlet::ScriptletError,
@@ -292,7 +292,7 @@ mod tests {
             ClusterError::NotUp(NotUp::Cluster(cluster())).into(),
             ClusterError::Machine { action: "start", node: node(), source: "no such device".into() }.into(),
             ClusterError::Node {
-                cluster: Some(cluster()),
+                cluster: cluster(),
                 node: node(),
                 reason: "no answer".into(),
                 tail: "last line".into(),

@@ -5,7 +5,6 @@
 //! command's exit code. The environment, streams and working directory are passed in as values, so that tests can run
 //! commands in-process.
 
-mod ansible;
 mod cli;
 mod commands;
 mod console_socket;
@@ -13,8 +12,6 @@ mod context;
 mod error;
 mod fault_args;
 mod fleet_view;
-mod fleet_work;
-mod fleet_world;
 mod help;
 mod input;
 mod lab_view;
@@ -60,7 +57,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>, context: Context, outp
     if let Some(script) = commands::one::called_as(&called) {
         return commands::one::run_as(script, called, &arguments[1..], context, output);
     }
-    if ssh_link::is_invoked_as_link(&called) {
+    if stead_provision::link::is_invoked_as_link(&called) {
         return ssh_link::run(&called, &arguments[1..], context, output);
     }
     commands::run(&arguments, context, output)

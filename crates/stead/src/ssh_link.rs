@@ -8,19 +8,13 @@
 use crate::{
     Context, Output,
     cli::{App, Exit, host, join_session},
-    commands::{exec, fleet::Target},
+    commands::{exec, provision::InstanceConnection},
     error::{Error, Result, ResultExt, report},
 };
-use serde::{Deserialize, Serialize};
 use std::{ffi::OsString, io::Write, net::SocketAddr, path::Path};
 use stead_cluster::{Record, access::remote, status};
-use stead_incus::{Dialect, Printed, requests::exec::Command};
-use stead_model::{
-    ClusterName,
-    agent::ExecRequest,
-    format::{Format, Stored},
-};
-use stead_placement::snapshot::InstanceId;
+use stead_incus::{Dialect, ExecChunk, requests::exec::Command};
+use stead_model::{ClusterName, agent::ExecRequest};
 use stead_provision::{
     inventory::host_name,
     link::{CONNECTION_FILE, LINK_NAME},
@@ -31,18 +25,6 @@ use tokio::io::{AsyncWriteExt, copy, stdin, stdout};
 const WITH_ARGUMENT: &str = "BbcDEeFIiJLlmOopQRSWw";
 /// The exit code of ssh(1) for connection errors, which Ansible reports as "unreachable".
 const UNREACHABLE: u8 = 255;
-
-/// Identifies an instance on any cluster. The file is passed to the emulator with ssh's `-F` option.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct InstanceConnection {
-    pub target: Target,
-    pub id: InstanceId,
-}
-
-impl Stored for InstanceConnection {
-    const FORMAT: Format = Format::new("instance connection file");
-}
 
 /// Emulates ssh for the given arguments, and returns the exit code.
 pub fn run(link: &Path, arguments: &[OsString], context: Context, output: Output) -> u8 {
@@ -117,8 +99,8 @@ async fn in_instance(app: &App, line: &SshArgs<'_>, file: &Path) -> Result<Exit>
     let print = |piece| {
         // Ignore errors, since the reader may have closed the pipe.
         let _ = match piece {
-            Printed::Stdout(bytes) => out.write_all(&bytes).and_then(|()| out.flush()),
-            Printed::Stderr(bytes) => err.write_all(&bytes).and_then(|()| err.flush()),
+            ExecChunk::Stdout(bytes) => out.write_all(&bytes).and_then(|()| out.flush()),
+            ExecChunk::Stderr(bytes) => err.write_all(&bytes).and_then(|()| err.flush()),
         };
     };
     let code = running.run(stdin(), print).await?;

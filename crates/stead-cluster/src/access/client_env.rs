@@ -20,7 +20,6 @@ use std::{
 };
 use stead_agent::ClientError;
 use stead_incus::{Client, Dialect, Endpoint, Identity, quorum, tls};
-use stead_machine::network::HostNetworkSpec;
 use stead_model::{
     ClusterName, EngineFacts, NodeName,
     agent::{
@@ -29,6 +28,7 @@ use stead_model::{
     cluster::Kubernetes,
     text,
 };
+use stead_network::HostNetworkSpec;
 
 /// How long to wait for one node's agent before trying the next.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,7 +72,7 @@ async fn engine_access(
     let port = record.engine.facts().filter(|facts| !facts.control_planes).map(|facts| facts.port);
     let address = network
         .as_ref()
-        .and_then(|network| address(network, &stead_machine::network::observe(network)?.listening, port))
+        .and_then(|network| address(network, &stead_network::observe(network)?.listening, port))
         .ok_or_else(|| NotUp::Cluster(cluster.clone()))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     let operator = identities::operator(&layout)?;
@@ -86,7 +86,7 @@ async fn engine_access(
     };
     // This is the first request that needs the engine's database.
     let access = request_access(&agent, &request, &operator);
-    let access = quorum::by_majority(async || probe(record, &netns, &agent).await, access)
+    let access = quorum::with_quorum_check(async || probe(record, &netns, &agent).await, access)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })??;
     Ok(EngineAccess { access, operator, address, node, agent })
@@ -177,7 +177,7 @@ pub async fn with_quorum<T, E>(
     let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
     let netns = network.map(|n| n.netns()).unwrap_or_default();
     let (_, agent) = api_node(host, cluster, &record).await?;
-    quorum::by_majority(async || probe(&record, &netns, &agent).await, request)
+    quorum::with_quorum_check(async || probe(&record, &netns, &agent).await, request)
         .await
         .map_err(|source| ClusterError::NoQuorum { cluster: cluster.clone(), source })
 }
@@ -190,7 +190,7 @@ pub async fn with_quorum<T, E>(
 pub async fn probe_members(
     host: &Host,
     cluster: &ClusterName,
-) -> Result<Vec<(quorum::KnownMember, quorum::Contact)>, ClusterError> {
+) -> Result<Vec<(quorum::KnownMember, quorum::Reachability)>, ClusterError> {
     let layout = host.layout(cluster);
     let record = Record::require(&layout)?;
     let network: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
@@ -327,7 +327,7 @@ fn write(dir: &Path, file: &AccessFile) -> Result<(), ClusterError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use stead_machine::network::PublishTarget;
+    use stead_network::PublishTarget;
 
     fn access(variable: &str, value: &str, file: &str) -> Access {
         Access {

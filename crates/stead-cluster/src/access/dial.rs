@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, ClientError, Dial, Identity};
-use stead_machine::{netns, netns::AddressFamily};
 use stead_model::{NodeName, NodeSpec, node::AGENT_PORT};
+use stead_network::{netns, netns::AddressFamily};
 use stead_os::{
     route,
     route::{RouteError, Routes},

@@ -4,7 +4,7 @@ use crate::Record;
 use stead_agent::Client;
 use stead_incus::{
     Dialect,
-    quorum::{Contact, Known, KnownMember, Probed},
+    quorum::{KnownMember, MemberList, ProbeResult, Reachability},
     tls,
 };
 use tokio::sync::oneshot;
@@ -13,22 +13,25 @@ use tokio::sync::oneshot;
 const VOTERS: usize = 3;
 
 /// Probes the engine on every node. `agent` supplies the cluster certificate; without it the result is empty.
-pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> Probed {
+pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> ProbeResult {
     match known_members(record, agent).await {
         Some(known) => {
             in_netns(netns.to_owned(), async move || known.probe().await).await.unwrap_or_default()
         }
-        None => Probed::default(),
+        None => ProbeResult::default(),
     }
 }
 
 /// Contacts each member and returns how it responded, or `None` if the namespace no longer exists.
-pub(crate) async fn probe_members(known: Known, netns: &str) -> Option<Vec<(KnownMember, Contact)>> {
-    in_netns(netns.to_owned(), async move || known.greet().await).await
+pub(crate) async fn probe_members(
+    known: MemberList,
+    netns: &str,
+) -> Option<Vec<(KnownMember, Reachability)>> {
+    in_netns(netns.to_owned(), async move || known.ping_all().await).await
 }
 
 /// Returns the engine's members, or `None` if the agent is unreachable or does not know the cluster certificate yet.
-pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Known> {
+pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<MemberList> {
     Dialect::of(record.engine)?;
     let port = record.engine.facts()?.port;
     let certificate = agent.status().await.ok()?.engine?.certificate?;
@@ -40,7 +43,7 @@ pub(crate) async fn known_members(record: &Record, agent: &Client) -> Option<Kno
         let address = std::net::SocketAddr::new(address, port).to_string();
         Some(KnownMember { name: node.name.to_string(), address, votes })
     });
-    Some(Known {
+    Some(MemberList {
         fingerprint: tls::fingerprint(&tls::certificate_from_pem(&certificate).ok()?),
         members: members.collect(),
     })
@@ -53,7 +56,7 @@ async fn in_netns<T: Send + 'static>(
 ) -> Option<T> {
     let (sender, receiver) = oneshot::channel();
     let run = move || {
-        let runtime = stead_machine::netns::enter_thread(&netns)
+        let runtime = stead_network::netns::enter_thread(&netns)
             .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
         // The receiver is gone if the engine responded in the meantime.
         let _ = sender.send(runtime.ok().map(|runtime| runtime.block_on(probe())));

@@ -11,8 +11,9 @@ use crate::{
 };
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 use stead_agent::{Dial, Identity, client::Client};
-use stead_machine::{MachineSpec, backend, network::HostNetworkSpec, supervise};
+use stead_machine::{MachineSpec, backend, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec, agent::ExecRequest};
+use stead_network::HostNetworkSpec;
 use tokio::net::TcpStream;
 
 /// How long a bare-metal machine may take to boot. Firmware on large servers needs minutes.

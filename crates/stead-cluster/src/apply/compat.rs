@@ -14,74 +14,10 @@ use crate::{
     },
     state::files,
 };
-use std::{collections::BTreeMap, fs, io, path::PathBuf};
+use std::{collections::BTreeMap, path::PathBuf};
 use stead_image::Store;
-use stead_machine::{MachineSpec, network, supervise};
-use stead_model::{ClusterSpec, ImageName, Manifest, NodeSpec, cluster::Backend, node::NodeRevision};
-
-/// An image is too old for a feature, or too new for this release.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ImageMismatch {
-    #[error(
-        "image {image} was built by an older Stead and does not support {feature}: rebuild it with `stead image build RECIPE`"
-    )]
-    Older { image: ImageName, feature: &'static str },
-    #[error("image {image} was built by a newer Stead: upgrade Stead")]
-    Newer { image: ImageName },
-}
-
-impl From<ImageMismatch> for ClusterError {
-    fn from(mismatch: ImageMismatch) -> Self {
-        Self::Refused(mismatch.to_string())
-    }
-}
-
-/// The revision of the `stead-node` binary in an image.
-#[derive(Debug, Clone)]
-pub(crate) struct ImageNode {
-    image: ImageName,
-    revision: NodeRevision,
-}
-
-impl ImageNode {
-    /// Reads the revision of the image's `stead-node`. Fails if the image is from a newer release.
-    pub(crate) fn read(store: &Store, manifest: &Manifest) -> Result<Self, ClusterError> {
-        let path = manifest.boot.as_ref().map(|boot| store.blob(&boot.stead_node.digest));
-        let binary = match path.map(|path| (fs::read(&path), path)) {
-            Some((Ok(binary), _)) => binary,
-            Some((Err(e), path)) if e.kind() != io::ErrorKind::NotFound => {
-                return Err(ClusterError::file("read", path)(e));
-            }
-            // An incomplete image is reported later, when a machine starts.
-            _ => Vec::new(),
-        };
-        let revision = NodeRevision::of_binary(&binary);
-        let image = manifest.name.clone();
-        if revision > NodeRevision::CURRENT {
-            return Err(ImageMismatch::Newer { image }.into());
-        }
-        Ok(Self { image, revision })
-    }
-
-    /// Checks that the image supports `feature`, which was added in revision `since`.
-    pub(crate) fn require(&self, since: NodeRevision, feature: &'static str) -> Result<(), ImageMismatch> {
-        if self.revision < since {
-            return Err(ImageMismatch::Older { image: self.image.clone(), feature });
-        }
-        Ok(())
-    }
-
-    /// Checks that the image can boot with this spec on this backend, and from a boot snapshot if `forks` is set.
-    pub(crate) fn check(&self, spec: &NodeSpec, backend: Backend, forks: bool) -> Result<(), ImageMismatch> {
-        if let Some(feature) = self.revision.missing_feature(spec) {
-            return Err(ImageMismatch::Older { image: self.image.clone(), feature });
-        }
-        if forks {
-            self.require(NodeRevision::SECOND, "`fork`")?;
-        }
-        backend.later_feature().map_or(Ok(()), |feature| self.require(NodeRevision::SECOND, feature))
-    }
-}
+use stead_machine::{MachineSpec, node::compat::ImageNode, supervise};
+use stead_model::{ClusterSpec, Manifest, NodeSpec, node::NodeRevision};
 
 /// Adapts the desired nodes to their images and to machines that are already running. `manifests` are the cluster's
 /// images.
@@ -97,7 +33,10 @@ pub(crate) fn adapt<'a>(
     let mut images: BTreeMap<PathBuf, ImageNode> = BTreeMap::new();
     for manifest in manifests {
         if let Some(boot) = &manifest.boot {
-            images.insert(store.blob(&boot.stead_node.digest), ImageNode::read(store, manifest)?);
+            images.insert(
+                store.blob(&boot.stead_node.digest),
+                ImageNode::read(manifest, |digest| store.blob(digest))?,
+            );
         }
     }
     for node in &mut desired.nodes {
@@ -144,13 +83,15 @@ pub(crate) async fn replace_network_supervisor(
 ) -> Result<(), ClusterError> {
     // If the network's spec is damaged or differs from the desired one, the plan recreates the network.
     let spec = files::read_json(&layout.network().join("network.json")).unwrap_or_default();
-    let Some(spec) = spec.filter(|spec| network::observe(spec).is_some_and(|state| state.is_outdated()))
+    let Some(spec) =
+        spec.filter(|spec| stead_network::observe(spec).is_some_and(|state| state.is_outdated()))
     else {
         return Ok(());
     };
     events.step("network (replacing the supervisor from an older Stead release)");
     let exe = host.exe.clone();
-    if let Err(e) = blocking("replace the network supervisor", move || network::up(&exe, &spec)).await? {
+    if let Err(e) = blocking("replace the network supervisor", move || stead_network::up(&exe, &spec)).await?
+    {
         // Not fatal: the plan restarts the network, and the new cluster file may have removed the cause.
         events.warning(format!("network: {}", crate::error::chain(&e)));
     }
@@ -167,7 +108,8 @@ pub(crate) fn refuse_newer_agents(observed: &Observed) -> Result<(), ClusterErro
 mod tests {
     use super::*;
     use crate::fixtures::desired_state;
-    use stead_model::EngineKind;
+    use stead_machine::node::compat::CompatError;
+    use stead_model::{EngineKind, cluster::Backend};
 
     fn image(revision: NodeRevision) -> ImageNode {
         ImageNode { image: "old".parse().unwrap(), revision }
@@ -182,10 +124,13 @@ mod tests {
             (Backend::Qemu, true, Some("`fork`")),
             (Backend::Firecracker, false, Some("the firecracker backend")),
         ] {
-            let expected =
-                feature.map(|feature| ImageMismatch::Older { image: "old".parse().unwrap(), feature });
-            assert_eq!(image(NodeRevision::FIRST).check(&node.spec, backend, forks).err(), expected);
-            assert_eq!(image(NodeRevision::SECOND).check(&node.spec, backend, forks), Ok(()));
+            let expected = feature
+                .map(|feature| CompatError::Older { image: "old".parse().unwrap(), feature }.to_string());
+            assert_eq!(
+                image(NodeRevision::FIRST).check(&node.spec, backend, forks).err().map(|e| e.to_string()),
+                expected
+            );
+            image(NodeRevision::SECOND).check(&node.spec, backend, forks).unwrap();
         }
     }
 

@@ -276,7 +276,7 @@ impl LocalCluster {
                 self.events.step("network");
                 let (exe, spec) = (self.exe.clone(), self.desired.network.clone());
                 let cluster = self.layout.cluster().clone();
-                let state = blocking("create the network", move || stead_machine::network::up(&exe, &spec))
+                let state = blocking("create the network", move || stead_network::up(&exe, &spec))
                     .await?
                     .map_err(|e| ClusterError::Network { cluster, source: Box::new(e) })?;
                 state.warnings.into_iter().for_each(|warning| self.events.warning(warning));

@@ -20,11 +20,12 @@ use std::{
     time::{Duration, Instant},
 };
 use stead_agent::{Client, Identity};
-use stead_machine::{MachinePhase, MachineSpec, backend, network::HostNetworkSpec, supervise};
+use stead_machine::{MachinePhase, MachineSpec, backend, supervise};
 use stead_model::{
     Failure, NodeName,
     agent::{EngineState, NodeStatus},
 };
+use stead_network::HostNetworkSpec;
 
 /// How long an agent may take to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,8 +56,7 @@ pub async fn observe(
 ) -> Result<(Observed, Agents), ClusterError> {
     let network: Option<HostNetworkSpec> =
         files::read_json(&layout.network().join("network.json")).unwrap_or_default();
-    let network_runs =
-        network.as_ref().is_some_and(|n| stead_machine::network::observe(n).is_some_and(|s| s.ready));
+    let network_runs = network.as_ref().is_some_and(|n| stead_network::observe(n).is_some_and(|s| s.ready));
     let mut nodes = BTreeMap::new();
     for name in layout.existing_nodes()? {
         let node = ObservedNode::from_files(layout, &name);

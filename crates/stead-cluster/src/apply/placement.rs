@@ -3,8 +3,8 @@
 use crate::{ClusterError, Plan, plan::desired::Desired};
 use std::collections::BTreeMap;
 use stead_fleet::{
-    facts::{self, GatherOptions},
-    newcomers::{self, LaunchOptions, NewInstanceError},
+    observe::{self, GatherOptions},
+    plan::new_instances::{self, LaunchOptions, NewInstanceError},
     shell::NoShell,
 };
 use stead_machine::{
@@ -87,9 +87,10 @@ async fn place(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeName, String>, 
         return Ok(members);
     }
     let options = GatherOptions { cache_dir: Some(&hosting.fleet), on_wait: &|member| note(member) };
-    let facts = facts::gather(&client, options).await.map_err(|e| PlacementError::Facts(Box::new(e)))?;
+    let facts = observe::gather(&client, options).await.map_err(|e| PlacementError::Facts(Box::new(e)))?;
     let placement =
-        newcomers::place_each(&client, facts, &Policy::default(), &batch, &hosting.fleet, &NoShell).await?;
+        new_instances::place_each(&client, facts, &Policy::default(), &batch, &hosting.fleet, &NoShell)
+            .await?;
     if let Some(refused) = placement.refused.into_iter().next() {
         return Err(PlacementError::NoMember { instance: refused.instance.name, reason: refused.why });
     }

@@ -1,62 +1,16 @@
-//! Waits for a node to become healthy, and fails early with its logs if it never will.
+//! Waits for a cluster node to become healthy, reporting progress and errors in terms of its cluster.
 
-use crate::{
-    ClusterError, Events,
-    plan::health::{Diagnosis, diagnose, uptime},
-    state::files,
-};
-use std::{
-    path::Path,
-    time::{Duration, Instant},
-};
+use crate::{ClusterError, Events};
+use std::time::Instant;
 use stead_agent::client::Client;
-use stead_machine::{MachinePhase, MachineSpec, MachineState, backend, supervise};
-use stead_model::{ClusterName, NodeName, agent::NodeStatus};
-
-/// Poll interval for a starting node. It is short compared with the second that a start takes.
-const POLL_INTERVAL: Duration = Duration::from_millis(15);
-/// Poll interval while the agent is not listening yet.
-const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
-/// How long an engine must keep rejecting its configuration for the same reason before that counts as permanent. The
-/// node retries every second, and the cause may just have been fixed.
-const REFUSED_FOR: Duration = Duration::from_secs(4);
-/// How long a machine on a remote may be absent before it no longer counts as rebooting.
-const ABSENT_FOR: Duration = Duration::from_secs(30);
-/// Number of console and service log lines shown for a failed node.
-const TAIL_LINES: usize = 15;
-
-/// The engine's most recent configuration error, and when it was first seen.
-#[derive(Debug, Default)]
-struct Refusals(Option<(String, Instant)>);
-
-impl Refusals {
-    /// Returns whether this error has persisted long enough to count as permanent.
-    fn is_final(&mut self, reason: &str, now: Instant) -> bool {
-        match &self.0 {
-            Some((last, since)) if last == reason => now.duration_since(*since) > REFUSED_FOR,
-            _ => {
-                self.0 = Some((reason.to_owned(), now));
-                false
-            }
-        }
-    }
-}
-
-/// The node or standalone machine to wait for.
-#[derive(Clone, Copy)]
-pub(crate) struct WaitTarget<'a> {
-    /// `None` for a standalone machine.
-    pub(crate) cluster: Option<&'a ClusterName>,
-    pub(crate) name: &'a NodeName,
-    /// The machine's state directory.
-    pub(crate) dir: &'a Path,
-}
-
-impl<'a> From<&'a MachineSpec> for WaitTarget<'a> {
-    fn from(machine: &'a MachineSpec) -> Self {
-        Self { cluster: Some(&machine.cluster), name: &machine.name, dir: &machine.dir }
-    }
-}
+use stead_machine::{
+    MachineSpec, backend,
+    node::{
+        health::uptime,
+        wait::{NotReady, WaitError, WaitTarget},
+    },
+};
+use stead_model::agent::NodeStatus;
 
 /// Waits for one cluster node, with a deadline.
 pub(crate) struct Watch<'a> {
@@ -80,158 +34,24 @@ impl<'a> Watch<'a> {
         what: &str,
         is_ready: impl Fn(&NodeStatus) -> bool,
     ) -> Result<NodeStatus, ClusterError> {
-        WaitTarget::from(self.machine).until(self.agent, self.events, self.deadline, what, is_ready).await
+        let on_agent = |status: &_| self.events.node(&self.machine.name, "agent", uptime(status));
+        let result = target(self.machine).until(self.agent, on_agent, self.deadline, what, is_ready).await;
+        result.map_err(|error| match error {
+            WaitError::NotReady(error) => in_cluster(self.machine, error),
+            WaitError::Agent(error) => error.into(),
+        })
     }
-}
-
-impl WaitTarget<'_> {
-    /// Polls the agent until `is_ready` returns true. `what` describes the condition in error messages.
-    ///
-    /// # Errors
-    /// Returns [`ClusterError::Node`] if the machine exits, the node enters rescue mode, its engine or a service fails
-    /// permanently, or the deadline passes. Returns [`ClusterError::Agent`] on a protocol version mismatch.
-    pub(crate) async fn until(
-        self,
-        agent: &Client,
-        events: &Events,
-        deadline: Instant,
-        what: &str,
-        is_ready: impl Fn(&NodeStatus) -> bool,
-    ) -> Result<NodeStatus, ClusterError> {
-        let mut last = None;
-        let mut agent_seen = false;
-        let mut refusals = Refusals::default();
-        let mut present = Instant::now();
-        loop {
-            let pause = match agent.status().await {
-                Ok(s) => {
-                    if !agent_seen {
-                        agent_seen = true;
-                        events.node(self.name, "agent", uptime(&s));
-                    }
-                    if is_ready(&s) {
-                        return Ok(s);
-                    }
-                    match diagnose(&s) {
-                        Diagnosis::Rescue(reason) => {
-                            return self.fail(format!("is in rescue mode: {reason}"), None, &[]);
-                        }
-                        Diagnosis::Refused(reason) if refusals.is_final(&reason, Instant::now()) => {
-                            return self.fail(format!("cannot configure its engine: {reason}"), None, &[]);
-                        }
-                        Diagnosis::Refused(reason) => last = Some(reason),
-                        Diagnosis::Failed { service, reason } => {
-                            let log = agent_log(agent, &service).await;
-                            let reason = format!("service {service} failed permanently: {reason}");
-                            return self.fail(reason, None, &[(format!("{service}.log"), log)]);
-                        }
-                        Diagnosis::Pending(reason) => last = Some(reason),
-                    }
-                    POLL_INTERVAL
-                }
-                Err(e) if e.is_version_mismatch() => return Err(e.into()),
-                Err(e) => {
-                    if agent_seen {
-                        last = Some(crate::error::chain(&e));
-                    }
-                    POLL_UNREACHABLE
-                }
-            };
-            let state = supervise::observe(self.dir);
-            match state.as_ref().and_then(|state| state.absence.as_ref()) {
-                Some(absence) if present.elapsed() > ABSENT_FOR => {
-                    return Err(self.error_without_logs(absence.reason.clone()));
-                }
-                Some(_) => {}
-                None => present = Instant::now(),
-            }
-            let ended = state.clone().or_else(|| supervise::last_state(self.dir));
-            if let Some(MachineState { phase: MachinePhase::Failed, boots: 0, error: Some(reason), .. }) =
-                ended
-            {
-                return Err(self.error_without_logs(format!("its machine failed to start: {reason}")));
-            }
-            let gone = match state {
-                None => Some("its machine exited".to_owned()),
-                Some(s) => s.error.filter(|_| s.phase == MachinePhase::Failed),
-            };
-            if let Some(reason) = gone {
-                return self.fail(format!("{reason} while waiting for {what}"), last.as_ref(), &[]);
-            }
-            if Instant::now() > deadline {
-                let last = last.unwrap_or_else(|| "its agent never responded".to_owned());
-                return self.fail(format!("timed out waiting for {what}"), Some(&last), &[]);
-            }
-            tokio::time::sleep(pause).await;
-        }
-    }
-
-    /// Builds an error without log excerpts, for failures that the logs do not explain.
-    fn error_without_logs(self, reason: String) -> ClusterError {
-        ClusterError::Node {
-            cluster: self.cluster.cloned(),
-            node: self.name.clone(),
-            reason,
-            tail: String::new(),
-        }
-    }
-
-    fn fail<T>(
-        self,
-        reason: String,
-        last: Option<&String>,
-        logs: &[(String, String)],
-    ) -> Result<T, ClusterError> {
-        Err(node_error(self, reason, last, logs))
-    }
-}
-
-/// Returns the last lines of a service's log, or an empty string if they are unavailable.
-async fn agent_log(agent: &Client, service: &str) -> String {
-    let mut text = Vec::new();
-    if let Ok(mut chunks) = agent.logs(Some(service), Some(TAIL_LINES as u64), false).await {
-        while let Ok(Some(chunk)) = chunks.next_chunk().await {
-            text.extend_from_slice(&chunk);
-        }
-    }
-    String::from_utf8_lossy(&text).trim_end().to_owned()
 }
 
 /// Builds the error for a node that did not reach its desired state, including the last lines of its logs.
-pub(crate) fn node_error(
-    target: WaitTarget<'_>,
-    reason: String,
-    last: Option<&String>,
-    logs: &[(String, String)],
-) -> ClusterError {
-    let mut tail = String::new();
-    let files = ["supervisor.log", "console.log"]
-        .map(|f| (f.to_owned(), files::tail(&target.dir.join(f), TAIL_LINES)));
-    for (file, text) in files.iter().chain(logs) {
-        if !text.is_empty() {
-            tail.push_str(&format!("--- last lines of {file}\n{text}\n"));
-        }
-    }
-    let reason = match last {
-        Some(l) if !l.is_empty() => format!("{reason}; last status: {l}"),
-        _ => reason,
-    };
-    ClusterError::Node { cluster: target.cluster.cloned(), node: target.name.clone(), reason, tail }
+pub(crate) fn node_error(machine: &MachineSpec, reason: String) -> ClusterError {
+    in_cluster(machine, target(machine).not_ready(reason, None, &[]))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn target(machine: &MachineSpec) -> WaitTarget<'_> {
+    WaitTarget { name: &machine.name, dir: &machine.dir }
+}
 
-    #[test]
-    fn new_reason_restarts_the_timer() {
-        let (now, s) = (Instant::now(), Duration::from_secs);
-        let mut refusals = Refusals::default();
-        assert!(!refusals.is_final("no such driver", now));
-        assert!(!refusals.is_final("no such driver", now + s(3)));
-        // The first cause was fixed, and a different one appeared.
-        assert!(!refusals.is_final("no such key", now + s(60)));
-        assert!(!refusals.is_final("no such key", now + s(63)));
-        assert!(refusals.is_final("no such key", now + s(65)));
-    }
+fn in_cluster(machine: &MachineSpec, NotReady { node, reason, tail }: NotReady) -> ClusterError {
+    ClusterError::Node { cluster: machine.cluster.clone(), node, reason, tail }
 }

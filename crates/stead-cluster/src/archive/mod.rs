@@ -253,7 +253,10 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         record => record?,
     };
     let mut record = record.ok_or_else(|| invalid(&scan::ScanError::NoRecord.to_string()))?;
-    record.spec.check().map_err(|(key, reason)| invalid(&format!("{key}: {reason}")))?;
+    record
+        .spec
+        .check()
+        .map_err(|stead_model::KeyError { key, reason }| invalid(&format!("{key}: {reason}")))?;
     let layout = host.layout(&record.spec.name);
     let _lock = layout.take_lock()?;
     if layout.dir().exists() {

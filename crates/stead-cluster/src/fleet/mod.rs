@@ -18,7 +18,7 @@ use stead_fleet::{
 };
 use stead_incus::{
     Client, Endpoint,
-    quorum::{Contact, Known, KnownMember},
+    quorum::{KnownMember, MemberList, Reachability},
 };
 use stead_model::{ClusterName, EngineFacts, EngineKind, Failure, FailureKind, ImageName, RemoteName};
 
@@ -165,9 +165,9 @@ impl Target<'_> {
     }
 
     /// Returns the cached list of members.
-    async fn known_members(&self, client: Option<&Client>) -> Result<Known, FleetError> {
+    async fn known_members(&self, client: Option<&Client>) -> Result<MemberList, FleetError> {
         let cached =
-            |fingerprint: &str| Known::read(&self.host.fleet().join(format!("{fingerprint}.members")));
+            |fingerprint: &str| MemberList::read(&self.host.fleet().join(format!("{fingerprint}.members")));
         if let Selector::Remote(name) = &self.selector {
             let remote = self.remotes().get(name)?;
             let known = cached(&remote.fingerprint);
@@ -177,7 +177,7 @@ impl Target<'_> {
             // No member list is cached yet, so use the remote's addresses.
             let member = |address: String| KnownMember { name: address.clone(), address, votes: false };
             let members = remote.addresses.into_iter().map(member).collect();
-            return Ok(Known { fingerprint: remote.fingerprint, members });
+            return Ok(MemberList { fingerprint: remote.fingerprint, members });
         }
         let server = match client {
             Some(client) => client.server_info().await.ok(),
@@ -187,14 +187,14 @@ impl Target<'_> {
     }
 
     /// Contacts each member directly. Members of a Stead cluster are contacted inside its network namespace.
-    async fn contact_members(&self, known: Known) -> Vec<(KnownMember, Contact)> {
+    async fn contact_members(&self, known: MemberList) -> Vec<(KnownMember, Reachability)> {
         match &self.selector {
             Selector::Cluster(name) => client_env::probe_members(self.host, name).await.unwrap_or_default(),
             Selector::Remote(name) => match self.remotes().get(name) {
-                Ok(remote) if remote.may_probe(&known).await => known.greet().await,
+                Ok(remote) if remote.may_probe(&known).await => known.ping_all().await,
                 _ => Vec::new(),
             },
-            Selector::Socket { .. } | Selector::Local => known.greet().await,
+            Selector::Socket { .. } | Selector::Local => known.ping_all().await,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Fault injection, traffic counters and packet traces for a cluster's links.
 //!
 //! This module maps link names such as `node1:eth1` to host interfaces and schedules the cluster file's faults.
-//! `stead_machine::network` applies the faults and captures frames.
+//! `stead_network` applies the faults and captures frames.
 
 mod trace;
 
@@ -14,19 +14,17 @@ use crate::{
     state::files,
 };
 use std::{collections::BTreeMap, path::PathBuf};
-use stead_machine::{
-    MachineSpec, backend,
-    network::{
-        HostNetworkSpec, NetworkError, capture,
-        capture::CaptureError,
-        faults,
-        faults::{Schedule, TimedFault, Wire, WireFaults, WiresState},
-    },
-};
+use stead_machine::{MachineSpec, backend};
 use stead_model::{
     ClusterName, ClusterSpec, NodeName, Topology,
     cluster::topology,
     faults::{Change, Faults},
+};
+use stead_network::{
+    HostNetworkSpec, NetworkError, capture,
+    capture::CaptureError,
+    faults,
+    faults::{Schedule, TimedFault, Wire, WireFaults, WiresState},
 };
 
 /// A cluster's topology, with the host side of its machines' links.
@@ -54,8 +52,8 @@ impl Lab {
     }
 
     fn from_spec(layout: &Layout, spec: &ClusterSpec) -> Result<Self, ClusterError> {
-        let topology =
-            Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
+        let topology = Topology::from_spec(spec)
+            .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
         let mut machines = BTreeMap::new();
         for place in &topology.nodes {
             let machine: Option<MachineSpec> =
@@ -176,7 +174,7 @@ impl Lab {
     /// carry no traffic.
     pub fn require_up(&self) -> Result<(), ClusterError> {
         let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
-        match network.as_ref().and_then(stead_machine::network::observe) {
+        match network.as_ref().and_then(stead_network::observe) {
             Some(_) => Ok(()),
             None => Err(NotUp::Network(self.cluster.clone()).into()),
         }

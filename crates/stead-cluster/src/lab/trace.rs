@@ -8,11 +8,11 @@ use crate::{ClusterError, Host, access::remote, blocking::blocking, error::Reque
 use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
-use stead_machine::network::capture::{PacketTracer, Sighting};
 use stead_model::{
     ClusterName, NodeName,
     cluster::{ResolvedNic, topology::TopologyNode},
 };
+use stead_network::capture::{PacketTracer, Sighting};
 
 /// The first traceroute port (IANA).
 const PORT: u16 = 33434;

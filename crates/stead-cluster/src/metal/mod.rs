@@ -92,7 +92,7 @@ impl MetalCluster {
         }
         let store = host.store()?;
         let (image, manifest) = store.manifest(&spec.image)?;
-        crate::apply::compat::ImageNode::read(&store, &manifest)?
+        stead_machine::node::compat::ImageNode::read(&manifest, |digest| store.blob(digest))?
             .require(stead_model::node::NodeRevision::SECOND, "bare metal")?;
         let engine = resolve_engine(&spec, &manifest)?;
         let layout = host.metal_layout(&spec.name);

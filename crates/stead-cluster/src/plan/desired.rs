@@ -18,7 +18,6 @@ use stead_image::digest;
 use stead_machine::{
     MachineSpec, backend,
     host::HostFacts,
-    network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget},
     spec::{Hosting, MachineDisk, MachineNic},
 };
 use stead_model::{
@@ -32,6 +31,7 @@ use stead_model::{
     },
     recipe::SystemSpec,
 };
+use stead_network::{BridgeSpec, HostEntry, HostNetworkSpec, PublishTarget};
 
 /// How many ARP targets a bond monitors. With several targets, one node being down does not look like a link failure.
 const MAX_ARP_TARGETS: usize = 4;
@@ -93,7 +93,8 @@ pub struct Inputs<'a> {
 pub fn desired(inputs: &Inputs<'_>) -> Result<Desired, ClusterError> {
     let spec = &inputs.record.spec;
     let resolved = spec.resolve();
-    let topology = Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
+    let topology = Topology::from_spec(spec)
+        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let blob = |a: &Artifact| inputs.blobs.join(a.digest.hex());
     let kind = inputs.record.engine;
     if let Some(first) = resolved.first().filter(|first| !kind.is_none() && !first.is_member) {
@@ -242,7 +243,8 @@ fn hosting(
 /// already exists.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
-    let topology = Topology::from_spec(spec).map_err(|(key, reason)| RequestError::Key { key, reason })?;
+    let topology = Topology::from_spec(spec)
+        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let parts = kubernetes(inputs)?;
     let mut member_parts = parts.iter();
     let mut specs = Vec::new();
@@ -278,7 +280,9 @@ fn kubernetes(inputs: &Inputs<'_>) -> Result<Vec<KubernetesSpec>, ClusterError> 
             .into()),
         };
     }
-    let mut parts = spec.kubernetes_nodes().map_err(|(key, reason)| RequestError::Key { key, reason })?;
+    let mut parts = spec
+        .kubernetes_nodes()
+        .map_err(|stead_model::KeyError { key, reason }| RequestError::Key { key, reason })?;
     let image = inputs.manifest;
     if parts.iter().any(|part| part.registry.is_some()) && !image.packages.contains_key(REGISTRY_PACKAGE) {
         return Err(RequestError::Key {

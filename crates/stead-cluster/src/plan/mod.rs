@@ -7,7 +7,6 @@
 pub(crate) mod check;
 mod deletions;
 pub(crate) mod desired;
-pub(crate) mod health;
 mod non_members;
 pub(crate) mod observed;
 mod planner;
@@ -21,6 +20,7 @@ mod text;
 mod view;
 
 pub(crate) use planner::plan;
+pub(crate) use stead_machine::node::health;
 pub use steps::{Action, Deletion, DeletionKind, NetworkChange, Step, StepId, StopMode};
 #[cfg(test)]
 pub(crate) use text::text;

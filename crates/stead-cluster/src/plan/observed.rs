@@ -3,11 +3,12 @@
 use crate::plan::{Deletion, DeletionKind, state_disk};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use stead_machine::{MachinePhase, MachineSpec, MachineState, network::HostNetworkSpec};
+use stead_machine::{MachinePhase, MachineSpec, MachineState};
 use stead_model::{
     NodeName, NodeSpec,
     agent::{EngineState, NodePhase, NodeStatus},
 };
+use stead_network::HostNetworkSpec;
 
 /// The observed state of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

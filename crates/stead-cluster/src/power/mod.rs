@@ -18,8 +18,9 @@ use crate::{
 };
 use futures_util::future::join_all;
 use stead_files::Lock;
-use stead_machine::{MachineSpec, network, network::HostNetworkSpec, supervise};
+use stead_machine::{MachineSpec, supervise};
 use stead_model::{ClusterName, NodeName, NodeSpec};
+use stead_network::HostNetworkSpec;
 
 /// A power operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +81,7 @@ fn lock_running(host: &Host, cluster: &ClusterName) -> Result<(Layout, Lock), Cl
     let lock = layout.take_lock()?;
     Record::require(&layout)?;
     let spec: Option<HostNetworkSpec> = files::read_json(&layout.network().join("network.json"))?;
-    match spec.as_ref().and_then(network::observe) {
+    match spec.as_ref().and_then(stead_network::observe) {
         Some(_) => Ok((layout, lock)),
         None => Err(NotUp::Cluster(cluster.clone()).into()),
     }

@@ -17,8 +17,9 @@ use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
 };
-use stead_machine::{MachinePhase, MachineSpec, network::HostNetworkSpec};
+use stead_machine::{MachinePhase, MachineSpec};
 use stead_model::{EngineKind, NodeName, NodeSpec, agent::EngineState, node::EngineRole};
+use stead_network::HostNetworkSpec;
 
 /// How many times a wait step yields before it times out.
 const MAX_YIELDS: u32 = 200;

@@ -3,28 +3,22 @@
 //! Most readers recreate a missing or damaged state file, which would destroy a newer release's state. Commands
 //! therefore check all of a cluster's files here before they change anything.
 
-use crate::{ClusterError, Layout, Record, state::files};
+use crate::{ClusterError, Layout, Record};
 use std::path::Path;
 use stead_agent::Identity;
-use stead_machine::{MachineSpec, MachineState, network};
-use stead_model::{
-    NodeSpec,
-    format::{NewerFormat, Stored},
-};
+use stead_machine::{MachineSpec, MachineState};
+use stead_model::{NodeSpec, format::Stored};
 
 /// Fails if a newer Stead wrote this file. Other errors are left to the code that reads the file.
-pub(crate) fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
-    match files::read_json::<T>(path) {
-        Err(error) if NewerFormat::find(&error).is_some() => Err(error),
-        _ => Ok(()),
-    }
+fn refuse_newer<T: Stored>(path: &Path) -> Result<(), ClusterError> {
+    Ok(stead_files::state::refuse_newer::<T>(path)?)
 }
 
 /// Fails if a newer Stead wrote any of the cluster's state files or started one of its supervisors.
 pub(crate) fn check_cluster(layout: &Layout) -> Result<(), ClusterError> {
     refuse_newer::<Record>(&layout.record())?;
     refuse_newer::<Identity>(&layout.operator())?;
-    network::refuse_newer(&layout.network())
+    stead_network::refuse_newer(&layout.network())
         .map_err(|e| ClusterError::Network { cluster: layout.cluster().clone(), source: Box::new(e) })?;
     for node in layout.existing_nodes()? {
         refuse_newer::<MachineSpec>(&layout.node(&node).join("machine.json"))?;

@@ -20,7 +20,7 @@ use serde::Serialize;
 use std::{cell::Cell, collections::BTreeMap, fmt, path::Path, str::FromStr};
 use stead_incus::{
     Client, Error, Scope,
-    client::OnServer,
+    client::CopySource,
     requests::instances::Detail,
     types::{Config, Image, Instance, InstanceKind},
 };
@@ -235,7 +235,7 @@ impl<'a> Channels<'a> {
         let Image { fingerprint, .. } = from.find(image).await?;
         match self.find(&fingerprint).await {
             Err(ChannelError::NoImage { .. }) => {
-                let server = OnServer { client: from.client, project: from.image_project };
+                let server = CopySource { client: from.client, project: from.image_project };
                 let copied = self.client.relay_image(self.image_project, server, &fingerprint, dir).await;
                 copied.map_err(request_failed("copy the image from the other cluster"))?;
             }

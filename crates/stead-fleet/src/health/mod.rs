@@ -16,8 +16,8 @@ use std::{
     fmt,
 };
 use stead_incus::{
-    Greeting,
-    quorum::{Contact, KnownMember},
+    PingResponse,
+    quorum::{KnownMember, Reachability},
     tls,
     types::Member,
 };
@@ -46,11 +46,11 @@ pub struct MemberObservation {
     /// The member's name and last known voter status.
     pub known: KnownMember,
     /// The result of contacting the member directly, or `None` if that was not attempted.
-    pub contact: Option<Contact>,
+    pub contact: Option<Reachability>,
     /// The member's entry in the cluster's member list.
     pub listed: Option<Member>,
     /// The member's response to a request forwarded by another member.
-    pub forwarded: Option<Greeting>,
+    pub forwarded: Option<PingResponse>,
     pub heartbeat_age_ms: Option<u64>,
     /// The server certificate that identifies the member to its peers.
     pub certificate_pem: Option<String>,
@@ -134,7 +134,7 @@ impl Role {
         let has = |role: &str| member.roles.iter().any(|r| r == role);
         match () {
             () if has("database-leader") => Self::Leader,
-            () if KnownMember::of(member).votes => Self::Voter,
+            () if KnownMember::from_member(member).votes => Self::Voter,
             () if has("database-standby") => Self::StandBy,
             () => Self::None,
         }
@@ -391,9 +391,9 @@ fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
     }
 }
 
-fn greeting(m: &MemberObservation) -> Option<&Greeting> {
+fn greeting(m: &MemberObservation) -> Option<&PingResponse> {
     match (&m.contact, &m.forwarded) {
-        (Some(Contact::Ready(greeting)), _) => Some(greeting),
+        (Some(Reachability::Ready(greeting)), _) => Some(greeting),
         (_, through) => through.as_ref(),
     }
 }
@@ -401,15 +401,15 @@ fn greeting(m: &MemberObservation) -> Option<&Greeting> {
 fn api(m: &MemberObservation) -> Option<ApiState> {
     match &m.contact {
         _ if greeting(m).is_some() => Some(ApiState::Ready),
-        Some(Contact::Starting) => Some(ApiState::Starting),
-        Some(Contact::Refused) => Some(ApiState::Down),
+        Some(Reachability::Starting) => Some(ApiState::Starting),
+        Some(Reachability::Refused) => Some(ApiState::Down),
         Some(_) => Some(ApiState::Silent),
         None => None,
     }
 }
 
 /// Returns the offset of a server's clock from this host's, in seconds.
-fn clock_ahead_s(greeting: &Greeting) -> Option<i64> {
+fn clock_ahead_s(greeting: &PingResponse) -> Option<i64> {
     let server_time = rfc2822::DateTimeParser::new().parse_timestamp(greeting.date.as_deref()?).ok()?;
     let local_time = Timestamp::try_from(greeting.answered_at).ok()?;
     Some(server_time.as_second() - local_time.as_second())
@@ -451,7 +451,7 @@ mod tests {
                 server_version: if is("old") { "6.0.3" } else { "6.0.4" }.into(),
                 ..Environment::default()
             };
-            let greeting = Greeting {
+            let greeting = PingResponse {
                 server: Server { environment, ..Server::default() },
                 date: Some(date.strftime("%a, %d %b %Y %H:%M:%S GMT").to_string()),
                 answered_at: SystemTime::UNIX_EPOCH + Duration::from_secs(NOW as u64),
@@ -474,10 +474,10 @@ mod tests {
             MemberObservation {
                 known: KnownMember { name: (*name).into(), address: String::new(), votes: !is("spare") },
                 contact: Some(match () {
-                    () if is("refused") => Contact::Refused,
-                    () if is("silent") => Contact::Silent,
-                    () if is("starting") => Contact::Starting,
-                    () => Contact::Ready(Box::new(greeting.clone())),
+                    () if is("refused") => Reachability::Refused,
+                    () if is("silent") => Reachability::Silent,
+                    () if is("starting") => Reachability::Starting,
+                    () => Reachability::Ready(Box::new(greeting.clone())),
                 }),
                 listed: database.then(|| Member {
                     server_name: (*name).into(),

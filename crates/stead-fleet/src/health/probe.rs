@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use std::{cell::RefCell, collections::BTreeMap, path::Path, time::Duration};
 use stead_incus::{
     Client, Dialect, Endpoint,
-    quorum::{Contact, Known, KnownMember, Probed, by_majority},
+    quorum::{KnownMember, MemberList, ProbeResult, Reachability, with_quorum_check},
     requests,
     types::Member,
 };
@@ -31,7 +31,7 @@ const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Contacts each known member directly.
-pub type ContactMembers<'a> = &'a dyn Fn(Known) -> LocalBoxFuture<'a, Vec<(KnownMember, Contact)>>;
+pub type ContactMembers<'a> = &'a dyn Fn(MemberList) -> LocalBoxFuture<'a, Vec<(KnownMember, Reachability)>>;
 
 /// Options for [`probe`].
 #[derive(Clone, Copy)]
@@ -52,17 +52,17 @@ impl std::fmt::Debug for ProbeOptions<'_> {
 
 /// Collects a cluster's health data within about 30 seconds. Falls back to the `known` members if the cluster cannot
 /// list them.
-pub async fn probe(options: ProbeOptions<'_>, known: Known) -> Observation {
+pub async fn probe(options: ProbeOptions<'_>, known: MemberList) -> Observation {
     let without_majority = RefCell::new(None);
     let listed = match options.client {
         Some(client) => {
             let probe_quorum = async || {
                 let found = (options.contact_members)(known.clone()).await;
-                let probed = Probed::from(found.as_slice());
+                let probed = ProbeResult::from(found.as_slice());
                 without_majority.replace(probed.is_lost().then_some(found));
                 probed
             };
-            let members = timeout(DATABASE_TIMEOUT, by_majority(probe_quorum, client.members())).await;
+            let members = timeout(DATABASE_TIMEOUT, with_quorum_check(probe_quorum, client.members())).await;
             members.ok().and_then(Result::ok).and_then(Result::ok)
         }
         None => None,
@@ -74,7 +74,8 @@ pub async fn probe(options: ProbeOptions<'_>, known: Known) -> Observation {
     let known = match (&listed, &server) {
         (Some(members), Some(server)) => {
             let fingerprint = server.environment.certificate_fingerprint.clone();
-            let known = Known { fingerprint, members: members.iter().map(KnownMember::of).collect() };
+            let known =
+                MemberList { fingerprint, members: members.iter().map(KnownMember::from_member).collect() };
             // Best effort: the cache is only used when the cluster later has no quorum.
             let _ = known.write(&options.cache_dir.join(format!("{}.members", known.fingerprint)));
             known
@@ -88,12 +89,12 @@ pub async fn probe(options: ProbeOptions<'_>, known: Known) -> Observation {
     // A leader keeps responding for a few seconds after losing its quorum. Contacting the members took longer than
     // that, so check again.
     let database = match (options.client, &listed) {
-        (Some(client), Some(_)) if Probed::from(greeted.as_slice()).is_lost() => {
+        (Some(client), Some(_)) if ProbeResult::from(greeted.as_slice()).is_lost() => {
             timeout(REQUEST_TIMEOUT, client.members()).await.is_ok_and(|again| again.is_ok())
         }
         _ => listed.is_some(),
     };
-    let mut greeted: BTreeMap<String, (KnownMember, Contact)> =
+    let mut greeted: BTreeMap<String, (KnownMember, Reachability)> =
         greeted.into_iter().map(|g| (g.0.name.clone(), g)).collect();
     let answers = match (options.client, &listed) {
         (Some(client), Some(members)) => ClusterDetails::gather(client, members, options.shell).await,
@@ -127,7 +128,7 @@ pub async fn probe(options: ProbeOptions<'_>, known: Known) -> Observation {
 /// Per-member data that is available only with a quorum, keyed by member name.
 #[derive(Default)]
 struct ClusterDetails {
-    through: BTreeMap<String, stead_incus::Greeting>,
+    through: BTreeMap<String, stead_incus::PingResponse>,
     heartbeats: BTreeMap<String, u64>,
     certificates: BTreeMap<String, String>,
 }
@@ -136,7 +137,7 @@ impl ClusterDetails {
     async fn gather(client: &Client, members: &[Member], shell: &dyn Shell) -> Self {
         let online = members.iter().filter(|m| m.status != "Offline").map(|m| m.server_name.as_str());
         let greetings = join_all(online.clone().map(|name| async move {
-            let greeting = timeout(REQUEST_TIMEOUT, client.greet(Some(name))).await.ok()?.ok()?;
+            let greeting = timeout(REQUEST_TIMEOUT, client.ping(Some(name))).await.ok()?.ok()?;
             Some((name.to_owned(), greeting))
         }));
         let certificates = async {

@@ -39,7 +39,7 @@ pub fn may_run(instance: &Instance) -> bool {
 /// Returns whether the instance was stopped by its member's evacuation. Any other stop sets the last power state to
 /// STOPPED. The engines' restore uses the same test (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).
 pub fn was_stopped_by_evacuation(instance: &Instance, member: Option<&Member>) -> bool {
-    instance.status == "Stopped" && instance.ran_last() && member.is_some_and(is_evacuated)
+    instance.status == "Stopped" && instance.was_running() && member.is_some_and(is_evacuated)
 }
 
 /// Returns whether a member is evacuated, or is being evacuated or restored.

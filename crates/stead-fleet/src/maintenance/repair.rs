@@ -20,11 +20,11 @@ use crate::{
 };
 use std::{fmt, time::Duration};
 use stead_incus::{
-    Client, Dialect, Error, copies,
+    Client, Dialect, Error, migration_dirs,
     types::{Instance, Server},
 };
 use stead_model::{Failure, FailureKind};
-use stead_placement::snapshot::{Bar, InstanceId, MemberName, PoolName};
+use stead_placement::snapshot::{Constraint, InstanceId, MemberName, PoolName};
 
 /// The error of the engine's SQL command while another member is writing. Unlike the API, the command does not retry.
 const LOCKED: &str = "database is locked";
@@ -116,7 +116,7 @@ pub struct StaleTransferDir {
 impl StaleTransferDir {
     /// Returns the commands that remove the directory when run on its member.
     pub fn removal_commands(&self) -> [Command; 2] {
-        copies::removal(&self.path).map(|argv| Command::new(&argv))
+        migration_dirs::removal_commands(&self.path).map(|argv| Command::new(&argv))
     }
 }
 
@@ -136,7 +136,7 @@ fn find_stale_dirs_command(dialect: Dialect, pools: &[&str]) -> Command {
     };
     let dirs: Vec<String> = pools
         .iter()
-        .flat_map(|pool| copies::PARENTS.map(|dir| format!("{directory}/storage-pools/{pool}/{dir}")))
+        .flat_map(|pool| migration_dirs::PARENTS.map(|dir| format!("{directory}/storage-pools/{pool}/{dir}")))
         .collect();
     let mut argv = vec!["find"];
     argv.extend(dirs.iter().map(String::as_str));
@@ -171,7 +171,7 @@ pub async fn find_stale_dirs(
                 output
                     .stdout
                     .lines()
-                    .filter(|path| copies::is_of_a_copy(path))
+                    .filter(|path| migration_dirs::is_migration_dir(path))
                     .map(|path| StaleTransferDir { member: name.clone(), path: path.to_owned() }),
             ),
             Err(error) => errors.push(error),
@@ -302,7 +302,7 @@ pub fn find_leftovers(facts: &Facts, state: &JournalState, dialect: Dialect) -> 
         .map(|(_, v, i)| (id_of(i), v.location.clone()))
         .collect();
     for b in &state.rejections {
-        let Bar::LeftOver(pool) = &b.constraint else { continue };
+        let Constraint::LeftOver(pool) = &b.constraint else { continue };
         let instance = facts.instances.iter().find(|i| id_of(i) == b.instance);
         let shown = recorded.iter().any(|(id, member)| *id == b.instance && *member == b.member.0);
         if let Some(i) = instance.filter(|i| !shown && i.location != b.member.0) {

@@ -20,7 +20,7 @@ use std::{
 };
 use stead_incus::{
     Client, Error, Feature,
-    quorum::{Known, KnownMember, NoQuorum, by_majority},
+    quorum::{KnownMember, MemberList, NoQuorum, with_quorum_check},
     types::{Instance, Member, MemberState, Resources, Server},
 };
 use stead_model::{Failure, FailureKind};
@@ -151,7 +151,7 @@ impl Failure for FactsError {
             Self::Untrusted(_) => {
                 Some("create a token on a cluster member and pass it to `stead fleet trust NAME`".into())
             }
-            Self::Request { source, .. } if source.is_unready() => Some(
+            Self::Request { source, .. } if source.is_not_ready() => Some(
                 "the API is available only while a majority of the database members is up; list them on a \
                  member with `incus admin cluster list-database` or `lxd cluster list-database`"
                     .into(),
@@ -177,24 +177,24 @@ pub async fn gather(client: &Client, options: GatherOptions<'_>) -> Result<Facts
     }
     let fingerprint = server.environment.certificate_fingerprint.clone();
     let cache = options.cache_dir.map(|directory| directory.join(format!("{fingerprint}.members")));
-    let known = cache.as_deref().map(Known::read).unwrap_or_default();
+    let known = cache.as_deref().map(MemberList::read).unwrap_or_default();
     let poller = Poller::new(MEMBER_TIMEOUT, POLL_INTERVAL);
     loop {
-        let members = by_majority(
+        let members = with_quorum_check(
             async || crate::remote::probe_members(client, &known).await,
             list_members(client, &known, options),
         )
         .await??;
-        let known = Known {
+        let known = MemberList {
             fingerprint: fingerprint.clone(),
-            members: members.iter().map(KnownMember::of).collect(),
+            members: members.iter().map(KnownMember::from_member).collect(),
         };
         if let Some(cache) = &cache {
             // Best effort: the cache is only used to name members in later errors.
             let _ = known.write(cache);
         }
         // The cluster may lose its quorum after listing the members.
-        let facts = by_majority(
+        let facts = with_quorum_check(
             async || crate::remote::probe_members(client, &known).await,
             gather_details(client, &server, members, options),
         )
@@ -266,7 +266,7 @@ async fn gather_details(
 /// Lists the members. This is the first request that needs the database.
 async fn list_members(
     client: &Client,
-    known: &Known,
+    known: &MemberList,
     options: GatherOptions<'_>,
 ) -> Result<Vec<Member>, FactsError> {
     let members = client.members();
@@ -299,7 +299,7 @@ async fn gather_member(
             match report(client, &name, has_state).await {
                 // The member that forwards the request cannot reach the target. Retry until heartbeats show whether it
                 // is offline.
-                Err(e) if e.is_silence() || e.code().is_some_and(|code| code >= 500) => {
+                Err(e) if e.is_unreachable() || e.code().is_some_and(|code| code >= 500) => {
                     sleep(POLL_INTERVAL).await
                 }
                 done => return done,

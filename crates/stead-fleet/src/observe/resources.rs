@@ -11,7 +11,7 @@ use stead_incus::{
     requests,
     types::{Devices, Instance, Member, Network, Project, StoragePool, Volume},
 };
-use stead_placement::snapshot::{Bar, MemberName, PoolName};
+use stead_placement::snapshot::{Constraint, MemberName, PoolName};
 
 /// Number of requests in flight.
 const CONCURRENCY: usize = 8;
@@ -66,11 +66,10 @@ impl ClusterResources {
     pub async fn gather(client: &Client, members: &[&str], instances: &[&Instance]) -> Result<Self, Error> {
         let (pools, projects) = (client.storage_pools().await?, client.projects().await?);
         let networks = networks_of(client, &projects).await?;
-        let rules = MoveRules::gather(client, &pools, &networks).await?;
+        let rules = MoveRules::fetch(client, &pools, &networks).await?;
         let mut volumes = BTreeMap::new();
         for pool in pools.iter().filter(|p| !rules.is_shared(&p.name)) {
-            volumes
-                .insert(pool.name.clone(), Volumes::new(client.volumes_of_all(&pool.name, &projects).await?));
+            volumes.insert(pool.name.clone(), Volumes::new(client.all_volumes(&pool.name, &projects).await?));
         }
         let parents: BTreeSet<&str> = instances.iter().flat_map(|i| parents(&i.expanded_devices)).collect();
         let mut without_parent = BTreeSet::new();
@@ -106,31 +105,34 @@ impl ClusterResources {
     }
 
     /// Returns the constraint that prevents moving `instance` to `member`, if there is one.
-    pub fn constraint(&self, instance: &Instance, member: &Member) -> Option<Bar> {
+    pub fn constraint(&self, instance: &Instance, member: &Member) -> Option<Constraint> {
         let name = member.server_name.as_str();
         let project = project_of(instance);
         if self.projects.iter().any(|p| p.name == project && p.excludes(member)) {
-            return Some(Bar::Project(project.to_owned()));
+            return Some(Constraint::Project(project.to_owned()));
         }
         for (pool, source) in disks(&instance.expanded_devices) {
             let Some(volumes) = self.volumes.get(pool) else { continue };
             match source.map(base) {
                 Some(volume) if !volumes.has(false, name, self.volume_project(project), volume) => {
-                    return Some(Bar::Volume { pool: PoolName(pool.to_owned()), name: volume.to_owned() });
+                    return Some(Constraint::Volume {
+                        pool: PoolName(pool.to_owned()),
+                        name: volume.to_owned(),
+                    });
                 }
                 None if volumes.has(true, name, project, &instance.name) => {
-                    return Some(Bar::LeftOver(PoolName(pool.to_owned())));
+                    return Some(Constraint::LeftOver(PoolName(pool.to_owned())));
                 }
                 _ => {}
             }
         }
         parents(&instance.expanded_devices)
             .find(|parent| self.missing_parents.contains(&(name.to_owned(), (*parent).to_owned())))
-            .map(|parent| Bar::Parent(parent.to_owned()))
+            .map(|parent| Constraint::Parent(parent.to_owned()))
     }
 
     /// Returns the constraint for every member that cannot accept `instance`.
-    pub fn constraints(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Bar> {
+    pub fn constraints(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Constraint> {
         let others = members.iter().filter(|m| m.server_name != instance.location);
         others
             .filter_map(|m| Some((MemberName(m.server_name.clone()), self.constraint(instance, m)?)))
@@ -254,7 +256,7 @@ mod tests {
             &[("type", "disk"), ("path", "/srv"), ("pool", "local"), ("source", "data/snap")];
         let with_data = instance(&[ROOT, data]);
         let lacking = resources(vec![volume("container", "c1", "a"), volume("custom", "data", "a")], &[]);
-        let want = Bar::Volume { pool: PoolName("local".into()), name: "data".into() };
+        let want = Constraint::Volume { pool: PoolName("local".into()), name: "data".into() };
         assert_eq!(lacking.constraint(&with_data, &b), Some(want.clone()));
         // A volume with the same name in another project does not count.
         let mut other_project = volume("custom", "data", "b");
@@ -264,7 +266,7 @@ mod tests {
         assert_eq!(has.constraint(&with_data, &b), None);
 
         let nic: &[(&str, &str)] = &[("type", "nic"), ("nictype", "macvlan"), ("parent", "br7")];
-        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &b), Some(Bar::Parent("br7".into())));
+        assert_eq!(has.constraint(&instance(&[ROOT, nic]), &b), Some(Constraint::Parent("br7".into())));
         assert_eq!(has.constraint(&instance(&[ROOT, nic]), &a), None);
         let managed: &[(&str, &str)] = &[("type", "nic"), ("network", "br7")];
         assert_eq!(has.constraint(&instance(&[ROOT, managed]), &b), None);
@@ -272,7 +274,7 @@ mod tests {
         let east = [("restricted", "true"), ("restricted.cluster.groups", "east, west")];
         assert_eq!(
             resources(vec![], &east).constraint(&instance(&[ROOT]), &a),
-            Some(Bar::Project("p".into()))
+            Some(Constraint::Project("p".into()))
         );
         assert_eq!(resources(vec![], &east).constraint(&instance(&[ROOT]), &b), None);
         assert_eq!(resources(vec![], &east[1..]).constraint(&instance(&[ROOT]), &a), None);
@@ -291,7 +293,7 @@ mod tests {
             ],
             &[],
         );
-        let left = Some(Bar::LeftOver(PoolName("local".into())));
+        let left = Some(Constraint::LeftOver(PoolName("local".into())));
         assert_eq!((g.constraint(&i, &b), g.constraint(&i, &c)), (left.clone(), left));
         assert_eq!(g.constraint(&i, &member("d", &[])), None);
         let all = [i];

@@ -15,15 +15,15 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use stead_incus::types::{Config, Devices, Instance as EngineInstance, Member as EngineMember};
 use stead_model::instance::{DOMAIN, EVACUATE, Evacuation, TERRAFORM};
 use stead_placement::snapshot::{
-    Amounts, Bar, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState, Migration,
-    PoolName, Schedulable, Snapshot, Workload,
+    Amounts, Constraint, Instance, InstanceId, InstanceKind, MAX_AMOUNT, Member, MemberName, MemberState,
+    Migration, PoolName, Schedulable, Snapshot, Workload,
 };
 
 /// The key in which the engine stores the cluster group that an instance was created for.
 pub(crate) const CLUSTER_GROUP: &str = "volatile.cluster.group";
 
 /// Members that rejected an instance for a reason that the API does not show.
-pub type Rejections = BTreeMap<(InstanceId, MemberName), Bar>;
+pub type Rejections = BTreeMap<(InstanceId, MemberName), Constraint>;
 
 /// Builds a snapshot from the facts alone.
 pub fn snapshot(facts: &Facts) -> Snapshot {
@@ -145,7 +145,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         ephemeral: i.ephemeral,
         // An unknown value pins the instance but does not request a stop.
         evacuation: Evacuation::parse(i.setting(EVACUATE)).unwrap_or_default(),
-        pinned: facts.resources.rules.tie(i).is_some(),
+        pinned: facts.resources.rules.blocker(i).is_some(),
         terraform: i.expanded_config.contains_key(TERRAFORM),
         migration: migration(i, kind, running, facts),
         size_mib,

@@ -153,7 +153,7 @@ pub async fn for_cluster(
 /// Adds the cause to each refusal about a pinned instance. The snapshot records only that the instance is pinned.
 fn explain_ties(plan: &mut Plan, facts: &Facts) {
     let ties: HashMap<_, _> =
-        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.tie(i)?))).collect();
+        facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.blocker(i)?))).collect();
     for refusal in &mut plan.report.refusals {
         if let Violation::Misplaced { instance, .. } = &refusal.violation
             && let Some(tie) = ties.get(instance)

@@ -24,7 +24,7 @@ use stead_model::{
 use stead_os::{PathContext, PathError};
 use stead_placement::{
     plan::{Move, Plan},
-    snapshot::{Bar, InstanceId, MemberName},
+    snapshot::{Constraint, InstanceId, MemberName},
 };
 
 /// Size limit for reading a journal. A plan with 20,000 moves takes about 10 MB.
@@ -127,7 +127,7 @@ pub struct Rejection {
     pub instance: InstanceId,
     pub member: MemberName,
     #[serde(rename = "bar")]
-    pub constraint: Bar,
+    pub constraint: Constraint,
     /// Unix time.
     pub at_s: u64,
 }
@@ -448,7 +448,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let plan = a_plan();
         let m = &plan.moves[0];
-        let bar = Bar::LeftOver("default".into());
+        let bar = Constraint::LeftOver("default".into());
         let rejections = Rejection {
             instance: m.instance.clone(),
             member: m.to.clone(),

@@ -16,12 +16,12 @@ use crate::{
 use std::{collections::BTreeMap, fmt};
 use stead_incus::{
     Client, Error, Feature,
-    mobility::Tie,
+    mobility::MoveBlocker,
     types::{Instance, Member},
 };
 use stead_placement::{
     plan::Move,
-    snapshot::{Bar, PoolName},
+    snapshot::{Constraint, PoolName},
 };
 
 /// A reason why a move must not start.
@@ -30,9 +30,9 @@ pub enum Obstacle {
     /// The instance cannot be moved to any member.
     Unmovable(&'static str),
     /// A device or setting ties the instance to its member.
-    Tied(Tie),
+    Tied(MoveBlocker),
     /// The target would reject the instance.
-    Rejected(Bar),
+    Rejected(Constraint),
     NoPool(String),
     /// The target lacks a managed network.
     NoNetwork(String),
@@ -82,7 +82,7 @@ pub async fn obstacles(
     let resources = ClusterResources::gather(client, &[to], &[instance]).await?;
     let unmovable = || instance.unmovable(power::may_run(instance)).map(Obstacle::Unmovable);
     let mut found: Vec<Obstacle> =
-        resources.rules.tie(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
+        resources.rules.blocker(&full).map(Obstacle::Tied).or_else(unmovable).into_iter().collect();
     let target = members.iter().find(|m| m.server_name == to);
     found.extend(target.and_then(|m| resources.constraint(instance, m)).map(Obstacle::Rejected));
     let needs = [Requirements::parse(&instance.expanded_config)];
@@ -97,7 +97,7 @@ pub async fn obstacles(
         let is_root = instance.expanded_devices[device].get("path").is_some_and(|p| p == "/");
         if is_root && !resources.is_shared(pool) {
             found.extend(check_space(client, planned, instance, pool).await?);
-            let bar = Obstacle::Rejected(Bar::LeftOver(PoolName(pool.to_owned())));
+            let bar = Obstacle::Rejected(Constraint::LeftOver(PoolName(pool.to_owned())));
             if !found.contains(&bar) && is_on_disk(client, shell, to, pool, instance).await {
                 found.push(bar);
             }

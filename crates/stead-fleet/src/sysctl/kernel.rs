@@ -15,7 +15,7 @@ use stead_model::{
     format::{Format, FormatError, Stored},
     sysctl::{AppliedSysctl, MODULES_FILE, SYSCTL_FILE, is_managed, parse_modules, parse_parameters},
 };
-use stead_placement::snapshot::Bar;
+use stead_placement::snapshot::Constraint;
 
 /// The member configuration key that caches [`Kernel::fixed_limits`] for clients without shell access to the member.
 pub const RECORD_KEY: &str = "user.stead.kernel";
@@ -208,14 +208,14 @@ impl Kernel {
     }
 
     /// Returns the constraint that rules out this member for an instance with these requirements, even after `apply`.
-    pub fn constraint(&self, needs: &Requirements) -> Option<Bar> {
+    pub fn constraint(&self, needs: &Requirements) -> Option<Constraint> {
         let parameter = needs.parameters.iter().find_map(|(key, want)| {
             let reason = self.obstacle(key, want)?;
-            Some(Bar::Parameter { key: key.to_string(), needs: want.to_string(), why: reason })
+            Some(Constraint::Parameter { key: key.to_string(), needs: want.to_string(), why: reason })
         });
         let module = || {
             let missing = |name: &&String| self.modules.get(*name) == Some(&Module::Missing);
-            needs.modules.iter().find(missing).cloned().map(Bar::Module)
+            needs.modules.iter().find(missing).cloned().map(Constraint::Module)
         };
         parameter.or_else(module)
     }

@@ -30,7 +30,7 @@ use stead_model::{
     Failure, FailureKind,
     format::{FormatError, NewerFormat},
 };
-use stead_placement::snapshot::{Bar, MemberName, Workload};
+use stead_placement::snapshot::{Constraint, MemberName, Workload};
 
 /// Number of members that are queried or changed in parallel.
 const CONCURRENCY: usize = 8;
@@ -112,14 +112,14 @@ impl Kernels {
     }
 
     /// Returns the members that cannot meet these requirements, each with its constraint.
-    pub fn constraints(&self, needs: &Requirements) -> BTreeMap<MemberName, Bar> {
+    pub fn constraints(&self, needs: &Requirements) -> BTreeMap<MemberName, Constraint> {
         if needs.is_empty() {
             return BTreeMap::new();
         }
         let bar = |kernel: &Result<Kernel, FormatError>| match kernel {
             Ok(kernel) => kernel.constraint(needs),
             // Only members with limits have a record, so an unreadable record excludes the member.
-            Err(error) => Some(Bar::Parameter {
+            Err(error) => Some(Constraint::Parameter {
                 key: RECORD_KEY.to_owned(),
                 needs: "a readable record".to_owned(),
                 why: error.to_string(),
@@ -148,7 +148,7 @@ pub async fn add_constraints(
         let conflict = needs.parameters.iter().find_map(|(key, want)| {
             let term = others.parameters.get(key).filter(|term| term.want.and(want).is_none())?;
             let reason = format!("{} needs {}", term.by.join(", "), term.want);
-            Some(Bar::Parameter { key: key.to_string(), needs: want.to_string(), why: reason })
+            Some(Constraint::Parameter { key: key.to_string(), needs: want.to_string(), why: reason })
         });
         let everywhere = members.iter().map(|m| MemberName(m.server_name.clone()));
         workload.barred.extend(everywhere.filter_map(|member| Some((member, conflict.clone()?))));

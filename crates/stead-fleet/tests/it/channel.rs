@@ -77,7 +77,7 @@ async fn outdated(client: &Client, dir: &Path) -> String {
     let old = image(client, dir, "old").await;
     channels.set(&stable(), &old, NOW).await.unwrap();
     for (name, may) in [("a", "true"), ("b", "true"), ("c", "")] {
-        let mut new = NewInstance::of_image(name, "tiny/stable");
+        let mut new = NewInstance::from_image(name, "tiny/stable");
         new.config.insert("user.stead.rebuild".into(), may.into());
         client.create_instance(PROJECT, None, &new).await.unwrap();
         if name != "b" {

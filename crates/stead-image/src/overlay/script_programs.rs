@@ -48,7 +48,7 @@ pub(crate) fn observe(
     let invalid = |n: usize, key: &str, reason: String| {
         ImageError::input(overlay, format!("programs[{n}].{key}: {reason}"))
     };
-    check_all(all, &BTreeMap::new()).map_err(|(n, key, reason)| invalid(n, &key, reason))?;
+    check_all(all, &BTreeMap::new()).map_err(|(n, error)| invalid(n, &error.key, error.reason))?;
     for (n, (archive, _)) in all.iter().enumerate().filter_map(|(n, one)| Some((n, archive_of(one)?))) {
         if single(archive).is_none() && !TARS.iter().any(|end| archive.ends_with(end)) {
             let reason = "must name an archive in $ARCHIVE: /NAME.tgz, /NAME.tar.gz/DIR, /NAME.gz or /NAME.xz; omit it \

@@ -6,7 +6,9 @@ mod routes;
 
 pub use routes::probe_members;
 
-use crate::{Client, Endpoint, Error, Identity, TrustToken, quorum::Known, requests, tls, token::TokenError};
+use crate::{
+    Client, Endpoint, Error, Identity, TrustToken, quorum::MemberList, requests, tls, token::TokenError,
+};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
@@ -271,7 +273,7 @@ impl Remote {
     }
 
     /// Returns whether this host may connect to all of these members.
-    pub async fn may_probe(&self, known: &Known) -> bool {
+    pub async fn may_probe(&self, known: &MemberList) -> bool {
         routes::permit_all(known, self.named_addresses()).await
     }
 

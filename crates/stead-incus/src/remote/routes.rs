@@ -7,7 +7,7 @@
 
 use crate::{
     Client, Endpoint,
-    quorum::{Known, Probed},
+    quorum::{MemberList, ProbeResult},
 };
 use futures_util::future::join_all;
 use ipnet::IpNet;
@@ -45,17 +45,17 @@ async fn resolve(address: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 /// Returns whether all members may be probed. A partial probe would misreport the skipped members as a lost quorum.
-pub(super) async fn permit_all(known: &Known, named: &[String]) -> bool {
+pub(super) async fn permit_all(known: &MemberList, named: &[String]) -> bool {
     let checks = known.members.iter().map(|member| check(&member.address, named));
     join_all(checks).await.iter().all(Result::is_ok)
 }
 
 /// Probes the members of the cluster behind `client`. Returns an empty, inconclusive result unless this host may
 /// connect to all of them.
-pub async fn probe_members(client: &Client, known: &Known) -> Probed {
+pub async fn probe_members(client: &Client, known: &MemberList) -> ProbeResult {
     match client.endpoint() {
         Endpoint::Https { address, .. } if !permit_all(known, std::slice::from_ref(address)).await => {
-            Probed::default()
+            ProbeResult::default()
         }
         // With a unix socket, this host is a member and its engine already connects to these addresses.
         _ => known.probe().await,

@@ -107,8 +107,8 @@ fn fork_backends() -> String {
     ALL.iter().filter(|b| driver(**b).has_templates()).map(Backend::to_string).collect::<Vec<_>>().join(", ")
 }
 
-impl From<Box<incus::RemoteMachineError>> for MachineError {
-    fn from(error: Box<incus::RemoteMachineError>) -> Self {
+impl From<Box<RemoteMachineError>> for MachineError {
+    fn from(error: Box<RemoteMachineError>) -> Self {
         Self::Backend(error)
     }
 }

@@ -23,7 +23,7 @@ use stead_machine::{
 use stead_model::{
     Bytes,
     cluster::Backend,
-    machine::{ConsoleRate, RngWord},
+    machine::{ConsoleRate, RngArg},
     rate_limit::{Limits, Rate},
 };
 use stead_testkit::{
@@ -270,7 +270,7 @@ fn real_firecracker_accepts_every_feature() {
         s.vm.nics = vec![Nic { mtu: Some(1400), rx: limits, tx: limits, ..nic }];
         s.vm.extras = Extras {
             metadata: Some(metadata.clone()),
-            rng: rate(1 << 10).map(RngWord::Limited),
+            rng: rate(1 << 10).map(RngArg::Limited),
             balloon: Some(Bytes::mib(64)),
             vsock: (!jailed).then(|| up.0.dir.join("v.sock")),
             console_rate: rate(1 << 20).map(ConsoleRate),

@@ -77,6 +77,8 @@ pub enum SlotError {
     /// An image cannot be installed right now.
     #[error("{0}")]
     Refused(&'static str),
+    #[error(transparent)]
+    OnTrial(#[from] stead_model::metal::SlotOnTrial),
     #[error("the image ({size} bytes) does not fit in the slot ({capacity} bytes)")]
     TooLarge { size: u64, capacity: u64 },
     #[error("the image was corrupted in transit: its digest is {found}, expected {expected}")]
@@ -141,7 +143,7 @@ impl Slots {
             locked => locked.map_err(io::Error::from).map_err(at("lock"))?,
         }
         let (_, choice) = self.read_choice()?;
-        let next = choice.try_other(self.running).map_err(SlotError::Refused)?;
+        let next = choice.try_other(self.running)?;
         let capacity = device.seek(SeekFrom::End(0)).map_err(at("get the size of"))?;
         if size > capacity {
             return Err(SlotError::TooLarge { size, capacity });
@@ -291,7 +293,7 @@ mod tests {
         let slots = slots(dir.path(), Slot::B, BootChoice::mark_good(Slot::A));
         assert!(slots.status().unwrap().is_trial());
         let refused = slots.install(&mut &b"x"[..], 1, &digest(b"x")).unwrap_err();
-        assert!(matches!(refused, SlotError::Refused(_)), "{refused}");
+        assert!(matches!(refused, SlotError::OnTrial(_)), "{refused}");
         slots.write_choice(BootChoice::mark_good(Slot::B)).unwrap();
         assert!(!slots.status().unwrap().is_trial());
         // The rest of the state partition is unchanged.

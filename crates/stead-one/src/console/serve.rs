@@ -123,7 +123,7 @@ async fn wait_until_stopped(client: &Client, instance: &str) {
         match client.instance_state(PROJECT, instance).await {
             Ok(state) if matches!(state.status.as_str(), "Running" | "Frozen") => misses = 0,
             // Ignore unanswered polls, because the engine may be restarting.
-            Err(error) if error.is_silence() => {}
+            Err(error) if error.is_unreachable() => {}
             _ => misses += 1,
         }
     }

@@ -31,7 +31,6 @@ use std::{
     time::Duration,
 };
 use stead_agent::{Client, DirectDialer, Identity, pki::OffsetDateTime};
-use stead_machine::relay;
 use stead_model::{
     EngineFacts, PodFile,
     agent::EngineState,
@@ -39,6 +38,7 @@ use stead_model::{
     pod,
     pod::{Drain, HEALTH_PORT},
 };
+use stead_network::relay;
 use stead_os::PathContext;
 use stead_standalone::{BootSource, Host, MachineRecord, Member};
 use tokio::{net::TcpListener, sync::watch, task::spawn_blocking, time::timeout};

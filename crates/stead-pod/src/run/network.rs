@@ -14,8 +14,8 @@ use std::{
     thread,
 };
 use stead_agent::Identity;
-use stead_machine::{kernel_net, kernel_net::KernelNetError, relay::relay};
 use stead_model::{NodeName, pod, pod::LAN_PORT};
+use stead_network::{kernel_net, kernel_net::KernelNetError, relay::relay};
 use stead_os::PathContext;
 use stead_standalone::Host;
 use stead_switch::{Options, Server};

@@ -26,7 +26,7 @@ use stead_machine::{
 use stead_model::{
     Bytes, MacAddress,
     agent::ExecRequest,
-    machine::{DiskWord, NicKind, NicWord},
+    machine::{DiskArg, NicArg, NicKind},
 };
 use tokio::time::timeout;
 
@@ -34,9 +34,9 @@ use tokio::time::timeout;
 #[derive(Debug, Default)]
 pub struct Adjustment {
     /// Disks, identified by absolute path. The guest is also notified if the disk image was resized.
-    pub disks: Vec<DiskWord>,
+    pub disks: Vec<DiskArg>,
     /// NICs, identified by the tap or switch that they are connected to.
-    pub nics: Vec<NicWord>,
+    pub nics: Vec<NicArg>,
     /// The amount of memory to reclaim from the guest.
     pub balloon: Option<Bytes>,
 }
@@ -44,8 +44,8 @@ pub struct Adjustment {
 /// Devices to attach or detach, in machine file syntax. Disk paths must be absolute.
 #[derive(Debug, Default)]
 pub struct Devices {
-    pub disks: Vec<DiskWord>,
-    pub nics: Vec<NicWord>,
+    pub disks: Vec<DiskArg>,
+    pub nics: Vec<NicArg>,
 }
 
 /// Waits for the disk with serial `$1`, prints its device path, and creates the `by-serial` link that disks present at
@@ -89,7 +89,7 @@ impl Detached {
         let (mut record, spec) = (self.record()?, self.spec()?);
         let mut spec = spec.ok_or_else(|| StandaloneError::NotRunning(self.name().clone()))?;
         let mut changed = ChangedDevices::default();
-        for word @ DiskWord { path, limits, .. } in &adjustment.disks {
+        for word @ DiskArg { path, limits, .. } in &adjustment.disks {
             let at = record.file.disks.iter().position(|disk| record.base.join(&disk.path) == *path);
             let at = at.ok_or_else(|| missing(format!("disk {}", path.display())))?;
             let disk = &record.file.disks[at];
@@ -240,7 +240,7 @@ impl Detached {
         let missing = |device| StandaloneError::NoDevice { name: self.name().clone(), device };
         let _lock = self.lock()?;
         let (mut record, mut spec) = (self.record()?, self.running_spec()?);
-        for DiskWord { path, .. } in devices.disks {
+        for DiskArg { path, .. } in devices.disks {
             let at = record.file.disks.iter().position(|disk| record.base.join(&disk.path) == path);
             let at = at.ok_or_else(|| missing(format!("disk {}", path.display())))?;
             if let Some(spec) = &mut spec
@@ -267,7 +267,7 @@ impl Detached {
         for word in devices.nics {
             let mut nics = record.file.nics();
             let matches =
-                |nic: &NicWord| nic.kind == word.kind && word.mac.is_none_or(|mac| nic.mac == Some(mac));
+                |nic: &NicArg| nic.kind == word.kind && word.mac.is_none_or(|mac| nic.mac == Some(mac));
             let at = nics.iter().position(matches).ok_or_else(|| missing(format!("interface {word}")))?;
             if let Some(spec) = &mut spec {
                 let mac = self.mac(&nics, at);
@@ -307,7 +307,7 @@ impl Detached {
     }
 
     /// Returns the MAC address of the NIC at position `at` in the machine file.
-    fn mac(&self, nics: &[NicWord], at: usize) -> MacAddress {
+    fn mac(&self, nics: &[NicArg], at: usize) -> MacAddress {
         nics[at].mac.unwrap_or_else(|| self.default_mac(at))
     }
 

@@ -4,7 +4,7 @@ use super::Detached;
 use crate::error::Result;
 use serde::Serialize;
 use stead_machine::{MachinePhase, MachineState, backend, console, supervise};
-use stead_model::{Bytes, NodeName, cluster::Backend, machine::PublishWord};
+use stead_model::{Bytes, NodeName, cluster::Backend, machine::PublishArg};
 
 /// The lifecycle phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -44,7 +44,7 @@ pub struct Summary {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<Bytes>,
     /// Host ports forwarded to the machine.
-    pub publish: Vec<PublishWord>,
+    pub publish: Vec<PublishArg>,
     /// PID of the hypervisor, or of the machine's init in a namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pid: Option<i32>,

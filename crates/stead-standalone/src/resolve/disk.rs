@@ -11,7 +11,7 @@ use stead_machine::{
     disks,
     vm::{Drive, DriveFormat},
 };
-use stead_model::machine::DiskWord;
+use stead_model::machine::DiskArg;
 use stead_os::file_lock;
 
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
@@ -31,7 +31,7 @@ pub(crate) fn disk_serial(at: usize) -> String {
     format!("{DISK_SERIAL_PREFIX}{at}")
 }
 
-pub(crate) fn resolve_disk(at: usize, word: &DiskWord, base: &Path) -> Result<Drive> {
+pub(crate) fn resolve_disk(at: usize, word: &DiskArg, base: &Path) -> Result<Drive> {
     let path = base.join(&word.path);
     let invalid = |problem| StandaloneError::Disk { path: path.clone(), problem };
     // Open with the mode that the machine will use, to report permission errors early.

@@ -144,7 +144,7 @@ impl ResolvedMachine {
             extras: extras::resolve(params, memory)?,
             stop_timeout_s: file.grace.unwrap_or(GRACE_SECONDS),
             templates: backend::forks(backend, file.fork)
-                .map_err(|reason| StandaloneError::SnapshotsUnsupported(reason.into()))?
+                .map_err(|reason| StandaloneError::SnapshotsUnsupported(reason.to_string().into()))?
                 .then(|| host.templates()),
         };
         let (mut vm, mut node) = (vm, boot.node.map(|(spec, _)| spec));

@@ -4,17 +4,18 @@ use super::params::MachineParams;
 use crate::error::{Result, StandaloneError};
 use std::{fs, net::Ipv4Addr, os::unix::fs::FileTypeExt, path::Path};
 use stead_machine::{
-    backend, passt,
+    backend,
     vm::{Link, Nic},
 };
 use stead_model::{
     NodeName,
     cluster::Backend,
-    machine::{NicKind, NicWord, PublishWord},
+    machine::{NicArg, NicKind, PublishArg},
     node::AGENT_PORT,
 };
+use stead_network::passt;
 
-pub(super) fn resolve_nic(at: usize, word: NicWord, seed: &str, params: MachineParams<'_>) -> Result<Nic> {
+pub(super) fn resolve_nic(at: usize, word: NicArg, seed: &str, params: MachineParams<'_>) -> Result<Nic> {
     let MachineParams { file, base, .. } = params;
     let link = resolve_link(&word.kind, base, &file.publish)?;
     let mac = word.mac.unwrap_or_else(|| Nic::default_mac(seed, at));
@@ -28,7 +29,7 @@ pub(super) fn resolve_nic(at: usize, word: NicWord, seed: &str, params: MachineP
 }
 
 /// Resolves the host side of a NIC, and checks that it exists.
-pub(crate) fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishWord]) -> Result<Link> {
+pub(crate) fn resolve_link(kind: &NicKind, base: &Path, publish: &[PublishArg]) -> Result<Link> {
     Ok(match kind {
         NicKind::User => Link::User { publish: publish.to_vec() },
         NicKind::Switch(socket) => {
@@ -62,12 +63,12 @@ pub(super) fn management_nic(
     }
     let to_agent = params.agent.map(|endpoint| {
         let listen = (Ipv4Addr::LOCALHOST, endpoint.port).into();
-        PublishWord { listen, port: AGENT_PORT, udp: false }
+        PublishArg { listen, port: AGENT_PORT, udp: false }
     });
     let mut ports = Vec::from_iter(to_agent);
     // Only loopback ports can move: replies to other hosts leave through the default route.
     let is_loopback_tcp =
-        |port: &PublishWord| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
+        |port: &PublishArg| !port.udp && port.listen.is_ipv4() && port.listen.ip().is_loopback();
     for nic in nics.iter_mut() {
         if let Link::User { publish } = &mut nic.link
             && publish.iter().any(is_loopback_tcp)

@@ -4,16 +4,14 @@ use super::params::{Console, MachineParams, TerminalSize};
 use crate::error::Result;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
-use stead_machine::{
-    kernel_net, passt,
-    vm::{Link, MANAGEMENT_ADDRESS, Nic},
-};
+use stead_machine::vm::{Link, MANAGEMENT_ADDRESS, Nic};
 use stead_model::{
     ClusterName, NodeSpec,
     cluster::Backend,
     node::{Interface, NetworkSpec, RootUpper, Route},
     recipe::{Restart, Service, SystemSpec},
 };
+use stead_network::{kernel_net, passt};
 
 /// A node spec and its certificates always name a cluster. Machines that are not members use this name.
 pub(crate) const PLACEHOLDER_CLUSTER: &str = "machine";

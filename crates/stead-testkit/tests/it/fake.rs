@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 use stead_incus::{
     Delivery, Dialect, Error, EventFilter, Feature,
-    client::Moved,
+    client::MoveOutcome,
     requests::{
         cluster::{EvacuationMode, MemberAction},
         instances,
@@ -58,7 +58,7 @@ async fn refresh_moves_a_running_instance() {
     let fake = Fake::cluster(Dialect::Incus, 2).with(Feature::RefreshMigration).start();
     running(&fake, "c1");
     let to = Move { refresh: true, ..Move::to("node2") };
-    assert_eq!(fake.client().move_instance("default", "c1", &to).await.unwrap(), Moved::Done);
+    assert_eq!(fake.client().move_instance("default", "c1", &to).await.unwrap(), MoveOutcome::Done);
     assert_eq!(fake.location_and_status("default", "c1").unwrap(), ("node2".into(), "Running".into()));
 }
 
@@ -197,7 +197,7 @@ async fn events_give_up_after_their_timeout() {
     let mut events = fake.client().events(filter).await.unwrap();
     fake.halt();
     let begun = Instant::now();
-    assert!(events.next().await.unwrap_err().is_silence());
+    assert!(events.next().await.unwrap_err().is_unreachable());
     assert!(begun.elapsed() >= Duration::from_millis(300));
 }
 
@@ -225,7 +225,7 @@ async fn changes_are_never_retried_automatically() {
     c.members().await.unwrap();
     fake.inject(Fault::Drop { request: "POST /1.0/instances".into(), after_acting: true }, 1);
     let new = NewInstance { name: "c1".into(), ..NewInstance::default() };
-    assert!(c.create_instance("default", None, &new).await.unwrap_err().is_silence());
+    assert!(c.create_instance("default", None, &new).await.unwrap_err().is_unreachable());
     let posts = fake.requests().iter().filter(|r| r.starts_with("POST")).count();
     assert_eq!(posts, 1);
     // A read-only request is retried when an idle connection breaks.
@@ -246,7 +246,7 @@ async fn server_error_message_is_quoted() {
 #[tokio::test]
 async fn responses_have_a_size_limit() {
     let fake = Fake::cluster(Dialect::Incus, 2).start();
-    let request = stead_incus::requests::server::get().at_most(100);
+    let request = stead_incus::requests::server::get().with_size_limit(100);
     let e = fake.client().send(&request).await.unwrap_err();
     assert!(matches!(e, Error::TooLong { limit_bytes: 100, .. }), "{e}");
 }

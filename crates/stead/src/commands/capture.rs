@@ -17,8 +17,8 @@ use std::{
     sync::Arc,
 };
 use stead_cluster::lab::Lab;
-use stead_machine::network::capture;
 use stead_model::ClusterName;
+use stead_network::capture;
 use tokio::task::{spawn_blocking, yield_now};
 
 /// Capture packets on a cluster's links as pcapng, until Ctrl-C

@@ -24,8 +24,9 @@ use stead_agent::{
         unpack::{Target, Top, UnpackError, is_tree},
     },
 };
-use stead_cluster::{Record, access::remote, alone::detached::Detached};
+use stead_cluster::{Record, access::remote};
 use stead_model::ClusterName;
+use stead_standalone::Detached;
 
 /// Copy files between this host and nodes.
 ///

@@ -61,8 +61,9 @@ impl Run for Graph {
             None => {
                 let (name, text) = super::read_text(app, Path::new(&self.what))?;
                 let spec = crate::input::cluster_file(app, &name, &text)?;
-                Topology::from_spec(&spec)
-                    .map_err(|(key, reason)| Error::bad_input(format!("{name}: {key}: {reason}")))?
+                Topology::from_spec(&spec).map_err(|stead_model::KeyError { key, reason }| {
+                    Error::bad_input(format!("{name}: {key}: {reason}"))
+                })?
             }
         };
         if self.serve.is_some() && lab.is_none() {

@@ -44,7 +44,7 @@ pub mod up;
 
 use crate::{
     Context, Output, Terminals,
-    cli::{App, Run, host, join_session, verb_list},
+    cli::{App, Run, host, join_session, subcommands},
     error,
     error::Result,
     input::{read_spec, read_text},
@@ -62,7 +62,7 @@ const STATE_DIR: &str = "/var/lib/stead";
 const STATE_AT_HOME: &str = ".local/state/stead";
 
 // Listed in help order. See docs/extending.md for how to add a command.
-verb_list! {
+subcommands! {
     Image(image::Image),
     Up(up::Up),
     Down(down::Down),
@@ -103,7 +103,7 @@ verb_list! {
     Session(session::Session),
 }
 
-impl Verb {
+impl Subcommand {
     /// Returns whether the command may access cluster nodes. A rootless user then joins a session, whose user namespace
     /// allows creating networks.
     fn needs_session(&self) -> bool {
@@ -143,7 +143,7 @@ pub struct Cli {
     #[arg(long, global = true, display_order = 901)]
     verbose: bool,
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
 /// Parses the arguments, runs the command and returns its exit code.
@@ -167,7 +167,7 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Err(error) => return usage(&error, arguments, context.terminals, &output),
     };
     // `status --verbose` predates the global flag and only adds details to the table.
-    if let Verb::Status(status) = &mut cli.verb {
+    if let Subcommand::Status(status) = &mut cli.subcommand {
         status.details |= std::mem::take(&mut cli.verbose);
     }
     if let Err(e) = crate::logging::init(cli.verbose, context.log_filter.as_deref(), &output) {
@@ -180,14 +180,14 @@ pub fn run(arguments: &[OsString], context: Context, output: Output) -> u8 {
         Some(home) if !context.is_root && state_dir == Path::new(STATE_DIR) => home.join(STATE_AT_HOME),
         _ => state_dir.clone(),
     };
-    if cli.verb.needs_session()
-        && let Err(e) = join_session(&context, &own, matches!(cli.verb, Verb::Up(_)))
+    if cli.subcommand.needs_session()
+        && let Err(e) = join_session(&context, &own, matches!(cli.subcommand, Subcommand::Up(_)))
     {
         return error::report(&e, &output, json);
     }
     let host = host(state_dir, &own, &context);
     let app = App { host, context, output };
-    match cli.verb.run(&app) {
+    match cli.subcommand.run(&app) {
         Ok(exit) => exit.0,
         Err(error) => error::report(&error, &app.output, json),
     }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 #[command(hide = true)]
 pub struct Network {
     #[command(subcommand)]
-    verb: NetworkCommand,
+    subcommand: NetworkCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -26,10 +26,10 @@ enum NetworkCommand {
 
 impl Run for Network {
     fn run(self, app: &App) -> Result<Exit> {
-        let NetworkCommand::Run { file } = self.verb;
+        let NetworkCommand::Run { file } = self.subcommand;
         stead_os::process_state::reset();
         stead_os::process_state::raise_open_file_limit();
-        stead_machine::network::run(super::read_spec(app, &file)?)?;
+        stead_network::run(super::read_spec(app, &file)?)?;
         Ok(Exit::SUCCESS)
     }
 }

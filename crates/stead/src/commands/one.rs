@@ -26,7 +26,7 @@ const RUN: &str = "/run/stead-one";
 #[command(after_help = scripts::help())]
 pub struct One {
     #[command(subcommand)]
-    verb: OneCommand,
+    subcommand: OneCommand,
 }
 
 #[derive(Debug, Subcommand)]
@@ -142,7 +142,7 @@ pub fn run_as(
 impl Run for One {
     fn run(self, app: &App) -> Result<Exit> {
         let context = &app.context;
-        match self.verb {
+        match self.subcommand {
             OneCommand::Run(call) => run_script(context, &app.output, call),
             OneCommand::Named(words) => {
                 let mut words = words.into_iter();

@@ -6,13 +6,13 @@ use super::{
 };
 use crate::{
     cli::{App, Exit, Run},
+    commands::fleet::clock,
     error::{Error, Result},
-    fleet_work::clock,
     input::{MAX_LARGE_BYTES, read_text_within},
     member_shell::ShellArgument,
-    ssh_link::InstanceConnection,
 };
 use clap::{Args, ValueHint};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::{
     io::Write,
@@ -20,7 +20,8 @@ use std::{
     time::Duration,
 };
 use stead_fleet::provision::{ProvisionOptions, Script, Step, Task};
-use stead_incus::Printed;
+use stead_incus::ExecChunk;
+use stead_model::format::{Format, Stored};
 use stead_placement::snapshot::InstanceId;
 use stead_provision::{AnsibleHost, AnsibleOptions};
 use tokio::sync::watch;
@@ -87,6 +88,18 @@ pub struct Provision {
     arguments: Vec<String>,
 }
 
+/// Identifies an instance on any cluster. The file is passed to the ssh emulator with ssh's `-F` option.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InstanceConnection {
+    pub target: Target,
+    pub id: InstanceId,
+}
+
+impl Stored for InstanceConnection {
+    const FORMAT: Format = Format::new("instance connection file");
+}
+
 impl Run for Provision {
     fn run(self, app: &App) -> Result<Exit> {
         // Validate all inputs before changing anything.
@@ -108,7 +121,7 @@ impl Run for Provision {
                 policy: &policy,
                 shell: shell.as_ref(),
                 journals: &directory(app),
-                by: &crate::fleet_work::operator(app),
+                by: &crate::commands::fleet::operator(app),
                 timeout: Duration::from_secs(self.timeout.into()),
             };
             if self.dry_run {
@@ -217,8 +230,8 @@ fn local_image_files(app: &App, image: &str) -> Option<(PathBuf, PathBuf)> {
 }
 
 /// Copies the script's output to standard error, keeping standard output for the result.
-fn forward_output(app: &App, piece: &Printed) {
-    let (Printed::Stdout(bytes) | Printed::Stderr(bytes)) = piece;
+fn forward_output(app: &App, piece: &ExecChunk) {
+    let (ExecChunk::Stdout(bytes) | ExecChunk::Stderr(bytes)) = piece;
     let mut err = app.output.err();
     let _ = err.write_all(bytes).and_then(|()| err.flush());
 }

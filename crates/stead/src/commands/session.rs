@@ -6,7 +6,7 @@ use crate::{
 };
 use clap::Args;
 use std::path::PathBuf;
-use stead_machine::session;
+use stead_network::session;
 
 /// Hold the namespaces of a rootless session (started by `up`).
 #[derive(Debug, Args)]

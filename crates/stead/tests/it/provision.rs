@@ -33,7 +33,7 @@ use stead_incus::{
     tls,
     types::Config,
 };
-use stead_machine::netns;
+use stead_network::netns;
 use stead_testkit::{
     needs::is_long_run,
     parts::Parts,
@@ -133,7 +133,7 @@ fn provisioned(f: &Fleet) {
     let again = provision(f, REGISTRIES[0], &by_ssh);
     assert_eq!((again.code, steps(&again)), (0, vec!["authorise".to_owned(), "await-ssh".to_owned()]));
 
-    let mut other = NewInstance::of_image(REGISTRIES[1], NAME);
+    let mut other = NewInstance::from_image(REGISTRIES[1], NAME);
     other.config =
         anti_affinity.map(|(key, value)| (key.to_owned(), value.to_owned())).into_iter().collect::<Config>();
     let at = f.places(&REGISTRIES[..1]);

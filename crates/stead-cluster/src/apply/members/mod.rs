@@ -438,7 +438,7 @@ pub(crate) async fn await_steady(peers: &[Peer<'_>]) -> Result<(), ClusterError>
         });
         let Some((machine, reason)) = not_yet else { return Ok(()) };
         if !poller.wait().await {
-            return Err(node_error(machine.into(), format!("went offline again: {reason}"), None, &[]));
+            return Err(node_error(machine, format!("went offline again: {reason}")));
         }
     }
 }

@@ -166,10 +166,9 @@ async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
     if bonds.is_none() && vlans.is_none() {
         return Ok(());
     }
-    let kernel =
-        blocking("inspect the host kernel", stead_machine::network::drivers).await?.map_err(|e| {
-            ClusterError::Network { cluster: desired.network.cluster.clone(), source: Box::new(e) }
-        })?;
+    let kernel = blocking("inspect the host kernel", stead_network::drivers).await?.map_err(|e| {
+        ClusterError::Network { cluster: desired.network.cluster.clone(), source: Box::new(e) }
+    })?;
     let features = [(bonds, kernel.bonds, "bonds"), (vlans, kernel.vlans, "VLAN interfaces (802.1Q)")];
     match features.into_iter().find_map(|(node, has, what)| node.filter(|_| !has).map(|node| (node, what))) {
         None => Ok(()),
@@ -192,9 +191,8 @@ async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
 
 /// Removes IPv6 from the cluster file, for a host kernel that does not support it.
 fn disable_ipv6(spec: &mut ClusterSpec, events: &Events) -> Result<(), ClusterError> {
-    let had = spec.remove_ipv6().map_err(|network| RequestError::Ipv6Disabled {
-        cluster: spec.name.clone(),
-        network: network.to_string(),
+    let had = spec.remove_ipv6().map_err(|stead_model::cluster::Ipv6OnlyNetwork(network)| {
+        RequestError::Ipv6Disabled { cluster: spec.name.clone(), network: network.to_string() }
     })?;
     if had {
         events

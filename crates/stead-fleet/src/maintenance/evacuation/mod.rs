@@ -470,7 +470,7 @@ pub async fn restore(
 /// errors such as "Cluster member is already restored" count as success.
 async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Result<(), Error> {
     match client.set_member_state(&member.0, action).await {
-        Err(e) if e.is_done_already() => Ok(()),
+        Err(e) if e.is_already_in_state() => Ok(()),
         marked => marked,
     }
 }

@@ -39,14 +39,17 @@ impl Shutdown {
     pub(super) async fn plan(client: &Client, evacuation: &Evacuation) -> Result<Self, EvacuationError> {
         let observed = async {
             let (pools, networks) = (client.storage_pools().await?, client.networks("default").await?);
-            let rules = MoveRules::gather(client, &pools, &networks).await?;
+            let rules = MoveRules::fetch(client, &pools, &networks).await?;
             Ok((rules, client.has(Feature::EvacuationMode).await?))
         };
         let (rules, has_mode) = observed.await.map_err(request_failed("list the pools and networks"))?;
         let mut remaining = instances(client).await?;
         remaining.retain(|i| evacuation.remaining.iter().any(|s| s.instance == id_of(i)));
-        let moved: Vec<String> =
-            remaining.iter().filter(|i| !rules.engine_leaves(i)).map(|i| id_of(i).to_string()).collect();
+        let moved: Vec<String> = remaining
+            .iter()
+            .filter(|i| !rules.engine_keeps_in_place(i))
+            .map(|i| id_of(i).to_string())
+            .collect();
         if !moved.is_empty() && !has_mode {
             return Err(EvacuationError::NoEvacuationMode {
                 member: evacuation.member.clone(),
@@ -107,7 +110,7 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
     })
     .await?;
     let restored = match mark(client, member, MemberAction::Restore).await {
-        Err(e) if e.is_refusal() && !waiting.is_empty() => restore_without_starts(client, member).await?,
+        Err(e) if e.is_permanent() && !waiting.is_empty() => restore_without_starts(client, member).await?,
         restored => restored,
     };
     restored.map_err(request_failed("restore the member"))
@@ -155,7 +158,7 @@ pub(super) async fn start_recorded(
 /// Returns the instances that the engine starts when it restores a member.
 fn started_by_engine(all: &[Instance], member: &MemberName) -> BTreeSet<InstanceId> {
     all.iter()
-        .filter(|i| i.location == member.0 && !power::is_running(i) && i.ran_last())
+        .filter(|i| i.location == member.0 && !power::is_running(i) && i.was_running())
         .map(id_of)
         .collect()
 }

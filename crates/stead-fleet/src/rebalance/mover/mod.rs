@@ -38,7 +38,7 @@ use stead_model::instance::IDENTITY;
 use stead_os::{chain, poll::Poller};
 use stead_placement::{
     plan::Move,
-    snapshot::{Bar, InstanceId, PoolName},
+    snapshot::{Constraint, InstanceId, PoolName},
 };
 
 /// Maximum number of attempts if a server becomes unavailable during a move.
@@ -456,13 +456,13 @@ impl<F: Fn(Event)> Mover<'_, F> {
                     return Ok(Outcome::Unfinished(cause));
                 }
                 RetryReason::Refused(cause) if is_leftover_error(&cause) => {
-                    let bar = Bar::LeftOver(PoolName(self.root_pool(planned).await));
+                    let bar = Constraint::LeftOver(PoolName(self.root_pool(planned).await));
                     RetryReason::Obstructed(vec![Obstacle::Rejected(bar)])
                 }
                 reason => reason,
             };
             if let RetryReason::Obstructed(all) = &reason {
-                let left_over = |o: &&Obstacle| matches!(o, Obstacle::Rejected(Bar::LeftOver(_)));
+                let left_over = |o: &&Obstacle| matches!(o, Obstacle::Rejected(Constraint::LeftOver(_)));
                 if let Some(Obstacle::Rejected(bar)) = all.iter().find(left_over) {
                     self.record_rejection(planned, bar)?;
                 }
@@ -484,7 +484,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     }
 
     /// Records that the target rejects the instance.
-    fn record_rejection(&self, planned: &Move, bar: &Bar) -> Result<(), JournalError> {
+    fn record_rejection(&self, planned: &Move, bar: &Constraint) -> Result<(), JournalError> {
         let rejection = Rejection {
             instance: planned.instance.clone(),
             member: planned.to.clone(),
@@ -878,7 +878,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         let before = self.daemon_pids(ends).await?;
         let classify = |error: Error| match error {
             // The engines return 500 for many requests that they will never accept.
-            Error::Api { code: 500, .. } if error.is_refusal() && !error.is_unready() => {
+            Error::Api { code: 500, .. } if error.is_permanent() && !error.is_not_ready() => {
                 RetryReason::Refused(chain(&error))
             }
             other => other.into(),
@@ -895,7 +895,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// listed as offline counts as unavailable, because the cluster refuses moves until its next heartbeat.
     async fn daemon_pids(&self, ends: &[&str; 2]) -> Result<[i64; 2], RetryReason> {
         self.online(ends).await?;
-        let pid = async |member: &str| match self.client.server_of(member).await {
+        let pid = async |member: &str| match self.client.member_server(member).await {
             Ok(server) => Ok(server.environment.server_pid),
             // Any error from the forwarding member means that this member is unavailable.
             Err(e) => Err(RetryReason::Unavailable(chain(&e))),

@@ -230,7 +230,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     /// Creates or refreshes the copy. Settings that the engine does not copy are applied later by [`identity`].
     async fn copy(&self, planned: &Move, instance: &Instance, with_snapshots: bool) -> Result<(), Error> {
         let (project, name) = id(planned);
-        let like = NewInstance::like(instance);
+        let like = NewInstance::from_instance(instance);
         // Drop Stead's settings so that the copy does not count as a member of a placement group.
         let config = like.config.into_iter().filter(|(key, _)| !key.starts_with("user.stead."));
         let new = NewInstance {

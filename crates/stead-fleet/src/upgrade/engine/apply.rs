@@ -450,7 +450,7 @@ async fn wait_for_canary(
 }
 
 async fn version_of(world: &dyn World, member: &MemberName) -> Result<String, AccessError> {
-    Ok(world.connect().await?.server_of(&member.0).await?.environment.server_version)
+    Ok(world.connect().await?.member_server(&member.0).await?.environment.server_version)
 }
 
 /// Waits until all members are healthy on the new version, giving up on missing members if that is allowed.
@@ -521,7 +521,7 @@ async fn common_version(
             Some(status) => return Err(NotReady::Status { member, status: status.to_lowercase() }),
             None => return Err(NotReady::NotListed(member)),
         }
-        let server = client.server_of(&member.0).await;
+        let server = client.member_server(&member.0).await;
         let server = server.map_err(|e| NotReady::Member { member: member.clone(), reason: e.into() })?;
         let version = server.environment.server_version;
         let others = common.get_or_insert_with(|| version.clone());

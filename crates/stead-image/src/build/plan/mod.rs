@@ -25,9 +25,9 @@ use std::{
 };
 use stead_files::input;
 use stead_model::{
-    Artifact, Digest, ImageName, Manifest, Recipe,
+    Artifact, Digest, Home, ImageName, Manifest, Recipe,
     recipe::{Base, Kernel, OverlayOptions, RecipeKind},
-    text::{Home, MAX_TEXT_BYTES},
+    text::MAX_TEXT_BYTES,
 };
 
 /// A request to build an image.

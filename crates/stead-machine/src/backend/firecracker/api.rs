@@ -25,7 +25,7 @@ use std::{
 };
 use stead_model::{
     cluster::Backend,
-    machine::RngWord,
+    machine::RngArg,
     node::VmBoot,
     rate_limit::{Limits, Rate},
 };
@@ -204,10 +204,10 @@ pub(super) fn boot(vm: &Vm, version: Version) -> Result<Vec<Request>, MachineErr
             MachineConfiguration { vcpu_count: vm.cpus, mem_size_mib: vm.memory.0 >> 20 },
         ),
     ];
-    if extras.rng != Some(RngWord::None) {
+    if extras.rng != Some(RngArg::None) {
         let rate = |rate: Rate| RateLimiter::new(Limits { bytes: Some(rate), ops: None });
         let rate_limiter = match extras.rng {
-            Some(RngWord::Limited(limit)) => rate(limit),
+            Some(RngArg::Limited(limit)) => rate(limit),
             _ => None,
         };
         requests.push(Request::put("/entropy", EntropyDevice { rate_limiter }));
@@ -461,7 +461,7 @@ mod tests {
         }];
         vm.extras = Extras {
             metadata: Some("/m.json".into()),
-            rng: rate(0).map(RngWord::Limited),
+            rng: rate(0).map(RngArg::Limited),
             balloon: Some(Bytes::mib(256)),
             vsock: Some("/v.sock".into()),
             console_rate: rate(0).map(ConsoleRate),

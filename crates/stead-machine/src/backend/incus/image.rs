@@ -5,7 +5,7 @@
 //! never changes.
 
 use super::objects::{LAYERS_DIR, SPEC_DIR};
-use crate::{MachineSpec, spec::Hosting, sys, sys::ChildSetup};
+use crate::{MachineSpec, spec::Hosting};
 use sha2::{Digest, Sha256};
 use std::{
     fs,
@@ -16,6 +16,7 @@ use std::{
     process::Stdio,
 };
 use stead_os::{PathContext, PathError, Program, command::output_tail};
+use stead_supervisor::{sys, sys::ChildSetup};
 
 /// Returns the alias prefix shared by all images of a cluster.
 pub(super) fn prefix(hosting: &Hosting) -> String {

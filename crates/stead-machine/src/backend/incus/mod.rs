@@ -11,35 +11,39 @@
 //! Unlike other machines, an instance keeps running if its supervisor is killed. The next supervisor replaces it.
 
 mod image;
+mod member;
 mod objects;
 mod placement;
 mod proxy;
 mod remote;
 mod watch;
 
-use super::driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts};
+use super::{
+    MachineRef,
+    driver::{DiscardScope, Driver, LaunchPlan, Prepared, Profile, StartupTimeouts},
+};
 use crate::{
     MachineError, MachineSpec, TeardownError, console,
     guest::Guest,
     host::{HostFacts, Tool},
     links,
     links::LinkKind,
-    netns,
-    network::HostNetworkSpec,
     spec::{Accelerator, Hosting},
-    teardown::Failures,
     vm::Vm,
 };
 use futures_util::future::LocalBoxFuture;
+pub use member::assign_member;
 pub use objects::PROJECT as REMOTE_PROJECT;
-pub use placement::{Whereabouts, assign_member, locate};
+pub use placement::{Whereabouts, locate};
 use proxy::Proxy;
 use remote::RemoteClient;
 pub use remote::RemoteMachineError;
 use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 use stead_incus::remote::RemoteError;
 use stead_model::cluster::Backend;
+use stead_network::{HostNetworkSpec, netns};
 use stead_os::PathContext;
+use stead_supervisor::teardown::Failures;
 
 /// The first start includes packing the image, uploading it and copying it to the target member.
 const TIMEOUTS: StartupTimeouts =
@@ -74,7 +78,12 @@ impl Driver for Incus {
         LinkKind::Veth
     }
 
-    fn prepare(&self, spec: &Arc<MachineSpec>) -> Result<Box<dyn Prepared>, MachineError> {
+    fn prepare(
+        &self,
+        machine: MachineRef<'_>,
+        _: Option<OwnedFd>,
+    ) -> Result<Box<dyn Prepared>, MachineError> {
+        let spec = machine.node().ok_or_else(|| unsupported(machine.name(), ONLY_NODES))?;
         let hosting =
             spec.hosting.clone().ok_or_else(|| unsupported(spec.name.as_str(), "no remote is configured"))?;
         let file = hosting.network.join("network.json");
@@ -82,11 +91,7 @@ impl Driver for Incus {
             .and_then(|read| read.ok_or_else(|| io::ErrorKind::NotFound.into()))
             .at("read", &file)?;
         links::delete(LinkKind::Veth, &[spec])?;
-        Ok(Box::new(Machine { spec: Arc::clone(spec), hosting, network, launched: None }))
-    }
-
-    fn prepare_standalone(&self, vm: &Vm, _: Option<OwnedFd>) -> Result<Box<dyn Prepared>, MachineError> {
-        Err(unsupported(&vm.name, ONLY_NODES))
+        Ok(Box::new(Machine { spec: Arc::new(spec.clone()), hosting, network, launched: None }))
     }
 
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError> {
@@ -94,7 +99,8 @@ impl Driver for Incus {
     }
 
     /// Deletes the machines' instances and the veths of their proxies.
-    fn cleanup(&self, machines: &[&MachineSpec]) -> Result<(), TeardownError> {
+    fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError> {
+        let machines = &MachineRef::nodes(machines);
         let mut failures = Failures::default();
         failures.record(links::delete(LinkKind::Veth, machines));
         let names: Vec<String> = machines.iter().map(|machine| objects::instance_name(machine)).collect();

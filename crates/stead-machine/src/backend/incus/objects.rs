@@ -4,7 +4,7 @@
 //! if both labels match. A user's copy of an object has the same labels but a different name, so it is left alone. The
 //! settings contain no secrets, because every client that can list instances can read them.
 
-use crate::{MachineSpec, network::BridgeSpec, spec::Hosting};
+use crate::{MachineSpec, spec::Hosting};
 use ipnet::IpNet;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeMap, net::IpAddr};
@@ -16,6 +16,7 @@ use stead_model::{
     Bytes, instance as settings,
     node::{NamespaceBoot, Neighbour},
 };
+use stead_network::BridgeSpec;
 
 /// The config key that holds the owning cluster's ID, [`Hosting::owner`].
 pub(super) const OWNER: &str = "user.stead.owner";
@@ -184,7 +185,8 @@ pub(super) fn boot(spec: &MachineSpec, routers: Vec<Neighbour>) -> NamespaceBoot
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{network::HostEntry, spec::tests::spec};
+    use crate::spec::tests::spec;
+    use stead_network::HostEntry;
 
     fn hosting(owner: &str) -> Hosting {
         Hosting {

@@ -1,17 +1,16 @@
-//! Reports which machines are tied to a member of the remote, and stores the member that the caller chooses for each.
+//! Reports which machines are tied to a member of the remote.
 //!
 //! The choice itself is part of the cluster's plan.
 
 use super::{
+    member::member_of_volumes,
     objects,
     remote::{RemoteClient, RemoteMachineError},
 };
 use crate::spec::{Hosting, MachineSpec};
-use std::path::PathBuf;
-use stead_files::Durability;
-use stead_incus::{Client, requests::instances::NewInstance, types::Volume};
+use stead_incus::{Client, requests::instances::NewInstance};
 use stead_model::{NodeName, format::Plain};
-use stead_os::{PathContext, PathError};
+use stead_os::PathContext;
 
 /// Where a machine can start on a clustered remote.
 #[derive(Debug)]
@@ -48,31 +47,4 @@ pub async fn locate(
         }
     }
     Ok((remote.client, located))
-}
-
-/// Returns the member that holds one of the named volumes, unless they are all on shared storage.
-pub(super) fn member_of_volumes(volumes: &[Volume], names: &[String]) -> Option<String> {
-    volumes.iter().filter(|volume| names.contains(&volume.name)).find_map(member_of).map(str::to_owned)
-}
-
-/// Returns the member that holds a volume, or `None` for shared storage.
-pub(super) fn member_of(volume: &Volume) -> Option<&str> {
-    Some(volume.location.as_str()).filter(|location| !location.is_empty() && *location != "none")
-}
-
-/// Stores the member on which the machine's next supervisor creates its instance.
-pub fn assign_member(machine: &MachineSpec, member: &str) -> Result<(), PathError> {
-    stead_files::private_dir(&machine.dir).at("create", &machine.dir)?;
-    let path = member_file(machine);
-    stead_files::write_json(&path, &Plain(member.to_owned()), Durability::Durable).at("write", &path)
-}
-
-pub(super) fn assigned_member(machine: &MachineSpec) -> Result<Option<String>, PathError> {
-    let path = member_file(machine);
-    Ok(stead_files::read_json(&path).at("read", &path)?.map(|Plain(member)| member))
-}
-
-/// The member is not part of the spec, so that a change of member never counts as a change of the machine.
-fn member_file(machine: &MachineSpec) -> PathBuf {
-    machine.dir.join("member.json")
 }

@@ -8,11 +8,6 @@ use super::objects::PROJECT;
 use crate::{
     MachineError, MachineSpec,
     links::{LinkKind, link_name, open_netns},
-    netlink,
-    netlink::{Links, VethPeer},
-    netns,
-    network::HostNetworkSpec,
-    relay, sys,
 };
 use ipnet::IpNet;
 use rustix::{net::sockopt, thread::UnshareFlags};
@@ -24,7 +19,13 @@ use std::{
 };
 use stead_incus::{Client, Exec, requests::exec::Command};
 use stead_model::node::NODE_PROGRAM;
+use stead_network::{
+    HostNetworkSpec, netlink,
+    netlink::{Links, VethPeer},
+    netns, relay,
+};
 use stead_os::Program;
+use stead_supervisor::sys;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},

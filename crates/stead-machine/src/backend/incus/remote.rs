@@ -3,14 +3,13 @@
 //! Each step checks the current state first, so an interrupted command can be resumed.
 
 use super::{
-    image, objects,
+    image,
+    member::{assigned_member, member_of, member_of_volumes},
+    objects,
     objects::{ITSELF, NODE, OWNER, PROJECT, SPEC_DIR},
-    placement,
 };
 use crate::{
     MachineSpec,
-    files::{Durability, Lock},
-    network::HostNetworkSpec,
     spec::{Hosting, MachineDisk},
 };
 use futures_util::future::join_all;
@@ -40,7 +39,9 @@ use stead_model::{
     format::Plain,
     node::{NamespaceBoot, Neighbour},
 };
+use stead_network::HostNetworkSpec;
 use stead_os::{PathContext, PathError, chain, note};
+use stead_supervisor::files::{Durability, Lock};
 use tokio::time::sleep;
 
 /// The timeout for quick create and delete operations.
@@ -161,10 +162,10 @@ impl<'a> RemoteClient<'a> {
             ..objects::instance(spec, self.hosting, &pool, &unwanted, &names)
         };
         let volumes = self.volumes(&pool).await?;
-        let member = match placement::member_of_volumes(&volumes, &names) {
+        let member = match member_of_volumes(&volumes, &names) {
             _ if members.is_empty() => None,
             Some(member) => Some(member),
-            None => Some(placement::assigned_member(spec)?.ok_or_else(|| {
+            None => Some(assigned_member(spec)?.ok_or_else(|| {
                 self.blocked(format!("no member was chosen for instance {name}: run `stead up` again"))
             })?),
         };
@@ -483,7 +484,7 @@ impl<'a> RemoteClient<'a> {
             for volume in
                 volumes.iter().filter(|volume| volume.config.get(NODE).is_some_and(|node| selected(node)))
             {
-                let member = placement::member_of(volume);
+                let member = member_of(volume);
                 let delete = storage::delete_volume(&pool.name, PROJECT, "custom", &volume.name, member);
                 self.run(&delete, format!("delete volume {}", volume.name)).await?;
             }

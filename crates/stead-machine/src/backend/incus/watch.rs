@@ -108,9 +108,9 @@ impl Guest for RemoteGuest {
 /// Proxies connections while the instance is reachable. Returns only on failure, with the reason.
 async fn serve(proxy: &Proxy, name: &str, mut clients: watch::Receiver<Option<Client>>) -> String {
     loop {
-        let way = clients.borrow_and_update().clone();
+        let current = clients.borrow_and_update().clone();
         let accepting = async {
-            match way {
+            match current {
                 Some(client) => accept(proxy.listen()?, &client, name).await,
                 None => pending().await,
             }
@@ -168,10 +168,10 @@ impl Watcher<'_> {
         let (mut last, mut since, mut pause) = (InstanceState::Running, Instant::now(), POLL_INTERVALS.0);
         loop {
             let seen = timeout(RESPONSE_TIMEOUT, self.poll(&mut client)).await;
-            let seen = seen.unwrap_or_else(|_| Err("the remote is not responding".to_owned()));
-            let seen = seen.unwrap_or_else(|why| {
+            let seen = seen.unwrap_or_else(|_| Err("the remote is not responding".into()));
+            let seen = seen.unwrap_or_else(|error| {
                 client = None;
-                InstanceState::Unreachable(why)
+                InstanceState::Unreachable(chain(&*error))
             });
             let running_client = client.clone().filter(|_| seen == InstanceState::Running);
             if running_client.is_some() != self.client.borrow().is_some() {
@@ -210,12 +210,11 @@ impl Watcher<'_> {
         }
     }
 
-    async fn poll(&mut self, kept: &mut Option<Client>) -> Result<InstanceState, String> {
+    async fn poll(&mut self, kept: &mut Option<Client>) -> Result<InstanceState, Box<dyn std::error::Error>> {
         let client = match kept {
             Some(client) => client,
-            None => kept.insert(RemoteClient::connect(self.hosting).await.map_err(|e| chain(&e))?.client),
+            None => kept.insert(RemoteClient::connect(self.hosting).await?.client),
         };
-        let failed = |e: Error| chain(&e);
         let instance = match client.instance(PROJECT, self.name).await {
             Ok(found) => found.value,
             Err(e) if e.is_not_found() => return Ok(InstanceState::Deleted),
@@ -225,7 +224,7 @@ impl Watcher<'_> {
                     .await
                     .ok()
                     .flatten()
-                    .ok_or_else(|| failed(e));
+                    .ok_or_else(|| e.into());
             }
         };
         self.member = Some(instance.location.clone()).filter(|member| member != "none");
@@ -236,7 +235,7 @@ impl Watcher<'_> {
         if instance.status == "Running" {
             return Ok(InstanceState::Running);
         }
-        if let Some(seen) = check_member(client, self.member.as_deref()).await.map_err(failed)? {
+        if let Some(seen) = check_member(client, self.member.as_deref()).await? {
             return Ok(seen);
         }
         let resumes =

@@ -30,7 +30,7 @@ use std::{
 use stead_model::{
     Bytes, NodeName,
     cluster::{Backend, Publish},
-    machine::PublishWord,
+    machine::PublishArg,
     node::{NamespaceBoot, VmBoot},
 };
 use stead_network::{
@@ -251,13 +251,13 @@ impl Network {
     }
 
     /// Forwards host ports to the machine's loopback interface.
-    async fn publish(&mut self, vm: &Vm, ports: &[PublishWord], netns: &OwnedFd) -> Result<(), MachineError> {
+    async fn publish(&mut self, vm: &Vm, ports: &[PublishArg], netns: &OwnedFd) -> Result<(), MachineError> {
         let failed = MachineError::start(&vm.name);
         passt::check_ports_free(ports).await?;
         let gate = Connector::open(netns.try_clone().map_err(failed)?).map_err(failed)?;
         let node = NodeName::new(vm.name.as_str()).map_err(|e| unsupported(vm, &e.to_string()))?;
         for published in ports {
-            let PublishWord { listen, port, .. } = *published;
+            let PublishArg { listen, port, .. } = *published;
             let target = PublishTarget {
                 publish: Publish { listen, node: node.clone(), port },
                 target: (Ipv4Addr::LOCALHOST, port).into(),

@@ -2,7 +2,7 @@
 
 use crate::{MachineError, vm::Vm};
 use std::ffi::OsString;
-use stead_model::{cluster::Backend, machine::RngWord, rate_limit::Rate};
+use stead_model::{cluster::Backend, machine::RngArg, rate_limit::Rate};
 use stead_os::qmp::Balloon;
 
 /// The fw_cfg name of the metadata. The guest reads it from `/sys/firmware/qemu_fw_cfg/by_name/opt/stead/metadata/raw`.
@@ -39,9 +39,9 @@ pub(super) fn check(vm: &Vm) -> Result<(), MachineError> {
 pub(super) fn args(vm: &Vm) -> Vec<OsString> {
     let mut words: Vec<String> = Vec::new();
     let mut pair = |option: &str, value: String| words.extend([option.to_owned(), value]);
-    if vm.extras.rng != Some(RngWord::None) {
+    if vm.extras.rng != Some(RngArg::None) {
         let limit = match vm.extras.rng {
-            Some(RngWord::Limited(rate)) => {
+            Some(RngArg::Limited(rate)) => {
                 format!(",max-bytes={},period={}", rate.amount, rate.period_ms)
             }
             _ => String::new(),
@@ -89,7 +89,7 @@ mod tests {
     fn extras_are_devices() {
         let created = vm(Extras {
             metadata: Some("/m,n.json".into()),
-            rng: rate(0).map(RngWord::Limited),
+            rng: rate(0).map(RngArg::Limited),
             balloon: Some(Bytes::mib(512)),
             ..Extras::default()
         });
@@ -97,7 +97,7 @@ mod tests {
             args(&created).iter().map(|word| word.to_string_lossy().into_owned()).collect();
         insta::assert_snapshot!(text.join(" "), @"-object rng-random,id=random,filename=/dev/urandom -device virtio-rng-pci,rng=random,max-bytes=1048576,period=100 -device virtio-balloon-pci,deflate-on-oom=on -fw_cfg name=opt/stead/metadata,file=/m,,n.json");
         assert_eq!(memory_left(&created), Some(Balloon { value: 1 << 30 }));
-        assert!(args(&vm(Extras { rng: Some(RngWord::None), ..Extras::default() })).is_empty());
+        assert!(args(&vm(Extras { rng: Some(RngArg::None), ..Extras::default() })).is_empty());
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::{
 };
 use stead_model::{
     cluster::Backend,
-    machine::{MachineType, PublishWord},
+    machine::{MachineType, PublishArg},
 };
 use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
@@ -59,9 +59,9 @@ pub(crate) enum Netdev {
     /// switch connects.
     VhostUser(String),
     /// QEMU's user-mode network with the given port forwards. It uses the same addresses as passt.
-    User(Vec<PublishWord>),
+    User(Vec<PublishArg>),
     /// Port forwarding from the host, with no other connectivity.
-    Ports(Vec<PublishWord>),
+    Ports(Vec<PublishArg>),
 }
 
 /// The host side of the serial console.
@@ -240,14 +240,14 @@ fn user_netdev(
     id: &str,
     has_egress: bool,
     (address, prefix): (Ipv4Addr, u8),
-    ports: &[PublishWord],
+    ports: &[PublishArg],
 ) -> String {
     let restrict = if has_egress { "off" } else { "on" };
     let mut netdev = format!("user,id={id},ipv6=off,restrict={restrict},net={address}/{prefix}");
     if has_egress {
         netdev.push_str(&format!(",host={GATEWAY},dns={RESOLVER},dhcpstart={address}"));
     }
-    for PublishWord { listen, port, udp } in ports.iter().filter(|one| one.listen.is_ipv4()) {
+    for PublishArg { listen, port, udp } in ports.iter().filter(|one| one.listen.is_ipv4()) {
         let protocol = if *udp { "udp" } else { "tcp" };
         netdev.push_str(&format!(",hostfwd={protocol}:{}:{}-{address}:{port}", listen.ip(), listen.port()));
     }

@@ -187,7 +187,7 @@ fn request(step: &Step) -> Option<Request> {
         }
         Step::Bootstrap { member } => stead_incus::requests::cluster::bootstrap(member),
     };
-    Some(request.within(OPERATION_TIMEOUT))
+    Some(request.with_timeout(OPERATION_TIMEOUT))
 }
 
 /// Applies one step.

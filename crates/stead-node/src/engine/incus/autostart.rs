@@ -38,7 +38,7 @@ fn needs_restart(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool 
     instance.location == member
         && instance.status == "Stopped"
         && matches!(autostart, "" | "last-state")
-        && (instance.ran_last() || ran.contains(&id(instance)))
+        && (instance.was_running() || ran.contains(&id(instance)))
 }
 
 impl Incus {

@@ -137,7 +137,7 @@ impl IncusError {
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Preseed(_) | Self::NoDisk(_) | Self::Plan(_) => true,
-            Self::Step { source: apply::ApplyError::Engine(e), .. } => e.is_refusal(),
+            Self::Step { source: apply::ApplyError::Engine(e), .. } => e.is_permanent(),
             _ => false,
         }
     }

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 use stead_incus::{
-    Client, Error, copies,
+    Client, Error, migration_dirs,
     mobility::MoveRules,
     requests::{
         cluster::MemberAction,
@@ -67,13 +67,13 @@ async fn check_movable(client: &Client, member: &str, instances: &[Instance]) ->
     }
     let pools = client.storage_pools().await.map_err(engine("list storage pools"))?;
     let networks = client.networks("default").await.map_err(engine("list networks"))?;
-    let rules = MoveRules::gather(client, &pools, &networks).await;
+    let rules = MoveRules::fetch(client, &pools, &networks).await;
     let rules = rules.map_err(engine("list storage drivers and network forwards"))?;
     let mut reasons = Vec::new();
     for Instance { project, name, .. } in own {
         // Only the full representation includes backups and addresses.
         let full = client.instance_full(project, name).await.map_err(engine("read an instance"))?;
-        reasons.extend(rules.tie(&full).map(|tie| format!("{name} cannot run on another member: {tie}")));
+        reasons.extend(rules.blocker(&full).map(|tie| format!("{name} cannot run on another member: {tie}")));
     }
     if reasons.is_empty() {
         return Ok(());
@@ -85,7 +85,7 @@ async fn check_movable(client: &Client, member: &str, instances: &[Instance]) ->
 async fn custom_volumes(client: &Client, member: &str, projects: &[Project]) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
     for pool in client.storage_pools().await?.iter().filter(|p| !p.is_shared()) {
-        let all = client.volumes_of_all(&pool.name, projects).await?;
+        let all = client.all_volumes(&pool.name, projects).await?;
         let own = all.iter().filter(|v| v.kind == "custom" && v.location == member && !v.name.contains('/'));
         found.extend(own.map(|v| match v.project.as_str() {
             "" | "default" => format!("{}/{}", pool.name, v.name),
@@ -134,7 +134,7 @@ fn plan_transfers(
             });
         };
         load.entry(to).and_modify(|n| *n += 1);
-        let ran = evacuated && instance.ran_last();
+        let ran = evacuated && instance.was_running();
         all.push(Transfer {
             project: instance.project.clone(),
             name: instance.name.clone(),
@@ -251,9 +251,11 @@ pub async fn clear_origin(client: &Client, member: &str) -> Result<(), IncusErro
 pub fn copy_leftovers(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for pool in entries(&directory.join("storage-pools"))? {
-        for dir in copies::PARENTS {
+        for dir in migration_dirs::PARENTS {
             let all = entries(&pool.join(dir))?;
-            found.extend(all.into_iter().filter(|path| path.to_str().is_some_and(copies::is_of_a_copy)));
+            found.extend(
+                all.into_iter().filter(|path| path.to_str().is_some_and(migration_dirs::is_migration_dir)),
+            );
         }
     }
     Ok(found)
@@ -268,7 +270,7 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Returns the commands that delete a leftover directory.
 pub fn removal_commands(leftover: &Path) -> Vec<Program> {
-    let commands = leftover.to_str().map(copies::removal).into_iter().flatten();
+    let commands = leftover.to_str().map(migration_dirs::removal_commands).into_iter().flatten();
     commands.map(|argv| Program::new(argv[0]).args(&argv[1..])).collect()
 }
 

@@ -337,12 +337,12 @@ impl Incus {
     }
 
     async fn get_server(&self) -> Result<Server, Error> {
-        self.client.fetch(&requests::server::get().within(STATUS_TIMEOUT)).await
+        self.client.fetch(&requests::server::get().with_timeout(STATUS_TIMEOUT)).await
     }
 
     async fn own_member(&self) -> Result<Member, Error> {
         let get_member = async |name: &str| {
-            self.client.fetch::<Member>(&requests::cluster::member(name).within(STATUS_TIMEOUT)).await
+            self.client.fetch::<Member>(&requests::cluster::member(name).with_timeout(STATUS_TIMEOUT)).await
         };
         let found = match get_member(self.node.as_str()).await {
             Ok(member) if members::is_at(&member, self.spec.address) => return Ok(member),

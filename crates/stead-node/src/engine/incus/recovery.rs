@@ -161,7 +161,8 @@ impl Incus {
     async fn import_unknown(&self) -> Result<(), ImportError> {
         let call = async |action: &str| {
             let pools = json!({ "pools": [{ "name": POOL, "driver": "btrfs" }] });
-            let request = Request::post(format!("/internal/recover/{action}"), &pools).within(IMPORT_TIMEOUT);
+            let request =
+                Request::post(format!("/internal/recover/{action}"), &pools).with_timeout(IMPORT_TIMEOUT);
             retry_transient(|| self.client.fetch::<Value>(&request)).await
         };
         let found = call("validate").await?;

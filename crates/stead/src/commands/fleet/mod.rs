@@ -23,7 +23,7 @@ mod upgrade;
 mod upgrade_engine;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::{Error, Result},
     member_shell::ShellArgument,
 };
@@ -45,10 +45,10 @@ use stead_placement::Policy;
 #[derive(Debug, Args)]
 pub struct Fleet {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Trust(trust::Trust),
     Remotes(remotes::Remotes),
     Forget(forget::Forget),
@@ -73,7 +73,7 @@ verb_list! {
 
 impl Run for Fleet {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

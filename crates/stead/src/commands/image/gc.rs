@@ -7,14 +7,11 @@ use crate::{
 };
 use clap::Args;
 use std::collections::BTreeSet;
-use stead_cluster::{
-    Host, Layout, Record,
-    alone::{container, detached::Detached},
-    state::files,
-};
+use stead_cluster::{Layout, Record, state::files};
 use stead_image::Store;
 use stead_machine::{MachineSpec, backend};
 use stead_model::Digest;
+use stead_standalone::Detached;
 
 /// Delete boot snapshots, and image files that no image, cluster or machine uses.
 ///
@@ -29,14 +26,14 @@ pub struct Gc {
 
 impl Run for Gc {
     fn run(self, app: &App) -> Result<Exit> {
-        let keep = in_use(&app.host).context("cannot determine which images are in use")?;
+        let keep = in_use(app).context("cannot determine which images are in use")?;
         let store = Store::open(&app.host.user_images())?;
         if store.is_building()? {
             app.output.print_err("stead: waiting for running image and kernel builds to finish");
         }
         let mut report = store.gc(&keep)?;
         if app.host.user_dir.join("containers").exists() {
-            let container_report = container::container_store(&app.host)?.gc(&keep)?;
+            let container_report = app.standalone_host().container_store()?.gc(&keep)?;
             report.blobs += container_report.blobs;
             report.freed.0 += container_report.freed.0;
             report.cache_entries += container_report.cache_entries;
@@ -56,9 +53,10 @@ impl Run for Gc {
 
 /// Returns the blobs that this user's clusters and machines need in order to restart. Other users have their own
 /// copies.
-fn in_use(host: &Host) -> Result<BTreeSet<Digest>> {
+fn in_use(app: &App) -> Result<BTreeSet<Digest>> {
+    let host = &app.host;
     let mut keep = BTreeSet::new();
-    for machine in Detached::list(host)? {
+    for machine in Detached::list(&app.standalone_host())? {
         keep.extend(machine.files()?);
     }
     for cluster in host.clusters()? {

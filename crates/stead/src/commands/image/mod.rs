@@ -14,7 +14,7 @@ mod rm;
 mod show;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::{Error, Result},
     output,
 };
@@ -27,10 +27,10 @@ use stead_model::{ImageName, Manifest};
 #[derive(Debug, Args)]
 pub struct Image {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Build(build::Build),
     Ls(ls::Ls),
     Show(show::Show),
@@ -47,14 +47,14 @@ verb_list! {
 
 impl Run for Image {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 
 impl Image {
     /// Returns whether the command acts on a cluster's nodes rather than on the image store.
     pub fn is_for_cluster(&self) -> bool {
-        matches!(self.verb, Verb::Load(_))
+        matches!(self.subcommand, Subcommand::Load(_))
     }
 }
 

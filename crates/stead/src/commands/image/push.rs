@@ -7,7 +7,6 @@ use crate::{
 use clap::{Args, ValueHint};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::{path::PathBuf, sync::Arc};
-use stead_cluster::alone::container;
 use stead_image::{
     architecture, oci,
     oci::{
@@ -16,6 +15,7 @@ use stead_image::{
     },
 };
 use stead_model::{ImageName, oci::Reference};
+use stead_standalone::parse_container_reference;
 
 /// Push a container image to a registry.
 ///
@@ -81,7 +81,7 @@ impl Push {
         let (path, reference) = match self.image.parse::<ImageName>() {
             Ok(name) => (super::archive(app, &name)?.0, None),
             Err(_) => {
-                let layout = container::parse_reference(&self.image, |path| app.context.absolute(path));
+                let layout = parse_container_reference(&self.image, |path| app.context.absolute(path));
                 let none = || Error::bad_input(format!("image or OCI layout \"{}\" not found", self.image));
                 let layout = layout.ok_or_else(none)?;
                 (layout.path.into(), layout.reference)

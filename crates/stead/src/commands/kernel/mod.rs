@@ -7,7 +7,7 @@ mod diff;
 mod merge;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::{Error, Result, ResultExt},
     input::read_bytes,
 };
@@ -27,10 +27,10 @@ const PROC_CONFIG: &str = "/proc/config.gz";
 #[derive(Debug, Args)]
 pub struct Kernel {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Build(build::Build),
     Config(config::Config),
     Check(check::Check),
@@ -40,7 +40,7 @@ verb_list! {
 
 impl Run for Kernel {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

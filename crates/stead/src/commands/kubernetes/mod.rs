@@ -4,7 +4,7 @@ mod backup;
 mod restore;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::Result,
 };
 use clap::Args;
@@ -13,16 +13,16 @@ use clap::Args;
 #[derive(Debug, Args)]
 pub struct Kubernetes {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Backup(backup::Backup),
     Restore(restore::Restore),
 }
 
 impl Run for Kubernetes {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }

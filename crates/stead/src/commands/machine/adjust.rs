@@ -7,7 +7,7 @@ use crate::{
 use clap::{Args, ValueHint};
 use stead_model::{
     Bytes, NodeName,
-    machine::{DiskWord, NicWord},
+    machine::{DiskArg, NicArg},
 };
 use stead_standalone::Adjustment;
 
@@ -30,10 +30,10 @@ pub struct Adjust {
 struct LimitArgs {
     /// An attached disk and its new rate limits; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:OPTION]", value_hint = ValueHint::FilePath)]
-    disks: Vec<DiskWord>,
+    disks: Vec<DiskArg>,
     /// An attached NIC and its new rate limits; may be repeated.
     #[arg(long = "nic", value_name = "WORD[:OPTION]")]
-    nics: Vec<NicWord>,
+    nics: Vec<NicArg>,
     /// Amount of memory to reclaim from the guest.
     #[arg(long, value_name = "SIZE")]
     balloon: Option<Bytes>,
@@ -42,7 +42,7 @@ struct LimitArgs {
 impl Run for Adjust {
     fn run(self, app: &App) -> Result<Exit> {
         let machine = super::find(app, &self.name)?;
-        let absolute = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
+        let absolute = |disk: DiskArg| DiskArg { path: app.context.absolute(&disk.path), ..disk };
         let disks = self.limits.disks.into_iter().map(absolute).collect();
         let nics = self.limits.nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect();
         let adjustment = Adjustment { disks, nics, balloon: self.limits.balloon };

@@ -7,7 +7,7 @@ use crate::{
 use clap::{Args, ValueHint};
 use stead_model::{
     NodeName,
-    machine::{DiskWord, NicKind, NicWord},
+    machine::{DiskArg, NicArg, NicKind},
 };
 use stead_standalone::Devices;
 
@@ -31,16 +31,16 @@ pub struct Attach {
 pub struct DeviceArgs {
     /// A disk image or block device; may be repeated.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
-    disks: Vec<DiskWord>,
+    disks: Vec<DiskArg>,
     /// A NIC: `switch:SOCKET` or the name of a tap device; may be repeated.
     #[arg(long = "nic", value_name = "WORD[/MAC][:OPTION]")]
-    nics: Vec<NicWord>,
+    nics: Vec<NicArg>,
 }
 
 impl DeviceArgs {
     /// Resolves the paths against the current directory.
     pub fn resolve(self, app: &App) -> Devices {
-        let absolute = |disk: DiskWord| DiskWord { path: app.context.absolute(&disk.path), ..disk };
+        let absolute = |disk: DiskArg| DiskArg { path: app.context.absolute(&disk.path), ..disk };
         Devices {
             disks: self.disks.into_iter().map(absolute).collect(),
             nics: self.nics.into_iter().map(|nic| expand_nic(app, nic)).collect(),
@@ -49,7 +49,7 @@ impl DeviceArgs {
 }
 
 /// Expands `~` in the path of a NIC's switch.
-pub fn expand_nic(app: &App, mut nic: NicWord) -> NicWord {
+pub fn expand_nic(app: &App, mut nic: NicArg) -> NicArg {
     if let (NicKind::Switch(socket), Some(home)) = (&mut nic.kind, app.context.tilde(&app.context.directory))
     {
         home.expand(socket);

@@ -28,7 +28,7 @@ pub struct Fork {
 impl Run for Fork {
     fn run(self, app: &App) -> Result<Exit> {
         let source = super::find(app, &self.name)?;
-        let host = super::standalone_host(&app.host);
+        let host = app.standalone_host();
         let names = source.fork_names(&host, usize::from(self.count))?;
         let facts = backend::observe(&app.host.state_dir);
         if let Ok(agent) = source.agent() {

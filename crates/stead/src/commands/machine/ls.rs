@@ -23,7 +23,7 @@ pub struct Ls {
 impl Run for Ls {
     fn run(self, app: &App) -> Result<Exit> {
         let mut all = Vec::new();
-        for machine in Detached::list(&super::standalone_host(&app.host))? {
+        for machine in Detached::list(&app.standalone_host())? {
             match machine.summary() {
                 Ok(summary) => all.push(summary),
                 Err(e) => app.output.print_err(format_args!(

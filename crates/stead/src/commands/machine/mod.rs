@@ -24,21 +24,21 @@ mod supervise;
 mod suspend;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::Result,
 };
 use clap::Args;
 use stead_model::NodeName;
-use stead_standalone::{Detached, Host, StandaloneError};
+use stead_standalone::{Detached, StandaloneError};
 
 /// Run and manage standalone machines, without a cluster.
 #[derive(Debug, Args)]
 pub struct Machine {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Run(Box<run::Start>),
     Ls(ls::Ls),
     Start(start::Start),
@@ -63,17 +63,12 @@ verb_list! {
     SshServer(ssh_server::SshServer),
 }
 
-/// Returns the paths that standalone machines use, which are those of this user's clusters.
-pub fn standalone_host(host: &stead_cluster::Host) -> Host {
-    Host { state_dir: host.state_dir.clone(), user_dir: host.user_dir.clone(), exe: host.exe.clone() }
-}
-
 fn find(app: &App, name: &NodeName) -> Result<Detached, StandaloneError> {
-    Detached::find(&standalone_host(&app.host), name)
+    Detached::find(&app.standalone_host(), name)
 }
 
 impl Run for Machine {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }

@@ -26,16 +26,17 @@ use stead_machine::{
     MachineError, Terminal, backend,
     backend::LaunchPlan,
     host::HostFacts,
-    passt, supervise,
+    supervise,
     vm::{Vm, VmSpec},
 };
 use stead_model::{
     Bytes, ImageName, MachineFile, Memory, NodeName,
     agent::ExecRequest,
     cluster::{Backend, BackendChoice},
-    machine::{ConsoleRate, Cpus, DiskWord, JailWord, MachineType, NicWord, PublishWord, RngWord},
+    machine::{ConsoleRate, Cpus, DiskArg, JailArg, MachineType, NicArg, PublishArg, RngArg},
     recipe::OciBase,
 };
+use stead_network::passt;
 use stead_os::{PathContext, chain};
 use stead_standalone::{
     BootSource, Completion, Detached, MachineParams, MachineRecord, Program, ResolvedMachine, Startup,
@@ -91,7 +92,7 @@ pub struct Start {
     ///
     /// Append `:bytes=10MiB/s` or `:ops=500/s` to set a rate limit, or `:async` for asynchronous I/O.
     #[arg(long = "disk", value_name = "PATH[:ro][:OPTION]", value_hint = ValueHint::FilePath)]
-    disks: Vec<DiskWord>,
+    disks: Vec<DiskArg>,
     /// Persist changes to the image in this root disk file, which is created if missing [default: a managed file with
     /// -d, otherwise memory]
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
@@ -108,13 +109,13 @@ pub struct Start {
     nics: Vec<String>,
     /// Forward a host port to the machine; may be repeated.
     #[arg(long, value_name = "[ADDRESS:]PORT:PORT[/udp]")]
-    publish: Vec<PublishWord>,
+    publish: Vec<PublishArg>,
     /// Serve this JSON object to the guest at 169.254.169.254; it may contain secrets.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     metadata: Option<PathBuf>,
     /// Entropy device: `none`, or a rate limit such as 64KiB/s [default: unlimited]
     #[arg(long, value_name = "none|RATE")]
-    rng: Option<RngWord>,
+    rng: Option<RngArg>,
     /// Add a balloon device that reclaims this much memory unless the guest needs it.
     #[arg(long, value_name = "SIZE")]
     balloon: Option<Bytes>,
@@ -132,7 +133,7 @@ pub struct Start {
     console_rate: Option<ConsoleRate>,
     /// Run the VMM in a chroot jail as a dedicated user, or as the given user (Firecracker only; needs root)
     #[arg(long, value_name = "UID:GID", num_args = 0..=1, require_equals = true, default_missing_value = "auto")]
-    jail: Option<JailWord>,
+    jail: Option<JailArg>,
     /// The initrd to boot the kernel with.
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     initrd: Option<PathBuf>,
@@ -190,11 +191,10 @@ impl Run for Start {
         let terminal = Some(io::stdout()).filter(|_| app.context.terminals.stdout && console.is_none());
         let size = terminal.and_then(|terminal| tcgetwinsize(terminal).ok()).filter(|size| size.ws_row > 0);
         let size = size.map(|size| TerminalSize { rows: size.ws_row, columns: size.ws_col });
-        let mut origin = with_spinner(app, |progress| {
-            BootSource::find(&super::standalone_host(&app.host), &file, &base, progress)
-        })?;
+        let mut origin =
+            with_spinner(app, |progress| BootSource::find(&app.standalone_host(), &file, &base, progress))?;
         let is_forwarded_by_passt =
-            |port: &PublishWord| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
+            |port: &PublishArg| !port.udp && (file.kernel.is_some() || !port.listen.ip().is_loopback());
         if file.publish.iter().any(is_forwarded_by_passt) && !passt::keeps_connections() {
             app.output.print_err(
                 "warning: this version of passt drops published connections after 80 s; the version in \
@@ -242,7 +242,7 @@ impl Run for Start {
             member: None,
             serials: None,
         };
-        let machine = ResolvedMachine::resolve(&super::standalone_host(&app.host), &facts, params)?;
+        let machine = ResolvedMachine::resolve(&app.standalone_host(), &facts, params)?;
         if dry_run {
             let VmSpec { backend, vm } = &machine.spec;
             let script = backend::launch_plan(*backend, vm)?;
@@ -267,7 +267,7 @@ impl Run for Start {
 
 /// Creates and starts a background machine, and waits until it is ready.
 fn run_detached(app: &App, facts: &HostFacts, name: &NodeName, record: &MachineRecord) -> Result<Exit> {
-    let host = super::standalone_host(&app.host);
+    let host = app.standalone_host();
     match Detached::launch(&host, facts, name, record, |machine| app.block_on(wait(app, machine)))? {
         Startup::Ready => {
             app.output.print(format!("{name}\n"))?;
@@ -300,7 +300,7 @@ fn run_command(
         };
         exec::run_to_exit(app, &machine.agent()?, &request)
     };
-    match Detached::run_temporary(&super::standalone_host(&app.host), facts, name, record, execute)? {
+    match Detached::run_temporary(&app.standalone_host(), facts, name, record, execute)? {
         Completion::Finished(exit) => Ok(exit),
         Completion::Panicked => Ok(report_panic(app, name.as_str())),
     }
@@ -380,12 +380,12 @@ impl Start {
         file.screen |= self.screen;
         file.console_rate = self.console_rate.or(file.console_rate);
         file.jail = self.jail.or(file.jail);
-        file.disks.extend(self.disks.into_iter().map(|disk| DiskWord { path: here(&disk.path), ..disk }));
+        file.disks.extend(self.disks.into_iter().map(|disk| DiskArg { path: here(&disk.path), ..disk }));
         file.publish.extend(self.publish);
         if matches!(&self.nics[..], [only] if only.eq_ignore_ascii_case("none")) {
             file.nics = Some(Vec::new());
         } else if !self.nics.is_empty() {
-            let nics: Result<Vec<NicWord>, _> = self.nics.iter().map(|word| word.parse()).collect();
+            let nics: Result<Vec<NicArg>, _> = self.nics.iter().map(|word| word.parse()).collect();
             let nics = nics.map_err(|e| Error::bad_input(format!("--nic {e}")))?;
             file.nics = Some(nics.into_iter().map(|nic| super::attach::expand_nic(app, nic)).collect());
         }

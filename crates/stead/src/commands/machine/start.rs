@@ -24,7 +24,7 @@ impl Run for Start {
             self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?;
         let facts = backend::observe(&app.host.state_dir);
         for machine in &machines {
-            machine.start(&super::standalone_host(&app.host), &facts)?;
+            machine.start(&app.standalone_host(), &facts)?;
         }
         for machine in &machines {
             if !app.block_on(wait(app, machine))? {

@@ -54,7 +54,7 @@ struct Usage {
 impl Run for Stats {
     fn run(self, app: &App) -> Result<Exit> {
         let machines: Vec<Detached> = match self.names.is_empty() {
-            true => Detached::list(&super::standalone_host(&app.host))?,
+            true => Detached::list(&app.standalone_host())?,
             false => self.names.iter().map(|name| super::find(app, name)).collect::<Result<_, _>>()?,
         };
         let mut running = Vec::new();

@@ -7,12 +7,12 @@ mod status;
 mod trace;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::{Error, Result},
     output,
 };
 use clap::Args;
-use stead_machine::network::faults::{WireFaults, WireState};
+use stead_network::faults::{WireFaults, WireState};
 
 /// Trace packets, show traffic and inject faults on a cluster's links.
 ///
@@ -21,10 +21,10 @@ use stead_machine::network::faults::{WireFaults, WireState};
 #[derive(Debug, Args)]
 pub struct Net {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Trace(trace::Trace),
     Status(status::Status),
     Fault(fault::Fault),
@@ -34,7 +34,7 @@ verb_list! {
 
 impl Run for Net {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

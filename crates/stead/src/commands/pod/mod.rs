@@ -8,7 +8,7 @@ mod token;
 mod wait;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::{Error, Result},
 };
 use clap::Args;
@@ -22,10 +22,10 @@ use stead_standalone::Detached;
 #[derive(Debug, Args)]
 pub struct Pod {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Run(run::Start),
     Wait(wait::Wait),
     Shell(shell::Shell),
@@ -37,9 +37,7 @@ verb_list! {
 /// Finds the current pod's node, which is named after the host name.
 fn node(app: &App) -> Result<Detached> {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let found = NodeName::new(&name)
-        .ok()
-        .and_then(|name| Detached::find(&crate::commands::machine::standalone_host(&app.host), &name).ok());
+    let found = NodeName::new(&name).ok().and_then(|name| Detached::find(&app.standalone_host(), &name).ok());
     found.ok_or_else(|| {
         Error::bad_input_hint(
             format!("node {name} not found"),
@@ -50,6 +48,6 @@ fn node(app: &App) -> Result<Detached> {
 
 impl Run for Pod {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }

@@ -52,7 +52,7 @@ impl Run for Start {
             }
             None => PodFile::default(),
         };
-        let pod = Pod::prepare(&crate::commands::machine::standalone_host(&app.host), file)?;
+        let pod = Pod::prepare(&app.standalone_host(), file)?;
         if self.dry_run {
             app.output.json(&DryRun { plan: &pod.plan, file: &pod.file })?;
             return Ok(Exit::SUCCESS);
@@ -65,14 +65,7 @@ impl Run for Start {
         let log = move |text: String| output.print_err(format_args!("stead: {text}"));
         let stop = async { drop(interrupted().await) };
         app.block_on(async {
-            Ok(pod
-                .run(
-                    &crate::commands::machine::standalone_host(&app.host),
-                    stop,
-                    Arc::new(log),
-                    app.output.out(),
-                )
-                .await?)
+            Ok(pod.run(&app.standalone_host(), stop, Arc::new(log), app.output.out()).await?)
         })?;
         Ok(Exit::SUCCESS)
     }

@@ -5,7 +5,7 @@ mod run;
 mod status;
 
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::Result,
 };
 use clap::Args;
@@ -18,10 +18,10 @@ use stead_switch::{control::PortStatus, fault::Faults};
 #[derive(Debug, Args)]
 pub struct Switch {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Run(run::Start),
     Status(status::Status),
     Fault(fault::Fault),
@@ -29,7 +29,7 @@ verb_list! {
 
 impl Run for Switch {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

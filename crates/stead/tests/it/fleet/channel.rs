@@ -56,7 +56,7 @@ impl Fleet {
 fn forward_and_back(f: &Fleet) {
     f.channel_ok(&["set", STABLE, "stead-tiny"]);
     for (name, member, rebuild) in [("c1", "node1", "false"), ("c2", "node2", "true")] {
-        let mut new = NewInstance::of_image(name, STABLE);
+        let mut new = NewInstance::from_image(name, STABLE);
         new.config.insert("user.stead.rebuild".into(), rebuild.into());
         f.runtime.block_on(async {
             f.client.create_instance(PROJECT, Some(member), &new).await.unwrap();
@@ -158,7 +158,7 @@ fn another_cluster(f: &Fleet) {
     }
     // The copied image is complete: an instance can start from it.
     f.runtime.block_on(async {
-        client.create_instance(PROJECT, None, &NewInstance::of_image("c1", STABLE)).await.unwrap();
+        client.create_instance(PROJECT, None, &NewInstance::from_image("c1", STABLE)).await.unwrap();
         client.set_instance_state(PROJECT, "c1", StateAction::Start, SOON).await.unwrap();
     });
     f.w.down(other);

@@ -51,7 +51,7 @@ fn process_of(f: &Fleet, client: &str, member: &str, name: &str) -> String {
 }
 
 fn versions(f: &Fleet) -> Vec<String> {
-    let of = |node| f.runtime.block_on(f.client.server_of(node)).unwrap().environment.server_version;
+    let of = |node| f.runtime.block_on(f.client.member_server(node)).unwrap().environment.server_version;
     NODES.map(of).into()
 }
 

@@ -69,7 +69,7 @@ fn a_move_survives_links_pools_and_daemons() {
         "head -c 30000000 /dev/urandom >/root/data; busybox md5sum /root/data >/root/sum",
     );
     let kill = |member: &str| {
-        let pid = f.runtime.block_on(f.client.server_of(member)).unwrap().environment.server_pid;
+        let pid = f.runtime.block_on(f.client.member_server(member)).unwrap().environment.server_pid;
         f.w.exec(f.name, member, &["sh", "-c", &format!("kill -KILL {pid}")]);
     };
     let mut parts = Parts::new();
@@ -201,7 +201,7 @@ fn host_upgrade_survives_kills() {
         f.create(name, member, &[]);
     }
     let upgrade = ["fleet", "upgrade", "--cluster", f.name, "--run", "touch /run/upgraded", "--reboot"];
-    let settings = || NODES.map(|node| f.runtime.block_on(f.client.server_of(node)).unwrap().config);
+    let settings = || NODES.map(|node| f.runtime.block_on(f.client.member_server(node)).unwrap().config);
     let before = settings();
     let mut random = Random::new();
     let (mut kills, mut upgrades) = (0, 0);
@@ -270,7 +270,7 @@ fn low_key_quota(f: &Fleet) {
 
 /// A failed configuration change, like writing the lock while a member is starting, leaves the other settings intact.
 fn refused_setting(f: &Fleet) {
-    let all = || NODES.map(|node| f.runtime.block_on(f.client.server_of(node)).unwrap().config);
+    let all = || NODES.map(|node| f.runtime.block_on(f.client.member_server(node)).unwrap().config);
     let before = all();
     assert!(before.iter().all(|config| config.contains_key("cluster.https_address")), "{before:?}");
     let unknown = f.client.change_config(|_| Some([("no.such.key".into(), "1".into())].into()));

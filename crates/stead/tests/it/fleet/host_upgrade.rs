@@ -149,7 +149,7 @@ fn evacuate_and_restore(f: &Fleet) {
     }
     f.assert_clean();
 
-    let mut new = stead_incus::requests::instances::NewInstance::of_image("job", "stead-tiny");
+    let mut new = stead_incus::requests::instances::NewInstance::from_image("job", "stead-tiny");
     new.ephemeral = true;
     f.runtime.block_on(f.client.create_instance(PROJECT, Some("node2"), &new)).unwrap();
     f.runtime.block_on(f.client.set_instance_state(PROJECT, "job", StateAction::Start, SOON)).unwrap();

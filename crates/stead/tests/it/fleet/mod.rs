@@ -98,7 +98,7 @@ impl Fleet {
 
     /// Creates an instance on a member and starts it, unless it is [`STOPPED`].
     pub fn create(&self, name: &str, member: &str, config: &[(&str, &str)]) {
-        let mut new = NewInstance::of_image(name, "stead-tiny");
+        let mut new = NewInstance::from_image(name, "stead-tiny");
         new.config = config.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect::<Config>();
         self.runtime.block_on(async {
             self.client.create_instance(PROJECT, Some(member), &new).await.unwrap();
@@ -462,7 +462,7 @@ fn new_instances(f: &Fleet) {
 
     // Create them concurrently, as Terraform does, so that no request sees the others.
     let parallel = ["p0", "p1", "p2"].map(|name| {
-        let mut new = NewInstance::of_image(name, "stead-tiny");
+        let mut new = NewInstance::from_image(name, "stead-tiny");
         let config = [("user.stead.group", "at-once"), ("user.stead.group.strength", "strict")];
         new.config = config.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect::<Config>();
         new
@@ -613,7 +613,7 @@ fn restarted_daemons(f: &Fleet) {
         let victim = if role == "asked" { "node1" } else { planned[role].as_str().unwrap() };
         let args = f.arguments(&["rebalance", "--policy", drain]);
         let daemon =
-            f.runtime.block_on(f.client.server_of(victim)).unwrap().environment.server_pid.to_string();
+            f.runtime.block_on(f.client.member_server(victim)).unwrap().environment.server_pid.to_string();
         let began = Instant::now();
         let (child, mut stderr, lines) = loop {
             let mut child = f.w.command(&args).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

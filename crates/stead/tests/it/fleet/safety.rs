@@ -179,7 +179,7 @@ fn ephemeral(f: &Fleet) {
     f.create("lasting", "node1", &[]);
     for n in 0..3 {
         let mut new =
-            stead_incus::requests::instances::NewInstance::of_image(format!("eph{n}"), "stead-tiny");
+            stead_incus::requests::instances::NewInstance::from_image(format!("eph{n}"), "stead-tiny");
         new.ephemeral = true;
         f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &new)).unwrap();
         f.set(&format!("eph{n}"), StateAction::Start);
@@ -318,7 +318,7 @@ fn leftover_volumes(f: &Fleet, pool: &str, make: &[&str]) {
         let command = [&["exec", "-T", f.name, "node1", "--"], sql, &[text]].concat();
         eventually("the database is not locked", || f.w.stead(&command).code == 0);
     };
-    let mut new = stead_incus::requests::instances::NewInstance::of_image("torn", "stead-tiny");
+    let mut new = stead_incus::requests::instances::NewInstance::from_image("torn", "stead-tiny");
     new.devices.insert("root".into(), device(&[("type", "disk"), ("path", "/"), ("pool", pool)]));
     f.runtime.block_on(f.client.create_instance(PROJECT, Some("node1"), &new)).unwrap();
     f.set("torn", StateAction::Start);

@@ -36,7 +36,8 @@ fn documented(words: &str, all: &mut BTreeSet<String>) {
         let names = names.map(|flag| flag.trim_end_matches('.'));
         // Skip the global flags, which every command repeats.
         let own = names.filter(|flag| {
-            words == "stead" || !["-h", "--help", "-V", "--version", "--state-dir", "--verbose"].contains(flag)
+            words == "stead"
+                || !["-h", "--help", "-V", "--version", "--state-dir", "--verbose"].contains(flag)
         });
         all.extend(own.map(|flag| format!("{words} {flag}{value}")));
     }

@@ -22,8 +22,8 @@ use stead_testkit::{
 fn state_of_clusters_opens() {
     assert_opens::<stead_cluster::Record>("cluster.");
     assert_opens::<stead_agent::Identity>("identity.");
-    assert_opens::<stead_machine::network::HostNetworkSpec>("network-spec.");
-    assert_opens::<stead_machine::network::NetworkState>("network-state.");
+    assert_opens::<stead_network::HostNetworkSpec>("network-spec.");
+    assert_opens::<stead_network::NetworkState>("network-state.");
     assert_opens::<stead_machine::MachineSpec>("node-machine.");
     assert_opens::<stead_machine::MachineState>("node-state.");
     assert_opens::<stead_model::NodeSpec>("node-spec.");
@@ -32,7 +32,7 @@ fn state_of_clusters_opens() {
 
 #[test]
 fn state_of_standalone_machines_opens() {
-    assert_opens::<stead_cluster::alone::detached::MachineRecord>("standalone-request.");
+    assert_opens::<stead_standalone::MachineRecord>("standalone-request.");
     assert_opens::<stead_machine::vm::VmSpec>("standalone-machine.");
 }
 
@@ -41,7 +41,7 @@ fn state_of_fleets_opens() {
     assert_opens::<stead_fleet::remote::Remote>("remote.");
     assert_opens::<stead_fleet::maintenance::record::EvacuationRecord>("evacuation.");
     assert_opens::<stead_fleet::channel::record::Record>("channel.");
-    assert_opens::<stead_incus::quorum::Known>("fleet-members.");
+    assert_opens::<stead_incus::quorum::MemberList>("fleet-members.");
     assert_opens::<stead_fleet::database::backup::Manifest>("backup-manifest.");
 }
 

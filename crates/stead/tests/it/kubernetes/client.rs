@@ -80,7 +80,7 @@ impl Kube {
     pub fn answers(&self, address: IpAddr, count: usize) -> BTreeMap<String, usize> {
         let netns = format!("stead-{}", self.cluster);
         let ask = || {
-            stead_machine::netns::enter_thread(&netns).unwrap();
+            stead_network::netns::enter_thread(&netns).unwrap();
             let mut answers = Vec::new();
             for _ in 0..count / 4 {
                 let timeout = std::time::Duration::from_secs(5);

@@ -26,7 +26,7 @@ pub fn candidates(
         priority: priority(i),
         started_s: started_s(i),
         usage: i.state.as_ref().map_or(0, |s| u64::try_from(s.memory.usage).unwrap_or(0)),
-        targets: match rules.tie(i) {
+        targets: match rules.blocker(i) {
             Some(_) => BTreeSet::new(),
             None => targets(i, instances, others, projects),
         },

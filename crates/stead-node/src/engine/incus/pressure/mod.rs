@@ -83,24 +83,25 @@ impl Incus {
 
     /// Lists this member's instances and, if moves are enabled, their possible targets.
     async fn observe_instances(&self, rules: Pressure) -> Result<Snapshot, IncusError> {
-        let server = self.client.fetch::<Server>(&requests::server::get().within(REQUEST_TIMEOUT)).await;
+        let server =
+            self.client.fetch::<Server>(&requests::server::get().with_timeout(REQUEST_TIMEOUT)).await;
         let member = server.map_err(engine("read this member's server info"))?.environment.server_name;
         // Only request memory usage if it is needed, because the engine runs a process per instance for it.
         let detail = if rules.moves { Detail::State } else { Detail::Settings };
-        let all = requests::instances::list(Scope::AllProjects, detail, None).within(REQUEST_TIMEOUT);
+        let all = requests::instances::list(Scope::AllProjects, detail, None).with_timeout(REQUEST_TIMEOUT);
         let all: Vec<Instance> = self.client.list(&all).await.map_err(engine("list instances"))?;
         let (mut members, mut projects, mut capacity) = (Vec::new(), Vec::new(), BTreeMap::new());
         let mut move_rules = MoveRules::default();
         if rules.moves {
             let pools = self.client.storage_pools().await.map_err(engine("list storage pools"))?;
             let networks = self.client.networks("default").await.map_err(engine("list networks"))?;
-            let gathered = MoveRules::gather(&self.client, &pools, &networks).await;
+            let gathered = MoveRules::fetch(&self.client, &pools, &networks).await;
             move_rules = gathered.map_err(engine("list storage drivers and network forwards"))?;
             members = self.client.members().await.map_err(engine("list members"))?;
             members.retain(|m| m.server_name != member && m.status == "Online");
             projects = self.client.projects().await.map_err(engine("list projects"))?;
             for name in members.iter().map(|m| &m.server_name) {
-                let request = requests::server::resources(Some(name)).within(super::STATUS_TIMEOUT);
+                let request = requests::server::resources(Some(name)).with_timeout(super::STATUS_TIMEOUT);
                 // A member that does not respond is not a move target.
                 if let Ok(Resources { memory, .. }) = self.client.fetch(&request).await {
                     capacity.insert(name.clone(), memory.total.saturating_sub(memory.used));

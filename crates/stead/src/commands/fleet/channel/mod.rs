@@ -9,7 +9,7 @@ mod sync;
 
 use super::{Target, remotes};
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::Result,
 };
 use clap::Args;
@@ -28,10 +28,10 @@ use stead_model::RemoteName;
 #[derive(Debug, Args)]
 pub struct Channel {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Set(set::Set),
     Promote(promote::Promote),
     Rollback(rollback::Rollback),
@@ -42,7 +42,7 @@ verb_list! {
 
 impl Run for Channel {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

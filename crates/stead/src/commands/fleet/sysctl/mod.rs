@@ -6,7 +6,7 @@ mod status;
 
 use super::Target;
 use crate::{
-    cli::{App, Exit, Run, verb_list},
+    cli::{App, Exit, Run, subcommands},
     error::Result,
     member_shell::ShellArgument,
     output,
@@ -27,10 +27,10 @@ use stead_incus::Client;
 #[derive(Debug, Args)]
 pub struct Sysctl {
     #[command(subcommand)]
-    verb: Verb,
+    subcommand: Subcommand,
 }
 
-verb_list! {
+subcommands! {
     Plan(plan::Plan),
     Apply(apply::Apply),
     Status(status::Status),
@@ -38,7 +38,7 @@ verb_list! {
 
 impl Run for Sysctl {
     fn run(self, app: &App) -> Result<Exit> {
-        self.verb.run(app)
+        self.subcommand.run(app)
     }
 }
 

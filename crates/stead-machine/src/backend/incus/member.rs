@@ -1,0 +1,35 @@
+//! Finds the member that holds a machine's volumes, and stores the member that the plan chose for it.
+
+use crate::spec::MachineSpec;
+use std::path::PathBuf;
+use stead_files::Durability;
+use stead_incus::types::Volume;
+use stead_model::format::Plain;
+use stead_os::{PathContext, PathError};
+
+/// Returns the member that holds one of the named volumes, unless they are all on shared storage.
+pub(super) fn member_of_volumes(volumes: &[Volume], names: &[String]) -> Option<String> {
+    volumes.iter().filter(|volume| names.contains(&volume.name)).find_map(member_of).map(str::to_owned)
+}
+
+/// Returns the member that holds a volume, or `None` for shared storage.
+pub(super) fn member_of(volume: &Volume) -> Option<&str> {
+    Some(volume.location.as_str()).filter(|location| !location.is_empty() && *location != "none")
+}
+
+/// Stores the member on which the machine's next supervisor creates its instance.
+pub fn assign_member(machine: &MachineSpec, member: &str) -> Result<(), PathError> {
+    stead_files::private_dir(&machine.dir).at("create", &machine.dir)?;
+    let path = member_file(machine);
+    stead_files::write_json(&path, &Plain(member.to_owned()), Durability::Durable).at("write", &path)
+}
+
+pub(super) fn assigned_member(machine: &MachineSpec) -> Result<Option<String>, PathError> {
+    let path = member_file(machine);
+    Ok(stead_files::read_json(&path).at("read", &path)?.map(|Plain(member)| member))
+}
+
+/// The member is not part of the spec, so that a change of member never counts as a change of the machine.
+fn member_file(machine: &MachineSpec) -> PathBuf {
+    machine.dir.join("member.json")
+}
