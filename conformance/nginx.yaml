@@ -1,4 +1,4 @@
-# The web server of upstream's end-to-end tests, where two versions are told apart by their names only.
+# The web server of upstream's end-to-end tests, where two versions differ only in their names.
 name: nginx
 kind: container
 description: The web server of Kubernetes' end-to-end tests

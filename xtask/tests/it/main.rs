@@ -1,5 +1,6 @@
 //! Checks of the whole repository.
 
+mod architecture;
 mod dependencies;
 mod fuzz_seeds;
 mod interface;
