@@ -499,7 +499,6 @@ pub async fn operations_and_events(env: &Env) {
     let id = operation.path.rsplit('/').next().unwrap().split('?').next().unwrap().to_owned();
     let done = c.wait(&operation, SOON).await.unwrap();
     assert_eq!((done.outcome(), done.id.as_str()), (Outcome::Success, id.as_str()));
-    assert_eq!(done.progress().map(|p| p.percent), done.progress().map(|p| p.percent));
     // A finished operation stays listed briefly.
     assert!(c.operations(Scope::Project(PROJECT)).await.unwrap().iter().any(|o| o.id == id));
 
