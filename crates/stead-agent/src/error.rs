@@ -139,8 +139,8 @@ impl Failure for ClientError {
     }
 }
 
-/// Finds the first error of type `T` in an error chain. This includes the error inside an [`io::Error`], which `source`
-/// skips.
+/// Finds the first error of type `T` in an error chain. The search also covers an error wrapped in an [`io::Error`],
+/// which the `source` method would skip.
 pub(crate) fn find<'a, T: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a T> {
     let mut next = Some(error);
     while let Some(error) = next {

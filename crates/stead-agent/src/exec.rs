@@ -20,7 +20,8 @@ pub enum Event {
     Exit(ExecExit),
 }
 
-/// A command running on a node. When both halves are dropped, the node kills the command's process group.
+/// A command running on a node. When both the input and the output half of the session are dropped, the node kills the
+/// command's process group.
 #[derive(Debug)]
 pub struct ExecSession {
     input: ExecInput,
@@ -42,7 +43,7 @@ pub struct ExecOutput {
     ended: bool,
 }
 
-/// Limit for each collected output stream.
+/// Maximum number of bytes to collect from each of standard output and standard error.
 const MAX_OUTPUT_BYTES: usize = 64 << 20;
 
 /// A buffer that fails instead of growing past [`MAX_OUTPUT_BYTES`].
@@ -75,9 +76,9 @@ impl Write for Bounded {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommandOutput {
     pub code: i32,
-    /// Empty after [`ExecSession::output_to`].
+    /// The command's standard output. Empty if [`ExecSession::output_to`] streamed it to a writer.
     pub stdout: String,
-    /// Ends with the node's explanation if the command could not be started.
+    /// The command's standard error. If the command could not be started, this ends with the node's explanation.
     pub stderr: String,
 }
 
@@ -94,7 +95,7 @@ impl ExecSession {
     pub async fn output_to(self, input: &[u8], stdout: &mut (dyn Write + Send)) -> io::Result<CommandOutput> {
         let (mut to_command, mut events) = self.split();
         let send = async {
-            // A write fails when the command exits without reading; its exit event then explains why.
+            // The write fails if the command exits without reading its input. The exit event then explains why.
             if input.is_empty() || to_command.stdin(input.to_vec()).await.is_ok() {
                 let _ = to_command.close_stdin().await;
             }

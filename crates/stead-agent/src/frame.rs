@@ -6,7 +6,8 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use stead_model::agent::{ExecExit, ExecRequest, TerminalSize};
 
-/// Maximum payload size, in bytes. This limits how much memory a peer can consume. Larger data is split across frames.
+/// Maximum payload size, in bytes. This limits how much memory a peer can make the receiver allocate. Larger data is
+/// split across frames.
 pub const MAX_PAYLOAD: usize = 64 * 1024;
 /// Header size in bytes: one for the kind and four for the length.
 pub const HEADER: usize = 5;

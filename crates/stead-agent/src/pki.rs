@@ -15,9 +15,9 @@ use time::Duration;
 
 pub use time::OffsetDateTime;
 
-/// Longer than the expected lifetime of any cluster. Each new cluster gets a new CA.
+/// Lifetime of the CA certificate, chosen to outlast any cluster. Each new cluster gets a new CA.
 pub const CA_VALIDITY: Duration = Duration::days(3650);
-/// `up` renews a leaf certificate when [`renewal_due`] returns true.
+/// Lifetime of node and client certificates. `up` renews a certificate when [`renewal_due`] returns true.
 pub const LEAF_VALIDITY: Duration = Duration::days(730);
 /// Certificates are backdated by this much, because a node's clock may be behind.
 pub const CLOCK_SKEW: Duration = Duration::hours(24);

@@ -121,7 +121,7 @@ pub(crate) fn validity(chain: &[CertificateDer<'_>]) -> Option<RangeInclusive<u6
 
 /// The node's clock, corrected to lie within the validity period of the node's certificate.
 ///
-/// Root on the node can set the clock to any date, and the host must still be able to connect.
+/// Root on the node can set the clock to any date. The correction ensures that the host can still connect.
 #[derive(Debug)]
 struct NodeClock {
     /// The validity period of the node's certificate, in Unix seconds.
@@ -133,7 +133,8 @@ impl NodeClock {
         if self.validity.contains(&now_s) {
             return now_s;
         }
-        // Use the midpoint of the period. Certificates issued at about the same time as the node's are valid then.
+        // Use the midpoint of the validity period. Any certificate issued at about the same time as the node's
+        // certificate is also valid at that point.
         let (begin, end) = (self.validity.start(), self.validity.end());
         begin + end.saturating_sub(*begin) / 2
     }
@@ -221,8 +222,8 @@ pub fn anonymous_server_config(identity: &Identity) -> Result<Arc<ServerConfig>,
     Ok(Arc::new(config))
 }
 
-/// Opens a mutual TLS connection to a service on a node other than its agent. The node's certificate is verified
-/// against its IP address.
+/// Opens a mutual TLS connection to a node service other than the agent. The node's certificate is verified against the
+/// node's IP address.
 pub async fn connect(identity: &Identity, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     let name = ServerName::IpAddress(stream.peer_addr()?.ip().into());
     TlsConnector::from(client_config(identity).map_err(io::Error::other)?).connect(name, stream).await

@@ -1,7 +1,7 @@
 //! Backs up and restores a Kubernetes cluster. A backup is one file on this host that contains the cluster's database
 //! and keys.
 //!
-//! This module manages the order of a restore. A control plane node creates and reads the contents.
+//! This module orders the steps of a restore. The contents of a backup are created and read by a control plane node.
 
 use crate::{
     ClusterError, Events, Host, Record,
@@ -38,8 +38,8 @@ pub async fn save(host: &Host, cluster: &ClusterName, file: &Path) -> Result<u64
 
 /// Restores a cluster from a backup, which may come from another cluster.
 ///
-/// One control plane is reset to the backup, then all other nodes rejoin it. That control plane keeps its previous data
-/// in `replaced`, next to the backup, until the next restore.
+/// One control plane is reset to the backup, then all other nodes rejoin it. Until the next restore, that control plane
+/// keeps its previous data in a directory named `replaced`, next to the backup.
 ///
 /// # Errors
 /// Nothing is changed if the file is not a backup, a node is unreachable, or the control plane rejects the backup.
@@ -72,7 +72,8 @@ pub async fn restore(
     record.save(&layout)?;
     let begin = ResetRequest { from_backup: true };
     if let Err(e) = agent.reset(&begin).await {
-        // The node validates the backup first, so it may still be running unchanged.
+        // The node validates the backup before it changes anything, so after an error it may still be running as
+        // before.
         if agent.engine().await.is_ok_and(|e| matches!(e.state, EngineState::Online | EngineState::Evacuated))
         {
             record.restoring = None;

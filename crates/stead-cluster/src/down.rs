@@ -75,7 +75,7 @@ pub async fn down(
     }
     errors.extend(stopped.into_iter().filter_map(Result::err));
     if errors.iter().any(|e| matches!(e, ClusterError::StateNotSaved { .. })) {
-        // That node is still running and needs its network.
+        // A node whose state could not be saved is still running and needs the network.
         return ClusterError::all(errors);
     }
     // Hold the machines' locks until their directories are deleted.
@@ -87,8 +87,8 @@ pub async fn down(
         }
     }
     events.step("network");
-    // Remove the network first: the kernel deletes all links of a namespace much faster than it deletes them one by
-    // one.
+    // Remove the network first. Deleting the namespace together with all its links is much faster than deleting the
+    // links one by one.
     if let Err(e) = network_down(&layout, cluster).await {
         errors.push(e);
     }
@@ -122,7 +122,8 @@ pub async fn down(
     Ok(())
 }
 
-/// Warns if the cluster ran on a remote that has since been removed, because its resources there cannot be deleted.
+/// Warns if the cluster ran on a remote that is no longer configured. The cluster's resources on that remote cannot be
+/// deleted.
 fn warn_of_forgotten_remote(layout: &Layout, nodes: &[NodeName], events: &Events) {
     let hosting =
         nodes.iter().find_map(|node| remote::machine(layout, node).ok()).and_then(|machine| machine.hosting);
@@ -165,7 +166,8 @@ pub(crate) async fn finish_pending_stops(layout: &Layout) -> Result<(), ClusterE
     machines::finish_stops(layout).await
 }
 
-/// Shuts down all machines cleanly. Workloads are stopped first, because their engines may need each other to do that.
+/// Shuts down all machines cleanly. Workloads are stopped first, because a member may need the other members to be
+/// running in order to stop its workloads.
 pub(crate) async fn stop_cleanly(layout: &Layout, nodes: &[NodeName]) -> Vec<Result<(), ClusterError>> {
     let agents: Vec<Option<Client>> = nodes.iter().map(|node| remote::running_agent(layout, node)).collect();
     // Record the intent for all nodes before any workload stops, so that `up` restarts all of them after an

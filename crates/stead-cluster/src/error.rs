@@ -125,10 +125,11 @@ pub enum ClusterError {
         #[source]
         source: Box<ClusterError>,
     },
-    /// A node that lost its state cannot rejoin without deleting records that the plan does not list.
+    /// A node has lost its state. Rejoining it would delete instances or volumes that the plan does not list as
+    /// deleted.
     #[error(
-        "{node} lost its engine state and cannot recover its storage pool; it was not rejoined, because \
-         that would delete {what}"
+        "{node} lost its engine state and cannot recover its storage pool; Stead did not rejoin it to the \
+         cluster, because that would delete {what}"
     )]
     WouldDelete {
         cluster: ClusterName,
@@ -180,8 +181,8 @@ pub enum ClusterError {
     /// The cluster changed while each plan was being applied.
     #[error("cluster {cluster} kept changing; gave up after {plans} plans; last change: {reason}")]
     Unsettled { cluster: ClusterName, plans: usize, reason: String },
-    /// The last copy of the engine's state was lost while a plan was being applied. A command never initialises a new
-    /// cluster unless its first plan did.
+    /// The last copy of the engine's state was lost while a plan was being applied. Replanning does not recover from
+    /// this: a command initialises a new cluster only if its first plan called for that.
     #[error("cluster {cluster}: {reason}, and no remaining member has the engine's state")]
     StateLost { cluster: ClusterName, reason: String },
     /// A command on this host failed.
@@ -252,7 +253,7 @@ impl Failure for ClusterError {
             Self::Agent(source) => source.failure_kind(),
             Self::Engine { source, .. } => source.failure_kind(),
             Self::Watch { source, .. } => source.failure_kind(),
-            // One node may reject a request while another fails, so this is bad input only if every error is.
+            // The errors may be of different kinds. Classify them as bad input only if every one of them is.
             Self::Several(errors) if errors.iter().all(Self::is_bad_input) => FailureKind::BadInput,
             _ => FailureKind::Failed,
         }

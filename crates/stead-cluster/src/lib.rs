@@ -80,7 +80,7 @@ impl Host {
     pub fn layout(&self, cluster: &stead_model::ClusterName) -> Layout {
         Layout::new(&self.user_dir, cluster)
     }
-    /// Returns the directory of bare-metal clusters and their delivery records.
+    /// Returns the directory that holds bare-metal clusters and the records of which node specs have been delivered.
     pub(crate) fn metal(&self) -> PathBuf {
         self.user_dir.join("metal")
     }

@@ -1,6 +1,7 @@
 //! Quarantines the disks of nodes that were declared permanently lost.
 //!
-//! Otherwise the next `up` would start them as members of the old cluster, and two of them could form a second quorum.
+//! Without the quarantine, the next `up` would start these nodes as members of the old cluster, and two of them could
+//! form a second quorum.
 
 use crate::{ClusterError, Layout, apply::machines};
 use std::{fs, path::PathBuf};

@@ -147,7 +147,7 @@ pub async fn status_with_agents(
         let engine = if has_no_engine { EngineKind::None } else { record.engine };
         let state = match agent.as_ref().and_then(|s| s.engine.as_ref()) {
             _ if engine.is_none() => "none".to_owned(),
-            // The agent's cached engine state predates the stop.
+            // The agent cached its engine state before the node began to stop, so that state is out of date.
             _ if stopping => "stopping".to_owned(),
             Some(e) => serde_name(&e.state),
             None => "unknown".to_owned(),
@@ -210,7 +210,7 @@ fn published(network: &HostNetworkSpec) -> Vec<Published> {
         .collect()
 }
 
-/// The identity of a node, whether or not it is still in the cluster file.
+/// Describes a node. The node may already have been removed from the cluster file.
 struct NodeInfo {
     name: NodeName,
     index: u32,

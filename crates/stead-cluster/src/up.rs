@@ -18,7 +18,7 @@ use stead_model::{
 
 pub use prepare::UpRequest;
 
-/// How often [`roll_back`] is retried, to catch machines that were still starting.
+/// How many times [`roll_back`] is retried, so that it also removes machines that were still starting.
 const ROLLBACK_RETRIES: u32 = 5;
 const ROLLBACK_RETRY_DELAY: Duration = Duration::from_millis(300);
 
@@ -64,7 +64,7 @@ pub async fn dry_run(host: &Host, request: UpRequest, events: &Events) -> Result
 /// Brings the cluster from any state to the requested one.
 ///
 /// # Errors
-/// Reports the first failure of each node. Running nodes stay up, and another `up` resumes from there.
+/// Reports the first failure of each node. Running nodes stay up, and running `up` again resumes the work.
 pub async fn up(host: &Host, request: UpRequest, events: &Events) -> Result<UpReport, ClusterError> {
     up_to(host, request, None, events).await
 }
@@ -85,8 +85,9 @@ pub async fn reimage_node(
 
 /// Restarts several nodes with a different image at the same time, and returns once their agents respond.
 ///
-/// This is for engine versions that cannot run together: upgraded members block until the rest are upgraded, so the
-/// plan must not wait for members to come online. Other nodes are unchanged, and the image is saved in the record.
+/// This is for upgrades between engine versions that cannot run in the same cluster. An upgraded member blocks until
+/// all other members are upgraded, so the plan must not wait for members to come online. Other nodes are unchanged, and
+/// the image is saved in the record.
 pub async fn reimage_together(
     host: &Host,
     cluster: &ClusterName,
@@ -154,11 +155,12 @@ async fn up_to(
     Ok(UpReport { plan, later, seconds: began.elapsed().as_secs_f64(), agents: target.into_agents() })
 }
 
-/// Sets the number of nodes, or the number with a given role, and applies the change. If the cluster has roles and
-/// `role` is `None`, the first role in the file is scaled.
+/// Sets the number of nodes, or the number of nodes with a given role, and applies the change. If the cluster has roles
+/// and `role` is `None`, the first role in the file is scaled.
 ///
 /// # Errors
-/// Fails like [`up`]. Also fails if the role is unknown, or if the file lists its nodes by name and more are requested.
+/// Fails like [`up`]. Also fails if the role is unknown, or if the cluster file lists its nodes by name and the
+/// requested count exceeds the number listed.
 pub async fn scale(
     host: &Host,
     cluster: &ClusterName,
@@ -230,7 +232,7 @@ pub async fn roll_back(host: &Host, cluster: &ClusterName, events: &Events) -> R
         match down::down(host, cluster, DownMode::Delete, events).await {
             Ok(()) | Err(ClusterError::NoCluster(_)) => return Ok(()),
             Err(e) if retries == ROLLBACK_RETRIES => return Err(e),
-            // A machine that was starting when `up` was interrupted may have come up since.
+            // A machine that was still starting when `up` was interrupted may now be running, so try again.
             Err(_) => tokio::time::sleep(ROLLBACK_RETRY_DELAY).await,
         }
         retries += 1;

@@ -9,7 +9,7 @@ use rustix::{
 };
 use std::{fs::File, io, io::Read, os::unix::fs::FileTypeExt, path::Path};
 
-/// Seconds to wait for a writer to open a named pipe. Once it has, reads do not time out.
+/// Seconds to wait for a writer to open a named pipe. Once a writer has opened the pipe, reads do not time out.
 const WRITER_TIMEOUT_S: i64 = 3;
 
 /// Opens a file for reading. Unlike open(2), does not block forever on a named pipe that has no writer.
@@ -28,7 +28,8 @@ pub fn open(path: &Path) -> io::Result<impl Read + use<>> {
                 ready => break ready?,
             }
         };
-        // Only a read distinguishes a silent writer (EAGAIN) from no writer (end of file); see pipe(7).
+        // Only a read can tell whether the pipe has a writer that has not written yet (EAGAIN) or no writer at all (end
+        // of file); see pipe(7).
         if ready == 0 && matches!((&mut file).take(1).read_to_end(&mut first), Ok(0)) {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "the named pipe has no writer"));
         }

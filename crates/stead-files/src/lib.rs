@@ -24,7 +24,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Whether a file must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// The content is synced to disk before the rename, and the directory after it.
+    /// The content is synced to disk before the rename, and the directory is synced after the rename.
     Durable,
     /// Nothing is synced. Use this for files that are valid only while a lock is held, since locks do not survive a
     /// reboot.

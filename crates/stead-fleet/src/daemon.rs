@@ -1,7 +1,7 @@
 //! Detects how the engine's daemon runs on a member's host, and builds the commands that control it.
 //!
 //! These commands are needed when the API is unavailable: after the loss of quorum, or while the cluster waits for
-//! members with an older version. Callers decide when to run them.
+//! members with an older version to be upgraded. Callers decide when to run them.
 
 use crate::shell::{Shell, ShellError};
 use futures_util::future::join_all;
@@ -10,8 +10,10 @@ use stead_incus::Dialect;
 use stead_model::EngineFacts;
 use stead_placement::snapshot::MemberName;
 
-/// Prints three lines: the first argument that is an engine's state directory, the size of its database in KiB, and the
-/// name of PID 1.
+/// Takes candidate directories as arguments and prints three lines:
+/// 1. the first candidate that is an engine's state directory
+/// 2. the size of that engine's database in KiB
+/// 3. the name of PID 1
 const DETECT_SCRIPT: &str = r#"for d; do [ -d "$d/database/global" ] && break; done
 [ -d "$d/database/global" ] || { echo "no engine has a database here" >&2; exit 1; }
 echo "$d"; du -sk "$d/database" | cut -f1
@@ -22,10 +24,11 @@ if [ "$(readlink /proc/1/exe)" = "/init (deleted)" ]; then echo stead-node; else
 const SIGNAL_SCRIPT: &str =
     r#"kill -"$2" $(ss -xlpH | sed -n "s|.*/unix\.socket .*((\"$1\",pid=\([0-9]*\),.*|\1|p")"#;
 
-/// A reachable host responds within seconds, but ssh takes minutes to give up on an unreachable one.
+/// Timeout for detecting a daemon. A reachable host responds within seconds, but ssh takes minutes to give up on an
+/// unreachable one.
 const DETECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The suffix that turns a state directory into the socket path in the engine table.
+/// Appending this suffix to an engine's state directory gives the path of its socket.
 const SOCKET_SUFFIX: &str = "/unix.socket";
 
 /// The service manager that starts and stops the daemon.
@@ -134,12 +137,12 @@ impl Daemon {
         self.manager == ServiceManager::Snap
     }
 
-    /// Returns the command that stops the daemon. A Stead node would restart a daemon that exits, so there it is
-    /// suspended instead.
+    /// Returns the command that stops the daemon. On a Stead node, the command suspends the daemon instead, because the
+    /// node restarts any daemon that exits.
     ///
-    /// Distribution packages include a unit (`incus-startup.service`, `lxd-containers.service`) that requires the
-    /// socket and shuts down all instances when it stops. The job mode prevents systemd from stopping that unit. The
-    /// socket is stopped first so that no client can activate the daemon again.
+    /// Distribution packages include a systemd unit (`incus-startup.service`, `lxd-containers.service`) that requires
+    /// the socket and shuts down all instances when it stops. The command's `--job-mode` option prevents systemd from
+    /// stopping that unit. The socket is stopped first so that no client can activate the daemon again.
     pub fn stop(&self) -> Vec<String> {
         let [service, socket] = self.units();
         match self.manager {
@@ -172,13 +175,14 @@ impl Daemon {
 
     /// Returns the command that makes this member the only database member. The daemon must be stopped.
     pub fn recover_quorum(&self) -> Vec<String> {
-        // The command first checks whether the daemon responds, which would hang on a suspended daemon.
+        // The recovery command first checks whether the daemon responds, which would hang on a suspended daemon. Point
+        // the check at /dev/null instead of the real socket.
         let socket_override = match (self.manager, self.dialect) {
             (ServiceManager::Node, Dialect::Incus) => &["env", "INCUS_SOCKET=/dev/null"][..],
             (ServiceManager::Node, Dialect::Lxd) => &["env", "LXD_SOCKET=/dev/null"],
             _ => &[],
         };
-        // The `incus` client has its own `--quiet` flag, so pass this one after `--`.
+        // The `incus` client has its own `--quiet` flag, so pass the subcommand's `--quiet` after `--`.
         let quietly = match self.dialect {
             Dialect::Incus => &["--", "--quiet"][..],
             Dialect::Lxd => &["--quiet"],

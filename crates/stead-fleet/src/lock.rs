@@ -20,9 +20,10 @@ use stead_os::{PathContext, PathError, poll::Poller};
 
 /// The server configuration key that holds the lock.
 pub const KEY: &str = "user.stead.lock";
-/// Maximum number of attempts if the key disappears after being written.
+/// Maximum number of attempts to write the lock key, in case it disappears after being written.
 const MAX_ATTEMPTS: u32 = 5;
-/// Delay before the read-back, long enough for a competing write that was based on the earlier value to arrive.
+/// Delay between writing the lock key and reading it back. It gives a competing write, based on the key's previous
+/// value, time to arrive.
 const SETTLE_DELAY: Duration = Duration::from_millis(300);
 
 /// Time allowed for a member's daemon to shut down. The cluster rejects configuration changes during that time.
@@ -134,8 +135,8 @@ impl Lock {
         let local = lock_locally(claim.directory, &server.environment.certificate_fingerprint)?;
         let id = operator_id(claim.directory)?;
         let holder = Holder { by: claim.by.into(), operation: claim.operation.into(), since: claim.now, id };
-        // Reuse an interrupted run's lock without writing it. No setting can be written while a member waits for an
-        // engine upgrade.
+        // If an interrupted run left its lock in place, reuse the lock without rewriting the key. No setting can be
+        // written while a member waits for an engine upgrade.
         let config = client.server().await.map_err(request_failed("read"))?.value.config;
         if let Some(Err(FormatError::Newer(newer))) = config.get(KEY).map(format::decode::<Holder>) {
             return Err(LockError::Newer(newer));
@@ -172,7 +173,7 @@ impl Lock {
     }
 }
 
-/// Runs `action` under the cluster lock. Neither future is polled before the lock is acquired.
+/// Runs `action` under the cluster lock. Neither `action` nor `abort` is polled before the lock is acquired.
 ///
 /// If `abort` completes first, its error is returned and the lock stays in place, because the action's work is
 /// unfinished. The next run from the same state directory reuses the lock.
@@ -193,8 +194,8 @@ pub async fn with_lock<T, E: From<LockError>>(
     result.and_then(|value| Ok(released.map(|()| value)?))
 }
 
-/// Updates the server configuration, retrying while a member shuts down. An interrupted upgrade may have just started a
-/// reboot.
+/// Updates the server configuration, retrying while a member shuts down. This can happen if an interrupted upgrade has
+/// just started to reboot that member.
 async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> Result<(), Error> {
     let poller = Poller::new(MEMBER_SHUTDOWN_TIMEOUT, SETTLE_DELAY);
     loop {
@@ -207,7 +208,8 @@ async fn write(client: &Client, changed: impl Fn(&Config) -> Option<Config>) -> 
     }
 }
 
-/// Writes the lock until reading it back shows a holder, and fails if that is another operator.
+/// Writes the lock key and reads it back, retrying while the key is missing. Fails if the key shows that another
+/// operator holds the lock.
 async fn confirm(
     holder: &Holder,
     write_and_read: impl AsyncFn() -> Result<Option<Holder>, LockError>,

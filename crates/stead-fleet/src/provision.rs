@@ -95,7 +95,7 @@ impl fmt::Debug for Script {
 pub struct ProvisionOptions {
     /// The image to create the instance from if it does not exist.
     pub image: Option<String>,
-    /// Never move the instance, even if it has not been provisioned before.
+    /// Never move the instance. By default, an instance that has not been provisioned yet may be moved.
     pub no_move: bool,
     pub script: Option<Script>,
     /// Run the script even if it has already succeeded.
@@ -126,7 +126,7 @@ pub enum Step {
         #[serde(skip_serializing_if = "Option::is_none")]
         member: Option<MemberName>,
     },
-    /// Move an instance that has not been provisioned yet, so nothing depends on its location.
+    /// Move the instance. This is done only before it is first provisioned, when nothing depends on its location yet.
     Move {
         from: MemberName,
         to: MemberName,
@@ -375,10 +375,11 @@ impl Task<'_> {
         }
     }
 
-    /// Creates or moves the instance and starts it. Returns all steps, and the caller runs the remaining ones.
+    /// Creates or moves the instance and starts it. Returns all provisioning steps. The caller runs the steps that
+    /// follow the start.
     ///
-    /// Concurrent runs on this host place their instances one at a time, so that each sees the others' instances. An
-    /// instance that cannot be moved stays where it is.
+    /// Concurrent runs on this host place their instances one at a time, so that each run takes the instances of the
+    /// other runs into account. An instance that cannot be moved stays where it is.
     pub async fn place(
         &self,
         clock: Clock<'_>,
@@ -479,7 +480,7 @@ impl Task<'_> {
             shell: self.shell,
         };
         match rebalance::rebalance(request, clock, stop, emit).await {
-            // A rebalance that is already running places this instance too.
+            // If a rebalance is already running, it will place this instance too.
             Ok(_) | Err(RebalanceError::Journal(JournalError::Busy(_))) => Ok(()),
             Err(e) => Err(e.into()),
         }

@@ -73,13 +73,13 @@ impl Dial for DirectDialer {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timeouts {
-    /// Covers the TCP connection and the TLS handshake.
+    /// Timeout for the TCP connection and the TLS handshake.
     pub connect: Duration,
-    /// Covers the response to a short request, or the headers of a streaming response.
+    /// Timeout for the response to a short request, or for the headers of a streaming response.
     pub request: Duration,
-    /// Covers engine operations, such as creating a token or joining and removing members.
+    /// Timeout for engine operations, such as creating a token or joining and removing members.
     pub engine: Duration,
-    /// Covers the response to `put_files`, counted from the end of the upload.
+    /// Timeout for the response to `put_files`, counted from the end of the upload.
     pub unpack: Duration,
 }
 
@@ -226,7 +226,7 @@ impl Client {
     /// Returns [`ClientError::TooLong`] if the request does not fit in one frame.
     pub async fn exec(&self, request: &ExecRequest) -> Result<ExecSession, ClientError> {
         let operation = "run a command";
-        // The arguments may be the user's, and may contain secrets.
+        // Log only the program name, because the arguments may come from the user and contain secrets.
         tracing::debug!("{}: running {}", self.node(), request.command.first().map_or("", String::as_str));
         let first = Frame::Request(request.clone());
         // Check the size before connecting, so that the node does not wait for a frame that never arrives.
@@ -373,7 +373,8 @@ impl Client {
     pub async fn join(&self, request: &JoinRequest) -> Result<EngineStatus, ClientError> {
         self.post("join the cluster", "/v1/engine/join", request, self.timeouts.engine).await
     }
-    /// Returns the settings that the engine's own client needs, and makes the engine trust that client's certificate.
+    /// Returns the settings that the engine's standard client (such as `incus` or `kubectl`) needs, and makes the
+    /// engine trust that client's certificate.
     ///
     /// # Errors
     /// Returns [`ClientError::Unsupported`] for a protocol 1 agent; use [`Self::trust_token`] instead.
@@ -395,7 +396,7 @@ impl Client {
     pub async fn restore_member(&self, request: &RestoreMemberRequest) -> Result<(), ClientError> {
         self.post_empty("restore a member", "/v1/engine/restore", request, self.timeouts.engine).await
     }
-    /// Makes the engine write a cluster backup to [`stead_model::agent::BACKUP`] in its directory.
+    /// Makes the engine write a cluster backup to [`stead_model::agent::BACKUP`] in the engine's state directory.
     pub async fn back_up(&self) -> Result<(), ClientError> {
         self.post_empty("create a backup", "/v1/engine/backup", &(), self.timeouts.engine).await
     }

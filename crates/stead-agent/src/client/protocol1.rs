@@ -70,7 +70,7 @@ fn event_kind(text: &str) -> EventKind {
 /// A member's rows in the engine's database.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MemberRows {
-    /// Names of the members with the requested name or address; a renamed member only matches by address.
+    /// Names of the members that match the requested name or address. A renamed member matches only by address.
     names: Vec<String>,
     persistent: Vec<String>,
     ephemeral: Vec<String>,
@@ -96,7 +96,8 @@ impl Stranded {
 }
 
 impl MemberRows {
-    /// Builds the SQL query. Each result has a prefix, so it can be found in the table that the engine's client prints.
+    /// Builds the SQL query. Each selected value gets a prefix that identifies it in the table that `incus` or `lxc`
+    /// prints.
     fn query(member: &NodeName, address: Option<SocketAddr>) -> String {
         // Neither a node name nor an address can contain a quote.
         let by_address = address.map(|address| format!(" OR nodes.address='{address}'")).unwrap_or_default();
@@ -151,7 +152,8 @@ impl Client {
             return Err(ClientError::WouldLoseData { operation: REMOVE, node: self.node().clone(), reason });
         }
         if request.drain_only {
-            // The agent would ignore this option and remove the member. The later removal evacuates the member instead.
+            // A protocol 1 agent would ignore this option and remove the member, so send nothing. The member is
+            // evacuated when the caller requests the actual removal.
             return Ok(());
         }
         let member = rows.names.first().map_or(request.member.as_str(), String::as_str);
@@ -166,8 +168,9 @@ impl Client {
         }
     }
 
-    /// Moves stranded instances to this agent's node, and starts the ones that were running. Returns whether any were
-    /// found. An evacuation on LXD 5.0 can stop instances without moving them.
+    /// Moves the instances that are still on an evacuated member to this agent's node, and starts the ones that were
+    /// running. Returns whether there were any such instances. An evacuation on LXD 5.0 can stop instances without
+    /// moving them.
     async fn take_over_stranded(&self, request: &RemoveMemberRequest) -> Result<bool, ClientError> {
         let engine = self.engine_facts().await?;
         let stranded = self.member_rows(engine, request).await?.stranded;
@@ -203,7 +206,7 @@ impl Client {
         self.engine().await?.kind.facts().ok_or_else(|| self.protocol(REMOVE, "the node has no engine"))
     }
 
-    /// Queries the engine's global database with the engine's own command on the node.
+    /// Queries the engine's global database by running the engine's command-line tool on the node.
     async fn member_rows(
         &self,
         engine: &EngineFacts,

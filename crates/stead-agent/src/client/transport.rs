@@ -261,8 +261,8 @@ impl Client {
 
     /// Classifies a transport failure as a TLS, connection or protocol error.
     ///
-    /// With TLS 1.3, the node rejects a client certificate only after the client has finished its handshake, so any
-    /// read can return a TLS error.
+    /// With TLS 1.3, the node rejects a client certificate only after the client has finished its handshake. Any later
+    /// read can therefore return a TLS error.
     pub(super) fn transport_error(
         &self,
         operation: &'static str,

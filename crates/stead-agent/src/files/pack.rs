@@ -21,7 +21,7 @@ use tar::{Builder, EntryType, Header, HeaderMode};
 /// Maximum size of a file on a pseudo-filesystem, in bytes. Such files report meaningless sizes, so they are read into
 /// memory before their header is written. The largest useful one is /proc/kallsyms, at about 10 MiB.
 const MAX_PSEUDO_FILE: u64 = 64 << 20;
-/// A deeper tree is assumed to be a mount loop.
+/// Maximum directory depth. A deeper tree is assumed to be a mount loop.
 const MAX_DEPTH: usize = 128;
 /// statfs(2) magic numbers of pseudo-filesystems: proc, sysfs, cgroup, cgroup2, devpts, debugfs, tracefs, securityfs,
 /// bpf, binfmt_misc, mqueue, configfs, efivarfs and pstore.

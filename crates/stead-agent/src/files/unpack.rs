@@ -31,7 +31,8 @@ const MAX_LINK: usize = 4096;
 const MAX_PADDING: u64 = 1 << 20;
 /// Maximum number of skipped entries that an error lists.
 const MAX_NAMED: usize = 20;
-/// Maximum number of directories whose attributes are deferred to the end. Further directories get theirs immediately.
+/// Maximum number of directories whose attributes are applied only after all entries are unpacked. Beyond this limit,
+/// attributes are applied immediately.
 const MAX_DEFERRED: usize = 100_000;
 /// Maximum size of a pax header, in bytes.
 const MAX_RECORDS: u64 = 64 << 10;
@@ -99,7 +100,8 @@ pub enum Top<'a> {
 }
 
 impl Top<'_> {
-    /// Adapts the rule to an archive whose top-level entry is `.`, which does not appear in the other paths.
+    /// Adapts the rewrite to an archive whose top-level entry is `.`. The other paths in such an archive do not have
+    /// that first component.
     fn for_dot_root(self) -> Self {
         match self {
             Self::Renamed(name) | Self::Below(name) => Self::Below(name),
@@ -155,7 +157,7 @@ impl Target {
         let mut skipped = Skipped::default();
         let mut deferred = Vec::new();
         let unpacked = self.entries(&mut *reader, top, &mut skipped, &mut deferred);
-        // Do this after a failure too, because new directories stay at mode 0700 until it runs.
+        // Apply the deferred attributes even after a failure, or new directories would stay at mode 0700.
         unpacked.and(self.finish(deferred))?;
         io::copy(&mut reader.take(MAX_PADDING), &mut io::sink()).map_err(UnpackError::Read)?;
         skipped.into_result()
@@ -403,7 +405,7 @@ fn renamed<'a>(mut parts: Vec<&'a OsStr>, top: Top<'a>) -> Vec<&'a OsStr> {
                 *first = name;
             }
         }
-        // The top entry of `/` is `.`, which has no part.
+        // An archive of `/` has the top-level entry `.`, which contributes no path component.
         (Top::Renamed(name), true) => parts.push(name),
         (Top::Below(name), _) => parts.insert(0, name),
         (Top::Removed, false) => drop(parts.remove(0)),
@@ -452,7 +454,7 @@ impl Destination<'_> {
         if renamed.is_err() {
             let _ = unlinkat(self.parent, &temporary, AtFlags::empty());
         } else {
-            // rename(2) does nothing if both names are the same file.
+            // If both names refer to the same file, rename(2) does nothing and leaves the temporary name behind.
             let _ = unlinkat(self.parent, &temporary, AtFlags::empty());
         }
         Ok(renamed?)
@@ -512,7 +514,8 @@ impl Destination<'_> {
         set().map_err(|e| failed(e.into()))
     }
 
-    /// Creates a directory and returns its ID, or `None` if it already existed. With `defer`, its mode stays 0700.
+    /// Creates a directory and returns its ID, or `None` if it already existed. If `defer` is set, the directory keeps
+    /// mode 0700 until its attributes are applied later.
     fn directory(&self, header: &Header, defer: bool) -> io::Result<Option<DirId>> {
         match mkdirat(self.parent, self.name, Mode::from_raw_mode(0o700)) {
             Ok(()) => {}
@@ -641,7 +644,8 @@ mod tests {
             inventory(&out, &mut before);
             let mut builder = tar::Builder::new(Vec::new());
             for (parts, kind, link) in &entries {
-                // The tar crate consumes the entry types that describe the next entry.
+                // Skip the entry types that hold metadata for the next entry, because the tar crate handles them
+                // internally.
                 if !matches!(kind, b'L' | b'K' | b'x' | b'g' | b'S') {
                     entry(&mut builder, &parts.join("/"), *kind, &link.replace("ABS", out.to_str().unwrap()));
                 }

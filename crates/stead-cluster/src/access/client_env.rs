@@ -92,8 +92,8 @@ async fn engine_access(
     Ok(EngineAccess { access, operator, address, node, agent })
 }
 
-/// Makes the engine trust the operator. Agents that speak protocol 1 have no route for this, so the operator falls back
-/// to adding its certificate with a trust token.
+/// Makes the engine trust the operator's certificate. Protocol 1 agents have no route for this, so with them the
+/// certificate is added using a trust token.
 async fn request_access(
     agent: &stead_agent::Client,
     request: &AccessRequest,
@@ -148,8 +148,8 @@ fn engine_error(
     move |e| ClusterError::Engine { action, cluster: cluster.clone(), source: Box::new(e) }
 }
 
-/// Returns the engine's address on this host. Prefers an `any` port mapping for `port` from the cluster file; otherwise
-/// uses the first published port, which is always the engine's.
+/// Returns the address at which the engine is published on this host. If the cluster file maps `port` with an `any`
+/// target, that mapping is preferred. Otherwise the first published port is used, which always leads to the engine.
 fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16>) -> Option<SocketAddr> {
     let mut published = network.publish.iter().map(|one| &one.publish).zip(listening);
     let chosen = published.find(|(publish, _)| publish.is_any() && Some(publish.port) == port);
@@ -166,7 +166,7 @@ fn address(network: &HostNetworkSpec, listening: &[SocketAddr], port: Option<u16
 /// cluster's network namespace, because the host cannot reach them.
 ///
 /// # Errors
-/// The outer error means that the cluster is not up or has no quorum. The inner result is the request's.
+/// The outer error means that the cluster is not up or has no quorum. The inner result is the outcome of the request.
 pub async fn with_quorum<T, E>(
     host: &Host,
     cluster: &ClusterName,
@@ -290,8 +290,8 @@ pub async fn client_env(host: &Host, cluster: &ClusterName) -> Result<ClientEnv,
     Ok(ClientEnv { environment: access.environment, dir, url: format!("https://{address}"), node })
 }
 
-/// Validates the files and variables that a node sent. Files must stay inside the client directory, and only the
-/// clients' configuration variables may be set.
+/// Validates the files and environment variables that a node sent. Files must stay inside the client directory, and
+/// only variables that configure the standard clients are allowed.
 fn check(access: &Access, dir: &Path) -> Result<(), ClientConfigError> {
     for file in &access.files {
         let plain = Path::new(&file.name).components().all(|c| matches!(c, Component::Normal(_)));

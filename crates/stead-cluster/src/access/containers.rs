@@ -1,5 +1,5 @@
-//! Imports container images into the running nodes of a Kubernetes cluster. Images that nodes have at boot are built
-//! into a layer by `stead-image` instead.
+//! Imports container images into the running nodes of a Kubernetes cluster. Container images that must be present at
+//! boot are handled by `stead-image`, which builds them into a layer.
 
 use crate::{ClusterError, Events, Host, Record, access::remote};
 use futures_util::future::join_all;

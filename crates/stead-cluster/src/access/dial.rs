@@ -55,7 +55,7 @@ impl NetnsDialer {
         Self { netns: netns.into(), spare: Mutex::new(spare) }
     }
 
-    /// Returns a socket in the namespace, its routing table, and whether the socket was just created.
+    /// Returns a socket in the namespace, the namespace's routing table, and whether the socket was just created.
     async fn socket(&self, address: SocketAddr) -> io::Result<(TcpSocket, Arc<Routes>, bool)> {
         let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
         let count = {
@@ -87,8 +87,8 @@ impl NetnsDialer {
         self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Connects, retrying sooner than TCP's one-second retransmission: a SYN sent before the machine's link is up is
-    /// lost.
+    /// Connects to `address`. A SYN that is sent before the machine's link is up is lost, and TCP would wait one second
+    /// to retransmit it, so this function retries sooner.
     async fn connect(&self, address: SocketAddr) -> io::Result<tokio::net::TcpStream> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut attempt_timeout = INITIAL_TIMEOUT;

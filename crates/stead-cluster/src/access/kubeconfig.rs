@@ -184,8 +184,8 @@ pub fn merge(new: &Value, file: &Path) -> Result<(), ClusterError> {
     replace().map(drop).map_err(ClusterError::file("write", file))
 }
 
-/// A directory held open by file descriptor. Root writes into directories owned by users, who could redirect the path
-/// at any time; the descriptor keeps referring to the same directory.
+/// A directory held open by file descriptor. This process may run as root and write into a user's directory, and that
+/// user could redirect the path at any time. The descriptor always refers to the same directory.
 struct PinnedDir {
     file: fs::File,
     /// The `/proc/self/fd` path, valid while `file` is open.

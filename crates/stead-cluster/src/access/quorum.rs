@@ -9,10 +9,12 @@ use stead_incus::{
 };
 use tokio::sync::oneshot;
 
-/// The engines' default for `cluster.max_voters`. In larger clusters, only the engine knows which members vote.
+/// The default of `cluster.max_voters` in Incus and LXD. If a cluster has more members than this, only the engine knows
+/// which of them vote.
 const VOTERS: usize = 3;
 
-/// Probes the engine on every node. `agent` supplies the cluster certificate; without it the result is empty.
+/// Probes the engine on every node. `agent` supplies the cluster certificate. If the certificate is unavailable, the
+/// result is empty.
 pub(crate) async fn probe(record: &Record, netns: &str, agent: &Client) -> ProbeResult {
     match known_members(record, agent).await {
         Some(known) => {
@@ -58,7 +60,7 @@ async fn in_netns<T: Send + 'static>(
     let run = move || {
         let runtime = stead_network::netns::enter_thread(&netns)
             .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
-        // The receiver is gone if the engine responded in the meantime.
+        // The receiver may have been dropped, because the caller stops waiting once the engine responds.
         let _ = sender.send(runtime.ok().map(|runtime| runtime.block_on(probe())));
     };
     std::thread::Builder::new().spawn(run).ok()?;

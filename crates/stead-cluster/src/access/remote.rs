@@ -47,7 +47,7 @@ pub(crate) fn agent(layout: &Layout, operator: &Identity, node: &NodeName) -> Re
     Ok(dial::agent(operator, &machine(layout, node)?.netns, node, address)?)
 }
 
-/// Opens a TCP connection to an address on the cluster's network, such as an instance's.
+/// Opens a TCP connection to an address on the cluster's network, such as the address of an instance.
 pub async fn dial(
     host: &Host,
     cluster: &ClusterName,

@@ -20,11 +20,11 @@ use stead_model::{
 
 /// The control plane's admin kubeconfig.
 const ADMIN: &str = "/etc/kubernetes/admin.conf";
-/// Temporary files for kubeadm, in the node's tmpfs: a kubeconfig with the API's external address, and the
-/// configuration that joining machines receive.
+/// Temporary files for kubeadm, in the node's tmpfs. The first is a kubeconfig with the API's external address. The
+/// second is the configuration that joining machines receive.
 const KUBECONFIG: &str = "/run/stead-join.conf";
 const CONFIG: &str = "/run/stead-join.json";
-/// The configuration that kubeadm initialised the cluster with, under `bootstrap: kubeadm`.
+/// The configuration that kubeadm initialised the cluster with, if the cluster file sets `bootstrap: kubeadm`.
 const KUBEADM_INIT_CONFIG: &str = "/etc/kubernetes/kubeadm-init.yaml";
 
 /// Returns a `kubeadm join` command that adds another machine as a worker. The token is valid for one day.
@@ -82,7 +82,8 @@ fn endpoint(part: &KubernetesSpec) -> String {
     }
 }
 
-/// Returns the configuration that kubeadm stores in the cluster for joining machines. JSON is valid YAML.
+/// Returns the configuration that kubeadm stores in the cluster for joining machines. It is written as JSON, which is
+/// also valid YAML.
 fn documents(cluster: &ClusterName, part: &KubernetesSpec, version: &str) -> String {
     let ranges = |all: &[ipnet::IpNet]| all.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let api = "kubeadm.k8s.io/v1beta4";
@@ -97,7 +98,8 @@ fn documents(cluster: &ClusterName, part: &KubernetesSpec, version: &str) -> Str
         // Stead's nodes run their own kube-proxy, and the cluster already has DNS.
         "proxy": { "disabled": true }, "dns": { "disabled": true },
     });
-    // A machine that runs a Stead image configures its share of this range automatically.
+    // A joining machine that runs a Stead image automatically configures the pod subnet that it is assigned from this
+    // range.
     if part.pod_network == PodNetwork::Bridge {
         all["networking"]["podSubnet"] = ranges(&part.pod_cidrs).into();
     }

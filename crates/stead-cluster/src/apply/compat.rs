@@ -1,5 +1,5 @@
-//! Compatibility with clusters and images from other Stead releases: older ones keep working, and newer ones are
-//! rejected.
+//! Compatibility with clusters and images from other Stead releases. Those from older releases keep working, and those
+//! from newer releases are rejected.
 //!
 //! `desired` describes nodes for the current release. This module adapts the result to each node's image and running
 //! machine, so that upgrading the `stead` binary restarts nothing. Protocol versions are handled in `stead-agent`, and
@@ -53,7 +53,8 @@ pub(crate) fn adapt<'a>(
     Ok(())
 }
 
-/// Preserves a running node's settings where the first release derived different values from the same cluster file.
+/// Keeps a running node's current settings in cases where the first Stead release derived different defaults from the
+/// same cluster file.
 fn keep_first_defaults(
     node: &mut DesiredNode,
     cluster: &ClusterSpec,
@@ -92,7 +93,8 @@ pub(crate) async fn replace_network_supervisor(
     let exe = host.exe.clone();
     if let Err(e) = blocking("replace the network supervisor", move || stead_network::up(&exe, &spec)).await?
     {
-        // Not fatal: the plan restarts the network, and the new cluster file may have removed the cause.
+        // This is only a warning. The plan restarts the network, and the new cluster file may have fixed the cause of
+        // the error.
         events.warning(format!("network: {}", crate::error::chain(&e)));
     }
     Ok(())

@@ -13,7 +13,8 @@ use crate::{
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::BTreeSet;
 
-/// How often one command may replan. A chosen member rarely dies; four failures in a row point to another cause.
+/// How many times one command may replan. The member that a plan chose for a step rarely fails, so four failed plans in
+/// a row suggest a different cause.
 const MAX_REPLANS: usize = 3;
 
 /// Why a step did not succeed.
@@ -34,7 +35,7 @@ impl From<ClusterError> for StepError {
 pub(crate) trait Target {
     /// Observes the current state of the cluster.
     async fn observe(&mut self) -> Result<Observed, ClusterError>;
-    /// Adds the member of a remote for each node that the plan starts.
+    /// If the nodes run on a clustered remote, chooses a member of that remote for each node that the plan starts.
     async fn place(&mut self, _plan: &mut Plan) -> Result<(), ClusterError> {
         Ok(())
     }
@@ -47,8 +48,8 @@ pub(crate) trait Target {
 /// Plans, verifies and executes until the cluster matches the desired state. Returns the first plan and any replans.
 ///
 /// # Errors
-/// Returns every node's failure, [`ClusterError::InvalidPlan`] before anything is changed, or
-/// [`ClusterError::Unsettled`] if the cluster keeps changing.
+/// Returns the errors of all nodes that failed. Returns [`ClusterError::InvalidPlan`] without changing anything if
+/// verification fails, and [`ClusterError::Unsettled`] if the cluster keeps changing.
 pub(crate) async fn converge(
     target: &mut impl Target,
     desired: &Desired,
@@ -234,7 +235,7 @@ mod tests {
         assert_eq!(outcome.stale, ["elsewhere"]);
         let moved = at(&log, "end node4: start");
         assert!(!log[moved..].iter().any(|l| l.starts_with("begin")), "{log:#?}");
-        // Steps that are already running are awaited.
+        // The executor waits for steps that are already running.
         at(&log, "end node1: start as the first incus member");
     }
 

@@ -147,7 +147,8 @@ impl LocalCluster {
                 }),
             },
             StopMode::Clean => {
-                // A surplus node has no client here, so its supervisor stops it with a signal.
+                // A node that is no longer in the cluster file has no agent client here, so its supervisor stops it
+                // with a signal.
                 let agent = self.agent(node).await.ok();
                 machines::stop(&dir, node, agent.as_ref()).await
             }

@@ -16,7 +16,8 @@ const MAX_BYTES: usize = 2 << 20;
 /// Limit on nesting depth. Custom resource schemas reach about 40 levels.
 const MAX_DEPTH: usize = 128;
 
-/// Reads a cluster's manifests. The returned keys sort in cluster file order, and by file name within a directory.
+/// Reads a cluster's manifests. Sorting the returned keys gives the order of the cluster file. Manifests from the same
+/// directory are ordered by file name.
 ///
 /// # Errors
 /// Fails if a manifest is unreadable or invalid, or if a directory contains none.
@@ -63,7 +64,8 @@ pub(crate) fn read(spec: &ClusterSpec, base_dir: &Path) -> Result<BTreeMap<Strin
 fn check(text: &str) -> Result<(), ManifestProblem> {
     let options = serde_saphyr::options! {
         duplicate_keys: serde_saphyr::options::DuplicateKeyPolicy::LastWins,
-        // The size limit already bounds these counts, but not the depth, which could overflow the stack.
+        // The size limit already bounds these counts. It does not bound the nesting depth, which could overflow the
+        // stack.
         budget: serde_saphyr::budget! {
             max_depth: MAX_DEPTH,
             max_documents: MAX_BYTES,

@@ -35,11 +35,12 @@ const MAX_CONCURRENT_QUERIES: usize = 50;
 /// How long an engine may be without a leader before it counts as having lost quorum. An election takes one to a few
 /// seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// A database leader that has lost quorum keeps responding for 3 s, the election timeout of dqlite and cowsql.
+/// How long a database leader may take to step down. A leader that has lost quorum keeps responding for 3 s, which is
+/// the election timeout of dqlite and cowsql.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait before reporting that an engine has not settled.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
-/// How long a rebooting machine needs to get its links back.
+/// How long a rebooting machine needs to restore its network links.
 const RELINK_PAUSE: Duration = Duration::from_millis(500);
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -48,7 +49,8 @@ pub type Agents = BTreeMap<NodeName, Client>;
 
 /// Observes a cluster and returns its state along with the agent clients. Clients in `known` are reused.
 ///
-/// Damaged node state files count as missing, so that the node is recreated. This function does not read the record.
+/// Damaged node state files count as missing, so that the node is recreated. This function does not read the cluster
+/// record.
 pub async fn observe(
     layout: &Layout,
     operator: Option<&Identity>,
@@ -85,8 +87,8 @@ pub async fn observe(
     Ok((observed, agents))
 }
 
-/// Marks machines that are running without their links. A rebooting machine has none for a moment, so two consecutive
-/// checks must agree.
+/// Marks machines that are running without their network links. A rebooting machine briefly has no links, so they must
+/// be missing in two consecutive checks.
 async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(), ClusterError> {
     let runs = |node: &ObservedNode| node.running.as_ref().is_some_and(|s| s.phase == MachinePhase::Running);
     let mut suspects: Vec<(NodeName, MachineSpec)> = nodes
@@ -117,7 +119,8 @@ async fn mark_unlinked(nodes: &mut BTreeMap<NodeName, ObservedNode>) -> Result<(
     Ok(())
 }
 
-/// Observes everything that planning needs, including the record. Waits for the engines to settle first.
+/// Observes everything that planning needs, including the cluster record. First waits for the engines to finish any
+/// operation in progress.
 pub(crate) async fn settled(
     layout: &Layout,
     record: &Record,

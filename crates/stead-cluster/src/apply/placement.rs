@@ -44,7 +44,7 @@ pub(crate) async fn choose(machines: &[&MachineSpec]) -> Result<BTreeMap<NodeNam
     })
 }
 
-/// Stores the chosen member where the machine's supervisor reads it.
+/// Writes the chosen member to a file that the machine's supervisor reads.
 pub(crate) fn record(
     machine: &MachineSpec,
     members: &BTreeMap<NodeName, String>,

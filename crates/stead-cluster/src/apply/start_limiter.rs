@@ -1,8 +1,10 @@
 //! Limits how many nodes start concurrently. The plan decides their order.
 //!
 //! Starting an engine is CPU-bound, so the limit is one node per CPU. Starting more would delay all of them, including
-//! the node that initialises the cluster, and gains nothing because nodes join one at a time. Nodes without an engine
-//! mostly wait for the kernel, so their limit is higher. It still exists because every starting node is polled.
+//! the node that initialises the cluster. It would also gain nothing, because nodes join one at a time.
+//!
+//! Nodes without an engine mostly wait for the kernel, so their limit is higher. They still need a limit, because every
+//! starting node is polled.
 
 use std::{
     collections::BTreeMap,

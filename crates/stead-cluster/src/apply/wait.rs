@@ -16,7 +16,7 @@ use stead_model::agent::NodeStatus;
 pub(crate) struct Watch<'a> {
     pub(crate) machine: &'a MachineSpec,
     pub(crate) agent: &'a Client,
-    /// Receives the event for the agent's first response. Pass [`Events::none`] if that was already reported.
+    /// Receives an event when the agent first responds. Pass [`Events::none`] if that event has already been reported.
     pub(crate) events: &'a Events,
     deadline: Instant,
 }

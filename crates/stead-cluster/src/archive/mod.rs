@@ -163,8 +163,8 @@ fn write(
     part.persist(file).map_err(ClusterError::file("write", file))
 }
 
-/// Creates a temporary directory in `parent` and removes any that killed runs left. The caller must hold the lock for
-/// `parent`.
+/// Creates a temporary directory in `parent`, and removes any temporary directories left by killed commands. The caller
+/// must hold the lock for `parent`.
 fn scratch(parent: &Path) -> Result<TempDir, ClusterError> {
     for entry in fs::read_dir(parent).map_err(ClusterError::file("read", parent))?.flatten() {
         if entry.file_name().as_bytes().starts_with(SCRATCH_PREFIX.as_bytes()) {
@@ -248,7 +248,8 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
         return Err(invalid(&scan::ScanError::Entry(unexpected).to_string()));
     }
     let record: Option<Record> = match files::read_json(&scratch.path().join("cluster.json")) {
-        // The hint for `Damaged` refers to state on this host and would be misleading here.
+        // Convert the error, because the hint for `Damaged` refers to state on this host and would be misleading for an
+        // archive.
         Err(ClusterError::Damaged { reason, .. }) => return Err(invalid(&format!("cluster.json: {reason}"))),
         record => record?,
     };
@@ -284,8 +285,8 @@ fn read(host: &Host, file: &Path) -> Result<UpRequest, ClusterError> {
 
 /// Returns the first unpacked entry that [`write`] would not have archived.
 ///
-/// A symlink or a supervisor's state file could make root write or delete arbitrary paths. Only the contents of
-/// `files/` are unrestricted.
+/// A crafted archive could use a symlink or a supervisor's state file to make root write or delete arbitrary paths.
+/// Only the contents of `files/` are unrestricted.
 fn find_unexpected(top: &Path, dir: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(top.join(dir))? {
         let entry = entry?;

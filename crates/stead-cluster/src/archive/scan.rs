@@ -92,8 +92,8 @@ fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) ->
             if entry.size() > MAX_RECORD_BYTES {
                 return Err(ScanError::LargeRecord);
             }
-            // `cluster.json` comes first, so a newer format is reported before any entries that this release does not
-            // know.
+            // `cluster.json` comes first in the archive. An archive in a newer format is therefore reported as such,
+            // before the scan reaches an entry that this release does not recognise.
             let mut json = Vec::new();
             entry.read_to_end(&mut json)?;
             if let Err(newer @ FormatError::Newer(_)) = format::decode::<Record>(&json) {
@@ -112,8 +112,8 @@ fn entries(tar: impl Read, has_space: &dyn Fn(u64) -> Result<(), ImageError>) ->
     if has_record { Ok(()) } else { Err(ScanError::NoRecord) }
 }
 
-/// A reader that fails after `allowed` bytes. The tar reader buffers long names and sparse maps in memory without a
-/// limit.
+/// A reader that fails after `allowed` bytes. It is needed because the tar reader buffers long names and sparse maps in
+/// memory without a limit.
 struct Limited<R> {
     from: R,
     allowed: Rc<Cell<u64>>,

@@ -22,7 +22,8 @@ pub enum NotUp {
     Unreachable { cluster: ClusterName, address: SocketAddr, error: io::Error },
 }
 
-/// Why the client configuration that a node sent cannot be used. Each message continues a sentence about it.
+/// Why the client configuration that a node sent cannot be used. Each message continues a sentence whose subject is
+/// that configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientConfigError {
     #[error("has a file with the invalid name {0:?}")]

@@ -1,7 +1,7 @@
 //! Connects `stead-fleet` to a cluster, which may be a remote, a local engine or a cluster that Stead runs.
 //!
-//! [`Target`] reaches the API, [`ShellOptions`] selects shell access to the members, and [`Hosts`] reboots them during
-//! upgrades. The operations themselves are in `stead-fleet`.
+//! [`Target`] connects to the API, [`ShellOptions`] selects shell access to the members, and [`Hosts`] reboots the
+//! members during upgrades. The operations themselves are in `stead-fleet`.
 
 mod hosts;
 mod shell;
@@ -128,7 +128,8 @@ impl Target<'_> {
         Ok(Client::discover(Endpoint::Unix(socket)).await?)
     }
 
-    /// Evaluates the cluster's current health. An unreachable cluster is a result, not an error.
+    /// Evaluates the cluster's current health. An unreachable cluster is reported in the returned value, not as an
+    /// error.
     pub async fn health(&self, shell: ShellOptions<'_>) -> Result<Health, FleetError> {
         let client = match self.any_client().await {
             Err(e) if e.is_bad_input() => return Err(e),
@@ -139,8 +140,8 @@ impl Target<'_> {
         if quorum.holds != Some(false) || quorum.answering < quorum.needed {
             return Ok(health);
         }
-        // A majority responds but the database does not. That may be an election or an overloaded host, so check once
-        // more.
+        // A majority of the members responds, but the database does not. The cause may be a leader election or an
+        // overloaded host, so check again.
         let client = self.any_client().await.ok();
         self.check_once(shell, client.as_ref()).await
     }

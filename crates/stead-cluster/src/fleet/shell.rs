@@ -21,7 +21,7 @@ pub struct ShellOptions<'a> {
     pub command: Option<&'a str>,
     /// The Stead cluster whose agents can run commands.
     pub cluster: Option<&'a ClusterName>,
-    /// Only root can run a member's commands on this host.
+    /// Whether this process runs as root, which is required if the member is this host and its commands run locally.
     pub is_root: bool,
 }
 
@@ -31,8 +31,8 @@ impl ShellOptions<'_> {
         if let Some(shell) = self.explicit()? {
             return Ok(shell);
         }
-        // Only the standard socket means that this host is the member. Another socket may belong to a container or a
-        // node.
+        // Assume that the member runs on this host only if the client uses the engine's standard socket. Any other
+        // socket may lead to an engine inside a container or a node.
         let is_standard =
             |socket: &Path| EngineFacts::all().any(|f| f.sockets.iter().any(|s| Path::new(s) == socket));
         let member = match client.endpoint() {

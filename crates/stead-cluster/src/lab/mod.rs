@@ -170,8 +170,8 @@ impl Lab {
         .await
     }
 
-    /// Fails with [`ClusterError::NotUp`] unless the network's supervisor is running. Without it, links with faults
-    /// carry no traffic.
+    /// Fails with [`ClusterError::NotUp`] unless the network's supervisor is running. Links that have faults carry no
+    /// traffic without the supervisor.
     pub fn require_up(&self) -> Result<(), ClusterError> {
         let network: Option<HostNetworkSpec> = files::read_json(&self.dir.join("network.json"))?;
         match network.as_ref().and_then(stead_network::observe) {

@@ -44,8 +44,8 @@ pub struct TracedPath {
     pub took_us: u64,
 }
 
-/// Sends packets from a node to another node or address, each from a different port, and traces them. Packets count as
-/// lost once nothing has been seen for `quiet`.
+/// Sends packets from a node to another node or address, each from a different port, and traces them. Outstanding
+/// packets count as lost once no traced packet has been captured for the duration `quiet`.
 ///
 /// # Errors
 /// Fails if the node does not exist, is not running, or has no route to the destination.
@@ -113,7 +113,7 @@ fn destination(lab: &Lab, from: &str, target: &str) -> Result<IpAddr, ClusterErr
     })
 }
 
-/// Groups packet sightings into paths and counts the connections on each.
+/// Reconstructs paths from the packets captured on each link, and counts how many connections took each path.
 fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<TracedPath> {
     let mut devices: BTreeMap<String, (&TopologyNode, usize)> = BTreeMap::new();
     for place in &lab.topology().nodes {
@@ -152,7 +152,8 @@ fn paths(lab: &Lab, from: &NodeName, to: IpAddr, sightings: &[Sighting]) -> Vec<
     found
 }
 
-/// Returns a packet's hops in order, and the node that received it last unless that node forwarded it.
+/// Returns a packet's hops in order, and the node at which the packet ended. That node is `None` if the packet was sent
+/// or forwarded but never received.
 fn hops<'a>(
     devices: &BTreeMap<String, (&'a TopologyNode, usize)>,
     seen: impl Iterator<Item = &'a Sighting>,
@@ -161,8 +162,9 @@ fn hops<'a>(
     for sight in seen {
         let Some((place, at)) = devices.get(&sight.device) else { continue };
         let nic = &place.nics[*at];
-        // Bridges flood frames for unknown MAC addresses, so only count the addressee. A bond uses one MAC address on
-        // all its links.
+        // Bridges flood frames for unknown MAC addresses, so count a received frame only on the node that it is
+        // addressed to. Compare with all of the node's interfaces, because a bond uses one MAC address on all its
+        // links.
         if !sight.is_sent && place.nics.iter().all(|own| own.mac != sight.to) {
             continue;
         }

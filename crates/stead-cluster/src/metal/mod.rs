@@ -182,7 +182,7 @@ impl MetalCluster {
             warnings.push(format!("this host cannot manage the nodes: {}", e.into_io_error_with_hint()));
         }
         let first = self.nodes.first().and_then(|node| node.spec.network.nameservers.first());
-        // Only a local address can be bound.
+        // Binding succeeds only if this host has the address.
         if let Some(address) = first.filter(|address| UdpSocket::bind((**address, 0)).is_err()) {
             warnings.push(format!(
                 "the nodes use {address} as their DNS server, but this host does not have that address; \
@@ -200,8 +200,8 @@ impl MetalCluster {
 
     /// Joins nodes to the engine's cluster as they boot. Runs until the future is dropped.
     ///
-    /// Calls `changed` whenever the node specs change. That happens once the cluster exists, because from then on no
-    /// node may initialise a second one.
+    /// Calls `changed` whenever the node specs change. They change as soon as the engine's cluster exists, so that no
+    /// node can initialise a second cluster.
     async fn run_join_loop(
         mut self,
         events: &Events,
@@ -264,8 +264,8 @@ impl MetalCluster {
         }
     }
 
-    /// Joins `node` via `member`. An existing member with the same name is not replaced, because its disk may come
-    /// back.
+    /// Joins `node` via `member`. If a member with the node's name already exists, it is not replaced, because the disk
+    /// that holds its state may become available again.
     async fn join(&self, node: &Client, member: &Client) -> Result<(), ClusterError> {
         let spec = self.nodes.iter().find(|own| own.spec.name == *node.node()).map(|own| &own.spec);
         let engine = spec.and_then(|spec| spec.engine.as_ref());

@@ -24,7 +24,7 @@ pub enum Source {
 #[derive(Debug)]
 pub struct NetbootOptions {
     pub settings: Settings,
-    /// Machines that may claim their spec once more.
+    /// Machines that have already claimed their node spec and are allowed to claim it one more time.
     pub reissue: Vec<MacAddress>,
     /// Whether every machine may claim its spec on every boot.
     pub every_time: bool,
@@ -39,13 +39,13 @@ pub struct Netboot {
     server: Server,
     inventory: Arc<Mutex<Inventory>>,
     cluster: Option<MetalCluster>,
-    /// A second server would deliver each spec a second time.
+    /// Prevents a second server from starting, because it would deliver each node spec a second time.
     _lock: Lock,
 }
 
 impl Netboot {
-    /// Generates the specs, binds the HTTP port and stores the cluster. A failure before the port is bound leaves a
-    /// running rack's files unchanged.
+    /// Generates the node specs, binds the HTTP port and saves the cluster. If this fails before the port is bound, the
+    /// files of an already running cluster are left unchanged.
     pub async fn bind(
         host: &Host,
         source: Source,
@@ -71,7 +71,8 @@ impl Netboot {
                 let cluster = MetalCluster::prepare(host, *request, events).await?;
                 let machines = cluster.nodes.iter().map(machine).collect::<Result<Vec<_>, _>>()?;
                 if cluster.is_new {
-                    // Ignore delivery records from an earlier cluster with the same name.
+                    // An earlier cluster with the same name may have delivered specs to these machines. Let them claim
+                    // their specs again.
                     reissue.extend(machines.iter().map(|machine| machine.mac));
                 }
                 (machines, cluster.record.spec.image.clone(), cluster.inputs.overlays.clone(), Some(cluster))

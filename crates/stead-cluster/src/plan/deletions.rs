@@ -8,8 +8,8 @@ use crate::plan::{observed::Observed, state_disk};
 use stead_model::NodeName;
 
 impl Plan {
-    /// Returns the members whose instances and volumes this plan discards. These members rejoin or are deleted without
-    /// being evacuated, and have no pool to recover.
+    /// Returns the members whose instances and volumes this plan discards. A member is included if it rejoins or is
+    /// deleted without being evacuated, and it has no storage pool to recover the data from.
     pub(crate) fn abandoned<'a>(&'a self, observed: &'a Observed) -> impl Iterator<Item = &'a NodeName> {
         let new_cluster = self.initialises().is_some();
         let steps = self.steps.iter().filter(|_| state_disk::has_pools(self.engine));

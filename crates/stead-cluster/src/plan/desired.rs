@@ -239,8 +239,8 @@ fn hosting(
     }))
 }
 
-/// Returns the node specs of a bare-metal cluster, in order. The first node initialises the engine's cluster unless it
-/// already exists.
+/// Returns the node specs of a bare-metal cluster, in order. If the engine's cluster does not exist yet, the first node
+/// initialises it.
 pub(crate) fn node_specs(inputs: &Inputs<'_>) -> Result<Vec<NodeSpec>, ClusterError> {
     let spec = &inputs.record.spec;
     let topology = Topology::from_spec(spec)
@@ -483,7 +483,8 @@ fn host_network(inputs: &Inputs<'_>, nodes: &[ResolvedNode], parts: &[Kubernetes
 /// Publishes the engine's API on a free loopback port for the standard client. This is always the network's first
 /// published port.
 ///
-/// Connections go to the first node and fail over to any other member, or on Kubernetes to any other control plane.
+/// Connections go to the first node and fail over to any other member. On Kubernetes, they fail over only to control
+/// planes.
 fn engine_publish(
     record: &Record,
     nodes: &[ResolvedNode],

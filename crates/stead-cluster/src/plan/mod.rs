@@ -41,7 +41,8 @@ pub struct Plan {
     /// Everything that the steps delete.
     #[serde(default)]
     pub deletes: Vec<Deletion>,
-    /// The member on which each started node runs, if the nodes are instances of a clustered remote.
+    /// If the nodes are instances on a clustered remote, maps each node that the plan starts to the remote's member
+    /// that hosts it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub members: BTreeMap<NodeName, String>,
     /// The outcome for the network and for each node.

@@ -18,8 +18,8 @@ pub(crate) fn split(desired: &Desired, observed: &Observed) -> Option<(Part, Par
         return None;
     }
     let stands_by = |spec: &NodeSpec| spec.engine.is_none();
-    // A node that was removed from the cluster file stays in its previous part. If its spec is missing, assume that it
-    // was a member.
+    // A node that was removed from the cluster file is classified as a member or non-member by its last spec. If that
+    // spec is missing, assume that the node was a member.
     let stood_by = |node: &ObservedNode| node.spec.as_ref().is_some_and(stands_by);
     let is_other = |name: &NodeName, seen: Option<&ObservedNode>| {
         let wanted = desired.nodes.iter().find(|node| node.machine.name == *name);

@@ -19,7 +19,7 @@ pub struct Observed {
     pub network_runs: bool,
     /// The members of the engine's cluster, according to the record.
     pub members: BTreeSet<NodeName>,
-    /// Members whose removal was interrupted, each with the node that was removing it.
+    /// Maps each member whose removal was interrupted to the node that was handling the removal.
     pub leaving: BTreeMap<NodeName, NodeName>,
     /// Every node that has a directory.
     pub nodes: BTreeMap<NodeName, ObservedNode>,
@@ -54,8 +54,8 @@ pub struct ObservedNode {
 }
 
 impl ObservedNode {
-    /// Returns whether the node was last started with a data disk. A saved cluster has no `machine.json`, so there a
-    /// node whose only disk is its pool is assumed to have none.
+    /// Returns whether the node was last started with a data disk. A cluster loaded from an archive has no
+    /// `machine.json`. In that case, a node whose only disk is its storage pool is assumed to have no data disk.
     pub(crate) fn has_data_disk(&self) -> bool {
         match &self.machine {
             Some(machine) => state_disk::data_disk(machine).is_some(),

@@ -103,7 +103,7 @@ struct Planner<'a> {
     views: Vec<View<'a>>,
     /// Steps that every other step depends on: the network step, if there is one.
     first: Vec<StepId>,
-    /// Whether a member is online, which means that there is a quorum that restarts must preserve.
+    /// Whether any member is online. If so, the cluster has quorum, and restarts must preserve it.
     quorum: bool,
 }
 
@@ -112,7 +112,7 @@ impl<'a> Planner<'a> {
         let after = if after.is_empty() { self.first.clone() } else { after.to_vec() };
         self.plan.push(action, &after)
     }
-    /// Adds steps that stop the node at this index, if it is running, and start it. Returns the last step.
+    /// Adds steps that restart the node at index `at`, or just start it if it is not running. Returns the last step.
     fn restart(&mut self, at: usize, mode: StopMode, reasons: Vec<String>, initialises: bool) -> StepId {
         self.restart_after(at, mode, reasons, initialises, &[])
     }
@@ -309,7 +309,7 @@ impl<'a> Planner<'a> {
                 member_since[at] = Some(step.into_iter().collect());
             }
         }
-        // Join the remaining nodes through one of those members.
+        // Join the remaining nodes through a member that recovers on its own or is already online.
         if let Some(seed) = self.seed(&member_since) {
             let through = self.views[seed].name().clone();
             let online = member_since[seed].clone().unwrap_or_default();
@@ -381,8 +381,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Picks the member that readmits a worker: the one that was removing it if that is online, or else the seed
-    /// member.
+    /// Picks the member that readmits a worker. The member that was removing the worker is preferred if it is online.
+    /// Otherwise the member that [`Self::seed`] picks is used.
     fn restorer(&self, at: usize, member_since: &[Option<Vec<StepId>>]) -> Option<usize> {
         let driver = self.observed.leaving.get(self.views[at].name());
         let drives =
@@ -401,7 +401,7 @@ impl<'a> Planner<'a> {
         let through = others.min_by_key(rank).map(|v| v.name().clone());
         self.warn_of_loss(at);
         let drains = is_drained(&self.views, at);
-        // A member that the operator evacuated or cordoned stays that way.
+        // A member that the operator evacuated or cordoned remains evacuated or cordoned after the restart.
         let drained_manually = self.views[at].engine() == Some(EngineState::Evacuated)
             && !self.observed.leaving.contains_key(&node);
         // Stop cleanly even if the state will be lost, so that the member hands over its database role.
@@ -430,7 +430,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether the node needs a rolling restart. Without quorum, members are restarted in parallel instead,
-    /// because none can come online alone.
+    /// because no member can come online without the others.
     fn is_rolled(&self, view: &View<'_>) -> bool {
         let up = matches!(view.membership, Membership::Online | Membership::Unknown | Membership::Offline);
         self.quorum && up && view.is_changed()
@@ -469,8 +469,9 @@ impl<'a> Planner<'a> {
 
     /// Picks the node that rolls back an interrupted removal.
     ///
-    /// The node that started the removal is preferred, because it may still be running it and knows when it ends. If
-    /// that node is down, the member itself is used, unless it has lost its state.
+    /// The node that started the removal is preferred, because the removal may still be running there and that node can
+    /// wait for it to finish. If that node is down, the member that was being removed is used, unless it has lost its
+    /// state.
     fn readmits(&self, at: usize) -> Option<NodeName> {
         let view = &self.views[at];
         let driver = self.observed.leaving.get(view.name())?;
@@ -503,7 +504,8 @@ impl<'a> Planner<'a> {
         able.min_by_key(|v| rank(v)).map(|v| v.name().clone())
     }
 
-    /// Returns the nodes that are no longer desired, each with whether it can be evacuated.
+    /// Returns the nodes that are no longer in the cluster file, each with a flag that says whether it can be
+    /// evacuated.
     fn surplus(&self) -> Vec<(NodeName, bool)> {
         let wanted = |name: &NodeName| self.views.iter().any(|v| v.name() == name);
         let has_state = |o: &ObservedNode| o.is_up() && o.engine() != Some(EngineState::Waiting);
@@ -548,8 +550,9 @@ impl<'a> Planner<'a> {
                 let evacuate = Action::Evacuate { node: node.clone(), through: through.clone(), worker };
                 last = vec![self.push(evacuate, &last)];
             }
-            // Kill nodes with an engine: their data has been evacuated, and the engine may ignore a clean stop while it
-            // resets. Without an engine, services may have work to finish.
+            // Nodes with an engine are killed, because their data has been evacuated and the engine may ignore a clean
+            // stop while it resets. Nodes without an engine are stopped cleanly, because their services may have work
+            // to finish.
             let mode = if self.plan.engine.is_none() { StopMode::Clean } else { StopMode::Kill };
             let reasons = vec!["no longer in the cluster".to_owned()];
             let stopped = self.push(Action::Stop { node: node.clone(), mode, reasons }, &last);

@@ -8,8 +8,8 @@ use crate::plan::desired::Desired;
 use stead_machine::{MachineSpec, spec::MachineDisk};
 use stead_model::{Bytes, ClusterName, EngineKind, NodeName, NodeSpec, cluster::DATA_SERIAL};
 
-/// File name in the node's `disks` directory. It cannot clash, because disk names in a cluster file cannot contain a
-/// dot.
+/// File name of the automatic disk in the node's `disks` directory. It cannot clash with another disk, because disk
+/// names in a cluster file cannot contain a dot.
 pub(crate) const FILE: &str = "state.auto.raw";
 /// Minimum disk size. The file is sparse, and the engine also stores images and backups on it.
 const MIN_SIZE: Bytes = Bytes::gib(8);

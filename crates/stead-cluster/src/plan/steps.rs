@@ -66,11 +66,12 @@ pub enum Action {
         /// The member that handles the request.
         through: NodeName,
     },
-    /// Returns a member to service after a drain or an interrupted removal. Waits for a removal that is still running,
-    /// and restores the member if it still exists.
+    /// Returns a member to service after a drain or an interrupted removal. If the removal is still running, waits for
+    /// it to finish. Then restores the member if it still exists.
     Readmit {
         node: NodeName,
-        /// The node that was removing the member if it is reachable, or else the member itself.
+        /// The node that handles the request. This is the node that was removing the member, or the member itself if
+        /// that node is unreachable.
         through: NodeName,
         /// Whether this undoes a drain from the same plan, as opposed to an interrupted operation.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -164,8 +165,8 @@ impl Action {
             _ => None,
         }
     }
-    /// Returns whether the action changes the database's membership. The databases accept one such change at a time, so
-    /// these steps run one after another, in any order.
+    /// Returns whether the action changes the membership of the engine's database. The database accepts only one such
+    /// change at a time, so these steps run one after another, in any order.
     pub fn is_exclusive(&self) -> bool {
         match self {
             Self::Join { worker, .. } | Self::Evacuate { worker, .. } => !worker,

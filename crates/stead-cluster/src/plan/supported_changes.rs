@@ -1,7 +1,7 @@
 //! Rejects version, role and address changes that a running cluster does not support. Has no side effects.
 //!
-//! For Kubernetes this enforces the version skew policy; the planner does its part by restarting control planes before
-//! workers. For Incus and LXD it rejects rolling upgrades across release series.
+//! For Kubernetes, this module enforces the version skew policy. The planner also follows that policy by restarting
+//! control planes before workers. For Incus and LXD, this module rejects rolling upgrades across release series.
 
 use crate::plan::{desired::Desired, observed::Observed};
 use ipnet::IpNet;
@@ -55,8 +55,8 @@ pub(crate) fn unsupported_change(desired: &Desired, observed: &Observed) -> Opti
     None
 }
 
-/// Rejects a rolling upgrade of Incus or LXD across database schemas. An upgraded member blocks until all others are
-/// upgraded, so the first one would never come back.
+/// Rejects a rolling upgrade of Incus or LXD to a version with a different database schema. An upgraded member blocks
+/// until all other members are upgraded, so the first member to restart would never come back online.
 fn schema_change(desired: &Desired, observed: &Observed) -> Option<String> {
     let to = desired.version.as_ref()?;
     // Versions in the same series share a database schema.
@@ -77,8 +77,8 @@ fn schema_change(desired: &Desired, observed: &Observed) -> Option<String> {
     })
 }
 
-/// Rejects changes to settings that are fixed when the cluster is created, because Services, pods and certificates keep
-/// their addresses.
+/// Rejects changes to network settings that are fixed when the cluster is created. They cannot change because existing
+/// Services, pods and certificates keep their addresses.
 fn immutable_setting_change(desired: &Desired, observed: &Observed) -> Option<String> {
     let part = |spec: &NodeSpec| Some(*spec.engine.as_ref()?.kubernetes.clone()?);
     let list = |ranges: &[IpNet]| ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", ");

@@ -91,7 +91,8 @@ fn a_member_of_another_cluster_starts_over() {
     ");
 }
 
-/// The old configuration may be what makes a member unhealthy, so the plan does not wait for it before the restart.
+/// The old configuration may be the reason why a member is unhealthy, so the plan restarts the member without waiting
+/// for it to become healthy.
 #[test]
 fn an_unhealthy_member_is_restarted_without_waiting_for_it() {
     let mut observed = as_applied(

@@ -30,7 +30,7 @@ pub(super) enum Membership {
     Online,
     /// A running member whose engine state is not known yet.
     Unknown,
-    /// A running member that still has no quorum after waiting.
+    /// A running member that has not regained quorum within the time allowed.
     Offline,
     /// A stopped member that will come back with its state.
     Stopped,
@@ -130,13 +130,14 @@ impl<'a> View<'a> {
             _ if self.is_worker() => false,
             Membership::Online => self.is_unchanged() || self.keeps_state || nodes > 1,
             Membership::Unknown => self.is_unchanged() || self.keeps_state,
-            // In-memory state is useless once the majority has lost its state.
+            // State that is only in memory is useless once a majority of the members has lost its state.
             Membership::Offline => self.keeps_state && !self.saves_state,
             Membership::Stopped => true,
             Membership::Lost | Membership::NonMember => false,
         }
     }
-    /// Returns `None` if the node is not in a cluster, and otherwise the cluster's certificate if it is known.
+    /// Returns `None` if the node is not in a cluster. Otherwise returns the cluster's certificate, or `Some(None)` if
+    /// the certificate is not known.
     pub(super) fn cluster(&self) -> Option<Option<&'a String>> {
         let engine = self.observed?.status.as_ref()?.engine.as_ref()?;
         matches!(engine.state, EngineState::Online | EngineState::Evacuated)
@@ -156,7 +157,7 @@ fn changes(desired: &DesiredNode, observed: &ObservedNode) -> Vec<String> {
             };
             let mut wanted = desired.machine.clone();
             if state_disk::data_disk(m).is_none() {
-                // A missing automatic disk does not cause a restart. It is added at the next one.
+                // A missing automatic disk does not cause a restart. The disk is added at the next restart.
                 wanted.disks.retain(|disk| !state_disk::is_automatic(disk));
             }
             let (is, should) = (fields(m), fields(&wanted));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use stead_machine::supervise;
 use stead_model::{ClusterName, NodeName, agent::DiskOutcome};
 
-/// Kept short, because a cluster without quorum never responds.
+/// Timeout for listing instances. It is short, because a cluster without quorum never responds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(4);
 /// How many members are queried concurrently. The first response is used.
 const MEMBERS_QUERIED: usize = 2;
@@ -132,7 +132,7 @@ async fn instances(layout: &Layout, record: &Record, nodes: &[NodeName]) -> Vec<
     let Some(engine) = engine else { return Vec::new() };
     let mut running: Vec<&NodeName> =
         record.members.iter().filter(|node| supervise::observe(&layout.node(node)).is_some()).collect();
-    // A node that is being reset may be hung, so query the others first.
+    // A node that is being reset may be hung, so query the other nodes first.
     running.sort_by_key(|node| nodes.contains(node));
     let agents: Vec<_> = running
         .into_iter()

@@ -64,8 +64,8 @@ pub async fn switch(
     ClusterError::all(join_all(switched).await.into_iter().filter_map(Result::err).collect())
 }
 
-/// Returns whether the node must get its data disk before it reboots. A plain reboot would lose its state, and
-/// [`Power::Restart`] keeps it.
+/// Returns whether the node must get its data disk before it reboots. A plain reboot would lose such a node's engine
+/// state, whereas [`Power::Restart`] preserves it.
 pub fn needs_data_disk(host: &Host, cluster: &ClusterName, node: &NodeName) -> Result<bool, ClusterError> {
     let layout = host.layout(cluster);
     crate::state::formats::check_cluster(&layout)?;
@@ -118,7 +118,8 @@ async fn start(host: &Host, layout: &Layout, node: &NodeName, events: &Events) -
         machines::start(host.exe.clone(), machine.clone(), &spec).await?;
     }
     let agent = remote::agent(layout, &identities::operator(layout)?, node)?;
-    // A member's services may never settle while other members are stopped, so a responding engine is enough.
+    // While other members are stopped, this member's services may never all become ready, so it is enough that its
+    // engine responds.
     let runs = |status: &_| health::is_settled(status) || health::engine_responds(status);
     let status = Watch::new(&machine, &agent, events).until("its services to start", runs).await?;
     events.node(node, "running", health::uptime(&status));

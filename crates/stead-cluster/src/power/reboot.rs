@@ -78,7 +78,7 @@ pub async fn reboot(
 }
 
 /// Waits until the node's engine has started, so that rebooting nodes one after another preserves quorum. Returns the
-/// engine if the node lost its membership in the reboot.
+/// kind of engine if the node lost its membership in the reboot, and `None` otherwise.
 pub async fn await_engine(agent: &Client) -> Option<EngineKind> {
     let poller = Poller::new(ENGINE_TIMEOUT, POLL_INTERVAL);
     loop {

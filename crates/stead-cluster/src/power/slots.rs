@@ -39,7 +39,8 @@ pub(super) async fn install(
     Ok(digest)
 }
 
-/// Waits until the node marks the new image as good. Fails if it rolled back; `rescue` is the trial boot's error, if known.
+/// Waits until the node marks the new image as good. Fails if the node rolled back to the previous image. `rescue` is
+/// the error from the trial boot, if known.
 pub(super) async fn await_marked_good(
     agent: &Client,
     image: &ImageName,

@@ -221,7 +221,8 @@ fn the_member_that_others_join_through_dies() {
     s.end("the-seed-dies");
 }
 
-/// A command never discards the remaining state unless its first plan said so.
+/// When a command replans, it must not discard the remaining engine state unless its first plan already called for
+/// that.
 #[test]
 fn the_quorum_dies_with_the_member_that_others_join_through() {
     let mut s = Scenario::new(EngineKind::Incus);

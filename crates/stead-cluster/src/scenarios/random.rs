@@ -253,7 +253,7 @@ proptest! {
         }
     }
 
-    /// Changing a step's intermediary or its stop mode invalidates the plan.
+    /// Changing the member that handles a step, or changing a step's stop mode, invalidates the plan.
     #[test]
     fn plan_with_a_mutated_step_is_rejected((desired, observed) in cluster_state()) {
         let made = plan(&desired, &observed);

@@ -92,8 +92,8 @@ impl SimState {
         let engine = self.nodes.get(node).and_then(|h| h.spec.engine.as_ref());
         engine.and_then(|e| e.kubernetes.as_ref()).is_some_and(|part| !part.control_plane)
     }
-    /// Assigns voters like the engines do: three for Incus and LXD, or one with fewer than three members. On Kubernetes
-    /// every control plane votes.
+    /// Assigns voters as the real engines do. Incus and LXD have three voters, or one voter if there are fewer than
+    /// three members. On Kubernetes, every control plane votes.
     fn choose_voters(&mut self) {
         if self.nodes.values().any(|h| h.spec.engine.as_ref().is_some_and(|e| e.kubernetes.is_some())) {
             self.voters = self.registry.iter().filter(|m| !self.is_worker(m)).cloned().collect();

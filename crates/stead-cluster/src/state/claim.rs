@@ -14,7 +14,7 @@ use std::{
 use stead_machine::supervise;
 use stead_os::resolved;
 
-/// Lives in `/run`, so that it has the same lifetime as `/run/netns`.
+/// Directory of the claim files. It is in `/run`, so that it has the same lifetime as `/run/netns`.
 const CLAIMS: &str = "/run/stead/clusters";
 
 /// Fails with [`ClusterError::NameTaken`] if a cluster in another state directory has claimed the name.
@@ -86,8 +86,8 @@ fn is_held_in(claims: &Path, layout: &Layout) -> bool {
 }
 
 fn release_in(claims: &Path, layout: &Layout) {
-    // Also release the claim of a directory that was moved. If the directory was deleted while the cluster is running,
-    // keep the claim so that `down` can find the cluster.
+    // Also release the claim if the cluster's directory was moved. If the directory was deleted while the cluster is
+    // still running, keep the claim so that `down` can find the cluster.
     let moved = |dir: PathBuf| !dir.exists() && supervise::orphans(&dir).is_empty();
     if is_held_in(claims, layout) || holder(claims, layout).is_some_and(moved) {
         let _: io::Result<()> = fs::remove_file(claims.join(layout.cluster().as_str()));

@@ -30,8 +30,9 @@ pub fn remove_tree(dir: &Path) -> Result<(), ClusterError> {
     Ok(state::remove_tree(dir)?)
 }
 
-/// If a command is killed while spawning a process, the child holds the command's lock until it calls exec. That
-/// normally takes a millisecond, but can take this long on an overloaded host.
+/// How long to wait for a lock that a child process has inherited. If a command is killed while spawning a process, the
+/// child holds the command's lock until it calls exec. That normally takes a millisecond, but on an overloaded host it
+/// can take as long as this timeout.
 const INHERITED_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Takes an exclusive lock on a file, creating it if necessary. Returns `None` if another process holds the lock.

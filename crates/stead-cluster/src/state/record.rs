@@ -28,12 +28,12 @@ pub struct Record {
     /// The nodes that Stead has joined to the engine's cluster. Empty if the cluster has never been initialised.
     #[serde(default)]
     pub members: BTreeSet<NodeName>,
-    /// Members whose removal has started, each with the node that is removing it. Entries only persist after an
-    /// interruption.
+    /// Maps each member whose removal has started to the node that is handling the removal. An entry outlives the
+    /// command only if the command is interrupted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub leaving: BTreeMap<NodeName, NodeName>,
-    /// The backup file of an interrupted restore. While this is set, some nodes may have the restored state and others
-    /// the old one.
+    /// The backup file of an interrupted restore. While this is set, some nodes may have the restored state while
+    /// others still have the old state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restoring: Option<PathBuf>,
     /// Whether the cluster was stopped deliberately. `up --all` skips such clusters.

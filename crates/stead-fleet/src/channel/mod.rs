@@ -33,7 +33,7 @@ use stead_placement::snapshot::InstanceId;
 
 /// Prefix of the server configuration keys that hold channel records.
 const KEY_PREFIX: &str = "user.stead.channel.";
-/// Names the server as the owner of a setting in error messages.
+/// The name that error messages use for the owner of a setting in the server configuration.
 const SERVER: &str = "the server";
 /// Maximum number of attempts to move an alias that is being modified concurrently.
 const MAX_ATTEMPTS: u32 = 5;
@@ -89,8 +89,8 @@ pub enum ChannelError {
         /// The state of the instance after the rollback.
         outcome: String,
     },
-    /// A record in the server's or an instance's configuration is invalid or was written by a newer release. It is left
-    /// unchanged.
+    /// A record in the configuration of the server or an instance is invalid or was written by a newer release. The
+    /// record is left unchanged.
     #[error("cannot read the setting {key} of {owner}")]
     Record {
         key: String,
@@ -432,10 +432,11 @@ impl Channels<'_> {
     }
 }
 
-/// Determines which channel an instance follows, because the engines do not record the alias it was launched from.
+/// Determines which channel an instance follows. This has to be inferred, because the engines do not record the alias
+/// that an instance was launched from.
 ///
-/// `user.stead.channel` takes precedence. Otherwise the instance follows the channel that contains its base image, or
-/// if there are several, the channel in which that image is most recent.
+/// `user.stead.channel` takes precedence. Otherwise the instance follows the channel whose history contains its base
+/// image. If several channels contain that image, the one in which the image is most recent is used.
 fn follower(
     instance: &Instance,
     channels: &[Channel],
@@ -478,8 +479,8 @@ mod tests {
         }
     }
 
-    /// After a promotion from testing to stable, an instance launched from stable must not fall behind when testing
-    /// advances.
+    /// An image is promoted from the testing channel to the stable channel, and an instance is launched from stable.
+    /// That instance must not count as outdated when testing moves on to a newer image.
     #[test]
     fn instance_follows_the_channel_where_its_image_is_newest() {
         let name = |name: &str| name.parse::<ChannelName>().unwrap();

@@ -24,7 +24,7 @@ pub struct Version {
 pub struct Record {
     /// Versions, oldest first. Entries after the current version were rolled back or belong to an interrupted `set`.
     versions: Vec<Version>,
-    /// Versions that were rolled back before another one was set.
+    /// Versions that were rolled back, and were dropped from `versions` when a new version was set.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     withdrawn: Vec<String>,
 }
@@ -39,7 +39,7 @@ impl Stored for Record {
 pub enum Lag {
     /// The instance has the current image.
     None,
-    /// The image is this many versions older.
+    /// The instance's image is this many versions older than the current image.
     Behind(usize),
     /// The image was rolled back.
     Withdrawn,

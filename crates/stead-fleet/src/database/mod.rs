@@ -12,7 +12,8 @@ pub mod sqlite;
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, fmt};
 
-/// The only segment format so far. A segment in any other format is trusted to contain what its name says.
+/// The only segment format version that exists so far. For a segment in any other format, the range of entries is taken
+/// from its file name without checking the contents.
 const FORMAT: u64 = 1;
 /// Upper bound on the entries in a batch: a segment holds 8 MiB and an entry takes at least 32 bytes.
 const MAX_BATCH_ENTRIES: usize = 1 << 18;
@@ -47,7 +48,7 @@ pub enum LogError {
 pub struct Log {
     /// The last entry of each closed segment, keyed by its first index.
     closed: BTreeMap<u64, Position>,
-    /// The count of complete entries and the last term of each open segment, keyed by segment number.
+    /// For each open segment, the number of complete entries and the term of the last entry, keyed by segment number.
     open: BTreeMap<u64, (u64, u64)>,
     /// The number of files found for each snapshot. A complete snapshot has two.
     snapshots: BTreeMap<Position, u8>,
@@ -135,8 +136,8 @@ fn entries(segment: &[u8], limit: u64) -> (u64, u64) {
 
 /// Parses one batch and returns its entries' terms and the remaining bytes, or `None` if the batch is incomplete.
 ///
-/// A batch consists of a header checksum, a data checksum, the entry count, the term, type and size of each entry, and
-/// then the data.
+/// A batch consists of a header checksum, a data checksum, the entry count, one header per entry (term, type and size),
+/// and then the data.
 fn batch(bytes: &[u8]) -> Option<(Vec<u64>, &[u8])> {
     let count =
         usize::try_from(read_u64(bytes, 8)?).ok().filter(|count| (1..=MAX_BATCH_ENTRIES).contains(count))?;

@@ -1,6 +1,6 @@
 //! Reconstructs the cluster's database from one member's raft snapshot and log, for use while the cluster has no quorum.
 //!
-//! The result includes uncommitted entries, as does the database of a member after a recovery from quorum loss. The
+//! The result includes uncommitted entries, just as a member's database does after a recovery from quorum loss. The
 //! formats are defined in `src/fsm.c` and `src/command.h` of cowsql and dqlite.
 
 use super::{
@@ -88,7 +88,7 @@ fn apply(database: &mut Database, kind: u8, entry: &[u8]) -> Option<()> {
         return Some(());
     }
     let (name, frames) = text(command)?;
-    // Only dqlite before 1.6 wrote transactions in several entries.
+    // Only dqlite versions before 1.6 split a transaction across several log entries.
     let is_commit = *frames.get(12)? != 0;
     let (count, page_size) = (read_u32(frames, 16)? as usize, (read_u32(frames, 20)? & 0xffff) as usize);
     let (numbers, pages) = frames.get(24..)?.split_at_checked(8 * count).filter(|_| is_commit)?;

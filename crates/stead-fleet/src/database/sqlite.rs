@@ -29,7 +29,7 @@ impl Database {
     /// Returns the given columns of every row in a table. Integers are formatted in decimal and NULL becomes an empty
     /// string. Returns `None` if the table or a column does not exist, or if a page is missing or malformed.
     pub fn select(&self, table: &str, columns: &[&str]) -> Option<Vec<Vec<String>>> {
-        // 2.6: type, name, tbl_name, rootpage, sql.
+        // The schema table has the columns type, name, tbl_name, rootpage and sql (section 2.6).
         let schema = self.scan(1)?;
         let (root, sql) = schema.iter().find_map(|(_, row)| match &row[..] {
             [kind, name, _, root, sql] if kind == "table" && name == table => Some((root, sql)),
@@ -42,7 +42,7 @@ impl Database {
             .collect::<Option<_>>()?;
         let project = |(rowid, row): (i64, Vec<String>)| {
             let value = |index: &usize| match row.get(*index).map_or("", String::as_str) {
-                // 2.3: an INTEGER PRIMARY KEY is stored as NULL.
+                // An INTEGER PRIMARY KEY is stored as NULL, and its value is the rowid (section 2.3).
                 "" if names[*index] == "id" => rowid.to_string(),
                 value => value.to_owned(),
             };

@@ -22,8 +22,9 @@ use stead_incus::{
     types::Member,
 };
 
-/// Clock skew, in seconds, that causes a warning. A member is marked offline 20 s after its last heartbeat, measured
-/// with another member's clock. The `Date` header that reveals a clock has a resolution of one second.
+/// Clock skew, in seconds, that causes a warning. Skew matters because a member is marked offline 20 s after its last
+/// heartbeat, as measured by another member's clock. Clocks are read from the HTTP `Date` header, which has a
+/// resolution of one second.
 const MAX_CLOCK_SKEW_S: i64 = 5;
 
 /// A certificate that expires within 30 days causes a warning.
@@ -203,7 +204,7 @@ pub struct Problem {
     /// The affected member, if the problem is not cluster-wide.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub member: Option<String>,
-    /// The description. For a member, it is a predicate that follows the member's name.
+    /// The description. If `member` is set, the text continues a sentence that starts with the member's name.
     pub text: String,
 }
 
@@ -337,7 +338,7 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
                 );
             }
             Some(ApiState::Ready) | None => {}
-            // No API becomes ready without a quorum, and that is already reported.
+            // Without a quorum, no member's API becomes ready. The loss of quorum has already been reported.
             Some(ApiState::Starting) if holds == Some(false) => {}
             Some(ApiState::Starting) => add(
                 Level::Warning,
@@ -381,7 +382,8 @@ fn problems(health: &Health, now: Timestamp) -> Vec<Problem> {
     found
 }
 
-/// Returns the level and description of the problem if a certificate that expires `at` should be reported.
+/// Checks a certificate that expires at the time `at`. If the expiry should be reported, returns the problem's level
+/// and description.
 fn expiry(at: Timestamp, now: Timestamp) -> Option<(Level, String)> {
     let left_s = at.as_second() - now.as_second();
     match left_s {

@@ -31,8 +31,8 @@ pub struct Overview {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MemberView {
     pub name: MemberName,
-    /// The cluster's status for the member, or else the state of its API: `online`, `offline`, `evacuated`, `silent`
-    /// and so on.
+    /// The member's status as the cluster reports it, such as `online`, `offline` or `evacuated`. If that is
+    /// unavailable, this is the state of the member's API, such as `silent`.
     pub state: String,
     /// The member's failure domain.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -23,14 +23,14 @@ use stead_incus::{
 };
 use tokio::time::timeout;
 
-/// Time allowed for listing the members. An election takes a few seconds, and members without a quorum get 12 s to
-/// respond.
+/// Time allowed for listing the members. It must cover a leader election, which takes a few seconds. It must also cover
+/// the quorum check, which gives the members 12 s to respond.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout of every other request. Values that take longer are reported as unknown.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Contacts each known member directly.
+/// A function that contacts each known member directly.
 pub type ContactMembers<'a> = &'a dyn Fn(MemberList) -> LocalBoxFuture<'a, Vec<(KnownMember, Reachability)>>;
 
 /// Options for [`probe`].
@@ -86,8 +86,8 @@ pub async fn probe(options: ProbeOptions<'_>, known: MemberList) -> Observation 
         Some(greeted) if listed.is_none() => greeted,
         _ => (options.contact_members)(known.clone()).await,
     };
-    // A leader keeps responding for a few seconds after losing its quorum. Contacting the members took longer than
-    // that, so check again.
+    // A leader keeps responding for a few seconds after losing its quorum, so the member list may have come from such a
+    // leader. Contacting the members took longer than those few seconds, so query the database again.
     let database = match (options.client, &listed) {
         (Some(client), Some(_)) if ProbeResult::from(greeted.as_slice()).is_lost() => {
             timeout(REQUEST_TIMEOUT, client.members()).await.is_ok_and(|again| again.is_ok())

@@ -18,7 +18,7 @@ pub(crate) fn project_of(instance: &Instance) -> &str {
     project_or_default(&instance.project)
 }
 
-/// Old servers omit the project of a volume.
+/// Returns `project`, or the default project if it is empty. Old servers omit the project of a volume.
 pub(crate) fn project_or_default(project: &str) -> &str {
     if project.is_empty() { "default" } else { project }
 }

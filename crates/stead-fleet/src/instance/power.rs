@@ -8,7 +8,8 @@ use stead_incus::types::{Instance, Member};
 #[serde(rename_all = "kebab-case")]
 pub enum Power {
     Stopped,
-    /// Running, or stopped by an evacuation and due to start once it has left the evacuated member.
+    /// The instance is running, or an evacuation stopped it and it must be started once it has left the evacuated
+    /// member.
     Running,
     Frozen,
 }
@@ -36,8 +37,9 @@ pub fn may_run(instance: &Instance) -> bool {
     instance.status != "Stopped"
 }
 
-/// Returns whether the instance was stopped by its member's evacuation. Any other stop sets the last power state to
-/// STOPPED. The engines' restore uses the same test (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).
+/// Returns whether the instance was stopped by its member's evacuation. Any other kind of stop sets the instance's last
+/// power state to STOPPED. The engines use the same test when they restore a member
+/// (cmd/incusd/api_cluster_evacuation.go, lxd/api_cluster.go).
 pub fn was_stopped_by_evacuation(instance: &Instance, member: Option<&Member>) -> bool {
     instance.status == "Stopped" && instance.was_running() && member.is_some_and(is_evacuated)
 }

@@ -1,4 +1,5 @@
-//! Names and recognizes the temporary instances of a copy-and-refresh move.
+//! Names and recognises the temporary instances of a copy-and-refresh move. Such a move copies a running instance,
+//! stops it, copies the remaining changes, and then replaces the original with the copy.
 
 use super::{id_of, power};
 use stead_incus::{Client, Error, Scope, requests::instances::Detail, types::Instance};
@@ -7,7 +8,7 @@ use stead_placement::snapshot::InstanceId;
 
 /// Name prefix of a copy that is in progress.
 pub(crate) const COPY_PREFIX: &str = "stead-copy-of-";
-/// Name prefix of an original whose copy has taken its name.
+/// Name prefix of the original instance after its copy has taken over its name.
 pub(crate) const ORIGINAL_PREFIX: &str = "stead-original-of-";
 /// The snapshot that serves as the base for copying the remaining changes.
 pub(crate) const BASE_SNAPSHOT: &str = "stead-move";
@@ -41,7 +42,7 @@ pub(crate) fn is_abandoned<'a>(name: &str, all: impl Iterator<Item = &'a Instanc
     !held.is_empty() && !held.iter().any(|i| power::may_run(i))
 }
 
-/// Returns the name that an original has while its copy replaces it.
+/// Returns the temporary name that the original instance has while its copy replaces it.
 pub(crate) fn name_of_original(name: &str) -> String {
     format!("{ORIGINAL_PREFIX}{name}")
 }

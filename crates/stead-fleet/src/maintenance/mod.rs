@@ -1,4 +1,4 @@
-//! Takes members out of service and back, and cleans up after interrupted moves.
+//! Takes members out of service, returns them to service, and cleans up after interrupted moves.
 
 pub mod evacuation;
 pub mod record;

@@ -16,14 +16,14 @@ use stead_placement::snapshot::InstanceId;
 pub const KEY: &str = "user.stead.evacuation";
 /// The engine's setting that controls automatic placement on a member.
 const SCHEDULER: &str = "scheduler.instance";
-/// Allows only instances that target the member explicitly.
+/// The value of `scheduler.instance` with which the member accepts only instances that target it explicitly.
 const MANUAL: &str = "manual";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EvacuationRecord {
-    /// The value of `scheduler.instance` before the evacuation, or empty if it was unset. `None` once it has been
-    /// restored.
+    /// The value of `scheduler.instance` before the evacuation, or empty if it was unset. `None` once that value has
+    /// been restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduler: Option<String>,
     /// The instances to move back when the member is restored.
@@ -66,7 +66,7 @@ pub fn begin(member: &Member, here: &BTreeSet<InstanceId>, others: &[Member]) ->
     let mut changed = member.writable();
     let before = changed.config.insert(SCHEDULER.to_owned(), MANUAL.to_owned());
     if record.scheduler.is_none() {
-        // This is a new evacuation, so entries that an earlier restore failed to start are stale.
+        // This is a new evacuation, so forget any instances that an earlier restore failed to start.
         record.stopped.clear();
     }
     record.scheduler.get_or_insert(before.unwrap_or_default());

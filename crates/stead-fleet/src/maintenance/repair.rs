@@ -26,13 +26,14 @@ use stead_incus::{
 use stead_model::{Failure, FailureKind};
 use stead_placement::snapshot::{Constraint, InstanceId, MemberName, PoolName};
 
-/// The error of the engine's SQL command while another member is writing. Unlike the API, the command does not retry.
+/// The error that the engine's SQL command prints while another member is writing to the database. Unlike the API, the
+/// command does not retry.
 const LOCKED: &str = "database is locked";
 const LOCKED_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of attempts while the database is locked, about 30 s in total.
 const LOCKED_MAX_ATTEMPTS: u32 = 150;
 
-/// A volume that is named after an instance on another member.
+/// A volume that has an instance's name but is on a different member than the instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeftoverVolume {
     pub instance: InstanceId,
@@ -93,7 +94,8 @@ impl VolumeLayout {
         let snapshots = snapshots_path(path);
         let mut commands = Vec::new();
         if self == Self::Subvolumes {
-            // `rm` cannot remove read-only subvolumes. It handles whatever is not a subvolume afterwards.
+            // `rm` cannot remove read-only subvolumes, so delete the subvolumes first. `rm` then removes everything
+            // else.
             let each =
                 ["-mindepth", "1", "-maxdepth", "1", "-exec", "btrfs", "subvolume", "delete", "{}", "+"];
             let of_snapshots = Command::new(&[&["find", &snapshots][..], &each].concat());
@@ -126,8 +128,8 @@ impl fmt::Display for StaleTransferDir {
     }
 }
 
-/// Returns the command that lists transfer directories older than the running daemon. The daemon's start time is that
-/// of its guest API socket.
+/// Returns the command that lists transfer directories older than the running daemon. The modification time of the
+/// guest API socket serves as the daemon's start time.
 fn find_stale_dirs_command(dialect: Dialect, pools: &[&str]) -> Command {
     let directory = dialect.facts().directory;
     let socket = match dialect {
@@ -275,7 +277,7 @@ impl Failure for RepairError {
     }
 }
 
-/// Finds leftover volumes from the engine's volume list and from the rejections in the journal.
+/// Finds leftover volumes, using the engine's volume list and the rejected moves that the rebalance journal records.
 pub fn find_leftovers(facts: &Facts, state: &JournalState, dialect: Dialect) -> Vec<LeftoverVolume> {
     let mut found = Vec::new();
     let mut add = |instance: &Instance, member: &str, pool: &str, recorded: bool| {
@@ -461,15 +463,16 @@ pub async fn repair(
         check_not_shared(&target, &home, dir, leftover).await?;
     }
     check_idle(client, leftover).await?;
-    // If the pool's directory is not visible, as with the LXD snap, only the record would be removed and the volume
-    // would remain.
+    // Require the pool's directory to be visible. If it is not, as with the LXD snap, the repair would remove the
+    // database record but leave the volume on disk.
     target.run(&Command::new(&["test", "-d", dir])).await?;
     check_has_own_volume(client, shell, cluster, leftover).await?;
     let aside = format!("{dir}/.stead-left-{name}");
     // Clean up after an interrupted repair.
     target.delete(layout, &aside).await?;
     target.rename(&leftover.path, &aside).await?;
-    // The instance may have arrived since the last check. Any move that starts after the rename gets a new volume.
+    // The instance may have moved to this member since the last check. Any move that starts after the rename gets a new
+    // volume.
     if let Err(moving) = check_idle(client, leftover).await {
         target.rename(&aside, &leftover.path).await?;
         return Err(moving);

@@ -34,14 +34,14 @@ const CONCURRENCY: usize = 8;
 /// Delay before the user is notified that a request is slow.
 const SLOW_NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
-/// Interval for checking whether an unresponsive member has been marked offline, which happens after 20 s without a
-/// heartbeat.
+/// Interval for checking whether an unresponsive member has been marked offline. The cluster marks a member offline
+/// after 20 s without a heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time to wait for a member that the cluster lists as online.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time to wait for an evacuated member, which is never listed as offline and may be powered off.
+/// Time to wait for an evacuated member. The cluster never lists such a member as offline, even if it is powered off.
 const EVACUATED_MEMBER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member with the resources and state that it reports.
@@ -165,8 +165,8 @@ fn request_failed(resource: &'static str) -> impl Fn(Error) -> FactsError {
     move |e| FactsError::Request { resource, source: Box::new(e) }
 }
 
-/// Collects everything that a snapshot needs. An unresponsive member counts as offline and is not an error as long as
-/// the cluster has a quorum.
+/// Collects everything that a snapshot needs. An unresponsive member counts as offline. It does not cause an error as
+/// long as the cluster has a quorum.
 pub async fn gather(client: &Client, options: GatherOptions<'_>) -> Result<Facts, FactsError> {
     let server = client.server_info().await.map_err(request_failed("server information"))?;
     if server.auth != "trusted" {
@@ -297,8 +297,8 @@ async fn gather_member(
     let answered = async {
         loop {
             match report(client, &name, has_state).await {
-                // The member that forwards the request cannot reach the target. Retry until heartbeats show whether it
-                // is offline.
+                // The member that forwards the request cannot reach the target member. Retry until heartbeats show
+                // whether the target is offline.
                 Err(e) if e.is_unreachable() || e.code().is_some_and(|code| code >= 500) => {
                     sleep(POLL_INTERVAL).await
                 }

@@ -55,7 +55,8 @@ pub struct ClusterResources {
     /// The networks of all projects.
     pub networks: Vec<Network>,
     pub projects: Vec<Project>,
-    /// (member, interface) pairs where a member lacks the parent interface of some instance's NIC.
+    /// (member, interface) pairs in which an instance's NIC uses the interface as its `parent`, but the member does not
+    /// have that interface.
     pub missing_parents: BTreeSet<(String, String)>,
     /// Decides which instances can leave their members, and which pools are shared.
     pub rules: MoveRules,
@@ -131,7 +132,7 @@ impl ClusterResources {
             .map(|parent| Constraint::Parent(parent.to_owned()))
     }
 
-    /// Returns the constraint for every member that cannot accept `instance`.
+    /// Returns, for each member that cannot accept `instance`, the constraint that rules the member out.
     pub fn constraints(&self, instance: &Instance, members: &[&Member]) -> BTreeMap<MemberName, Constraint> {
         let others = members.iter().filter(|m| m.server_name != instance.location);
         others
@@ -139,8 +140,8 @@ impl ClusterResources {
             .collect()
     }
 
-    /// Finds leftover volumes: those named after an instance that is on another member. Returns (pool, volume,
-    /// instance).
+    /// Finds leftover volumes. A leftover volume has an instance's name but is on a different member than the instance.
+    /// Returns (pool, volume, instance).
     pub fn leftover_volumes<'a>(
         &'a self,
         instances: &'a [Instance],
@@ -172,7 +173,7 @@ async fn networks_of(client: &Client, projects: &[Project]) -> Result<Vec<Networ
     }
     let mut all = Vec::new();
     for project in projects {
-        // Projects without their own networks list those of the default project. The duplicates are harmless.
+        // A project without its own networks lists the networks of the default project. The duplicates are harmless.
         all.extend(client.networks(&project.name).await?);
     }
     Ok(all)
@@ -198,7 +199,7 @@ fn disks(devices: &Devices) -> impl Iterator<Item = (&str, Option<&str>)> {
     )
 }
 
-/// Lists the host interfaces that NICs are attached to with `parent`.
+/// Lists the host interfaces that the NIC devices name in their `parent` setting.
 fn parents(devices: &Devices) -> impl Iterator<Item = &str> {
     devices
         .values()

@@ -1,6 +1,7 @@
 //! Measures how much data a move will copy, for instances whose size the engine does not report.
 //!
-//! Callers decide how to treat an unknown size: the planner estimates its cost, and a bandwidth limit rejects it.
+//! Callers decide how to treat an unknown size. The planner estimates the cost of such a move, and a run with a
+//! bandwidth limit rejects the move.
 
 use crate::{
     instance::{disks, project_of},
@@ -42,7 +43,8 @@ pub async fn measure(
     Ok(Size { mib: Some(0), at_least_mib: 0 })
 }
 
-/// Measures a root disk in `pool`, using the volume's state, then `du`, then the image size as a lower bound.
+/// Measures a root disk in `pool`. Tries the volume's state first and `du` second. If neither gives a size, uses the
+/// image size as a lower bound.
 pub async fn measure_root(
     client: &Client,
     shell: &dyn Shell,
@@ -75,7 +77,7 @@ async fn volume_usage(client: &Client, pool: &str, instance: &Instance) -> Resul
     }
 }
 
-/// Runs `du` on the member. Sparse files and shared extents can only make the result too large.
+/// Runs `du` on the member. Sparse files and shared extents can make the result too large, but never too small.
 async fn du_usage(client: &Client, shell: &dyn Shell, pool: &str, instance: &Instance) -> Option<u64> {
     if !shell.reaches(&instance.location) {
         return None;
@@ -117,7 +119,7 @@ pub fn snapshots_path(path: &str) -> String {
     )
 }
 
-/// Returns the compressed size of an instance's base image, which is a lower bound for the instance.
+/// Returns the compressed size of an instance's base image, which is a lower bound for the size of the instance.
 async fn image_size(client: &Client, images: &mut ImageSizes, instance: &Instance) -> Result<u64, Error> {
     let project = project_of(instance);
     let Some(fingerprint) = instance.config.get("volatile.base_image") else { return Ok(0) };

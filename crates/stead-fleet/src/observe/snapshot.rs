@@ -1,6 +1,6 @@
 //! Converts [`Facts`] into the snapshot that `stead-placement` plans with.
 //!
-//! Limits become amounts, and devices become constraints. This module does no I/O.
+//! Instance limits are converted to resource amounts, and devices to placement constraints. This module does no I/O.
 
 use crate::{
     instance::{disks, id_of, limits, power, temporary::belongs_to},
@@ -108,7 +108,8 @@ fn member(m: &MemberFacts, facts: &Facts) -> Member {
     }
 }
 
-/// Returns a member's failure domain. Stead's setting takes precedence over the engine's, where `default` means unset.
+/// Returns a member's failure domain. Stead's setting takes precedence over the engine's setting. In the engine's
+/// setting, the value `default` means unset.
 fn domain(member: &EngineMember) -> Option<String> {
     let configured = member.config.get(DOMAIN).filter(|name| !name.is_empty());
     let engine = Some(&member.failure_domain).filter(|name| !["", "default"].contains(&name.as_str()));
@@ -128,7 +129,7 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
         workload(id_of(i), kind, &i.architecture, &i.expanded_config, &i.expanded_devices, member_mib);
     workload.barred = facts.kernels.constraints(&Requirements::parse(&i.expanded_config));
     workload.barred.extend(facts.resources.constraints(i, &facts.all_members()));
-    // Ignore a cluster group that has been deleted; the engine keeps its name on the instance.
+    // Ignore a cluster group that has been deleted. The engine leaves the group's name in the instance's configuration.
     workload.cluster_group.take_if(|group| !facts.members.iter().any(|m| m.member.groups.contains(group)));
     let waiting = facts.usage.pressure.get(&i.location).copied().unwrap_or_default();
     let memory = state.and_then(|s| usage(s.memory.usage));
@@ -154,7 +155,8 @@ fn instance(i: &EngineInstance, facts: &Facts, member_mib: u64) -> Instance {
     }
 }
 
-/// Returns how much a move copies: the root disk if its pool is local. Attached volumes are not copied.
+/// Returns how much data a move copies. Only the root disk counts, and only if its pool is local to the member.
+/// Attached volumes are not copied.
 fn size(i: &EngineInstance, facts: &Facts) -> Size {
     let usage = |n: i64| u64::try_from(n).ok().filter(|n| *n > 0).map(|n| n.div_ceil(1 << 20));
     let mut size = Size { mib: Some(0), at_least_mib: 0 };
@@ -168,8 +170,8 @@ fn size(i: &EngineInstance, facts: &Facts) -> Size {
     size
 }
 
-/// Builds the workload of an instance from its expanded configuration and devices. `member_mib` is the base for memory
-/// percentages.
+/// Builds the planner's description of an instance from its expanded configuration and devices. Memory limits given as
+/// percentages are relative to `member_mib`.
 pub fn workload(
     id: InstanceId,
     kind: InstanceKind,

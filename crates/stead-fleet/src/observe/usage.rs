@@ -1,8 +1,8 @@
 //! Measures the CPU usage of containers that have no limits, and the resource pressure on their members.
 //!
 //! Usage is the rate between two samples of CPU time. Samples are cached on disk, because a longer interval gives a
-//! better average. On a member under pressure, demand exceeds usage and is scaled up accordingly. The placement policy
-//! decides how the results are used.
+//! better average. On a member under pressure, containers need more than they get, so their measured usage is scaled up
+//! to estimate their demand. The placement policy decides how the results are used.
 
 use crate::{
     instance::{id_of, limits, power},
@@ -26,13 +26,14 @@ use stead_placement::{
 
 /// Minimum interval between two samples. A shorter one would mostly measure individual requests.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval at which a new sample is cached. The last two are kept, so the average covers at least this long.
+/// Interval at which a new sample is cached. The last two samples are kept, so the average covers at least this
+/// interval.
 const CACHE_INTERVAL: Duration = Duration::from_secs(3600);
 /// Age at which a sample is discarded, because a very long average hides recent changes.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Number of members to query in parallel.
 const CONCURRENCY: usize = 8;
-/// Cap on the pressure in percent, which limits estimated demand to four times the usage.
+/// Upper limit on the pressure, in percent. It limits the estimated demand to four times the usage.
 const MAX_PRESSURE: f64 = 75.0;
 
 /// Measured usage and pressure.
@@ -96,8 +97,8 @@ impl Sample {
     fn milli_since(&self, earlier: &Self, id: &InstanceId) -> Option<u64> {
         let key = key(id);
         let (now, before) = (self.cpu_ns.get(&key)?, earlier.cpu_ns.get(&key)?);
-        // A restart resets the counter. Use the new value, so that a moved instance does not look busier or idler than
-        // the others.
+        // A restart resets the counter. In that case use the CPU time since the restart, so that an instance that was
+        // moved does not appear more or less busy than the others.
         let used_ns = now.checked_sub(*before).unwrap_or(*now);
         // Nanoseconds per millisecond are millionths of a CPU, so divide by 1000 to get millicores.
         used_ns.checked_div(self.since(earlier).as_millis().try_into().ok()?).map(|n| n.div_ceil(1000))
@@ -118,7 +119,8 @@ fn is_unlimited(i: &Instance) -> bool {
 }
 
 /// Measures the usage of containers without limits, and the pressure on members with shell access. Samples are cached
-/// in `cache_dir`. Values that cannot be measured are omitted, and nothing is measured unless the policy uses it.
+/// in `cache_dir`. Values that cannot be measured are omitted. Nothing is measured unless the policy uses the
+/// measurements.
 pub async fn measure(
     client: &Client,
     facts: &Facts,

@@ -87,7 +87,7 @@ fn plan_with(snapshot: Snapshot, policy: Policy) -> Result<GoalPlan, SnapshotErr
     Ok(GoalPlan { snapshot, policy, plan })
 }
 
-/// Returns a copy of the snapshot in which every instance that does not take part is pinned.
+/// Returns a copy of the snapshot in which every instance that the goal does not allow to move is pinned to its member.
 fn pin_others(
     snapshot: &Snapshot,
     takes_part: impl Fn(&stead_placement::snapshot::Instance) -> bool,

@@ -150,7 +150,8 @@ pub async fn for_cluster(
     Ok(ClusterPlan { fingerprint: facts.fingerprint, snapshot, plan })
 }
 
-/// Adds the cause to each refusal about a pinned instance. The snapshot records only that the instance is pinned.
+/// Adds the cause to each plan entry that reports a pinned instance as unmovable. The snapshot records only that the
+/// instance is pinned, not why.
 fn explain_ties(plan: &mut Plan, facts: &Facts) {
     let ties: HashMap<_, _> =
         facts.instances.iter().filter_map(|i| Some((id_of(i), facts.resources.rules.blocker(i)?))).collect();

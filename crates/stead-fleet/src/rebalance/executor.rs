@@ -87,9 +87,9 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         self
     }
 
-    /// Finishes the moves that an earlier run started. This ignores `stop`, because their instances may be down until
-    /// it completes. A move that cannot be finished now is added to [`Self::pending_restarts`] and does not block the
-    /// others.
+    /// Finishes the moves that an earlier run started. This ignores `stop`, because the affected instances may be down
+    /// until their moves are finished. A move that cannot be finished now is added to [`Self::pending_restarts`] and
+    /// does not block the other moves.
     ///
     /// # Errors
     /// Fails only if the journal cannot be written.
@@ -122,8 +122,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Ok(())
     }
 
-    /// Cleans up after abandoned copy-and-refresh moves, such as another operator's, and starts the instances that they
-    /// stopped. Anything that cannot be removed yet is left for the next run.
+    /// Cleans up after abandoned copy-and-refresh moves, including those of other operators, and starts the instances
+    /// that those moves stopped. Anything that cannot be removed yet is left for the next run.
     pub async fn clean_up(&self) -> Result<(), JournalError> {
         let all = self.mover.client.list_instances(Scope::AllProjects, Detail::Settings, None).await;
         let all = all.unwrap_or_default();
@@ -171,8 +171,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         Ok(())
     }
 
-    /// Restarts instances that stop after their shutdown timed out. A shutdown cannot be cancelled, so this watches
-    /// them for one more stop timeout.
+    /// Restarts instances that stop after their shutdown request has timed out. A shutdown cannot be cancelled, so this
+    /// function keeps watching such instances for a second period equal to the stop timeout.
     pub async fn restart_late_stops(&self) -> Result<(), JournalError> {
         let mover = &self.mover;
         let mut announced = false;
@@ -244,7 +244,7 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         let mut running = FuturesUnordered::new();
         let mut journal_error = None;
         loop {
-            // Skip moves that depend on capacity that a failed or skipped move was supposed to free.
+            // A move that failed or was skipped did not free its capacity. Skip the moves that depend on that capacity.
             for n in 0..plan.moves.len() {
                 let lost = |o: &Option<Outcome>| {
                     matches!(
@@ -326,7 +326,8 @@ impl<'a, F: Fn(Event)> Executor<'a, F> {
         }
     }
 
-    /// Returns the time after the start of the run at which the bandwidth limit allows `copied_mib` in total.
+    /// Returns how long after the start of the run the bandwidth limit allows a total of `copied_mib` to have been
+    /// copied.
     fn due(&self, copied_mib: u64) -> Duration {
         let rate = self.mover.limits.mib_per_s;
         rate.map_or(Duration::ZERO, |rate| Duration::from_secs_f64(copied_mib as f64 / rate.get() as f64))

@@ -1,5 +1,5 @@
-//! The write-ahead journal of a rebalance: one JSON object per line, synced to disk before the action that it
-//! announces.
+//! The write-ahead journal of a rebalance. Each entry is one line of JSON, and is synced to disk before the action that
+//! it describes begins.
 //!
 //! A later run reads it to finish interrupted moves, to restart instances that were left stopped ([`PendingRestart`]),
 //! and to avoid members that rejected an instance for a reason that the API does not show. A file lock excludes
@@ -30,8 +30,8 @@ use stead_placement::{
 /// Size limit for reading a journal. A plan with 20,000 moves takes about 10 MB.
 const MAX_BYTES: u64 = 256 << 20;
 
-/// Time for which a member that rejected an instance is avoided. After that it is tried again, in case it has been
-/// cleaned up.
+/// How long the planner avoids a member that has rejected an instance. After that the member is tried again, in case
+/// the cause has been fixed.
 const REJECTION_TTL_S: u64 = 24 * 3600;
 
 /// One line of a journal. `at_s` is Unix time, and `number` is a move's index in the plan.
@@ -107,7 +107,7 @@ pub struct PendingRestart {
     pub home: MemberName,
     /// The power state to restore.
     pub power: Power,
-    /// The instance's `volatile.uuid`, which may still be part of its temporary name on LXD.
+    /// The instance's `volatile.uuid`. On LXD, the instance may still have a temporary name that contains this UUID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<String>,
     /// The reason why the instance could not be started.
@@ -313,8 +313,8 @@ fn replay(text: &[u8], path: &Path, cluster: &str) -> Result<JournalState, Journ
                 rejected = rejections.into_iter().map(of_bar).collect();
             }
             Entry::Begun { number, power, uuid, .. } => {
-                // If a move was started twice, keep the original power state, unless the instance was started in
-                // between.
+                // If a move was begun twice, keep the power state from the first attempt. The exception is an instance
+                // that was stopped at the first attempt and has since been started.
                 if begun.get(&number).is_none_or(|(first, _)| *first == Power::Stopped) {
                     begun.insert(number, (power, uuid));
                 }
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(Journal::peek(dir.path(), "f00").unwrap(), left, "peek must not need the lock");
         let want = UnfinishedMove { number: 0, planned: plan.moves[0].clone(), power: Power::Frozen, uuid };
         assert_eq!(left.unfinished, [want]);
-        // The resuming run starts the move again, with the instance already stopped.
+        // The run that resumes the move begins it again. By then the instance is already stopped.
         journal.write(&Entry::Begun { number: 0, power: Power::Stopped, uuid: None, at_s: 3 }).unwrap();
         drop(journal);
         let (mut journal, left) = Journal::open(dir.path(), "f00").unwrap();

@@ -1,9 +1,10 @@
 //! Chooses between the copy-and-refresh move and the engine's own move.
 //!
-//! The copy is a separate instance until it replaces the original, so anything that depends on an instance's name or
-//! database record can differ from the engine's move. Copy-and-refresh is therefore limited to the pools, devices and
-//! settings listed here, which the differential test in `crates/stead/tests/it/fleet/differential.rs` covers. Extend
-//! that test before extending a list.
+//! The copy is a separate instance until it replaces the original. Anything that depends on an instance's name or
+//! database record can therefore end up different than after the engine's move.
+//!
+//! For that reason, copy-and-refresh is limited to the pools, devices and settings listed here. The differential test
+//! in `crates/stead/tests/it/fleet/differential.rs` covers them. Extend that test before extending a list.
 
 use crate::instance::temporary::{BASE_SNAPSHOT, name_of_original};
 use stead_incus::types::{Config, Instance, Network, Project, StoragePool};
@@ -37,8 +38,9 @@ const SETTINGS: [&str; 10] = [
 ];
 /// The `volatile.NIC.KEY` settings that the copy preserves.
 const NIC_SETTINGS: [&str; 3] = ["host_name", "hwaddr", "name"];
-/// Prefixes of the project settings that do not affect the copy. With `limits.*` or `restricted`, the copy counts against the
-/// limits, and the engine refuses to give it the original's `volatile.*` keys (`checkRestrictionsOnVolatileConfig`).
+/// Prefixes of the project settings that do not affect the copy. `limits.*` and `restricted` are not listed. In a
+/// project that sets them, the copy counts against the project's limits, and the engine refuses to give the copy the
+/// original's `volatile.*` keys (`checkRestrictionsOnVolatileConfig`).
 const PROJECT_PREFIXES: [&str; 4] = ["backups.", "features.", "images.", "user."];
 
 /// How a running container's root disk is transferred.
@@ -96,8 +98,9 @@ pub(super) fn project_obstacle(instance: &Instance, project: &Project) -> Option
     Some(format!("its project sets {key}"))
 }
 
-/// Returns whether the device is a root disk without options or a NIC on an unmanaged bridge. A managed network stores
-/// DHCP reservations and DNS names by instance name, and would keep the MAC address that the copy was created with.
+/// Returns whether the device is a root disk without options or a NIC on an unmanaged bridge. NICs on managed networks
+/// are excluded. A managed network stores DHCP reservations and DNS names by instance name, and would keep the MAC
+/// address that the copy was created with.
 fn is_covered_device(device: &Config, networks: &[Network]) -> bool {
     let value = |key: &str| device.get(key).map_or("", String::as_str);
     let has_only = |keys: &[&str]| device.keys().all(|key| keys.contains(&key.as_str()));

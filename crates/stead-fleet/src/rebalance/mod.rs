@@ -1,4 +1,4 @@
-//! Executes planned moves so that, after a crash of Stead or a server, every instance ends up on exactly one member in
+//! Executes planned moves. Even after a crash of Stead or a server, every instance ends up on exactly one member, in
 //! its original power state.
 //!
 //! [`rebalance`] runs the whole process: it finishes interrupted moves, waits for a maintenance window, plans and
@@ -35,8 +35,8 @@ pub struct Limits {
     /// Limit on the average copy rate. It is enforced by delaying the start of moves; individual copies are not
     /// throttled.
     pub mib_per_s: Option<NonZeroU64>,
-    /// Time allowed for an instance to shut down, and for another operation on it to finish. An instance that takes
-    /// longer is not moved.
+    /// Time allowed for an instance to shut down. The same time is allowed for any other operation on the instance to
+    /// finish. If either takes longer, the instance is not moved.
     pub stop_timeout: Duration,
     /// Time to wait for an unavailable server.
     pub server_timeout: Duration,
@@ -115,15 +115,16 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     Moved {
-        /// Time from the start of the shutdown until the instance was running again, with an IPv4 address if it had
-        /// one.
+        /// Time from the start of the shutdown until the instance was running again. If the instance had an IPv4
+        /// address, this includes the time until it had an address again.
         downtime: Duration,
     },
     /// The instance was already on its target.
     AlreadyThere,
     /// The move failed. The instance is on its source, in its original power state.
     Failed(String),
-    /// The instance was running but now starts on neither the target nor the source. The next run retries the start.
+    /// The instance was running before the move, but now fails to start on both the target and the source. The next run
+    /// tries to start it again.
     Stranded(String),
     /// A server became unavailable during the move, so the instance's state is unknown. The next run resumes the move.
     Unfinished(String),

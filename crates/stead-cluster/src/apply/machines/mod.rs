@@ -44,8 +44,8 @@ pub(crate) async fn start(exe: PathBuf, spec: MachineSpec, node: &NodeSpec) -> R
     renamed.map_or(Ok(()), |old| fs::remove_file(&old).map_err(ClusterError::file("remove", old)))
 }
 
-/// Stops a machine. The agent, if given, stops the services in order; anything still running after the deadline is
-/// killed. Does nothing if the machine is not running.
+/// Stops a machine. If `agent` is given, it stops the node's services in order. Anything still running after the
+/// deadline is killed. Does nothing if the machine is not running.
 pub(crate) async fn stop(dir: &Path, node: &NodeName, agent: Option<&Client>) -> Result<(), ClusterError> {
     if let Some(agent) = agent
         && supervise::observe(dir).is_some()
@@ -161,7 +161,7 @@ pub(crate) async fn delete(dir: &Path, node: &NodeName) -> Result<(), ClusterErr
 
 /// Hard-links the data disk to its new name if the cluster file added, renamed or removed a data disk.
 ///
-/// Returns the old path, which the caller removes once `machine.json` has the new one.
+/// Returns the old path. The caller removes it once the new path has been saved in `machine.json`.
 fn follow_rename(new: &MachineSpec) -> Result<Option<PathBuf>, ClusterError> {
     let Some(disk) = state_disk::data_disk(new) else { return Ok(None) };
     let last: Option<MachineSpec> = files::read_json(&new.dir.join("machine.json")).unwrap_or_default();

@@ -41,7 +41,7 @@ const SCRIPT: &str = include_str!("save_state.sh");
 /// Timeout for stopping the daemon and copying its state. An emulated node needs minutes for a few images.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The disk that is being written.
+/// Records which disk the state is being saved to.
 #[derive(Serialize, Deserialize)]
 struct Intent {
     disk: MachineDisk,
@@ -63,7 +63,8 @@ pub(crate) fn required_disk(layout: &Layout, node: &NodeName) -> Option<MachineD
 pub(crate) fn begin(layout: &Layout, node: &NodeName, disk: &MachineDisk) -> Result<(), ClusterError> {
     files::private_dir(&layout.node(node).join("disks"))?;
     if disk.path.exists() {
-        // This file is from an earlier configuration and is older than the running engine's state.
+        // An existing disk file is left over from an earlier configuration, so its contents are older than the running
+        // engine's state.
         let free = (1..).map(|n| disk.path.with_extension(format!("old-{n}"))).find(|path| !path.exists());
         fs::rename(&disk.path, free.unwrap_or_default()).map_err(ClusterError::file("rename", &disk.path))?;
     }
@@ -94,8 +95,8 @@ pub(crate) async fn resume_all(layout: &Layout, nodes: &[NodeName]) -> Result<()
 /// Finishes the save that [`begin`] recorded. Does nothing if none is pending.
 ///
 /// # Errors
-/// After [`ClusterError::StateNotSaved`] the node is still running with its state intact. Any other error means that it
-/// could not be stopped.
+/// After [`ClusterError::StateNotSaved`] the node is still running with its state intact. Any other error means that
+/// the node could not be stopped.
 pub(crate) async fn resume(layout: &Layout, node: &NodeName) -> Result<(), ClusterError> {
     let dir = layout.node(node);
     let intent = dir.join(INTENT);

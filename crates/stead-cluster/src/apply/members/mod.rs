@@ -39,14 +39,14 @@ use stead_os::poll::Poller;
 
 /// How many times a node tries to join before `up` fails.
 const JOIN_ATTEMPTS: u32 = 3;
-/// How many times restoring a member is attempted. The database leader may be changing.
+/// How many times to try restoring a member. An attempt can fail while the database leader is changing.
 const RESTORE_ATTEMPTS: u32 = 3;
 /// How long a member may be without a database leader. An election takes one to a few seconds.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an agent on this host may take to respond.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long all members may take to come online after the last join. A leader change takes a second or two, and a
-/// missed first heartbeat takes ten.
+/// How long all members may take to come online after the last join. A leader change takes a second or two, and missing
+/// the first heartbeat adds ten seconds.
 const STEADY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -113,7 +113,8 @@ pub(crate) fn engine_address(spec_dir: &Path) -> Option<SocketAddr> {
     spec?.engine.map(|engine| engine.address)
 }
 
-/// Classifies an error: the plan is stale if `through` has become unusable, and otherwise the step has failed.
+/// Classifies a step's error. If the member `through`, which handled the request, has become unusable, the plan is
+/// stale. Otherwise the step has failed.
 async fn classify_error(node: &NodeName, through: Peer<'_>, error: ClusterError) -> StepError {
     match unusable_reason(through).await {
         Some(reason) => {
@@ -128,8 +129,9 @@ fn has_settled(s: &NodeStatus) -> bool {
     health::engine_state(s).is_some_and(|e| is_online(e) || e == EngineState::Waiting)
 }
 
-/// Waits until a node's engine settles, and returns whether it needs a join token. A worker may hold the state of a
-/// cluster that no longer exists; the token then replaces that state.
+/// Waits until a node's engine is online or waiting to join, and returns whether the node needs a join token. A
+/// Kubernetes worker may still hold the state of a cluster that no longer exists. Joining with a token replaces that
+/// state.
 async fn needs_token(watch: &Watch<'_>, options: JoinOptions<'_>) -> Result<bool, ClusterError> {
     if options.worker {
         let rests = |s: &NodeStatus| has_settled(s) || health::engine_state(s) == Some(EngineState::Offline);
@@ -138,8 +140,8 @@ async fn needs_token(watch: &Watch<'_>, options: JoinOptions<'_>) -> Result<bool
     Ok(settled_state(watch).await? == EngineState::Waiting)
 }
 
-/// Waits until a node's engine settles, then queries its current state. The agent's cached status may predate an
-/// interrupted command.
+/// Waits until a node's engine is online or waiting to join, then queries the engine's current state. The agent's
+/// cached status is not used, because it may not reflect what an interrupted command did.
 async fn settled_state(watch: &Watch<'_>) -> Result<EngineState, ClusterError> {
     loop {
         watch.until("its engine", has_settled).await?;
@@ -199,8 +201,8 @@ pub(crate) async fn join(
                     through.name()
                 )));
             }
-            // Tokens are single-use. After an interrupted join, such as a daemon crash or a reboot, the node cleans up
-            // and needs a new one.
+            // Tokens are single-use. If a join is interrupted, for example by a daemon crash or a reboot, the node
+            // cleans up and needs a new token.
             if attempt == JOIN_ATTEMPTS || matches!(error, ClusterError::WouldDelete { .. }) {
                 return Err(StepError::Failed(error));
             }
@@ -216,8 +218,9 @@ pub(crate) async fn join(
 
 /// Makes one join attempt with a new token.
 ///
-/// The node's engine is not in a cluster, so any existing membership with its name is obsolete. That membership is
-/// replaced if the plan says so or if the member refuses to issue a token, but never because the member is unreachable.
+/// The node's engine is not in a cluster, so any existing membership with the node's name is obsolete. That membership
+/// is replaced if the plan says so, or if the member `through` refuses to issue a token. It is never replaced merely
+/// because `through` is unreachable.
 async fn join_once(
     node: Peer<'_>,
     through: Peer<'_>,
@@ -257,8 +260,9 @@ async fn join_once(
     Ok(())
 }
 
-/// Protects a member's instance and volume records, which a forced removal would delete. They are parked if the node
-/// can recover its pool; otherwise the plan must list them as deleted.
+/// Protects the database records of a member's instances and volumes, which a forced removal would delete. If the node
+/// can recover its storage pool, the records are moved to a placeholder member until the node has rejoined. Otherwise
+/// this fails unless the plan lists them as deleted.
 async fn protect_records(
     node: Peer<'_>,
     through: Peer<'_>,
@@ -322,7 +326,7 @@ fn token_unless_refused(answer: Result<Token, ClientError>) -> Result<Option<Tok
 }
 
 /// Rolls back the interrupted removal of a member; see [`crate::plan::Action::Readmit`]. If the removal had already
-/// completed, the following wait step detects that.
+/// completed, the wait step that follows in the plan detects that the node is no longer a member.
 pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), StepError> {
     let address = engine_address(&watch.machine.spec_dir);
     let request = RestoreMemberRequest { member: watch.machine.name.clone(), address };
@@ -333,8 +337,8 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
         }
         return Ok(watch.agent.restore_member(&request).await.map_err(ClusterError::from)?);
     }
-    // The node's own agent may still be evacuating it; this request waits for that to finish. If the agent is
-    // unreachable, no evacuation is running.
+    // The node's own agent may still be evacuating the node, and this request waits for the evacuation to finish. If
+    // the agent is unreachable, no evacuation is running.
     let _ = watch.agent.restore_member(&request).await;
     for attempt in 1.. {
         let Err(e) = through.agent.restore_member(&request).await else { break };
@@ -346,8 +350,8 @@ pub(crate) async fn readmit(watch: &Watch<'_>, through: Peer<'_>) -> Result<(), 
     Ok(())
 }
 
-/// Makes a member move its workloads elsewhere and prepare its pools for removal. An unreachable member is skipped and
-/// left to the removal step.
+/// Makes a member move its workloads elsewhere and prepare its storage pools for removal. Does nothing if the member is
+/// unreachable; the removal step handles that case.
 ///
 /// # Errors
 /// Fails without stopping anything if a workload cannot be moved, or if the engine rejects the request.
@@ -376,7 +380,7 @@ pub(crate) async fn remove(
         member: node.clone(),
         address: engine_address(spec_dir),
         force: options == Removal::Force,
-        // A stopped member may still have its state.
+        // Refuse a forced removal if the member still has instances, because a stopped member may still have its state.
         if_unused: true,
         drain_only: options == Removal::Drain,
     };
@@ -389,15 +393,17 @@ pub(crate) async fn remove(
 /// Waits until Incus or LXD members can forward requests to members that have just rebooted. Returns silently on
 /// timeout.
 ///
-/// A member that failed to reach a peer rejects such requests until its next heartbeat, even though both are online.
+/// After a member has failed to reach a peer, it refuses to forward requests to that peer until the next heartbeat,
+/// even if both are online.
 pub(crate) async fn await_forwarding(peers: &[Peer<'_>], statuses: &[NodeStatus], engine: EngineKind) {
-    /// Limits the number of requests in a large cluster.
+    /// Maximum number of members to check. This limits the number of requests in a large cluster.
     const MEMBERS: usize = 5;
     /// Three heartbeats, which are ten seconds apart.
     const HEARTBEATS: Duration = Duration::from_secs(30);
     let facts = engine.facts().filter(|_| state_disk::has_pools(engine));
     let Some(client) = facts.and_then(|facts| facts.client_token.first()) else { return };
-    // A node that initialised or joined since booting has engine events, and is already connected to its peers.
+    // A node that has initialised or joined the cluster since it booted has engine events in its timeline. Such a node
+    // is already connected to its peers.
     let has_rebooted = |status: &&NodeStatus| {
         Duration::from_millis(status.uptime_ms) < HEARTBEATS * 2
             && !status.timeline.iter().any(|event| event.kind == EventKind::Engine)

@@ -16,12 +16,13 @@ use stead_model::{
     engine::{PARKED_SUFFIX, RECORD_TABLES, RECOVERY_DIRECTORY},
 };
 
-/// Without quorum, the database never responds.
+/// Query timeout. It is needed because the database never responds without quorum.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of attempts and the delay between them, for when the database is locked or electing a leader.
 const RETRIES: (u32, Duration) = (10, Duration::from_millis(500));
 
-/// Type 2 is a custom volume in both engines. Volumes of shared pools have no member.
+/// Lists the instances and custom volumes of each member. Volume type 2 means a custom volume in both Incus and LXD.
+/// Volumes in shared pools do not belong to any member.
 const QUERY: &str = "SELECT n.name, n.address, p.name, '', i.name FROM instances i \
     JOIN nodes n ON n.id=i.node_id JOIN projects p ON p.id=i.project_id \
     UNION ALL SELECT n.name, n.address, p.name, s.name, v.name FROM storage_volumes v \
@@ -56,7 +57,8 @@ impl Records {
         Ok(Self(rows.unwrap_or_default()))
     }
 
-    /// Returns a node's records, including parked ones. Matches by address, because members can be renamed.
+    /// Returns a node's records, including any that [`park`] moved to a placeholder member. Matches by address, because
+    /// members can be renamed.
     pub(crate) fn for_node(&self, node: &NodeName, address: Option<SocketAddr>) -> Vec<Deletion> {
         let is_node = |[name, at, ..]: &&[String; 5]| match (address, at.parse::<SocketAddr>()) {
             (Some(address), Ok(at)) => address == at,

@@ -7,8 +7,8 @@ use crate::{
 use stead_machine::{MachineSpec, spec::MachineDisk};
 use stead_model::NodeSpec;
 
-/// Fails if a cluster has no record but its nodes have disks. The record is written before any disk, so it must have
-/// been lost.
+/// Fails if a cluster has no record (`cluster.json`) but its nodes have disks. The record is written before any disk is
+/// created, so in that case the record has been lost.
 pub(super) fn require_none(layout: &Layout) -> Result<(), ClusterError> {
     if layout.existing_nodes()?.iter().all(|node| observe::disk_files(layout, node).is_empty()) {
         return Ok(());

@@ -178,8 +178,8 @@ async fn check_drivers(desired: &Desired) -> Result<(), ClusterError> {
     }
 }
 
-/// Fails if a cluster with this name is still running after its directory was deleted. It would share its network and
-/// cgroups with the new one.
+/// Fails if a cluster with this name is still running although its directory was deleted. The old and the new cluster
+/// would share a network and cgroups.
 async fn refuse_orphans(layout: &Layout) -> Result<(), ClusterError> {
     let dir = layout.dir();
     if blocking("find orphaned machines", move || supervise::orphans(&dir)).await?.is_empty() {
@@ -252,7 +252,7 @@ async fn container_layer(
     Ok(Some(layer.artifact.digest))
 }
 
-/// Returns the cluster's engine: the one that the cluster file names, or else the image's.
+/// Returns the engine that the cluster file names. If it names none, returns the engine that the image contains.
 pub(crate) fn resolve_engine(spec: &ClusterSpec, manifest: &Manifest) -> Result<EngineKind, ClusterError> {
     let (engine, found) = (spec.engine_kind().unwrap_or(manifest.engine), manifest.engine);
     if engine.is_none() || engine == found {

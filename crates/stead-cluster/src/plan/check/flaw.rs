@@ -57,9 +57,9 @@ pub enum Flaw {
     NeverMember { node: NodeName },
     #[error("step {step} readmits {node}, but no removal of that node was started")]
     NotLeaving { step: StepId, node: NodeName },
-    #[error("the interrupted removal of {node} is not rolled back before other steps depend on that node")]
+    #[error("other steps depend on {node}, but the plan does not first roll back its interrupted removal")]
     NotReadmitted { node: NodeName },
-    #[error("step {step} uses {node} to act on itself")]
+    #[error("step {step} sends a request about {node} to that same node instead of to another member")]
     ThroughItself { step: StepId, node: NodeName },
     #[error("step {step} runs via {through}, which is not guaranteed to be an online member at that point")]
     ThroughNoMember { step: StepId, through: NodeName },

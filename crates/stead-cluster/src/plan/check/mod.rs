@@ -51,7 +51,8 @@ fn check_steps(plan: &Plan, desired: &Desired, observed: &Observed) -> Result<()
         return check_part(plan, desired, observed);
     };
     Order::new(&plan.steps)?;
-    // Steps that name unknown nodes are checked with the members' part, which rejects them.
+    // The plan is checked in two parts: members and non-members. Steps that name unknown nodes go into the members'
+    // part, where the check rejects them.
     let is_other = |step: &Step| {
         step.action.node().is_some_and(|node| {
             others.nodes.iter().any(|d| d.machine.name == *node) || others_seen.nodes.contains_key(node)
@@ -160,7 +161,8 @@ impl<'a> Check<'a> {
     fn database_nodes(&self) -> impl Iterator<Item = &'a NodeName> {
         self.desired.nodes.iter().map(|d| &d.machine.name).filter(|n| !self.is_worker(n))
     }
-    /// Returns the step that takes a member out of service: the drain before `stop`, or else `stop` itself.
+    /// Returns the step that takes a member out of service. This is the drain step that precedes `stop`, or `stop`
+    /// itself if there is no drain.
     fn outage_start(&self, stop: &'a Step) -> &'a Step {
         let mut drains = self.plan.steps.iter().filter(|s| {
             matches!(s.action, Action::Drain { .. })
@@ -286,8 +288,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Checks that a new cluster is initialised by a single node booted in that role, and only if no member has kept
-    /// its state.
+    /// Checks that a new cluster is initialised by exactly one node, which was booted for that purpose. Also checks
+    /// that this happens only if no member has kept its state.
     fn formation(&self) -> Result<(), Flaw> {
         let initialise: Vec<&Step> =
             self.plan.steps.iter().filter(|s| matches!(s.action, Action::Initialise { .. })).collect();
@@ -335,7 +337,8 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// Checks that a desired node ends up as a member, using steps that suit the state it has kept.
+    /// Checks that a desired node ends up as a member, and that its steps are appropriate for whether it has kept its
+    /// engine state.
     fn membership(&self, want: &DesiredNode) -> Result<(), Flaw> {
         let node = &want.machine.name;
         let waits = self.state(node) == Some(EngineState::Waiting);
@@ -456,7 +459,7 @@ impl<'a> Check<'a> {
                     _ => return Err(Flaw::ThroughItself { step: step.id, node: node.clone() }),
                 }
             }
-            // The node that started a removal is queried about it, even if that node is about to be removed too.
+            // The node that started a removal may handle its rollback, even if that node is itself about to be removed.
             let drove = matches!(step.action, Action::Readmit { .. })
                 && self.observed.leaving.get(node) == Some(through)
                 && self.recorded(through)
@@ -472,8 +475,8 @@ impl<'a> Check<'a> {
         Ok(())
     }
 
-    /// Checks that, while the cluster has quorum, a member stops only when all others are online, and that the
-    /// membership does not change until it is back.
+    /// Checks the restarts of a cluster that has quorum. A member may stop only when all other members are online, and
+    /// the membership must not change until that member is online again.
     fn quorum(&self) -> Result<(), Flaw> {
         let names = || self.desired.nodes.iter().map(|d| &d.machine.name);
         if !self.has_quorum() {
@@ -492,7 +495,7 @@ impl<'a> Check<'a> {
         for node in names().filter(member) {
             for stop in self.stops(node).map(|stop| self.outage_start(stop)) {
                 for other in names().filter(|n| *n != node) {
-                    // An unhealthy member that restarts later does not block this restart.
+                    // An unhealthy member does not block this restart if the plan restarts that member afterwards.
                     let later = !self.is_online(other) && self.stops(other).any(|s| self.before(stop, s));
                     if !later && !self.is_member_at(other, stop) {
                         return Err(Flaw::QuorumAtRisk {
@@ -601,7 +604,8 @@ impl<'a> Check<'a> {
         if after_all { Ok(()) } else { Err(Flaw::NotSteady) }
     }
 
-    /// Checks that surplus nodes are deleted last, after they have been removed from the engine's cluster and stopped.
+    /// Checks that nodes that are no longer in the cluster file are deleted last, after they have been removed from the
+    /// engine's cluster and stopped.
     fn surplus(&self) -> Result<(), Flaw> {
         for node in self.observed.nodes.keys().filter(|n| self.desired_node(n).is_none()) {
             let delete = self.steps(node).find(|s| matches!(s.action, Action::Delete { .. }));

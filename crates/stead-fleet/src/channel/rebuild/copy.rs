@@ -28,13 +28,13 @@ pub(super) fn name_of_probe(name: &str) -> String {
     helper_name(name, "-probe")
 }
 
-/// If a restore from this copy is in progress, returns the original's name and its rebuild record.
+/// If an instance is being restored from this copy, returns that instance's name and its rebuild record.
 pub(super) fn restore_in_progress(copy: &Instance) -> Result<Option<(&String, RebuildRecord)>, ChannelError> {
     let name = copy.config.get(COPY_OF).filter(|name| copy.name == name_of_copy(name));
     Ok(name.zip(Saved::read(copy)?.map(|saved| saved.record)))
 }
 
-/// The settings of an instance that is about to be deleted.
+/// The settings of an instance, saved before the instance is deleted and recreated from its copy.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
     #[serde(rename = "note")]
@@ -82,8 +82,8 @@ fn is_root_disk(device: &Config) -> bool {
     device.get("path").is_some_and(|path| path == "/")
 }
 
-/// Builds the request for a helper instance. It gets only a root disk, because two instances cannot share an address or
-/// a volume.
+/// Builds the request that creates a helper instance (the probe or the copy). The helper gets only a root disk, because
+/// it cannot share an address or a volume with the original instance.
 fn helper(instance: &Instance, name: String, source: InstanceSource) -> NewInstance {
     let stead_keys = instance.config.keys().filter(|key| key.starts_with("user.stead."));
     let mut config: Config = stead_keys.map(|key| (key.clone(), String::new())).collect();
@@ -130,7 +130,7 @@ impl InstanceRebuild<'_> {
     pub(super) async fn probe(&self, instance: &Instance, image: &str) -> Result<(), ChannelError> {
         let name = name_of_probe(&self.id.name);
         let mut probe = helper(instance, name.clone(), InstanceSource::Fingerprint(image.to_owned()));
-        // A project with limits rejects instances that set no limits.
+        // A project with resource limits rejects any instance that does not set its own limits.
         probe
             .config
             .extend(instance.config.clone().into_iter().filter(|(key, _)| key.starts_with("limits.")));
@@ -175,8 +175,8 @@ impl InstanceRebuild<'_> {
             .map_err(request_failed("delete the instance's copy"))
     }
 
-    /// Recreates the instance from its copy. The instance may be missing or have no root disk. Afterwards it is
-    /// stopped, and its record marks the copy as no longer needed.
+    /// Recreates the instance from its copy. This works even if the instance is missing or has no root disk. Afterwards
+    /// the instance is stopped, and its rebuild record marks the copy as no longer needed.
     pub(super) async fn restore(&self, record: &mut RebuildRecord) -> Result<(), ChannelError> {
         let (project, name) = (&self.id.project, &self.id.name);
         let refuse = |reason: String| ChannelError::NotRebuildable { instance: self.id.clone(), reason };
@@ -186,7 +186,7 @@ impl InstanceRebuild<'_> {
             Some(_) => Some(self.fetch().await?),
             None => None,
         };
-        // An instance with this key was created by an interrupted restore and lacks the original settings.
+        // An instance that has the `COPY_OF` key was created by an interrupted restore and lacks the original settings.
         let saved = match now.as_ref().filter(|now| !now.config.contains_key(COPY_OF)) {
             Some(original) => Saved::new(original, &copy, record),
             None => Saved::read(&copy)?.ok_or_else(|| refuse("its copy has no saved settings".to_owned()))?,
@@ -208,8 +208,9 @@ impl InstanceRebuild<'_> {
                 .map_err(request_failed("delete the damaged instance"))?;
         }
 
-        // The engine merges the copy's settings and masked devices into the request, so all devices are listed here.
-        // That also reserves addresses for the original MAC addresses. The update below removes the extra devices.
+        // The engine merges the copy's settings and masked devices into the request, so list all of the original's
+        // devices here, including those from profiles. Listing them also reserves addresses for the original MAC
+        // addresses. The update below removes the extra devices.
         let mut config = saved.config.clone();
         config.insert(RECORD_KEY.to_owned(), encode(&*record));
         config.insert(COPY_OF.to_owned(), name.clone());

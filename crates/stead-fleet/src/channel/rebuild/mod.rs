@@ -1,8 +1,8 @@
 //! Rebuilds instances from their channel's current image, one at a time.
 //!
-//! Only instances that set `user.stead.rebuild` are rebuilt, and a copy of each is kept until it runs again. Progress
-//! is stored in the instance's configuration ([`RebuildRecord`]), so an interrupted rebuild can be resumed from any
-//! host.
+//! Only instances that set `user.stead.rebuild` are rebuilt. A copy of each instance is kept until the instance is
+//! running again. Progress is stored in the instance's configuration ([`RebuildRecord`]), so an interrupted rebuild can
+//! be resumed from any host.
 
 mod copy;
 
@@ -28,14 +28,15 @@ use tokio::sync::watch;
 const RECORD_KEY: &str = "user.stead.rebuilding";
 /// Additional time to wait for a shutdown after its timeout has expired.
 const STOP_GRACE: Duration = Duration::from_secs(20);
-/// The configuration key that marks a helper instance. Its value is the name of the original.
+/// The configuration key that marks a helper instance. Its value is the name of the instance that is being rebuilt.
 pub(super) const COPY_OF: &str = "user.stead.copy-of";
 const MAX_NAME_LEN: usize = 63;
 /// Time to wait for operations started by an interrupted run. They may be copying a large root disk.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time allowed for an instance to start and, if it had an address before, to get one again.
+/// Time allowed for an instance to start. If the instance had an IP address before the rebuild, it must also get an
+/// address within this time.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which the engine may fail to report the state of an instance whose init has exited.
+/// After an instance's init process exits, the engine may fail to report the instance's state for this long.
 const EXIT_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -123,7 +124,8 @@ fn rebuild_blocker(instance: &Instance, image: &Image) -> Option<String> {
     }
 }
 
-/// Describes data that the instance's copy would not preserve. A rollback deletes the instance, and with it this data.
+/// Describes any data that the instance's copy would not preserve. A rollback would lose this data, because it deletes
+/// the instance.
 fn lost_by_deletion(instance: &Instance) -> Option<String> {
     let is_dependent = |(_, device): &(_, &stead_incus::types::Config)| {
         device
@@ -151,7 +153,8 @@ fn helper_name(name: &str, suffix: &str) -> String {
 }
 
 impl Channels<'_> {
-    /// Plans a rebuild of the named instances, or of all outdated followers of the channel if `names` is empty.
+    /// Plans a rebuild of the named instances. If `names` is empty, plans a rebuild of all outdated instances that
+    /// follow the channel.
     ///
     /// # Errors
     /// Fails if the channel does not exist or a named instance cannot be rebuilt.
@@ -235,7 +238,7 @@ impl Channels<'_> {
 
     /// Rebuilds the planned instances in order and aborts at the first failure. Running the same plan again resumes it.
     ///
-    /// `stop` is checked between instances. Returns the instances that were skipped because of it.
+    /// `stop` is checked between instances. Returns the instances that were skipped because `stop` was set.
     pub async fn rebuild(
         &self,
         plan: &Plan,
@@ -313,8 +316,9 @@ impl InstanceRebuild<'_> {
         self.finish(&mut record).await
     }
 
-    /// Returns the record of an interrupted rebuild. If that rebuild may have damaged the root disk, restores the
-    /// instance first, because the API does not report whether a stopped instance's disk is complete.
+    /// Returns the record of an interrupted rebuild. If that rebuild may have damaged the root disk, the instance is
+    /// first restored from its copy. This is necessary because the API does not report whether a stopped instance's
+    /// disk is complete.
     async fn resume(&self) -> Result<Option<RebuildRecord>, ChannelError> {
         let copy = self.find_helper(&name_of_copy(&self.id.name)).await?;
         let now = self.find(&self.id.name).await?;
@@ -354,8 +358,8 @@ impl InstanceRebuild<'_> {
         self.rebuild_from(image).await.map_err(request_failed("rebuild the instance"))
     }
 
-    /// Shuts the instance down. The guest keeps shutting down after a timeout, so this waits a little longer before
-    /// failing, which lets [`InstanceRebuild::undo`] start the instance again.
+    /// Shuts the instance down. The guest continues to shut down after the request times out, so this function waits a
+    /// little longer before it fails. That allows [`InstanceRebuild::undo`] to start the instance again.
     async fn stop(&self, now: &Instance) -> Result<(), ChannelError> {
         let InstanceId { project, name } = self.id;
         let set = |action| self.client.set_instance_state(project, name, action, self.timing.stop_timeout);
@@ -477,7 +481,8 @@ impl InstanceRebuild<'_> {
         if power::is_running(&now) {
             self.kill().await?;
         }
-        // Without a current copy, another rebuild would risk the only root disk.
+        // Rebuild from the old image only if a current copy exists. Otherwise the rebuild could destroy the only root
+        // disk.
         if record.copied && self.rebuild_from(&record.from).await.is_err() {
             (self.on_event)(Event::Restoring(self.id.clone()));
             self.wait_until_idle().await?;

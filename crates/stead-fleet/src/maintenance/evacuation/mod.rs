@@ -39,7 +39,7 @@ use tokio::sync::watch;
 /// Maximum number of drain rounds. Another round is needed if instances are created on the member during a drain.
 const MAX_ROUNDS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time allowed for a restored member to come online, which covers two heartbeats.
+/// Time allowed for a restored member to come online. This is long enough for two heartbeats.
 const ONLINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What happens to an instance that remains on an evacuated member.
@@ -134,7 +134,7 @@ impl Evacuation {
         Self { member: member.into(), moves: Vec::new(), remaining: remaining.collect() }
     }
 
-    /// Returns the instances that block the evacuation. With `stop_unmovable`, only ephemeral instances do.
+    /// Returns the instances that block the evacuation. If `stop_unmovable` is set, only ephemeral instances block it.
     pub fn blockers(&self, stop_unmovable: bool) -> Vec<&RemainingInstance> {
         self.remaining
             .iter()
@@ -161,7 +161,7 @@ pub enum EvacuationError {
     NoMember(MemberName),
     #[error("member {0} is offline")]
     Offline(MemberName),
-    /// Running instances can be neither moved nor stopped.
+    /// Some running instances can be neither moved nor stopped.
     #[error("cannot evacuate {member}: {}", obstacles.join("; "))]
     Blocked {
         member: MemberName,
@@ -269,7 +269,8 @@ pub struct Report {
     pub summary: Summary,
     /// The instances that were not moved, each with an explanation.
     pub remaining: Vec<(InstanceId, String)>,
-    /// Whether the member is now evacuated, or restored with all its instances.
+    /// For an evacuation, whether the member is now evacuated. For a restore, whether the member is restored and has
+    /// all its instances back.
     pub is_done: bool,
 }
 
@@ -361,7 +362,7 @@ pub async fn evacuate(
 }
 
 /// Reclassifies instances whose moves failed as remaining on the member. Skips an instance if stopping it would
-/// interrupt a running operation or a slow shutdown.
+/// interrupt an operation or a slow shutdown that is still in progress.
 async fn keep_failed(
     request: Request<'_>,
     evacuation: &mut Evacuation,
@@ -466,7 +467,7 @@ pub async fn restore(
     Ok(Report { summary: moved.summary, remaining, is_done })
 }
 
-/// Asks the engine to evacuate or restore a member. A request from an interrupted run may still complete first, so
+/// Asks the engine to evacuate or restore a member. A request from an interrupted run may complete before this one, so
 /// errors such as "Cluster member is already restored" count as success.
 async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Result<(), Error> {
     match client.set_member_state(&member.0, action).await {
@@ -475,7 +476,7 @@ async fn mark(client: &Client, member: &MemberName, action: MemberAction) -> Res
     }
 }
 
-/// Waits until the cluster reports a restored member as online, which it must be to receive instances.
+/// Waits until the cluster reports a restored member as online. A member must be online to receive instances.
 async fn wait_until_online(client: &Client, member: &MemberName) -> Result<(), EvacuationError> {
     let poller = Poller::new(ONLINE_TIMEOUT, POLL_INTERVAL);
     while get_member(client, member).await?.status != "Online" {
@@ -513,7 +514,7 @@ mod tests {
     use super::*;
     use stead_placement::{Policy, Snapshot};
 
-    /// Plans the drain of a member that has one instance of each kind, next to an empty member.
+    /// Plans the drain of a member that has one instance of each kind, in a cluster whose other member is empty.
     fn planned() -> ClusterPlan {
         let member = |name| {
             serde_json::json!({ "name": name, "architectures": ["x86_64"], "state": "online", "schedulable": "all",

@@ -1,8 +1,11 @@
 //! Stops the instances that remain on an evacuated member, and starts them again when it is restored.
 //!
-//! The engine does both where it can. Stead handles two cases itself: an evacuation mode overrides `stateful-stop` and
-//! `force-stop`, and the engine's restore aborts at the first instance that fails to start. The affected instances are
-//! added to the member's [`EvacuationRecord`] first, so that `restore` starts them even after a failure or a crash.
+//! The engine stops and starts the instances where it can. Stead handles two cases itself:
+//! - Passing an evacuation mode to the engine would override an instance's `stateful-stop` or `force-stop` setting.
+//! - The engine's restore aborts at the first instance that fails to start.
+//!
+//! The affected instances are added to the member's [`EvacuationRecord`] first, so that `restore` starts them even
+//! after a failure or a crash.
 
 use super::{Evacuation, EvacuationError, get_member, mark, request_failed, update_member};
 use crate::{
@@ -23,10 +26,11 @@ use stead_model::instance::EVACUATE;
 use stead_os::chain;
 use stead_placement::snapshot::{InstanceId, MemberName};
 
-/// The key that the engine's own evacuation sets on instances that its restore will move back.
+/// The key that the engine sets on each instance that it moves during its own evacuation. The engine's restore moves
+/// these instances back.
 const ORIGIN: &str = "volatile.evacuate.origin";
 
-/// The final step of an evacuation, which stops the remaining instances and marks the member.
+/// The final step of an evacuation, which stops the remaining instances and marks the member as evacuated.
 pub(super) struct Shutdown {
     mode: Option<EvacuationMode>,
     running: BTreeSet<InstanceId>,
@@ -35,7 +39,8 @@ pub(super) struct Shutdown {
 }
 
 impl Shutdown {
-    /// Fails if the engine would move an instance that must remain and has no evacuation mode to prevent that.
+    /// Plans the shutdown. Fails if the engine would move an instance that must remain, and the server does not support
+    /// the evacuation mode that would prevent the move.
     pub(super) async fn plan(client: &Client, evacuation: &Evacuation) -> Result<Self, EvacuationError> {
         let observed = async {
             let (pools, networks) = (client.storage_pools().await?, client.networks("default").await?);
@@ -78,8 +83,8 @@ impl Shutdown {
         for (id, action) in &self.first {
             let stopped = client.set_instance_state(&id.project, &id.name, *action, Duration::ZERO).await;
             stopped.map_err(|e| EvacuationError::Stop { instance: id.clone(), source: Box::new(e) })?;
-            // Lets the engine's own restore start the instance. If this fails, Stead's restore still finds it in the
-            // record.
+            // Mark the instance as previously running, so that the engine's own restore starts it. If this fails,
+            // Stead's restore still finds the instance in the evacuation record.
             let _ = set_last_power(client, id, "RUNNING").await;
         }
         let marked = mark(client, member, MemberAction::EvacuateAs(self.mode)).await;
@@ -116,8 +121,8 @@ pub(super) async fn restore_member(client: &Client, member: &MemberName) -> Resu
     restored.map_err(request_failed("restore the member"))
 }
 
-/// Restores a member without letting the engine start any instance, since Stead cannot start instances itself while the
-/// member is evacuated. The inner result is that of the engine's restore.
+/// Restores a member without letting the engine start any instance. The restore has to come first, because Stead cannot
+/// start instances while the member is evacuated. The inner result is the outcome of the engine's restore.
 async fn restore_without_starts(
     client: &Client,
     member: &MemberName,
@@ -134,7 +139,8 @@ async fn restore_without_starts(
     Ok(restored)
 }
 
-/// Starts the instances that the member's record lists as stopped. Returns the failures, which stay in the record.
+/// Starts the instances that the member's record lists as stopped. Returns the instances that failed to start; they
+/// stay in the record.
 pub(super) async fn start_recorded(
     client: &Client,
     member: &MemberName,

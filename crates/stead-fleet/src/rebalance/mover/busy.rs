@@ -22,7 +22,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.await_operations(project, name, self.limits.stop_timeout.max(MIN_TIMEOUT), |_| true).await
     }
 
-    /// Waits for a transfer that an earlier attempt of this move started, which can take much longer.
+    /// Waits for a transfer that an earlier attempt of this move started. A transfer can take much longer than the stop
+    /// timeout.
     pub(super) async fn await_transfer(&self, project: &str, name: &str) -> Result<(), RetryReason> {
         self.await_operations(project, name, TRANSFER_TIMEOUT, |o| {
             TRANSFERS.contains(&o.description.as_str())

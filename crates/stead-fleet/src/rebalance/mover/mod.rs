@@ -43,8 +43,8 @@ use stead_placement::{
 
 /// Maximum number of attempts if a server becomes unavailable during a move.
 const MAX_ATTEMPTS: u32 = 5;
-/// Number of retries when a resumed move is refused. The interrupted run's last request may reach the server after this
-/// run has checked the instance, and then the two conflict.
+/// Number of retries when the engine refuses a resumed move. The interrupted run's last request may reach the server
+/// after this run has checked the instance, in which case the two runs' requests conflict.
 const RESUMED_RETRIES: u32 = 2;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling an instance's address. It matches the precision of the reported downtime.
@@ -95,7 +95,7 @@ pub(super) struct MoveState {
     uuid: Option<String>,
     /// Whether a shutdown was requested but has not been confirmed.
     shutting_down: bool,
-    /// Whether a copy of the instance may exist or may have taken its name ([`refresh`]).
+    /// Whether a copy of the instance may exist, possibly already under the instance's name ([`refresh`]).
     pub(super) copied: bool,
     /// The final downtime, set once the instance is running again.
     downtime: Option<Duration>,
@@ -144,7 +144,7 @@ pub(super) enum RetryReason {
     Busy(String),
     /// Another operation on the instance did not finish in time.
     Occupied(String),
-    /// The engine refused. A retry helps only if an earlier run's request was in the way.
+    /// The engine refused the request. A retry helps only if the request conflicted with one from an earlier run.
     Refused(String),
     /// The target cannot accept the instance, which is unchanged.
     Obstructed(Vec<Obstacle>),
@@ -248,7 +248,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
     ) -> Result<Outcome, JournalError> {
         // If an earlier move left the instance stopped, start it after this move.
         let pending = self.pending_restarts.borrow().get(&planned.instance).cloned();
-        // If it has been started since, ignore the pending restart.
+        // Ignore the pending restart if the instance has been started in the meantime.
         let (project, name) = id(planned);
         let runs = pending.is_some()
             && self.client.instance(project, name).await.is_ok_and(|now| power::may_run(&now.value));
@@ -265,7 +265,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             copied: begun.is_some() || pending.is_some(),
             downtime: None,
         };
-        // Boxed because this large future would otherwise dominate the size of every caller's.
+        // Box this large future, because it would otherwise make every caller's future just as large.
         let outcome = Box::pin(self.retry_until_done(number, planned, &mut state)).await?;
         let outcome = match outcome {
             Outcome::Failed(cause) => match Box::pin(self.start_after_failure(planned, &state)).await {
@@ -310,8 +310,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.try_restart(&self.pending_restart(planned, state, None, "").await).await.map(drop)
     }
 
-    /// Abandons a move that cannot be finished now, so that other moves can start. The instance gets a pending restart,
-    /// which every later run retries.
+    /// Abandons a move that cannot be finished now, so that other moves can start. A pending restart is recorded for
+    /// the instance, and every later run tries to start it.
     pub async fn defer(&self, left: &UnfinishedMove, cause: &str) -> Result<(), JournalError> {
         let (instance, home) = (left.planned.instance.clone(), left.planned.from.clone());
         // LXD changes the UUID when a move succeeds, so the UUID identifies only an instance that still has its
@@ -348,7 +348,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
     ) -> PendingRestart {
         let (project, name) = id(planned);
         let now = self.client.instance(project, name).await.ok().and_then(|i| uuid_of(&i.value));
-        // LXD assigns a new UUID on every move. In Incus, a different UUID means a different instance.
+        // LXD assigns a new UUID on every move, so use the current UUID there. In Incus, a different UUID means a
+        // different instance, so keep the recorded UUID.
         let now = now.filter(|_| self.client.dialect() == Dialect::Lxd || state.uuid.is_none());
         PendingRestart {
             instance: planned.instance.clone(),
@@ -399,7 +400,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.start_somewhere(restart, there.location).await.map(|()| RestartOutcome::Started)
     }
 
-    /// Handles an instance that is not found by name, because LXD may have left it under a temporary one.
+    /// Handles a pending restart for an instance that is not found by name. LXD may have left the instance under a
+    /// temporary name.
     async fn restart_renamed(&self, restart: &PendingRestart) -> Result<RestartOutcome, RetryReason> {
         let Some(uuid) = &restart.uuid else { return Ok(RestartOutcome::NotNeeded) };
         let copy = match self
@@ -662,7 +664,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 return Ok(());
             }
             self.move_back(&ends, &planned.instance).await?;
-            // Keep the copy: only it has the data that the instance wrote on the target.
+            // Keep the copy and delete the original, because only the copy has the data that the instance wrote on the
+            // target.
             if state.copied { self.delete_original(&planned.instance).await } else { Ok(()) }
         };
         back.await.map_err(|e: RetryReason| e.after(&cause))?;
@@ -690,9 +693,9 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     /// Restores the name of an instance that LXD left under its temporary name.
     ///
-    /// LXD 5.0 copies the instance under that name, deletes the original and renames the copy (lxd/instance_post.go).
-    /// If the rename fails, only the copy remains. It is moved to the second of `ends`, where the name is also free on
-    /// disk.
+    /// LXD 5.0 copies the instance under the temporary name, deletes the original and renames the copy
+    /// (lxd/instance_post.go). If the rename fails, only the copy remains. This function moves the copy to the member
+    /// `ends[1]`, where the original name is also free on disk.
     async fn restore_name(
         &self,
         ends: &[&str; 2],
@@ -734,7 +737,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Moves an instance that failed to start back to the second of `ends`.
+    /// Moves an instance that failed to start back to the member `ends[1]`.
     async fn move_back(&self, ends: &[&str; 2], instance: &InstanceId) -> Result<(), RetryReason> {
         let moved = self.move_to(ends, instance, ends[1], (false, false)).await;
         match moved {
@@ -790,7 +793,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
             state.had_address = has_address(&self.client.instance_state(project, name).await?);
             state.down_since = Some(Instant::now());
         }
-        // Stays set unless the stop is confirmed.
+        // This flag is cleared only once the instance is confirmed to have stopped.
         state.shutting_down = true;
         self.stop(planned).await?;
         state.shutting_down = false;
@@ -800,7 +803,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
     async fn stop(&self, planned: &Move) -> Result<(), RetryReason> {
         let (project, name) = id(planned);
         let timeout = self.limits.stop_timeout;
-        // A frozen init cannot shut down, and with cgroup v1 Incus 6.0 leaves it frozen and reports it as running.
+        // Unfreeze the instance first, because a frozen init process cannot shut down. With cgroup v1, Incus 6.0 would
+        // leave the instance frozen while reporting it as running.
         if self.status(&planned.instance).await? == "Frozen" {
             let thaw = self.client.set_instance_state(project, name, StateAction::Unfreeze, timeout);
             self.run_request(&ends(planned), thaw).await?;
@@ -868,8 +872,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         }
     }
 
-    /// Runs a request and classifies its error. If either daemon restarted in the meantime, a refusal counts as an
-    /// outage, because a restarted daemon reports lost operations with many different errors.
+    /// Runs a request and classifies its error. If the source or target daemon restarted during the request, a refusal
+    /// counts as an outage. This is because a restarted daemon reports its lost operations with many different errors.
     pub(super) async fn run_request<T>(
         &self,
         ends: &[&str; 2],
@@ -897,7 +901,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.online(ends).await?;
         let pid = async |member: &str| match self.client.member_server(member).await {
             Ok(server) => Ok(server.environment.server_pid),
-            // Any error from the forwarding member means that this member is unavailable.
+            // The request is forwarded by another member, so any error means that the queried member is unavailable.
             Err(e) => Err(RetryReason::Unavailable(chain(&e))),
         };
         Ok([pid(ends[0]).await?, pid(ends[1]).await?])
@@ -946,7 +950,7 @@ impl RetryReason {
         }
     }
 
-    /// Converts a refusal into `Stranded`, for a request that should have started the instance.
+    /// Converts a refusal into `Stranded`. Use this for a request that should have started the instance.
     pub(super) fn stranded(self) -> Self {
         match self {
             Self::Refused(cause) => Self::Stranded(cause),
@@ -968,8 +972,8 @@ pub(super) fn ends(planned: &Move) -> [&str; 2] {
     [&planned.to.0, &planned.from.0]
 }
 
-/// Returns whether an instance has a global IPv4 address. IPv6 is ignored because the kernel autoconfigures it before
-/// any service runs.
+/// Returns whether an instance has a global IPv4 address. IPv6 addresses are ignored, because the kernel configures
+/// them automatically before any service runs.
 fn has_address(state: &InstanceState) -> bool {
     state.network.values().flat_map(|n| &n.addresses).any(|a| a.family == "inet" && a.scope == "global")
 }
