@@ -104,7 +104,7 @@ pub struct TemplateShell {
     /// The command prefix, in which `{member}` is replaced by the member's name. If empty, only local members are
     /// reachable.
     template: Vec<String>,
-    /// The members that are this host.
+    /// The member names that refer to this host. Their commands run directly, without the template.
     local_members: BTreeSet<String>,
 }
 
@@ -136,13 +136,13 @@ impl TemplateShell {
         Self { template: Vec::new(), local_members: member.into_iter().collect() }
     }
 
-    /// Builds the local argument vector that runs `argv` on a member. A remote shell joins its arguments, so each one
-    /// is quoted.
+    /// Builds the command line that this host executes to run `argv` on a member. Each argument is quoted, because the
+    /// remote shell receives the arguments joined into one string.
     fn argv(&self, member: &str, argv: &[String]) -> Result<Vec<String>, ShellError> {
         if self.local_members.contains(member) {
             return Ok(argv.to_vec());
         }
-        // Without a template, the command would run on this host.
+        // Fail if there is no template, because the command would otherwise run on this host.
         if self.template.is_empty() {
             return Err(ShellError::NoAccess(member.to_owned()));
         }
@@ -180,13 +180,13 @@ async fn spawn_and_wait(argv: Vec<String>, stdout: Stdio) -> Result<CommandOutpu
     tracing::debug!("running {program}");
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(stdout).stderr(Stdio::piped()).kill_on_drop(true);
-    // The first Ctrl-C lets an upgrade finish the current member. The second one drops this future and kills the
+    // The first Ctrl-C lets an upgrade finish the current member. A second Ctrl-C drops this future, which kills the
     // command.
     stead_os::command::share_ctrl_c(command.as_std_mut());
     let output = command.spawn().map_err(failed)?.wait_with_output().await.map_err(failed)?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ok(CommandOutput {
-        // Shells also report death by a signal as 128 and above.
+        // Use 128 for a command that was killed by a signal. Shells also report that case as 128 or above.
         code: output.status.code().unwrap_or(128),
         stdout: text(&output.stdout),
         stderr: text(&output.stderr),

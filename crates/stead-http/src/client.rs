@@ -69,7 +69,7 @@ where
         self.try_send(request).await.map_err(TrySendError::into_error)
     }
 
-    /// Like [`Connection::send`], for a connection that is ready. The error returns the request if it was never sent.
+    /// Like [`Connection::send`], for a connection that is ready. If the request was never sent, the error contains it.
     pub async fn try_send(
         &mut self,
         request: Request<B>,

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 #[derive(Debug)]
 pub struct HandshakeLimiter {
     capacity: usize,
-    /// Oldest first.
+    /// The connections that are still in their handshake, oldest first.
     pending: Vec<(IpAddr, oneshot::Sender<()>)>,
 }
 
@@ -22,8 +22,8 @@ impl HandshakeLimiter {
         Self { capacity, pending: Vec::new() }
     }
 
-    /// Admits a connection. At capacity, this evicts the oldest connection of the address that has the most, so a
-    /// flood displaces only its own connections.
+    /// Admits a connection. If the limiter is full, it finds the address with the most pending connections and evicts
+    /// the oldest of them. A client that floods the listener therefore displaces only its own connections.
     pub fn admit(&mut self, from: IpAddr) -> Permit {
         self.pending.retain(|(_, permit)| !permit.is_closed());
         if self.pending.len() >= self.capacity {

@@ -13,10 +13,11 @@ const LINGER: Duration = Duration::from_secs(10);
 /// How the client's connection is closed when the upstream connection fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnFailure {
-    /// An unreachable upstream resets the client, which then reports a refusal instead of an empty response.
+    /// If the upstream is unreachable, the client's connection is reset. The client then reports a refused connection
+    /// instead of an empty response.
     Reset,
-    /// The client always sees an orderly close. A reset would end `kubectl port-forward` with all of its other
-    /// connections (kubernetes/kubernetes#111825).
+    /// The client always sees an orderly close. A reset would terminate `kubectl port-forward`, along with all of its
+    /// other connections (kubernetes/kubernetes#111825).
     CloseGracefully,
 }
 

@@ -18,9 +18,9 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts connections forever and runs `handle` for each in a task. Dropping the future cancels those tasks.
 ///
-/// While `max_connections` tasks run, new clients wait in the kernel's backlog. A listener that untrusted clients can
-/// reach should pass `usize::MAX` and use a [`HandshakeLimiter`](crate::limiter::HandshakeLimiter) instead, so that
-/// idle connections cannot lock others out.
+/// When `max_connections` tasks are running, new clients wait in the kernel's backlog. If untrusted clients can reach
+/// the listener, pass `usize::MAX` and use a [`HandshakeLimiter`](crate::limiter::HandshakeLimiter) instead, so that
+/// idle connections cannot lock out other clients.
 pub async fn accept_loop<F>(
     listener: &TcpListener,
     max_connections: usize,
@@ -48,7 +48,7 @@ where
 /// Limits for one client connection.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Time allowed for the headers of a request. It also closes idle connections.
+    /// Time allowed for receiving the headers of a request. Idle connections are also closed after this time.
     pub header_timeout: Duration,
     pub max_headers: usize,
     pub max_header_bytes: usize,

@@ -7,12 +7,12 @@ use crate::archive::tarball::{Entry, Kind};
 use std::{io, io::Read};
 use stead_model::{Recipe, recipe::Onboot};
 
-/// How a removed identity is regenerated.
+/// How an [`Identity`] is regenerated after its files have been removed from an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Regeneration {
     /// This command runs at boot. It does nothing if the files exist.
     AtBoot(&'static [&'static str]),
-    /// The owning software generates the files when they are missing.
+    /// The software that uses the files generates them when they are missing.
     Automatic,
     /// The user must provide the files.
     Never,
@@ -30,8 +30,8 @@ pub struct Identity {
 
 /// The identities that Debian packages generate at install time.
 ///
-/// The `AtBoot` entries were tested by building an image and regenerating them in a chroot. The others come from
-/// reading the packages' scripts and are untested.
+/// The `AtBoot` entries were tested by building an image and regenerating their files in a chroot. The other entries
+/// are based on reading the packages' scripts and are untested.
 pub const IDENTITIES: &[Identity] = &[
     Identity {
         name: "ssh-host-keys",
@@ -123,7 +123,7 @@ pub fn named(names: &[String]) -> impl Iterator<Item = &'static Identity> {
 }
 
 /// Returns a warning for each removed identity that will not be regenerated. `regenerates` is true if the image runs
-/// boot steps: a node, or an instance with systemd.
+/// boot steps, which node images and instance images with systemd do.
 pub fn warnings(left_out: &[String], regenerates: bool) -> Vec<String> {
     named(left_out)
         .filter_map(|identity| {
@@ -143,8 +143,8 @@ pub fn warnings(left_out: &[String], regenerates: bool) -> Vec<String> {
         .collect()
 }
 
-/// Returns the recipe with boot steps that regenerate the removed identities, placed before its own steps. A recipe
-/// step with the same name replaces the generated one.
+/// Returns the recipe with additional boot steps that regenerate the removed identities. They run before the recipe's
+/// own steps. If the recipe already has a step with the same name, the recipe's step is used instead.
 pub fn with_steps(recipe: &Recipe, left_out: &[String]) -> Recipe {
     let mut recipe = recipe.clone();
     let own = std::mem::take(&mut recipe.system.onboot);
@@ -238,7 +238,8 @@ pub fn private_key(bytes: &[u8]) -> Option<&'static str> {
         (b"PRIVATE KEY", "PKCS #8"),
         (b"PGP PRIVATE KEY BLOCK", "PGP"),
     ];
-    // The base64 encodings of `-----BEGIN … PRIVATE KEY-----`, for keys that are encoded from their first byte.
+    // The base64 encodings of `-----BEGIN … PRIVATE KEY-----`. They match only if the encoded data starts with this
+    // header.
     const IN_BASE64: [&[u8]; 4] = [
         b"LS0tLS1CRUdJTiBQUklWQVRFIEtFWS0tLS0t",
         b"LS0tLS1CRUdJTiBSU0EgUFJJVkFURSBLRVktLS0tL",

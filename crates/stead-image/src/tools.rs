@@ -36,10 +36,10 @@ pub const MAKE: Tool = Tool { name: "make", package: "make" };
 pub const GCC: Tool = Tool { name: "gcc", package: "gcc" };
 pub const TAR: Tool = Tool { name: "tar", package: "tar" };
 
-/// Debian's package may be older than a module requires.
+/// The Go toolchain. The version in Debian's package may be too old for some Go modules.
 pub const GO: Tool = Tool { name: "go", package: "golang-go" };
-/// Used for downloads because it follows the host's name resolution, proxies and CA certificates, which a static binary
-/// cannot.
+/// Used for downloads because it honours the host's configuration for name resolution, proxies and CA certificates. A
+/// static binary cannot do that.
 pub const CURL: Tool = Tool { name: "curl", package: "curl" };
 /// Used for pulls because it follows the host's registry configuration and credentials.
 pub const SKOPEO: Tool = Tool { name: "skopeo", package: "skopeo" };
@@ -135,8 +135,8 @@ impl Canceller {
         self.run_with_death_signal(Signal::INT, program, read, each)
     }
 
-    /// Like [`Canceller::run`], but sends `end` to the program if this process dies. make forwards only SIGTERM to its
-    /// children.
+    /// Like [`Canceller::run`], but sends the signal `end` to the program if this process dies. This is needed for
+    /// `make`, which forwards only SIGTERM to its children.
     pub fn run_with_death_signal(
         &self,
         end: Signal,
@@ -166,7 +166,7 @@ impl Canceller {
             }
             (read, stderr_tail.join().unwrap_or_default())
         });
-        // Remove the pid before `wait`, after which it may be reused.
+        // Remove the PID from the set before calling `wait`, because the kernel may reuse the PID afterwards.
         self.running().pids.remove(&pid);
         let status = child.wait().map_err(|e| program.io_error("wait for", e))?;
         read?;
@@ -174,7 +174,8 @@ impl Canceller {
     }
 }
 
-/// Sends SIGINT to a process and all its descendants, because an interrupted Go still waits for its compilers.
+/// Sends SIGINT to a process and all its descendants. The descendants are included because an interrupted `go` command
+/// still waits for its compilers.
 ///
 /// The processes stay in Stead's process group, so that Ctrl-C in a terminal reaches them directly.
 fn interrupt(pid: Pid) {

@@ -227,8 +227,8 @@ const NOT_READY_MESSAGES: [&str; 5] = [
     "Failed to begin transaction",
 ];
 
-/// Never classified as bad input, because the client cannot distinguish values given by the user from values chosen by
-/// Stead.
+/// A client error is never classified as bad input, because the client cannot tell whether a value came from the user
+/// or from Stead.
 impl Failure for Error {}
 
 impl Error {
@@ -258,7 +258,8 @@ impl Error {
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. } if message.contains("is busy running"))
     }
     /// Returns whether the request needs a member that the cluster considers offline (cmd/incusd/instance_post.go,
-    /// lxd/instance_post.go). After a daemon restart, a reachable member can stay offline until the next heartbeat.
+    /// lxd/instance_post.go). After a daemon restart, the cluster can consider a reachable member offline until the
+    /// next heartbeat.
     pub fn is_offline(&self) -> bool {
         let endings = ["is offline", "is currently offline"];
         matches!(self, Self::Api { message, .. } | Self::Operation { message, .. } if endings.iter().any(|e| message.ends_with(e)))

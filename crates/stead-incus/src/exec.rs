@@ -1,7 +1,7 @@
 //! Runs commands in instances and streams their input and output.
 //!
-//! A command uses one WebSocket each for standard input, output and error, or a single one for a terminal. It also has
-//! a control WebSocket; the server kills the command when that connection closes.
+//! A command uses three WebSockets for standard input, output and error, or a single WebSocket if it has a terminal. It
+//! also has a control WebSocket. The server kills the command when the control WebSocket closes.
 
 use crate::{
     Client, Error, Operation,
@@ -53,12 +53,13 @@ pub struct ExecInput {
 
 /// Reads a command's output.
 ///
-/// With a terminal, LXD 5.0 can lose the last output, because it stops reading when the command exits. Pipes are not
-/// affected.
+/// With a terminal, LXD 5.0 can lose the end of the output, because it stops reading when the command exits. Commands
+/// without a terminal are not affected.
 #[derive(Debug)]
 pub struct ExecOutput {
     stream: SplitStream<WebSocket>,
-    /// Set for terminals, where the server waits until the client closes its direction of the connection too.
+    /// The sending half of the WebSocket, set only for terminals. With a terminal, the server waits until the client
+    /// has closed this half too.
     hang_up: Option<Arc<Mutex<SplitSink<WebSocket, Message>>>>,
     ended: bool,
     request: Arc<str>,

@@ -6,8 +6,9 @@
 /// The directories of a pool that contain volumes and may contain migration directories.
 pub const PARENTS: [&str; 3] = ["containers", "virtual-machines", "custom"];
 
-/// Returns whether `path` is named like a migration directory. No instance can match: `migration.1_web`, for example,
-/// is the instance `web` in the project `migration.1`.
+/// Returns whether `path` is named like a migration directory: `migration.` followed only by digits. An instance's
+/// directory never matches. For example, the instance `web` in the project `migration.1` has the directory
+/// `migration.1_web`.
 pub fn is_migration_dir(path: &str) -> bool {
     let number = path.rsplit('/').next().and_then(|name| name.strip_prefix("migration."));
     number.is_some_and(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))

@@ -1,5 +1,5 @@
-//! Decides whether an instance can be moved off its cluster member. Rebalancing, evacuation and memory-pressure moves
-//! all use these rules. Choosing and checking the target member is left to the caller.
+//! Decides whether an instance can be moved off its cluster member. These rules apply to rebalancing, to evacuation and
+//! to moves that relieve memory pressure. The caller chooses and checks the target member.
 //!
 //! The rules follow `CanMigrate` for each device type (`internal/server/device` in Incus, `lxd/device` in LXD) and the
 //! checks in `instance_post.go`. An unknown device type or configuration value blocks the move.
@@ -7,8 +7,9 @@
 //! Two rules differ from the engines' own evacuation:
 //! - A `bridged` or `macvlan` NIC on an unmanaged parent interface does not block a move. The caller must check that
 //!   the target has the interface.
-//! - `cluster.evacuate=migrate` overrides only network blockers. Disks and hardware must be listed in
-//!   [`PORTABLE_DEVICES`], because a volume or path with the same name on another member contains different data.
+//! - `cluster.evacuate=migrate` overrides only the blockers that concern networking. A disk or hardware device still
+//!   blocks the move unless it is listed in [`PORTABLE_DEVICES`], because a volume or path with the same name on
+//!   another member contains different data.
 
 mod instance;
 
@@ -62,7 +63,7 @@ pub enum MoveBlocker {
         /// The device type or NIC type.
         kind: String,
     },
-    /// A network forward targets the instance. Forwards on bridge networks exist on only one member.
+    /// A network forward targets the instance. A forward on a bridge network exists on only one member.
     Forward {
         /// The network name.
         network: String,
@@ -257,7 +258,8 @@ impl MoveRules {
         let unknown = unknown(EVACUATE, |value| Evacuation::parse(Some(value)).is_some())
             .or_else(|| unknown("migration.stateful", is_bool))
             .or_else(|| unknown("security.protection.start", is_bool))
-            // LXD does not check an explicit target against the placement group.
+            // Any placement group blocks the move, because LXD does not check an explicit target member against the
+            // group.
             .or_else(|| unknown("placement.group", |_| false));
         let backups: Vec<String> = instance.backups.iter().flatten().map(|b| b.name.clone()).collect();
         if unknown.is_some() {
@@ -350,8 +352,8 @@ fn forces_migration(instance: &Instance) -> bool {
 }
 
 /// Returns whether this LXD version moves an instance by copying it and deleting the original through the API
-/// (`instancePostClusteringMigrate`). This affects versions before 5.0.3 and 5.1 to 5.11. No API extension indicates
-/// the change.
+/// (`instancePostClusteringMigrate`). Versions before 5.0.3 do this, as do versions 5.1 to 5.11. The version number is
+/// checked because no API extension indicates this behaviour.
 fn lxd_deletes_original(version: &str) -> bool {
     let numbers: Vec<u32> = version.split(['.', ' ', '-']).map_while(|part| part.parse().ok()).collect();
     let version = numbers.as_slice();

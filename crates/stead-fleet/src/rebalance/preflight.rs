@@ -1,7 +1,7 @@
 //! Checks, before an instance is stopped for a move, that it can be moved and will start on the target.
 //!
-//! The planner's constraints are checked again because the cluster may have changed since. Project limits are not
-//! checked: the engines do not count a move within the cluster against them.
+//! The planner's constraints are checked again, because the cluster may have changed since the plan was made. Project
+//! limits are not checked, because they do not apply to a move within the cluster.
 
 use crate::{
     instance::{disks, power, project_of},
@@ -148,8 +148,8 @@ async fn check_space(
     Ok(lacks.then(|| Obstacle::NoSpace { pool: pool.to_owned(), free_mib, needs_mib }))
 }
 
-/// Returns whether the engine can move a running instance by (live migration, refresh migration). If it supports
-/// neither, the instance must be stopped.
+/// Returns whether the engine supports live migration and refresh migration for a running instance, in that order. If
+/// it supports neither, the instance must be stopped for the move.
 pub async fn online_methods(client: &Client, instance: &Instance) -> Result<(bool, bool), Error> {
     if !power::may_run(instance) {
         return Ok((false, false));

@@ -25,8 +25,8 @@ use stead_model::{
 use stead_placement::{Plan, Policy, plan::Move, snapshot::InstanceId};
 use tokio::sync::watch;
 
-/// Interval for rereading the clock while waiting for a window. The clock may be adjusted, or the host may be
-/// suspended.
+/// Interval for rereading the clock while waiting for a window. A single long sleep would be wrong if the clock were
+/// adjusted or the host were suspended.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maximum number of times to replan because a target rejected an instance.
@@ -95,7 +95,8 @@ pub enum RebalanceError {
         instances.join(", ")
     )]
     UnknownSizes { instances: Vec<String>, mib_per_s: u64 },
-    /// No longer returned: an unfinished move is reported in [`Summary::pending_restarts`], and other moves continue.
+    /// This error is no longer returned. An unfinished move is reported in [`Summary::pending_restarts`] instead, and
+    /// the other moves continue.
     #[error("cannot start new moves until these interrupted moves are finished: {}", .0.join(", "))]
     Unfinished(Vec<String>),
 }
@@ -126,8 +127,8 @@ impl Failure for RebalanceError {
     }
 }
 
-/// Rebalances a cluster and reports progress to `emit`. Once `stop` is true, running moves finish and no new ones
-/// start.
+/// Rebalances a cluster and reports progress to `emit`. Once `stop` is true, the moves in progress finish and no new
+/// moves start.
 ///
 /// A failed move is listed in the report and is not an error; the other moves continue.
 pub async fn rebalance(
@@ -145,7 +146,8 @@ pub async fn rebalance(
     let mut summary = Box::pin(executor.resume(state.unfinished)).await?;
     // Unfinished moves are reported as pending restarts instead.
     summary.moves.retain(|(_, outcome)| !matches!(outcome, Outcome::Unfinished(_)));
-    // Reset the flag: the first plan already takes these rejections into account.
+    // Clear the flag that triggers replanning. The first plan already accounts for any instance that a target has
+    // rejected so far.
     executor.take_rejected();
     Box::pin(executor.restart_pending()).await?;
     Box::pin(executor.clean_up()).await?;
@@ -194,7 +196,7 @@ pub async fn rebalance(
     }
 }
 
-/// Fails if an instance carries the record of a move that a newer release started.
+/// Fails if an instance has a move record that was written by a newer release of Stead.
 pub(crate) async fn check_records(client: &Client) -> Result<(), RebalanceError> {
     // Ignore a failure here: planning reports it with more detail, and each move rereads its own record.
     let all = client.list_instances(Scope::AllProjects, Detail::Settings, None).await.unwrap_or_default();

@@ -26,8 +26,8 @@ pub enum WindowError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WindowState {
     Open {
-        /// The end of this window and of any that follow without a gap. Check again at that time, because windows may
-        /// cover the entire day.
+        /// The time at which the window closes, counting adjacent windows as one. Check again at that time, because the
+        /// windows may cover the entire day.
         until: Zoned,
     },
     Closed {
@@ -60,10 +60,10 @@ impl fmt::Display for Window {
     }
 }
 
-/// Evaluates `windows` at `now`, in its time zone. Returns `None` if there are no windows.
+/// Evaluates `windows` at the time `now`, in the time zone of `now`. Returns `None` if there are no windows.
 ///
-/// A time that daylight saving skips is shifted forward by the length of the gap. A time that occurs twice means its
-/// first occurrence.
+/// When the clocks go forward, a skipped time is shifted forward by the length of the gap. When the clocks go back, a
+/// repeated time refers to its first occurrence.
 pub fn state_at(windows: &[Window], now: &Zoned) -> Option<WindowState> {
     let mut spans: Vec<(Zoned, Zoned)> = windows
         .iter()
@@ -85,7 +85,8 @@ pub fn state_at(windows: &[Window], now: &Zoned) -> Option<WindowState> {
 }
 
 impl Window {
-    /// Returns the occurrence that starts `days` after the date of `now`, or `None` if that date is out of range.
+    /// Returns the start and end of this window on the day that is `days` days after `now`. Returns `None` if that date
+    /// is out of range.
     fn on(&self, now: &Zoned, days: i32) -> Option<(Zoned, Zoned)> {
         let first = now.date().checked_add(Span::new().days(days)).ok()?;
         let last = if self.to <= self.from { first.tomorrow().ok()? } else { first };

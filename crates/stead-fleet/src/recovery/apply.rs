@@ -83,7 +83,8 @@ fn failed(step: &Step, reason: ShellError) -> RecoveryError {
     RecoveryError::Command { member: step.member.clone(), command: format_command(&step.argv), reason }
 }
 
-/// Lists what the running cluster currently records on the lost members.
+/// Lists the instances, volumes and other items that the running cluster's database currently assigns to the lost
+/// members.
 async fn on_lost_members(shell: &dyn Shell, plan: &Plan) -> Result<Vec<Item>, RecoveryError> {
     let (member, daemon) = &plan.query_member;
     let inventory = Inventory::query(shell, member, daemon).await;

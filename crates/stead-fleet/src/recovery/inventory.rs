@@ -1,8 +1,9 @@
 //! Lists the database records that belong to lost members, and decides what a recovery does with each.
 //!
-//! `cluster remove --force` deletes the records of a member's instances, local custom volumes and buckets, and of
-//! images that no other member has (`ClearNode` in the engines' `db/node.go`, and the schema's cascades). It does not
-//! touch any disk. An instance on remote storage can be moved off an offline member, which only updates its record.
+//! `cluster remove --force` deletes the records of a member's instances, local custom volumes and buckets. It also
+//! deletes the records of images that no other member has (see `ClearNode` in the engines' `db/node.go`, and the
+//! schema's cascades). It does not touch any disk. An instance on remote storage can be moved off an offline member,
+//! because such a move only updates the instance's record.
 //!
 //! The tables are read from a running cluster or from a backup.
 
@@ -18,7 +19,8 @@ use std::{
 };
 use stead_placement::snapshot::MemberName;
 
-/// Drivers that store data on a single member. Any other driver may be shared, so its records are never deleted.
+/// Storage drivers that keep their data on a single member. A pool with any other driver may be shared, so the records
+/// of its volumes are never deleted.
 const LOCAL_DRIVERS: [&str; 4] = ["btrfs", "dir", "lvm", "zfs"];
 /// Values of `storage_volumes.type`.
 const ROOT_VOLUMES: [&str; 2] = ["0", "3"];
@@ -73,7 +75,7 @@ pub enum Disposition {
     Moved(MemberName),
     /// The record is deleted, because the data existed only on the lost member.
     Deleted,
-    /// The data may be intact but the record cannot be moved. This blocks the removal of all lost members.
+    /// The data may be intact, but the record cannot be moved. While such a record exists, no lost member is removed.
     Undecided,
 }
 
@@ -252,8 +254,8 @@ impl Inventory {
         items
     }
 
-    /// Ranks `node` as a target for `instance` by listing reasons against it, most important first. The engine makes
-    /// the final check.
+    /// Returns one flag for each reason not to move `instance` to `node`, most important reason first. The flags only
+    /// rank the candidate targets; the engine decides whether the move is allowed.
     fn mismatches(&self, instance: &Row, node: &Row) -> [bool; 4] {
         let memberships = self.rows("nodes_cluster_groups").filter(|row| row["node_id"] == node["id"]);
         let groups: Vec<String> =
@@ -311,7 +313,7 @@ fn decode(output: &str, columns: usize) -> Option<Vec<Vec<String>>> {
 pub(super) mod tests {
     use super::*;
 
-    /// A cluster of members a to d, of which the tests lose b and c.
+    /// A cluster with the members a to d. The tests treat b and c as lost.
     pub const CLUSTER: &str = "
         nodes 1 a 2 0
         nodes 2 b 2 0

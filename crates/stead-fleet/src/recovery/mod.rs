@@ -55,7 +55,7 @@ struct RaftMember {
     role: String,
 }
 
-/// Inspects the members' hosts. `local_name` is this host's name, which is tried as a member if no members are known.
+/// Inspects the members' hosts. If no members are known, this host's name, `local_name`, is tried as a member name.
 pub async fn observe(shell: &dyn Shell, health: &Health, local_name: &str) -> Observed {
     let mut names: BTreeSet<MemberName> = health.members.iter().map(|m| MemberName(m.name.clone())).collect();
     if names.is_empty() {
@@ -121,7 +121,7 @@ pub enum RecoveryError {
     /// The engine failed to move an instance off a lost member.
     #[error("no member was removed, because {} could not be moved: {reason}", item.label())]
     Move { item: Box<Item>, reason: ShellError },
-    /// The lost members have records that the plan does not list as deleted.
+    /// Removing the lost members would delete records that the plan does not list for deletion.
     #[error("no member was removed, because that would delete {}", .0.iter().map(Item::label).collect::<Vec<_>>().join(", "))]
     WouldDelete(Vec<Item>),
     #[error("{command} failed on {member}: {reason}")]
@@ -162,9 +162,9 @@ impl Failure for RecoveryError {
                 if items.iter().any(|item| item.disposition == Disposition::Undecided) =>
             {
                 Some(
-                    "the quorum is restored and the cluster works with the lost members offline; only the \
-                 engine's `cluster remove --force` can remove them now, and it deletes these records even \
-                 if their data is intact"
+                    "the quorum is restored and the cluster works with the lost members offline. Only the \
+                     engine's `cluster remove --force` can remove those members now, and that command \
+                     deletes these records even if their data is intact"
                         .into(),
                 )
             }

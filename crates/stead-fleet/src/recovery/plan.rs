@@ -1,4 +1,5 @@
-//! Plans a recovery: the commands to run on the surviving members, and what happens to everything on the lost ones.
+//! Plans a recovery: the commands to run on the surviving members, and what happens to the instances, volumes and
+//! images of the lost members.
 //!
 //! Removing a member is irreversible, so it comes after every other step that can fail. This module does no I/O.
 
@@ -57,7 +58,8 @@ impl fmt::Display for Step {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The member whose database the cluster restarts from, and its last entry. `None` if the cluster has a quorum.
+    /// The member whose database the cluster restarts from, and the last raft entry of that database. `None` if the
+    /// cluster has a quorum.
     pub source: Option<(MemberName, Position)>,
     pub steps: Vec<Step>,
     /// The members to remove.
@@ -163,8 +165,8 @@ impl Plan {
         let items = match self.items.as_deref() {
             None => vec![
                 "the database cannot be read without a quorum; if the lost members have any instances, \
-                 volumes or images, the recovery stops before removing them, and the next dry run lists \
-                 them"
+                 volumes or images, the recovery stops before removing those members, and the next dry run \
+                 lists their contents"
                     .to_owned(),
             ],
             Some([]) => vec!["the lost members have no instances or custom volumes".to_owned()],
@@ -173,7 +175,8 @@ impl Plan {
         items.into_iter().chain(self.warnings.iter().map(|warning| format!("warning: {warning}"))).collect()
     }
 
-    /// Filters the items that are currently on the lost members down to those that the plan does not list as deleted.
+    /// Takes the items that are currently on the lost members, and returns the items that the plan does not list for
+    /// deletion.
     pub(super) fn unexpected(&self, now: Vec<Item>) -> Vec<Item> {
         let planned = self.items.as_deref().unwrap_or_default();
         now.into_iter()

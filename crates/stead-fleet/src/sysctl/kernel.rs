@@ -21,8 +21,8 @@ use stead_placement::snapshot::Constraint;
 pub const RECORD_KEY: &str = "user.stead.kernel";
 
 const QUERY_SCRIPT: &str = include_str!("look.sh");
-/// Path on hosts that are not Stead nodes. Distributions use lower numbers for their defaults, and administrators
-/// mostly use 99.
+/// The file that persists sysctls on hosts that are not Stead nodes. The prefix 60 sorts after the defaults of
+/// distributions and before 99, which most administrators use.
 const HOST_PARAMETERS: &str = "/etc/sysctl.d/60-stead.conf";
 const HOST_MODULES: &str = "/etc/modules-load.d/stead.conf";
 /// sysctl(8) reads this file after all `sysctl.d` directories.
@@ -50,7 +50,7 @@ pub enum Module {
     Missing,
 }
 
-/// The queried parts of a member's kernel.
+/// The state of the sysctls and modules that were queried on a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Kernel {
@@ -68,7 +68,7 @@ pub struct Kernel {
     /// The files in which Stead persists sysctls and modules on the member.
     #[serde(skip)]
     pub files: Files,
-    /// Values that other files set at boot after Stead's file is read, as (file, value).
+    /// Sysctls that another file overrides at boot, after Stead's file has been read. Each entry is (file, value).
     #[serde(skip)]
     pub overrides: BTreeMap<Key, (String, String)>,
 }
@@ -84,7 +84,7 @@ pub struct Files {
     pub parameters: BTreeMap<Key, AppliedSysctl>,
     pub modules_path: String,
     pub modules: BTreeSet<String>,
-    /// The path of either file if it exists but was not written by Stead.
+    /// The path of the sysctl file or the module file, if that file exists but was not written by Stead.
     pub unmanaged: Option<String>,
 }
 
@@ -207,7 +207,8 @@ impl Kernel {
         kernel
     }
 
-    /// Returns the constraint that rules out this member for an instance with these requirements, even after `apply`.
+    /// Returns the constraint that prevents an instance with these requirements from running on this member. Returns
+    /// `None` if the member meets the requirements or `apply` can make it meet them.
     pub fn constraint(&self, needs: &Requirements) -> Option<Constraint> {
         let parameter = needs.parameters.iter().find_map(|(key, want)| {
             let reason = self.obstacle(key, want)?;
@@ -235,7 +236,7 @@ impl Kernel {
         }
     }
 
-    /// Returns the parts that `apply` cannot change.
+    /// Returns what `apply` cannot change: read-only sysctls, unknown sysctls and missing modules.
     pub fn fixed_limits(&self) -> Self {
         let fixed = self.parameters.iter().filter(|(_, parameter)| !parameter.is_writable);
         let missing = self.modules.iter().filter(|(_, state)| **state == Module::Missing);
@@ -309,7 +310,8 @@ mod tests {
         assert_eq!(node.files.unmanaged.as_deref(), Some("/var/lib/incus/stead-sysctl.conf"));
     }
 
-    /// A sufficient host value is accepted. An insufficient one becomes a constraint, which the record preserves.
+    /// If the host's value is sufficient, it is accepted. Otherwise it becomes a placement constraint, which is
+    /// preserved in the kernel record.
     #[test]
     fn shared_kernel_limits_placement() {
         let asked = needs(&[("sysctl.vm.max_map_count", "262144"), ("module.zfs", "true")]);

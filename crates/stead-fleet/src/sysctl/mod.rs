@@ -85,8 +85,8 @@ fn request_failed(action: &'static str) -> impl Fn(Error) -> SysctlError {
 pub struct Kernels(BTreeMap<String, Result<Kernel, FormatError>>);
 
 impl Kernels {
-    /// Queries the kernels of all online members. For a member without shell access, falls back to the record that
-    /// [`apply`] stored. Does nothing if there are no requirements.
+    /// Queries the kernels of all online members. If there is no shell access to a member, uses the kernel record that
+    /// [`apply`] stored in the member's configuration. Does nothing if there are no requirements.
     pub async fn query(
         client: &Client,
         members: &[&Member],
@@ -118,7 +118,7 @@ impl Kernels {
         }
         let bar = |kernel: &Result<Kernel, FormatError>| match kernel {
             Ok(kernel) => kernel.constraint(needs),
-            // Only members with limits have a record, so an unreadable record excludes the member.
+            // A member has a kernel record only if it has limits, so exclude the member if its record is unreadable.
             Err(error) => Some(Constraint::Parameter {
                 key: RECORD_KEY.to_owned(),
                 needs: "a readable record".to_owned(),
@@ -235,8 +235,8 @@ async fn profiles(client: &Client, projects: &[Project]) -> Result<Vec<(String, 
     Ok(all)
 }
 
-/// Merges the requirements of instances and profiles. Restricted projects are refused, because their users do not
-/// administer the hosts.
+/// Merges the requirements of instances and profiles. Requirements from restricted projects are refused, because the
+/// users of those projects do not administer the hosts.
 fn collect_requirements(
     projects: &[Project],
     profiles: &[(String, Profile)],
@@ -275,7 +275,7 @@ pub type MemberResult = (String, Result<Vec<Step>, ShellError>);
 
 /// Applies a plan and returns a new plan that reflects the result. A failure on one member does not stop the others.
 ///
-/// Each member's remaining limits are stored in its configuration for use in placement.
+/// The sysctls and modules that a member cannot change are recorded in its configuration, where placement reads them.
 pub async fn apply(
     client: &Client,
     shell: &dyn Shell,

@@ -14,15 +14,15 @@ use stead_model::sysctl::{AppliedSysctl, format_modules, format_parameters};
 #[serde(rename_all = "kebab-case")]
 pub enum State {
     Met,
-    /// The value will be changed to this one.
+    /// The current value does not meet the requirement. Holds the value that will be set.
     Differs(String),
-    /// The requirement cannot be met, for this reason.
+    /// The requirement cannot be met. Holds the reason.
     #[serde(rename = "lacking")]
     Unsatisfiable(String),
-    /// No longer required. The value will be reset to this one.
+    /// The setting is no longer required. Holds the value that it will be reset to.
     #[serde(rename = "surplus")]
     Unused(String),
-    /// Met now, but not after the next boot, for this reason.
+    /// The requirement is met now, but will not be met after the next boot. Holds the reason.
     #[serde(rename = "fleeting")]
     NotPersistent(String),
 }
@@ -36,7 +36,7 @@ pub struct Item {
     pub has: String,
     /// The required value, or empty if there is no requirement.
     pub needs: String,
-    /// The instances and profiles that require it.
+    /// The instances and profiles that require this sysctl or module.
     pub by: Vec<String>,
     pub state: State,
     /// Instances on this member whose requirement cannot be met here.
@@ -61,7 +61,7 @@ pub struct MemberPlan {
     /// The reason why the member's kernel could not be inspected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unknown: Option<String>,
-    /// All current requirements, and earlier ones that will be reverted.
+    /// All current requirements, plus the former requirements whose changes will be reverted.
     pub items: Vec<Item>,
     /// The changes to apply, in order.
     #[serde(skip)]
@@ -112,8 +112,8 @@ impl MemberPlan {
             (modules_path, format_modules(&kernel.files.modules), format_modules(&modules)),
         ];
         let write = files.into_iter().filter(|(_, now, new)| now != new);
-        // Revert values before removing them from the file, and add values to the file before setting them. The next
-        // run can then finish the work after an interruption at any step.
+        // The order lets the next run finish the work after an interruption at any step. A value is reverted before it
+        // is removed from the file, and is added to the file before it is set.
         let steps = restored
             .into_iter()
             .chain(write.map(|(path, _, new)| Step::Write(path.clone(), new)))
@@ -213,7 +213,7 @@ impl PlanBuilder<'_> {
                 keep.insert(key.clone(), given.clone());
                 continue;
             }
-            // Keep a value that an administrator has changed since.
+            // If an administrator has changed the value since Stead set it, keep the administrator's value.
             let now = has(key);
             let set_by_stead = numbers(&now).is_some_and(|now| Some(now) == numbers(&given.value));
             let reverts = set_by_stead && !given.before.is_empty();
@@ -235,8 +235,8 @@ impl PlanBuilder<'_> {
             let is_missing = state == Module::Missing;
             let misses = |(_, needs): &&(String, Requirements)| is_missing && needs.modules.contains(name);
             let missed_by = self.local.iter().filter(misses).map(|(owner, _)| owner.clone()).collect();
-            // List modules that are already loaded too, because they may not be after a reboot. A member that shares
-            // its host's kernel loads nothing.
+            // Also list the modules that are already loaded, because they may not be loaded after a reboot. A member
+            // that shares its host's kernel cannot load modules.
             let loads = self.kernel.is_own && matches!(state, Module::Loaded | Module::Available);
             if loads {
                 keep.insert(name.clone());
@@ -365,7 +365,7 @@ mod tests {
         Write("/p", "")
         Write("/m", "")
         "##);
-        // A value that an administrator has set since is kept.
+        // A value that an administrator set after Stead's change is kept.
         let mut theirs = given.clone();
         theirs
             .parameters
@@ -415,7 +415,7 @@ mod tests {
     }
 
     proptest! {
-        /// One apply always converges, and removing all requirements restores the host's original state.
+        /// A single apply always converges, and removing all requirements restores the host's original state.
         #[test]
         fn removing_requirements_restores_the_host(contracts in prop::collection::vec(contract(), 1..4), a in 0u8..3, b in 0u8..3) {
             let first = host(&[("vm.a", &a.to_string()), ("vm.b", &b.to_string())]);

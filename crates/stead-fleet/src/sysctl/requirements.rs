@@ -13,7 +13,7 @@ use stead_model::{
     recipe::is_sysctl,
 };
 
-/// Limit on the numbers in one value. Real sysctls have at most four.
+/// Maximum count of numbers in one sysctl value. Real sysctls have at most four.
 const MAX_NUMBERS: usize = 16;
 /// The kernel's limit on module names: 64 bytes minus the size of a pointer.
 const MAX_MODULE_NAME_BYTES: usize = 55;
@@ -78,7 +78,7 @@ pub enum Bound {
 }
 
 impl Bound {
-    /// Returns the bound that satisfies both, or `None` if they conflict.
+    /// Returns a bound that satisfies both `self` and `other`, or `None` if they conflict.
     pub fn and(&self, other: &Self) -> Option<Self> {
         let (Self::AtLeast(a) | Self::Exactly(a), Self::AtLeast(b) | Self::Exactly(b)) = (self, other);
         if a.len() != b.len() {
@@ -102,8 +102,8 @@ impl Bound {
         }
     }
 
-    /// Returns the value to set, given the current one. A minimum never lowers a number. Returns `None` if the two
-    /// values differ in length.
+    /// Returns the value to set, given the `current` value. If the bound is a minimum, numbers that are already higher
+    /// are kept. Returns `None` if the bound and `current` have different lengths.
     pub fn new_value(&self, current: &[i128]) -> Option<Vec<i128>> {
         match self {
             Self::AtLeast(v) | Self::Exactly(v) if v.len() != current.len() => None,
@@ -217,7 +217,7 @@ impl fmt::Display for Refusal {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Merged<T> {
     pub want: T,
-    /// The instances and profiles that require it.
+    /// The instances and profiles that have this requirement.
     pub by: Vec<String>,
 }
 
@@ -265,7 +265,7 @@ impl ClusterRequirements {
     }
 }
 
-/// Two (owner, bound) pairs that no value satisfies.
+/// Two (owner, bound) pairs whose bounds cannot both be satisfied.
 #[derive(Debug, thiserror::Error)]
 #[error("{} needs {}, but {} needs {}; change one of them", first.0, first.1, second.0, second.1)]
 struct Conflict {
@@ -275,7 +275,7 @@ struct Conflict {
 
 /// Returns the bound that satisfies all of `wants`.
 fn intersect(wants: &[(String, Bound)]) -> Result<Bound, Conflict> {
-    // If any bound is exact, every conflict involves it, so report conflicts against that one.
+    // If there is an exact bound, every conflict involves it, so report conflicts against the exact bound.
     let strictest = wants.iter().find(|(_, want)| matches!(want, Bound::Exactly(_))).unwrap_or(&wants[0]);
     let mut both = strictest.1.clone();
     for want in wants {
@@ -365,7 +365,8 @@ mod tests {
     }
 
     proptest! {
-        /// In any order, the merged bound accepts exactly the values that all bounds accept.
+        /// Regardless of the merge order, the merged bound accepts exactly the values that every individual bound
+        /// accepts.
         #[test]
         fn merging_intersects_bounds(all in prop::collection::vec(want(), 1..5), current in value(), turn in 0usize..5) {
             let mut named: Vec<(String, Bound)> =

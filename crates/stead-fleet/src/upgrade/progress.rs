@@ -22,7 +22,8 @@ impl<T: Stored> ProgressFile<T> {
         Self { path, content: PhantomData }
     }
 
-    /// Excludes other runs on this host, for an upgrade that cannot always hold the cluster lock.
+    /// Takes a lock that excludes other runs on this host. It is meant for upgrades that cannot hold the cluster lock
+    /// for their whole duration.
     pub fn lock(&self) -> Result<Lock, PathError> {
         let parent = self.path.parent().unwrap_or(Path::new("."));
         stead_files::private_dir(parent).at("create directory", parent)?;
@@ -37,7 +38,7 @@ impl<T: Stored> ProgressFile<T> {
         stead_files::read_json(&self.path).at("read", &self.path)
     }
 
-    /// Returns once the progress is on disk.
+    /// Saves the progress, and returns once it is on disk.
     pub fn write(&self, progress: &T) -> Result<(), PathError> {
         stead_files::write_json(&self.path, progress, Durability::Durable).at("write", &self.path)
     }

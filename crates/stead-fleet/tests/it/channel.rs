@@ -70,8 +70,8 @@ async fn copy_transfers_a_missing_image() {
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "the copy left a temporary file behind");
 }
 
-/// Creates three instances of an old image and moves the channel to a new one. `b` is stopped, and `c` has not opted in
-/// to rebuilds.
+/// Creates three instances of an old image and points the channel at a new image. Instance `b` is stopped, and `c` has
+/// not opted in to rebuilds.
 async fn outdated(client: &Client, dir: &Path) -> String {
     let channels = Channels::open(client, PROJECT).await.unwrap();
     let old = image(client, dir, "old").await;

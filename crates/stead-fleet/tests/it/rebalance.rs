@@ -51,7 +51,7 @@ pub async fn planned(client: &Client) -> Plan {
     plan
 }
 
-/// Mirrors the command: finishes interrupted moves, then executes a fresh plan.
+/// Does the same as the rebalance command: finishes interrupted moves, then executes a fresh plan.
 async fn rebalance(client: &Client, dir: &Path, limits: Limits, emit: impl Fn(Event)) -> [Summary; 2] {
     let (journal, state) = Journal::open(dir, CLUSTER).unwrap();
     let (_keep, stop) = watch::channel(false);
@@ -303,7 +303,7 @@ async fn no_move_starts_after_the_window_closes() {
 }
 
 /// Runs a full rebalance with maintenance windows on a frozen clock, and returns the event names and the outcomes. Each
-/// entry of `turns` sets the clock to a time of day the first time its event occurs.
+/// entry of `turns` pairs an event with a time of day. When that event first occurs, the clock is set to that time.
 async fn rebalance_in_windows(
     fake: &Fake,
     windows: &[&str],

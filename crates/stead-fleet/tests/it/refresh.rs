@@ -32,7 +32,7 @@ async fn c0(fake: &Fake) -> Instance {
     fake.client().instance_full("default", "c0").await.unwrap()
 }
 
-/// Returns the instance's settings without those that depend on its member.
+/// Returns the instance's settings, except the settings that depend on which member it is on.
 fn portable_config(instance: &Instance) -> Config {
     let of_member = ["volatile.idmap.base", "volatile.last_state.power"];
     let config = instance.config.clone().into_iter();
@@ -174,7 +174,7 @@ async fn kill_at_any_point_leaves_one_running_instance_after_the_next_run() {
     assert!(halfway > 10, "only {halfway} kills hit a copy");
 }
 
-/// A copy left by a run whose journal is lost is ignored by the plan and deleted.
+/// If a run leaves a copy behind and its journal is lost, the next run ignores the copy when planning and deletes it.
 #[tokio::test]
 async fn orphaned_copy_is_ignored_and_removed() {
     let (fake, dir) = (cluster_with_container(), tempfile::tempdir().unwrap());
@@ -190,7 +190,7 @@ async fn orphaned_copy_is_ignored_and_removed() {
     let (summary, _) = rebalanced(&fake, &Policy::default(), elsewhere.path()).await;
     assert!(summary.moves.is_empty(), "{summary:?}");
     assert_same(&fake, &before, "forgotten").await;
-    // A user's instance that merely has such a name is kept.
+    // A user's instance that merely has a name like a copy's is kept.
     let client = fake.client();
     client.set_instance_state("default", "c0", StateAction::Stop, Duration::ZERO).await.unwrap();
     client.rename_instance("default", "c0", "stead-copy-of-c1").await.unwrap();
@@ -219,7 +219,7 @@ async fn an_instance_starts_although_its_project_forbids_restoring_its_identity(
 
 /// The request that gives the copy the instance's name.
 const SECOND_RENAME: &str = "POST /1.0/instances/stead-copy-of-c0";
-/// The request that renames the original, which is also the request of the engine's own move.
+/// The request that renames the original. The engine's own move uses the same method and path.
 const FIRST_RENAME: &str = "POST /1.0/instances/c0?";
 
 /// Starts a move and kills it just before `request`.

@@ -1,5 +1,5 @@
-//! Tests that `repair` deletes only real leftovers: on the right host, in an unshared pool, and not while the instance
-//! is arriving.
+//! Tests that `repair` deletes a volume only if it really is a leftover. The shell must reach the right host, the pool
+//! must not be shared, and the instance must not be moving to that host.
 
 use futures_util::future::BoxFuture;
 use std::{
@@ -21,7 +21,7 @@ const PATH: &str = "/var/lib/incus/storage-pools/default/containers/c0";
 /// A fake shell with an in-memory filesystem for each member.
 #[derive(Default)]
 struct Members {
-    /// Members whose shell reaches a different server, and that server's name.
+    /// Maps a member to the name of a different server that its shell reaches by mistake.
     redirects: BTreeMap<&'static str, &'static str>,
     /// Whether all members share one filesystem.
     shared: bool,

@@ -120,7 +120,7 @@ async fn killed_at_any_moment_no_host_reboots_twice() {
         .is_none()
     {
         kills += u32::from(has_begun.take());
-        // Let each run get further, so that one eventually finishes.
+        // Let each run take more steps than the previous run, so that the upgrade eventually finishes.
         steps = steps * 21 / 20 + 1;
     }
     assert!(kills > 5, "only {kills} kills landed");

@@ -89,8 +89,8 @@ fn corrupt(format: Compression, reason: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Returns a reader that detects the compression format and decompresses the data. Concatenated members are read as one
-/// stream, as `gzip`, `xz` and `zstd` do.
+/// Returns a reader that detects the compression format and decompresses the data. Concatenated compressed streams are
+/// read as one, as the `gzip`, `xz` and `zstd` programs do.
 ///
 /// # Errors
 /// Fails if the magic bytes cannot be read or the format is not supported.

@@ -40,7 +40,7 @@ pub enum Source {
     },
     /// Entries with their contents in memory.
     Memory(Vec<(Entry, Vec<u8>)>),
-    /// Entries with the path of a file that holds their contents, if they have any.
+    /// Entries whose contents are stored in separate files. The path is `None` for an entry without contents.
     Blobs(Vec<(Entry, Option<PathBuf>)>),
 }
 
@@ -63,7 +63,8 @@ impl Source {
                 }
                 let reader = decompressed(file.take(len))
                     .map_err(|e| ImageError::Archive { archive: name.clone(), source: TarError::Read(e) })?;
-                // The tar reader can only return its own error type, so pass the callback's error around it.
+                // The tar reader can return only its own error type, so store the callback's error here and return it
+                // afterwards.
                 let mut failed = None;
                 let walked = tarball::walk(reader, policy, |entry, data| {
                     each(entry, data).map_err(|e| {
@@ -115,7 +116,7 @@ const MAX_LINKS: usize = 40;
 struct Inode {
     source: usize,
     ordinal: u64,
-    /// Never a hard link. The path is the one from the source.
+    /// The entry as it appears in its source, with its original path. It is never a hard link.
     entry: Entry,
 }
 
@@ -137,8 +138,8 @@ struct Layer {
     overlay: Option<String>,
     /// Paths that this source added.
     added: BTreeSet<Vec<u8>>,
-    /// Files that have no visible path but can still be hard link targets: those hidden by this source's whiteouts, and
-    /// AUFS pseudo-links.
+    /// Files that have no visible path but can still be the target of a hard link. These are AUFS pseudo-links and
+    /// files that this source's whiteouts have hidden.
     hidden: BTreeMap<Vec<u8>, usize>,
 }
 
@@ -151,8 +152,8 @@ fn implied_mode(path: &[u8]) -> u32 {
     }
 }
 
-/// World-accessible directories in any root filesystem. Used to warn about restrictive modes in an overlay when the
-/// base is not known.
+/// Directories that every user can access in any root filesystem. When the base is not known, this list is used to warn
+/// about restrictive modes in an overlay.
 const COMMON_DIRECTORIES: [&str; 35] = [
     "boot",
     "dev",
@@ -332,7 +333,7 @@ impl Merged {
         })
     }
 
-    /// Resolves `path` as a directory, following a lower source's symlink in the last component too.
+    /// Like `resolve`, but also follows a lower source's symlink in the last component of `path`.
     ///
     /// An overlay's directory merges into the symlink's target. In contrast, a directory in an image layer replaces the
     /// symlink.

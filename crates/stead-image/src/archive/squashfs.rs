@@ -30,7 +30,8 @@ const ZSTD_LEVEL: &str = "3";
 pub enum Packing {
     /// zstd, for the layers of a root filesystem.
     Zstd,
-    /// No compression, for files that are already compressed. GRUB can read this, but not zstd.
+    /// No compression, for files that are already compressed. GRUB can read an uncompressed squashfs, but not one that
+    /// uses zstd.
     Uncompressed,
 }
 

@@ -30,21 +30,22 @@ use stead_os::{
 
 /// Partition alignment in bytes. It is a multiple of the physical block size of any drive.
 const ALIGNMENT: u64 = 1 << 20;
-/// Size of the EFI system partition: the smallest power of two that allows FAT32, and ten times what GRUB and shim
-/// need.
+/// Size of the EFI system partition. This is the smallest power of two that allows FAT32, and is ten times the space
+/// that GRUB and shim need.
 const ESP: u64 = 64 << 20;
 /// Size of the partition for the node spec tar. A node spec is at most 4 MiB.
 const SPEC: u64 = 5 << 20;
 /// Lower bound for the default slot size, which leaves space for larger images later.
 const MIN_DEFAULT_SLOT: u64 = 512 << 20;
 
-/// Maximum slot size in bytes. A larger value is almost certainly a unit mistake.
+/// Maximum slot size in bytes. A larger value was almost certainly given in the wrong unit.
 const MAX_SLOT: u64 = 1 << 41;
 
 /// Options for writing a disk image.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// The node spec from [`super::spec_tar`], which contains private keys. If absent, write it to its partition later.
+    /// The node spec from [`super::spec_tar`], which contains private keys. If it is `None`, the spec must be written
+    /// to its partition later.
     pub spec: Option<Vec<u8>>,
     /// Kernel command-line arguments to add to [`ARGUMENTS`].
     pub arguments: String,

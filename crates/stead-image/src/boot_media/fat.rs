@@ -13,7 +13,7 @@ use std::{
 pub(super) struct Params {
     /// Total size in bytes.
     pub size: usize,
-    /// Cluster size in bytes. More than 65,525 clusters give FAT32, which UEFI requires on hard disks.
+    /// Cluster size in bytes. A filesystem with more than 65,525 clusters is FAT32, which UEFI requires on hard disks.
     pub cluster: u32,
     /// The volume label.
     pub label: [u8; 11],

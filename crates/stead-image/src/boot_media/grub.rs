@@ -1,6 +1,7 @@
 //! Prepares GRUB for BIOS and UEFI from the host's Debian packages, and generates its configuration.
 //!
-//! `grub-install` needs a mounted disk, so this module does its BIOS work directly by patching two sector numbers.
+//! `grub-install` needs a mounted disk, so it is not used. This module installs GRUB for BIOS itself, by patching two
+//! sector numbers.
 
 use crate::{
     error::{ImageError, IoContext, Result},
@@ -53,14 +54,15 @@ const MODULES: [&str; 21] = [
 /// The configuration directory that is compiled into Debian's GRUB for UEFI.
 pub(super) const CONFIG_DIR: &str = "EFI/debian";
 
-/// Offset in the boot sector of the core image's sector number (`GRUB_BOOT_MACHINE_KERNEL_SECTOR`).
+/// Offset of the boot sector field that holds the sector number of the core image (`GRUB_BOOT_MACHINE_KERNEL_SECTOR`).
 const KERNEL_SECTOR: usize = 0x5c;
-/// Offset in the boot sector of the workaround for BIOSes that pass a wrong drive number
+/// Offset of the boot sector's drive check, a workaround for BIOSes that pass a wrong drive number
 /// (`GRUB_BOOT_MACHINE_DRIVE_CHECK`).
 const DRIVE_CHECK: usize = 0x66;
 /// Size of the boot code in the MBR. The disk signature and the partition table follow it.
 pub(super) const BOOT_CODE: usize = 0x1b8;
-/// Offset of the blocklist entry in the core image's first sector, which locates the rest of the core image.
+/// Offset of the blocklist entry in the core image's first sector. The entry holds the location of the rest of the core
+/// image.
 const BLOCKLIST: usize = 512 - 12;
 
 /// A directory of boot loader files, and the Debian package that installs it.

@@ -42,8 +42,8 @@ const ARCHITECTURE: &str = "amd64";
 const BOOT_SCRIPT: &str = "linux $at/kernel stead.image=$carrier $arguments\ninitrd $at/initrd\n";
 /// Kernel arguments for every bare-metal machine.
 ///
-/// `panic=10` reboots after a panic, which rolls back to the last good slot. `gpt` lets the kernel use the backup GPT
-/// if a power failure corrupted the primary one.
+/// `panic=10` reboots the machine after a kernel panic, and the reboot falls back to the last good A/B slot. `gpt` lets
+/// the kernel use the backup GPT if a power failure corrupted the primary GPT.
 pub const ARGUMENTS: &str = "panic=10 gpt";
 /// The default console arguments.
 pub const CONSOLES: &str = "console=ttyS0,115200 console=tty0";
@@ -60,7 +60,7 @@ pub struct BootImage {
 }
 
 impl BootImage {
-    /// Loads an image and builds its bare-metal initrd unless that is cached. `overlays` are added on top of the
+    /// Loads an image and builds its bare-metal initrd, unless the initrd is cached. `overlays` are added on top of the
     /// image's layers.
     ///
     /// # Errors
@@ -180,8 +180,8 @@ fn bare_metal_initrd(store: &Store, manifest: &Manifest) -> Result<Artifact> {
 /// Size limit for a node spec file.
 const MAX_FILE_BYTES: u64 = stead_model::text::MAX_TEXT_BYTES as u64;
 
-/// Reads and validates a node spec. Also returns it as the tar used on a spec drive, in the spec partition and in an
-/// initrd.
+/// Reads and validates a node spec. Also returns the spec packed as a tar, which is the format used on a spec drive, in
+/// the spec partition and in an initrd.
 pub fn spec_tar(path: &Path) -> Result<(NodeSpec, Vec<u8>)> {
     let shown = path.display().to_string();
     let text = stead_files::input::read_text(path, MAX_FILE_BYTES)

@@ -86,8 +86,8 @@ pub fn script(kernel: &str, initrd: &str, arguments: &str) -> String {
 /// Options for writing network boot files.
 #[derive(Clone, Default)]
 pub struct Options {
-    /// The node spec from [`super::spec_tar`]. It is for a single machine, and anyone on the network can download its
-    /// private keys.
+    /// The node spec from [`super::spec_tar`]. Including it ties the boot files to a single machine, and lets anyone on
+    /// the network download the private keys in the spec.
     pub spec: Option<Vec<u8>>,
     /// Kernel command-line arguments to add to [`ARGUMENTS`].
     pub arguments: String,

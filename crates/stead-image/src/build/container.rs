@@ -27,7 +27,8 @@ impl ContainerParts {
 
 /// Packs `sources` and the recipe's configuration into a container image.
 ///
-/// The `embedded` node images get a separate layer, so that its digest is stable when only the rest of the image changes.
+/// The `embedded` node images go into a separate layer, so that the digest of that layer stays the same when only the
+/// rest of the container image changes.
 pub(crate) fn pack(
     store: &Store,
     scratch: &Scratch,

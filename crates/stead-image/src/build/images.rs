@@ -30,8 +30,8 @@ use stead_model::{
     oci::{IMPORT_DIR, ImageSource},
 };
 
-/// Builds or imports the images, and returns them with their cache keys. They run sequentially, because a single Go
-/// build already uses all CPUs.
+/// Builds or imports the images, and returns them with their cache keys. The images are processed one at a time,
+/// because a single Go build already uses all CPUs.
 pub(crate) fn build_all(
     steps: &Steps<'_>,
     observed: &[Observed],
@@ -84,8 +84,8 @@ pub(crate) fn layer(steps: &Steps<'_>, prefix: &str, images: &[ContainerImage]) 
 /// Builds a layer of container images for nodes to import at boot, or returns it from the cache. Also returns any
 /// warnings.
 ///
-/// Paths are relative to `base_dir`. Nodes import these images after the ones built into the node image. `note`
-/// receives progress messages.
+/// Paths are relative to `base_dir`. A node first imports the container images that are built into its node image, and
+/// then the images in this layer. `note` receives progress messages.
 pub fn build_layer(
     store: &Store,
     images: &[ImageSource],

@@ -36,7 +36,7 @@ impl InstanceParts {
     }
 }
 
-/// Converts a Debian architecture name to the kernel's, which Incus and LXD use.
+/// Converts a Debian architecture name to the kernel's name for that architecture, which Incus and LXD use.
 fn machine(architecture: &str) -> &str {
     match architecture {
         "amd64" => "x86_64",

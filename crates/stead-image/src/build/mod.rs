@@ -268,7 +268,8 @@ impl Builder<'_> {
         self.steps.step("kernel", what, key, self.steps.refresh, KernelParts::blobs, make).map(Some)
     }
 
-    /// Builds the programs of each source. Sources run sequentially, because a single Go build already uses all CPUs.
+    /// Builds the programs of each source. The sources are built one at a time, because a single Go build already uses
+    /// all CPUs.
     fn programs(&self) -> Result<Vec<ProgramParts>> {
         let sources = self.job.recipe.programs.iter().zip(&self.job.programs);
         sources
@@ -368,7 +369,8 @@ impl Builder<'_> {
             }
             copy
         };
-        // Do this for a cached blob too, in case an earlier build was interrupted before this point.
+        // Make a cached blob executable too, in case an earlier build stored the blob and was interrupted before this
+        // step.
         self.store.make_executable(&artifact.digest)?;
         self.steps.done("stead-node", cached, started);
         Ok(artifact)
@@ -419,7 +421,7 @@ impl Builder<'_> {
             let join = "a build thread panicked";
             (base.join().expect(join), kernel.join().expect(join), overlays, parts.join().expect(join))
         });
-        // Report recipe errors in preference to host failures.
+        // If both occurred, report an error in the recipe rather than a failure on the host.
         let overlays = overlays?;
         let (base, kernel) = match (base, kernel) {
             (Err(b), Err(k)) if k.is_bad_input() && !b.is_bad_input() => return Err(k),
@@ -544,7 +546,8 @@ impl Builder<'_> {
         Ok((Manifest { container: Some(parts.image), ..self.flat_manifest(base) }, self.keys_with_root(key)))
     }
 
-    /// Returns the manifest fields that instance and container images share. The caller adds the image itself.
+    /// Returns the manifest fields that instance and container images have in common. The caller adds the fields that
+    /// describe the packed image.
     fn flat_manifest(&self, base: BaseParts) -> Manifest {
         let recipe = &self.job.recipe;
         let modules = self.job.programs.iter().flat_map(|p| p.modules.clone());

@@ -66,7 +66,7 @@ impl<'a> Archive<'a> {
         tools::output(&run).map(|out| out.text()).map_err(|e| classify_error(e, self.debian))
     }
 
-    /// Looks up a package. A metapackage resolves to its dependency whose name is `prefix` followed by a version.
+    /// Looks up a package. For a metapackage, returns the dependency whose name is `prefix` followed by a version.
     ///
     /// # Errors
     /// Returns [`ImageError::NoPackage`] if the archive has no such package.

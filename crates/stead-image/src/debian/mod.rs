@@ -39,9 +39,9 @@ const DOC: &str = "usr/share/doc";
 
 /// Stops dpkg from unpacking files that [`keep`] would drop anyway.
 ///
-/// mmdebstrap's `--dpkgopt=path-exclude` pipes every essential package through a Python filter, which costs 10 s of a
-/// 45 s bootstrap. This hook writes the dpkg option after the essential packages are unpacked instead. A shell runs the
-/// hook, which contains no user input.
+/// mmdebstrap's `--dpkgopt=path-exclude` is not used, because it pipes every essential package through a Python filter,
+/// which costs 10 s of a 45 s bootstrap. Instead, this hook writes the dpkg option after the essential packages are
+/// unpacked. The hook is run by a shell, and contains no user input.
 const EXCLUDE_HOOK: &str = r#"--extract-hook=printf 'path-exclude=/usr/share/%s/*\n' bash-completion bug doc info lintian locale man >"$1/etc/dpkg/dpkg.cfg.d/98excludes" && echo 'path-include=/usr/share/doc/*/copyright' >>"$1/etc/dpkg/dpkg.cfg.d/98excludes""#;
 
 /// Resets /etc/hostname. mmdebstrap copies the build host's name, and packages would write it into their configuration.
@@ -104,8 +104,8 @@ pub fn bootstrap(debian: &Debian, tmp: &Path) -> Result<Program> {
 
 /// Returns the mirror arguments for mmdebstrap.
 ///
-/// This is empty for Debian's own archive, or a single URL for a mirror. If a package comes from another suite
-/// (`incus-base/trixie-backports`), it is one sources.list line per suite.
+/// The list is empty for Debian's own archive, and is a single URL for a mirror. If a package comes from another suite,
+/// as in `incus-base/trixie-backports`, the list has one sources.list line per suite.
 fn sources(debian: &Debian) -> Result<Vec<String>> {
     let others: BTreeSet<&str> = debian
         .packages
@@ -163,7 +163,7 @@ fn spawn_with_neutral_hostname(run: &Program) -> Result<Child> {
     // SAFETY: only CLONE_FILES could invalidate file descriptors owned by other threads. This call unshares only the
     // UTS namespace, which holds the hostname.
     let unshared = unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWUTS) };
-    // If unsharing is not permitted, the filter still drops the files that contain the hostname.
+    // Continue if unsharing is not permitted. The files that contain the hostname are still filtered out of the image.
     if unshared.is_ok() {
         rustix::system::sethostname(BUILD_HOST.as_bytes()).at("set", "the hostname for mmdebstrap")?;
     }
@@ -198,7 +198,8 @@ pub fn stream(
         }
         let status = child.wait().at("wait for", MMDEBSTRAP.name)?;
         let stderr = reader.join().unwrap_or_default();
-        // Prefer mmdebstrap's error, because its failure also truncates the tar.
+        // Report mmdebstrap's error in preference to a tar error, because a failure of mmdebstrap also truncates the
+        // tar.
         match walked {
             Err(e @ ImageError::Archive { source: crate::archive::tarball::TarError::Write(_), .. }) => {
                 Err(e)
@@ -285,7 +286,7 @@ fn keep(path: &str, kind: &Kind) -> Keep {
         return Keep::No;
     }
     let file = !matches!(kind, Kind::Directory);
-    // Caches are regenerated on demand. The exception is debconf's, which stores configuration answers.
+    // Caches are regenerated on demand. The exception is debconf's cache, which stores configuration answers.
     let cache = below("var/cache")
         && (!below("var/cache/debconf") || path.ends_with("-old") || path.ends_with("/passwords.dat"));
     if file && (below("var/log") || cache) {

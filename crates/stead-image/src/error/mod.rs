@@ -42,7 +42,7 @@ pub enum ImageError {
     NoImage { name: ImageName },
     #[error("cannot {operation} {path}")]
     Io {
-        /// A verb that completes "cannot ...", such as "open".
+        /// The verb that completes the message "cannot ...", such as "open".
         operation: &'static str,
         path: PathBuf,
         #[source]

@@ -3,8 +3,8 @@
 //! A [`KernelRequest`] is resolved into a `Job`, which holds every input that affects the output. Only the options in
 //! the config fragments and their dependencies are enabled.
 //!
-//! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. So does the build directory of an
-//! interrupted build, which the next build resumes.
+//! The unpacked source stays under `kernels/` in the store until [`Store::gc`] runs. The build directory of an
+//! interrupted build is kept there too, so that the next build can resume.
 
 use super::{KernelParts, config::Config, configure, configure::BuildDir, kernel_blobs, modules_layer};
 use crate::{
@@ -177,8 +177,8 @@ impl Job {
         key.digest()
     }
 
-    /// Returns the cache key. As for kernel packages, it depends on the suite and not on the suite's current source
-    /// version.
+    /// Returns the cache key. The key depends on the Debian suite, but not on the source version that the suite
+    /// currently has. Kernel packages are cached in the same way.
     pub fn key(&self) -> Digest {
         self.key_with(self.source_key().as_str())
     }
@@ -344,7 +344,7 @@ fn unpacked(steps: &Steps<'_>, archive: &Artifact) -> Result<PathBuf> {
     Ok(tree)
 }
 
-/// Copies the outputs of a finished build into the store. There are no modules, but modprobe still needs
+/// Copies the outputs of a finished build into the store. The kernel has no loadable modules, but modprobe still needs
 /// `modules.builtin`.
 fn collect(store: &Store, scratch: &Scratch, out: &Path, source: &SourceParts) -> Result<KernelParts> {
     let read = |name: &str| {

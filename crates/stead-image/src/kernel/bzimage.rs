@@ -11,7 +11,8 @@ const XEN_ELFNOTE_PHYS32_ENTRY: u32 = 18;
 /// The boot protocol version that introduced `payload_offset`.
 const PROTOCOL_WITH_PAYLOAD: u16 = 0x208;
 
-/// Returns the ELF kernel inside a bzImage, or an ELF kernel unchanged. Fails if the kernel has no PVH entry point.
+/// Extracts the ELF kernel from a bzImage. If `kernel` is already an ELF file, it is returned unchanged. Fails if the
+/// kernel has no PVH entry point.
 pub fn vmlinux(kernel: &[u8]) -> Result<Vec<u8>, BzImageError> {
     let elf = elf(kernel)?;
     if pvh_entry(&elf)?.is_none() {
@@ -44,7 +45,7 @@ fn payload(image: &[u8]) -> Result<&[u8], BzImageError> {
     if u16_at(image, 0x206).is_none_or(|v| v < PROTOCOL_WITH_PAYLOAD) {
         return Err(bad("boot protocol is older than 2.08"));
     }
-    // The boot protocol defines 0 as 4 sectors. The count excludes the boot sector.
+    // In the boot protocol, a count of 0 means 4 setup sectors. The count excludes the boot sector.
     let setup_sectors = match image[0x1f1] {
         0 => 4,
         n => usize::from(n),
@@ -62,7 +63,7 @@ fn decompress(payload: &[u8]) -> Result<Vec<u8>, BzImageError> {
     let out = if payload.starts_with(b"\x28\xb5\x2f\xfd") {
         let mut decoder =
             zstd::stream::read::Decoder::new(payload).map_err(BzImageError::Decompress)?.single_frame();
-        // The kernel's build uses the largest window.
+        // The kernel's build compresses with the largest zstd window size.
         decoder.window_log_max(31).map_err(BzImageError::Decompress)?;
         read_bounded(decoder)?
     } else if payload.starts_with(b"\xfd7zXZ\0") {

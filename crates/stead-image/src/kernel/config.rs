@@ -97,8 +97,8 @@ impl Config {
     /// Parses configuration text. As in Kconfig, the last assignment to an option wins.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let mut settings = BTreeMap::new();
-        // Normalize line endings, or a comment would swallow the line after a bare CR. Likewise, a non-breaking space
-        // would turn `# CONFIG_X is not set` into a plain comment.
+        // Normalise line endings, because a comment that ends in a bare CR would swallow the next line. Normalise
+        // non-breaking spaces too, because they would turn `# CONFIG_X is not set` into a plain comment.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         for (at, line) in text.lines().enumerate() {
             let line = if line.trim_start().starts_with('#') {
@@ -153,7 +153,7 @@ impl Config {
         both.filter(|(_, here, there)| here != there).collect()
     }
 
-    /// Applies all options from `other` and returns those whose value it overrode.
+    /// Applies all options from `other`, and returns the options whose previous value was overridden.
     pub fn merge(&mut self, other: Self) -> Vec<Override> {
         let mut overridden = Vec::new();
         for (name, now) in other.0 {

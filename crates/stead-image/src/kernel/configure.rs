@@ -1,4 +1,5 @@
-//! Expands a config fragment into a complete kernel configuration and back, using the kernel's own Kconfig tools.
+//! Expands a config fragment into a complete kernel configuration, and reduces a complete configuration to a fragment.
+//! Both use the kernel's own Kconfig tools.
 //!
 //! Expansion starts from `allnoconfig`, so a fragment lists only what the kernel includes. If Kconfig rejects a
 //! requested option, [`super::kconfig`] supplies the reason for the error.
@@ -30,13 +31,13 @@ const REPRODUCIBLE_ENV: [(&str, &str); 5] = [
     ("KBUILD_BUILD_TIMESTAMP", "Wed Jan  1 00:00:00 UTC 2025"),
     ("KBUILD_BUILD_USER", "stead"),
     ("KBUILD_BUILD_VERSION", "1"),
-    // Setting this, even to an empty string, stops kbuild from adding the state of an enclosing git repository to the
-    // release.
+    // If the source tree is inside a git repository, kbuild appends the state of that repository to the kernel release.
+    // Setting this variable, even to an empty string, prevents that.
     ("LOCALVERSION", ""),
 ];
 
-/// Returns the requested options that the resolved configuration does not honor. `y` satisfies `m`, since these kernels
-/// have no modules.
+/// Returns the requested options that do not have the requested value in the resolved configuration. The value `y`
+/// satisfies a request for `m`, since these kernels have no modules.
 pub fn rejected_options(requested: &Config, found: &Config, options: &Options) -> Vec<RejectedOption> {
     let is_met = |requested: &Setting, found: &Setting| {
         requested == found || (*requested == Setting::Module && *found == Setting::Yes)
@@ -152,8 +153,9 @@ impl BuildDir {
 
     /// Returns the smallest fragment that reproduces the complete configuration when applied on top of `base`.
     ///
-    /// `savedefconfig` lists only differences from the kernel's defaults, whereas Stead starts from `allnoconfig`. So
-    /// this also adds the user-selectable options that default to on, which `listnewconfig` reports.
+    /// `savedefconfig` lists only the differences from the kernel's defaults, but Stead starts from `allnoconfig`. The
+    /// fragment therefore also needs the user-selectable options that are on by default. `listnewconfig` reports those
+    /// options.
     pub fn minimize(&self, complete: &Config, base: &Config) -> Result<Config> {
         self.write(".config", complete)?;
         self.run("savedefconfig")?;

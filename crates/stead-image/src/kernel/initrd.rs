@@ -23,10 +23,11 @@ pub const REQUIRED: [&str; 6] = ["virtio_pci", "virtio_blk", "virtio_net", "squa
 
 /// Modules that are included if the kernel has them.
 ///
-/// They cover virtio on microVMs, entropy, packet sockets for DHCP, ext4 with checksums for the data disk, and the ACPI
-/// power button (`button` and `evdev`), without which a VM ignores shutdown requests. btrfs is omitted because it
-/// depends on raid6 and xor, whose self-tests take seconds under emulation. A node loads it from the root filesystem if
-/// a disk needs it.
+/// These modules provide virtio on microVMs, entropy, packet sockets for DHCP, ext4 with checksums for the data disk,
+/// and the ACPI power button (`button` and `evdev`). Without the power button, a VM ignores shutdown requests.
+///
+/// btrfs is omitted because it depends on raid6 and xor, whose self-tests take seconds under emulation. A node loads
+/// btrfs from the root filesystem if a disk needs it.
 pub const OPTIONAL: [&str; 8] =
     ["virtio_mmio", "virtio_rng", "af_packet", "crc32c_generic", "crc32c_intel", "ext4", "button", "evdev"];
 
@@ -50,7 +51,7 @@ const HARDWARE: [&str; 14] = [
     "kernel/drivers/usb/host/",
     "kernel/drivers/usb/storage/",
     "kernel/drivers/virtio/",
-    // No device alias triggers loading of the ISO 9660 filesystem.
+    // The ISO 9660 filesystem is listed explicitly, because no device alias causes it to be loaded.
     "kernel/fs/isofs/",
     "kernel/fs/nls/nls_utf8",
 ];
@@ -60,8 +61,8 @@ const MAX_MODULE_BYTES: u64 = 128 << 20;
 
 /// Builds the initrd.
 ///
-/// `modules` is the squashfs layer with the kernel's modules, and the kernel release. `extra` lists additional modules
-/// from the recipe; it is bad input if the kernel lacks one of them.
+/// `modules` holds the squashfs layer with the kernel's modules, and the kernel release. `extra` lists additional
+/// modules from the recipe. If the kernel lacks one of them, the build fails with an input error.
 pub(crate) fn build(
     scratch: &Scratch,
     stead_node: &[u8],
@@ -109,7 +110,8 @@ fn add_modules(
         .load_order(required, OPTIONAL)
         .map_err(|e| ImageError::input("kernel.initrd_modules", format!("{e} (release {release})")))?;
     if order.is_empty() {
-        // Everything is built in. With an empty file list, unsquashfs would extract the entire layer.
+        // All modules are built in, so skip the extraction. With an empty file list, unsquashfs would extract the
+        // entire layer.
         archive.put(ORDER_FILE, 0o644, Node::File(Vec::new()));
         return Ok(());
     }

@@ -78,7 +78,7 @@ impl fmt::Display for Purpose {
     }
 }
 
-/// How strongly a purpose depends on an option.
+/// How important an option is for a workload or hypervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Level {
@@ -98,7 +98,8 @@ struct Requirement(Level, &'static [&'static str], &'static str);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Finding {
     pub purpose: Purpose,
-    /// The option name, without `CONFIG_`. Of several alternatives, this is the one that is set, or else the first.
+    /// The option name, without `CONFIG_`. If the requirement has several alternatives, this is the alternative that is
+    /// set, or the first alternative if none is set.
     pub option: &'static str,
     /// The option's value in the configuration.
     pub found: Setting,

@@ -51,7 +51,8 @@ pub fn key_file(path: &Path) -> Result<PathBuf> {
 /// Returns the layers of the matching image, lowest first, after verifying their digests.
 ///
 /// # Errors
-/// Fails if a file is missing, malformed or does not match its digest, or unless exactly one image matches.
+/// Fails if a file is missing, is malformed or does not match its digest. Also fails if no image or more than one image
+/// matches.
 pub fn layers(path: &Path, selector: &Selector) -> Result<Vec<Source>> {
     with_path(path, || {
         let layout = Layout::open(path)?;

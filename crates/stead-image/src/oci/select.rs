@@ -1,7 +1,7 @@
 //! Selects one image from an OCI index or the manifest of a `docker save` archive. The caller supplies the documents.
 //!
-//! An image matches the requested platform if its configuration says so and its index entry does not contradict that.
-//! Unless exactly one image matches, the error lists the available images.
+//! An image matches if its configuration specifies the requested platform and its index entry does not specify a
+//! different platform. If no image or more than one image matches, the error lists the available images.
 
 use crate::{
     digest,
@@ -53,7 +53,7 @@ pub struct Platform {
 }
 
 impl Platform {
-    /// Converts the names to Go's and drops the default variant.
+    /// Converts the OS and architecture to the names that Go uses, and drops the default variant.
     fn normalized(&self) -> Self {
         let architecture = match self.architecture.to_ascii_lowercase().as_str() {
             "x86_64" | "x86-64" => "amd64".to_owned(),
@@ -218,7 +218,8 @@ type ReadBlob<'a> = dyn Fn(&Descriptor) -> Result<Option<Vec<u8>>> + 'a;
 /// Selects the matching image from an OCI index.
 ///
 /// # Errors
-/// Fails if a document is malformed, or unless exactly one image matches. The error does not include the layout's path.
+/// Fails if a document is malformed, or if no image or more than one image matches. The error does not include the
+/// layout's path.
 pub fn choose(index: &[u8], selector: &Selector, read: &ReadBlob<'_>) -> Result<Selected, ImageError> {
     let mut candidates = Vec::new();
     let mut walk = Walk { read, remaining: Cell::new(MAX_MANIFESTS), absent: Vec::new() };

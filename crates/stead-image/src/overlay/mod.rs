@@ -52,7 +52,8 @@ pub(crate) struct Observed {
     pub kind: OverlayKind,
     /// The cache key.
     pub inputs: Digest,
-    /// Digest of the declared inputs. Under this key, the store records which other overlays the script read.
+    /// Digest of the inputs that the overlay declares. The store uses it as the key for the list of other overlays that
+    /// the script read.
     pub declared: Digest,
     /// Directories in which xcluster scripts look up other overlays.
     pub search: Vec<PathBuf>,
@@ -211,7 +212,7 @@ pub(crate) fn build_layer_locked(
             source: std::io::Error::other("the overlay changed during the build; run the build again"),
         });
     }
-    // `again` also covers the other overlays that the script read.
+    // Use the key from `again`, because it also covers the other overlays that the script read.
     store.put_cached(&again.inputs, parts.blobs(), &parts)?;
     Ok(built(parts, false))
 }
@@ -255,7 +256,8 @@ fn run_script(
     fs::create_dir_all(&home).at("create", &home)?;
     let script = observed.path.join("tar");
     let stdout = File::create(&out).at("create", &out)?;
-    // Use an empty HOME, because files in the real one would be undeclared inputs.
+    // Use an empty HOME, because the script could otherwise read files in the user's home directory that are not
+    // declared as inputs.
     let program =
         Program::new(&script).arg("-").directory(&observed.path).env("HOME", &home).env("LANG", "C");
     let mut command = program.command()?;

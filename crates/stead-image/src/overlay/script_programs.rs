@@ -59,8 +59,8 @@ pub(crate) fn observe(
     all.iter().map(|one| programs::observe(one, base_dir, inputs)).collect()
 }
 
-/// Builds the programs unless they are cached, and copies them into `bin` or into archives in `archives`. They must be
-/// copies, because scripts strip them in place.
+/// Builds the programs unless they are cached, and copies them into `bin` or into archives in `archives`. The programs
+/// are copied rather than linked, because scripts run `strip` on them in place.
 pub(crate) fn provide(
     store: &Store,
     all: &[Programs],

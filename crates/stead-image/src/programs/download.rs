@@ -15,7 +15,7 @@ use stead_os::Program;
 
 /// Size limit for a download. A full Kubernetes release is about 0.5 GiB.
 pub const MAX_BYTES: u64 = 4 << 30;
-/// Release URLs typically redirect once or twice.
+/// Maximum number of redirects to follow. Release URLs typically redirect once or twice.
 const MAX_REDIRECTS: &str = "5";
 const CONNECT_TIMEOUT_S: &str = "30";
 /// Aborts a transfer that stays below 1 KiB/s for a minute.

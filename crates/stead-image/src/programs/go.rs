@@ -33,7 +33,8 @@ use stead_os::{
     command::{find, find_preferring_user_path},
 };
 
-/// Variables taken from the user's `go env`. They control module sources and caches and do not affect the output.
+/// Variables taken from the user's `go env`. They control where modules are fetched from and cached, and do not affect
+/// the output.
 const USER_VARIABLES: [&str; 11] = [
     "GOAUTH",
     "GOCACHE",
@@ -233,8 +234,8 @@ impl Module {
             check_program(&pick.path, &out)?;
             programs.push(out);
         }
-        // Verify once per go.sum and build, because it hashes about 500 MB for Kubernetes. Go itself verifies modules
-        // that are downloaded later.
+        // Run `go mod verify` only once for each go.sum in a build, because it hashes about 500 MB for Kubernetes. Go
+        // itself verifies any modules that it downloads after this point.
         let sums = fs::read(dir.join("go.sum")).unwrap_or_default();
         canceller.once(&digest::of_bytes(&sums), || {
             note("verifying the Go modules");
@@ -373,8 +374,8 @@ fn check_replacements(module: &GoMod, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the linker flags. They strip symbols, debug information and the build ID, which depends on how the toolchain
-/// was built.
+/// Returns the linker flags. They strip symbols, debug information and the build ID. The build ID is removed because it
+/// depends on how the Go toolchain was built.
 fn ldflags(source: &GoSource, module: &GoMod) -> Result<String> {
     let mut flags = "-s -w -buildid=".to_owned();
     for (name, value) in &source.variables {

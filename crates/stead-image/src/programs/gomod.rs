@@ -70,8 +70,8 @@ impl GoMod {
         }
     }
 
-    /// Returns the version of a dependency, or one component of it. Returns `None` if go.mod does not specify the
-    /// version.
+    /// Returns the version of a dependency, or only its major or minor number. Returns `None` if go.mod does not
+    /// specify the version.
     pub fn version_of(&self, of: &VersionOf) -> Option<String> {
         let version = match self.replace.get(&of.version_of) {
             Some((_, version)) => version.as_ref()?,

@@ -213,8 +213,8 @@ fn check_executable(file: &Path, shown: &str) -> Result<Option<String>> {
     }
 }
 
-/// Returns the programs at `path`: the file itself, the listed members of a directory, or all its executables in name
-/// order.
+/// Returns the programs at `path`. If `path` is a file, that file is the only program. If it is a directory, the
+/// programs are the listed `members`, or all executables in name order if no members are listed.
 fn list_files(path: &Path, members: &[String]) -> Result<Vec<PathBuf>> {
     let shown = path.display().to_string();
     let meta = match fs::metadata(path) {

@@ -23,7 +23,8 @@ use stead_model::Digest;
 /// Longer than the timestamp granularity of any common filesystem (2 s on FAT).
 const TIMESTAMP_GRANULARITY: Duration = Duration::from_secs(3);
 
-/// The stat(2) fields that identify a version of a file. Includes ctime, which users cannot set back.
+/// The stat(2) fields that identify a version of a file. They include ctime, because users cannot reset it to an
+/// earlier value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Stamp(u64, u64, u64, i64, i64, i64, i64);
 

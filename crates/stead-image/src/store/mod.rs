@@ -39,7 +39,8 @@ use stead_os::mountinfo;
 
 /// Size limit for a manifest, name file or cache entry. A typical manifest lists a few hundred packages.
 const MAX_JSON_BYTES: u64 = 16 << 20;
-/// Age at which a temporary file counts as abandoned. A live writer renames it within milliseconds.
+/// Age at which a temporary file counts as abandoned. A running process renames its temporary files within
+/// milliseconds.
 const STALE_FILE: std::time::Duration = std::time::Duration::from_secs(3600);
 
 /// A handle to an image store.
@@ -136,8 +137,8 @@ impl Store {
         Ok((digest, manifest))
     }
 
-    /// Returns the manifest with this digest. This works even if the image's name now points to a newer build, until
-    /// [`Store::gc`] removes it.
+    /// Returns the manifest with this digest. A manifest stays available after the image's name has moved to a newer
+    /// build, until [`Store::gc`] removes the manifest.
     pub fn manifest_of(&self, digest: &Digest) -> Result<Manifest> {
         let json = read_small(&self.blob(digest))?;
         let corrupt =
@@ -259,12 +260,12 @@ impl Store {
 
     /// Removes unreferenced blobs and cache entries, after waiting for running builds to finish.
     ///
-    /// A blob is kept if it belongs to a named image, to a cache entry of an image's last build, or to `keep`, which
-    /// lists the layers, kernels and manifests that clusters use.
+    /// A blob is kept if it belongs to a named image, or to a cache entry from an image's last build. It is also kept
+    /// if it is in `keep`, which lists the layers, kernels and manifests that clusters use.
     ///
     /// # Errors
-    /// Fails with [`ImageError::Newer`] before removing anything if a newer Stead built one of the images, because its
-    /// blobs cannot be determined.
+    /// Fails with [`ImageError::Newer`] if a newer Stead built one of the images, because the blobs of that image
+    /// cannot be determined. Nothing is removed in that case.
     pub fn gc(&self, keep: &BTreeSet<Digest>) -> Result<GcReport> {
         let _exclusive = self.lock_file(&self.dir.join("lock"), FlockOperation::LockExclusive)?;
         if let Some((_, error)) = self.newer_images()?.pop() {
@@ -320,7 +321,8 @@ impl Store {
         report.freed.0 += tree_bytes(&kernels);
         remove_tree(&kernels)?;
         for dir in ["stat", "locks"] {
-            // Skip `.tmp`: it is locked independently of the store lock, so it may be held right now.
+            // Skip the lock file `.tmp`. Processes take that lock without holding the store lock, so it may be in use
+            // right now.
             for name in self.entries(dir)?.iter().filter(|n| !n.starts_with('.')) {
                 let _ = fs::remove_file(self.dir.join(dir).join(name));
             }
@@ -375,7 +377,8 @@ impl Store {
     /// Creates a scratch directory. It is removed on drop, or by a later [`Store::open`] if this process dies.
     pub(crate) fn scratch(&self) -> Result<Scratch> {
         let root = self.dir.join("tmp");
-        // `sweep` takes the same lock. Otherwise it could remove the directory before it is locked.
+        // `sweep` takes the same lock, so it cannot remove the new directory before this process has locked that
+        // directory.
         let _guard = self.lock_file(&self.dir.join("locks/.tmp"), FlockOperation::LockExclusive)?;
         let dir = tempfile::Builder::new()
             .prefix("w")
@@ -568,7 +571,7 @@ fn remove_tree(dir: &Path) -> Result<()> {
     // Without /proc there is no mount table. The device check below then finds any mounts and stops the removal.
     let mounts = mountinfo::read().unwrap_or_default();
     let mut below: Vec<PathBuf> = mounts.into_iter().map(|m| m.at).filter(|at| at.starts_with(dir)).collect();
-    // Later mounts cover earlier ones, so unmount them first.
+    // Unmount in reverse order, because later mounts cover earlier ones.
     below.reverse();
     below.sort_by_key(|p| std::cmp::Reverse(p.components().count()));
     for mount in below {

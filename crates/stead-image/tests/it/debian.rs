@@ -16,8 +16,8 @@ fn recipe(dir: &Path, yaml: &str) -> BuildRequest {
     BuildRequest::new(dir.join("r.yaml"), dir.join("stead-node"))
 }
 
-/// Builds the image in two stores, with packages that generate keys on install. Checks that the results are identical,
-/// that the kernel has a PVH entry point, and that the initrd lists its modules in dependency order.
+/// Builds the same image in two stores, with packages that generate keys on install. Checks that the results are
+/// identical, that the kernel has a PVH entry point, and that the initrd lists its modules in dependency order.
 #[stead_test(host, programs("mmdebstrap", "mksquashfs", "depmod", "dpkg-deb"))]
 fn a_debian_image_has_no_secrets_and_is_bit_identical_when_built_twice() {
     let dir = tempfile::tempdir().unwrap();

@@ -116,8 +116,8 @@ fn remove(path: &Path) {
     }
 }
 
-/// Applies a layer the way a container runtime does. For each entry, removes whatever is in the way and unpacks it with
-/// GNU tar. Then applies the whiteouts.
+/// Applies a layer the way a container runtime does. For each entry, removes any conflicting path and unpacks the entry
+/// with GNU tar. Then applies the whiteouts.
 fn apply(number: usize, ops: &[Op], dir: &Path) {
     let mut own = BTreeSet::new();
     for (at, op) in ops.iter().enumerate() {

@@ -293,8 +293,8 @@ fn an_instance_has_its_programs_in_its_root() {
     assert_eq!(outcome.warnings.len(), 1, "{:?}", outcome.warnings);
 }
 
-/// Checks that the Go version that `stead doctor` requires can build the shipped recipes, and that the recipes match
-/// their go.mod files.
+/// Checks that the shipped recipes match their go.mod files, and can be built with the Go version that `stead doctor`
+/// requires.
 #[stead_test(files)]
 fn shipped_recipes_agree_with_their_modules() {
     let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../images");

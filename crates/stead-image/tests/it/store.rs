@@ -312,10 +312,10 @@ fn an_empty_overlay_is_an_empty_layer() {
     assert_eq!(listing(&store.blob(&layer.artifact.digest)), ["/ drwxr-xr-x 0/0"]);
 }
 
-/// Whenever a build is killed, the store stays consistent and the next build completes.
+/// No matter when a build is killed, the store stays consistent and the next build completes.
 #[stead_test(files, programs("mksquashfs", "unsquashfs"))]
 fn killed_build_leaves_a_consistent_store() {
-    // The test runs itself as a child process, which only builds and is killed.
+    // The test starts itself as a child process. The child only runs a build, and the parent kills it.
     if let Some(store) = std::env::var_os("STEAD_TEST_CHILD_STORE").map(PathBuf::from) {
         let dir = store.parent().unwrap();
         let request = BuildRequest::new(dir.join("t.yaml"), dir.join("stead-node"));
@@ -324,7 +324,7 @@ fn killed_build_leaves_a_consistent_store() {
     }
     let fixture = Fixture::new();
     let expected = fixture.build(&fixture.store("reference")).digest;
-    // Without a delay the child runs to its end, which proves that it builds at all.
+    // With `None`, the child is not killed. That run proves that the child can complete a build.
     for delay_ms in [Some(0), Some(5), Some(20), Some(40), Some(80), Some(160), None] {
         let name = format!("child-{}", delay_ms.unwrap_or(u64::MAX));
         let mut child = Command::new(std::env::current_exe().unwrap())

@@ -144,7 +144,7 @@ impl Client {
     }
 }
 
-/// Go's zero time, which the engines' own clients put in tokens that have no expiry.
+/// Go's zero time. The official Incus and LXD clients use it in tokens that have no expiry.
 const GO_ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 
 #[derive(serde::Deserialize)]

@@ -112,7 +112,8 @@ impl Client {
         }
         Err(first.unwrap_or_else(|| super::not_listening(from.client)))
     }
-    /// Copies an image between two servers that cannot reach each other, using a temporary file in `dir` on this host.
+    /// Copies an image between two servers that cannot reach each other. The image passes through a temporary file in
+    /// `dir` on this host.
     ///
     /// # Errors
     /// Returns [`Error::Write`] or [`Error::File`] if the temporary file cannot be written or read.

@@ -148,8 +148,8 @@ impl Client {
     ) -> Result<(), Error> {
         self.run(&instances::rebuild(project, name, source), TRANSFER_TIMEOUT).await.map(drop)
     }
-    /// Moves an instance. If it is already on the target member, returns without requesting a move, because old servers
-    /// crash on that request and newer ones reject it.
+    /// Moves an instance. If the instance is already on the target member, no request is sent, because old servers
+    /// crash on such a request and newer servers reject it.
     pub async fn move_instance(&self, project: &str, name: &str, to: &Move) -> Result<MoveOutcome, Error> {
         let member_only =
             Move { target: to.target.clone(), live: to.live, refresh: to.refresh, ..Move::default() };

@@ -205,7 +205,8 @@ async fn forward(source: WebSocket, target: WebSocket) {
     let _ = to_source.close().await;
 }
 
-/// Returns the connection details of an operation, once for each address of `client`'s server.
+/// Returns the connection details of an operation, with one entry for each address of the server that `client` is
+/// connected to.
 async fn peers(client: &Client, operation: &Operation, status: &OperationStatus) -> Result<Vec<Peer>, Error> {
     let server = client.server_info().await?;
     let environment = &server.environment;

@@ -67,7 +67,8 @@ impl Client {
         let dialect = match server.environment.server.as_str() {
             "lxd" => Dialect::Lxd,
             "incus" => Dialect::Incus,
-            // The server does not reveal its name to untrusted clients. Incus renamed this extension when it forked.
+            // The server does not reveal its name to untrusted clients, so detect Incus by an API extension that it
+            // renamed when it forked from LXD.
             _ if server.has("dev_incus_events") => Dialect::Incus,
             _ => Dialect::Lxd,
         };
@@ -165,8 +166,8 @@ impl Client {
         if response.status.is_success() { Ok(response) } else { Err(response_error(request, &response)) }
     }
 
-    /// Returns the server's version, extensions and environment. The result is cached until a connection is lost, which
-    /// may mean that the server was upgraded.
+    /// Returns the server's version, extensions and environment. The result is cached until a connection is lost,
+    /// because a lost connection may mean that the server was upgraded.
     pub async fn server_info(&self) -> Result<Arc<Server>, Error> {
         let losses = self.inner.transport.losses();
         let mut cached = self.inner.server.lock().await;
@@ -182,7 +183,8 @@ impl Client {
     pub(crate) async fn invalidate_server_info(&self) {
         *self.inner.server.lock().await = None;
     }
-    /// Like [`Self::fetch`], but skips the feature check, which itself needs to fetch the server's extensions.
+    /// Like [`Self::fetch`], but skips the feature check. The feature check itself uses this method to fetch the
+    /// server's extensions.
     async fn fetch_unchecked<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Error> {
         let response = self.inner.transport.send(request).await?;
         decode(request, into_metadata(parse_envelope(request, &response)?))
@@ -284,7 +286,7 @@ mod tests {
         let r = Request::get("/1.0/x");
         assert!(matches!(response_error(&r, &response(412)), Error::Changed { .. }));
         assert!(response_error(&r, &response(404)).is_not_found());
-        // A proxy or a panicking server responds without an envelope.
+        // A response from a proxy or from a panicking server has no JSON envelope.
         let bare = Response { body: "<html>".into(), ..response(502) };
         assert_eq!(response_error(&r, &bare).to_string(), "GET /1.0/x failed (502): Bad Gateway");
     }

@@ -47,7 +47,7 @@ enum PollResult {
 }
 
 impl Operation {
-    /// Creates a handle for an operation found elsewhere, such as in a journal or an event.
+    /// Creates a handle for an existing operation whose path is known, for example from a journal or an event.
     pub fn new(request: impl Into<String>, path: impl Into<String>) -> Self {
         Self { request: request.into(), path: path.into(), begun: Value::Null }
     }
@@ -80,7 +80,7 @@ impl Client {
         self.watch(operation, timeout, MAX_WAIT_PER_REQUEST, |_| ()).await
     }
 
-    /// Like [`Self::wait`], but also calls `report` with the operation's state, at least once per `every`.
+    /// Like [`Self::wait`], but also calls `report` with the operation's state at intervals of at most `every`.
     pub async fn watch(
         &self,
         operation: &Operation,
@@ -122,10 +122,11 @@ impl Client {
         }
     }
 
-    /// Waits on the server for at most `slice`.
+    /// Sends one wait request, which the server holds open for at most `slice`.
     ///
-    /// LXD and newer Incus versions respond with the operation's state. Incus 6.0.0 to 6.0.5 respond with status 200
-    /// and either the operation's error or a timeout error, so the state is then fetched separately.
+    /// LXD and newer Incus versions respond with the operation's state. Incus 6.0.0 to 6.0.5 instead respond with
+    /// status 200 and an error, which is either the operation's error or a timeout. For those versions, a second
+    /// request fetches the state.
     async fn poll_operation(&self, operation: &Operation, slice: Duration) -> Result<PollResult, Error> {
         let wait = operations::wait(&operation.path, slice);
         let response = match self.transport().send(&wait).await {
@@ -166,7 +167,8 @@ impl Client {
         let request = operations::websocket(&operation.path, secret);
         self.websocket(&request, &operation.request).await
     }
-    /// Connects to a WebSocket. Errors mention `label` instead of the request, whose query may contain a secret.
+    /// Connects to a WebSocket. Errors mention `label` instead of the request, because the request's query string may
+    /// contain a secret.
     pub(crate) async fn websocket(
         &self,
         request: &Request,

@@ -62,10 +62,11 @@ impl Client {
         let patch = requests::server::patch_config_if(config, etag).with_timeout(PROPAGATION_TIMEOUT);
         self.run(&patch, OPERATION_TIMEOUT).await.map(drop)
     }
-    /// Updates the server configuration with the keys that `changed` returns, or does nothing if it returns `None`.
+    /// Calls `changed` with the current server configuration, and updates the keys that it returns. Does nothing if it
+    /// returns `None`.
     ///
-    /// Retries if another client modifies the configuration concurrently, and for up to a minute if a member is still
-    /// starting.
+    /// Retries if another client modifies the configuration concurrently. Also retries for up to a minute if a member
+    /// is still starting.
     ///
     /// # Errors
     /// Returns [`Error::Changed`] if every attempt conflicts.
@@ -86,8 +87,9 @@ impl Client {
     }
     /// Adds the existing keys to a change, so that a failed PATCH cannot delete them.
     ///
-    /// Incus 6.0 rolls back a failed PATCH with a PUT of only the patched keys (cmd/incusd/api_1.0.go, doApi10Update).
-    /// That deletes all other keys except `user.*`, including the member's own addresses.
+    /// Incus 6.0 rolls back a failed PATCH by sending a PUT that contains only the patched keys (cmd/incusd/api_1.0.go,
+    /// doApi10Update). The PUT deletes all other keys, including the member's own addresses. Only `user.*` keys
+    /// survive.
     fn with_existing_keys(&self, mut now: Config, change: Config) -> Config {
         // LXD returns `true` instead of the value of a secret.
         let may_be_secret = |value: &str| self.dialect() == crate::Dialect::Lxd && value == "true";

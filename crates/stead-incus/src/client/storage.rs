@@ -32,8 +32,8 @@ struct Driver {
 impl Client {
     /// Returns the names of the `pools` whose volumes every member can access.
     ///
-    /// This uses the server's driver list, and falls back to [`StoragePool::is_shared`] for drivers that the server
-    /// does not list. Unknown drivers count as local.
+    /// This uses the server's list of storage drivers. For a driver that the server does not list, it falls back to
+    /// [`StoragePool::is_shared`], which treats unknown drivers as local.
     pub async fn shared_pools(&self, pools: &[StoragePool]) -> Result<BTreeSet<String>, Error> {
         let server: ServerDrivers = self.fetch(&server::get()).await?;
         let drivers = server.environment.storage_supported_drivers.unwrap_or_default();

@@ -44,12 +44,12 @@ use stead_model::{
 };
 use stead_placement::{plan::Move, snapshot::InstanceId};
 
-/// Seconds after which the engine deletes that snapshot if Stead has not.
+/// Seconds after which the engine deletes the base snapshot, in case Stead fails to delete it.
 const BASE_EXPIRES_S: u64 = 24 * 3600;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Parts of the engine's error when a copy does not fit. The preflight check can miss this, because btrfs reserves some
-/// of its free space for metadata.
+/// Fragments of the error that the engine reports when the target has no space for a copy. The preflight check can miss
+/// a full target, because btrfs reserves some of its free space for metadata.
 const TARGET_IS_FULL: [&str; 2] = ["Failed migration on target", "No space left on device"];
 
 const UUID: &str = "volatile.uuid";
@@ -59,11 +59,11 @@ const TEMPLATE: &str = "volatile.apply_template";
 /// Settings that change during a move and are restored afterwards. Stead disables autostart, and a rename resets the
 /// cloud-init ID.
 const TEMPORARY_KEYS: [&str; 2] = [AUTOSTART, CLOUD_INIT_ID];
-/// Prefixes of the ID map settings. The copy keeps its own, which its member assigned.
+/// Prefixes of the ID map settings. The copy keeps the ID map that the target member assigned to it.
 const IDMAPS: [&str; 2] = ["volatile.idmap.", "volatile.last_state.idmap"];
 
-/// Returns the error for a name that belongs to neither the original nor its copy. Nothing may be renamed, copied or
-/// deleted then.
+/// Returns the error for the case that an unrelated instance has taken the name of the instance being moved. In that
+/// case, nothing may be renamed, copied or deleted.
 fn name_conflict(name: &str) -> RetryReason {
     RetryReason::Refused(format!(
         "another instance has taken its name, so it is still named {ORIGINAL_PREFIX}{name}; rename the other instance"
@@ -109,7 +109,7 @@ fn with_hold(config: &Config) -> Config {
     held
 }
 
-/// Returns the configuration from before [`with_hold`], or `None` if it is not on hold.
+/// Undoes [`with_hold`] and returns the original configuration. Returns `None` if `config` has no saved settings.
 fn without_hold(config: &Config) -> Option<Config> {
     let SavedSettings { autostart, cloud_init_id } = saved_settings(config).ok()??;
     let gone = |key: &str| TEMPORARY_KEYS.contains(&key) || [IDENTITY, TEMPLATE].contains(&key);
@@ -147,8 +147,8 @@ fn has_run(instance: &Instance) -> bool {
 }
 
 impl<F: Fn(Event)> Mover<'_, F> {
-    /// Replaces a running instance with a stopped copy on the target. Returns false if the engine's move must be used
-    /// instead. In that case the copy has been removed, and the instance may already be stopped.
+    /// Replaces a running instance with a stopped copy on the target. Returns false if the caller must use the engine's
+    /// own move instead. In that case the copy has been removed, and the instance may already be stopped.
     pub(super) async fn replace_with_copy(
         &self,
         planned: &Move,
@@ -190,7 +190,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
                 self.delete_copy(&planned.instance).await?;
             }
             match self.copy_running(planned, &instance).await {
-                // A full target is an error, because the engine's move would fail in the same way.
+                // Do not fall back if the target is full, because the engine's own move would fail in the same way.
                 Err(RetryReason::Refused(cause))
                     if !TARGET_IS_FULL.iter().all(|words| cause.contains(words)) =>
                 {
@@ -239,7 +239,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
             source: InstanceSource::Copy {
                 name: name.to_owned(),
                 project: None,
-                // Without snapshots the engine compares files, but it would also delete the copy's existing snapshots.
+                // When snapshots are left out, the engine finds changes by comparing files. However, it also deletes
+                // the copy's existing snapshots.
                 instance_only: !with_snapshots && instance.snapshots.iter().flatten().next().is_none(),
                 refresh: true,
                 allow_inconsistent: false,
@@ -273,7 +274,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.undo_swap_if(instance, |copy| !has_run(copy)).await
     }
 
-    /// Like [`Self::undo_swap`], for a copy that just failed to start. The engines record even a failed start as a use.
+    /// Like [`Self::undo_swap`], for a copy that just failed to start. Such a copy appears to have run, because the
+    /// engines record even a failed start as a use of the instance.
     pub(super) async fn undo_swap_after_failed_start(
         &self,
         instance: &InstanceId,
@@ -300,7 +302,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
             }
             self.client.rename_instance(project, &original, name).await?;
         }
-        // Undo the effects of the rename before the instance starts. Otherwise the hold is released when the move ends.
+        // If the instance was renamed and is still stopped, restore its saved settings now, before it starts. In all
+        // other cases they are restored when the move ends.
         if let Some(now) = self.find_instance(project, name).await?
             && now.config.contains_key(TEMPLATE)
             && !power::may_run(&now)
@@ -352,8 +355,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         })
     }
 
-    /// Deletes the original of a copy that has already run and is about to start on the same member with the same
-    /// addresses.
+    /// Deletes the original instance when its copy has already run and is about to start on the original's member, with
+    /// the same addresses.
     pub(super) async fn delete_original(
         &self,
         InstanceId { project, name }: &InstanceId,
@@ -384,8 +387,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
         Ok(())
     }
 
-    /// Cleans up after an abandoned move: deletes the copy if the instance exists, or the original if its copy is
-    /// running.
+    /// Cleans up after an abandoned move. Deletes a leftover copy if the instance itself exists, or a leftover original
+    /// if its copy is running.
     pub(in crate::rebalance) async fn clean_up(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
         for name in [name, &format!("{COPY_PREFIX}{name}"), &format!("{ORIGINAL_PREFIX}{name}")] {
@@ -415,7 +418,8 @@ impl<F: Fn(Event)> Mover<'_, F> {
 
     async fn release(&self, instance: &InstanceId) -> Result<(), RetryReason> {
         let InstanceId { project, name } = instance;
-        // A project with limits or restrictions forbids changing the cloud-init ID. That must not keep the instance stopped.
+        // A project with limits or restrictions forbids changing the cloud-init ID. Keep the current ID in that case,
+        // so that the instance can still start.
         let with_current_id = |now: &Instance| {
             let mut config = without_hold(&now.config)?;
             config.extend(now.config.get(CLOUD_INIT_ID).map(|id| (CLOUD_INIT_ID.to_owned(), id.clone())));
@@ -453,7 +457,7 @@ impl<F: Fn(Event)> Mover<'_, F> {
         self.client.change_instance(project, name, changed).await
     }
 
-    /// Returns the original of an instance if a copy has taken its name.
+    /// Returns the renamed original of an instance. It exists only if a copy has taken over the instance's name.
     async fn original(
         &self,
         InstanceId { project, name }: &InstanceId,

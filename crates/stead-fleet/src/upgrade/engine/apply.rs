@@ -1,8 +1,8 @@
 //! Executes an engine upgrade plan, saving its progress to disk before each step.
 //!
-//! The only decision made here concerns members that never come back. The upgraded members wait for them with a blocked
-//! API, based on the version that the database records for each member. Writing the new version into a lost member's
-//! record lets the others continue. The lost member stays in the cluster and rejoins once it has been upgraded.
+//! This module makes only one decision: how to handle members that never come back. The upgraded members block their
+//! API while the database records an older version for any member. Writing the new version into a lost member's record
+//! therefore lets the others continue. The lost member stays in the cluster and rejoins once it has been upgraded.
 
 use super::{
     World,
@@ -35,8 +35,8 @@ use stead_placement::snapshot::MemberName;
 use tokio::time::timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval for checking the first member while its command runs. That can take minutes, and each check runs commands
-/// on the other members.
+/// Interval for checking the first member while its upgrade command runs. The command can take minutes, and each check
+/// runs commands on the other members.
 const CANARY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for a database query on one member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -71,9 +71,9 @@ pub struct Report {
     pub to: String,
     /// Total time for which the API was unavailable.
     pub blocked_ms: u64,
-    /// Whether this run observed the entire outage. A resumed run may not have.
+    /// Whether this run observed the entire outage. A resumed run may have missed the beginning.
     pub is_complete_measurement: bool,
-    /// The members that were given up on and still need the upgrade.
+    /// The members that the cluster stopped waiting for. They still need the upgrade.
     pub remaining: Vec<MemberName>,
     /// The backup taken before the upgrade.
     pub backup: PathBuf,
@@ -134,8 +134,9 @@ impl Failure for EngineUpgradeError {
                 Some("the --run command must install the new version and restart the engine".into())
             }
             Self::CanaryFailed { member, .. } => Some(format!(
-                "the other members are unchanged and still available; repair {member}, then {again}, or \
-                 reinstall its old version to have it rejoin"
+                "the other members are unchanged and still available. To continue the upgrade, repair \
+                 {member}, then {again}. Alternatively, reinstall its old version so that it rejoins the \
+                 cluster"
             )),
             Self::Unhealthy { .. } => Some(format!(
                 "repair the missing members, then {again}, or pass --give-up-after 0 to continue without them"
@@ -302,8 +303,10 @@ struct Completion {
     remaining: Vec<MemberName>,
 }
 
-/// The first member's command while it is still running. It resolves to the errors. A package's install script waits
-/// for the new daemon, which in turn waits for the other members, so those must be upgraded in the meantime.
+/// The upgrade command that is still running on the first member. The future resolves to the command's errors.
+///
+/// The command stays in the background because a package's install script waits for the new daemon, and the new daemon
+/// waits until the other members have been upgraded.
 type BackgroundCommand<'a> = Option<LocalBoxFuture<'a, Vec<String>>>;
 
 /// Runs `work` while also driving the first member's command.
@@ -323,8 +326,8 @@ async fn with_background<T>(
     work.await
 }
 
-/// Waits until the database records a newer release for one of `members`, which shows that it has started with the new
-/// version.
+/// Waits until the database records a newer release for one of `members`. This shows that the member has started with
+/// the new version.
 async fn wait_until_ahead(context: Context<'_>, members: &[MemberName], progress: &Progress) {
     let others: Vec<MemberName> =
         progress.releases.keys().filter(|m| !members.contains(m)).cloned().collect();
@@ -417,8 +420,8 @@ async fn run_on_all(shell: &dyn Shell, members: &[MemberName], line: &str) -> Ve
     join_all(results).await.into_iter().flatten().collect()
 }
 
-/// Waits until the first member runs the new version. It then either reports that version, or waits for the others with
-/// a newer release in the database.
+/// Waits until the first member runs the new version. There are two signs of this: the member reports the new version,
+/// or the database records a newer release for it while it waits for the other members.
 async fn wait_for_canary(
     context: Context<'_>,
     member: &MemberName,
@@ -532,11 +535,11 @@ async fn common_version(
     common.ok_or(NotReady::NoMember)
 }
 
-/// Records the new version for members whose hosts are unreachable, so that the others stop waiting. Returns those
-/// members.
+/// Writes the new version into the database records of members whose hosts are unreachable, so that the other members
+/// stop waiting for them. Returns the unreachable members.
 ///
-/// The update goes into a patch file that the engine applies at startup, because it accepts no other changes while
-/// members are waiting.
+/// The update goes into a patch file that the engine applies at startup, because the engine accepts no other database
+/// changes while members are waiting.
 async fn give_up_on_missing(
     context: Context<'_>,
     members: &[MemberName],

@@ -7,7 +7,8 @@ use stead_incus::Client;
 use tokio::time::{sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A slower response, even from a host that is merely busy, counts as an outage until the next successful request.
+/// Timeout for one poll. If a response takes longer, even because the host is merely busy, the API counts as
+/// unavailable until the next successful request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The outage time accumulated so far.

@@ -41,7 +41,7 @@ impl fmt::Display for InstallMethod {
     }
 }
 
-/// A member's version as recorded in the database. Upgraded members wait for those with a lower release.
+/// A member's version as recorded in the database. An upgraded member waits until no other member has a lower release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Release {
@@ -114,7 +114,7 @@ pub struct Observed {
 pub struct Plan {
     /// The current version.
     pub from: String,
-    /// The new one, if it is known.
+    /// The new version, if it is known.
     pub to: Option<String>,
     pub steps: Vec<Step>,
     /// Number of instances that restart together with their members.
@@ -149,8 +149,8 @@ impl Plan {
         let runs_on = |member: &str| {
             observed.instances.iter().filter(|i| i.location == member && i.status == "Running").count()
         };
-        // Start with the member whose absence costs least: its instances stay down until the others are upgraded, and
-        // losing the leader triggers an election.
+        // Start with the member whose downtime does the least harm. The first member's instances stay down until the
+        // other members are upgraded, and taking down the leader would trigger an election.
         all.sort_by_key(|m| {
             (
                 m.role == Some(Role::Leader),
@@ -310,7 +310,7 @@ mod tests {
         assert!(text.ends_with("2 instances restart with their members\n"), "{text}");
     }
 
-    /// This happens when a host upgrade also pulls in a new engine version.
+    /// A member can already be waiting on the new version if a host upgrade also upgraded its engine.
     #[test]
     fn waiting_member_is_not_upgraded_again() {
         let mut observed = observed();

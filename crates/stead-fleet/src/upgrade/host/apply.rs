@@ -1,8 +1,9 @@
 //! Executes a host upgrade plan, saving its progress to disk before each step.
 //!
-//! Before each member's turn, the cluster is observed again and must pass the safety checks. The quorum is checked
-//! again before every step that can take the member down. A step that was interrupted is repeated, except for a reboot,
-//! which is detected by the saved boot ID.
+//! Members are upgraded one at a time, and the steps for one member are called its turn. Before each turn, the cluster
+//! is observed again and must pass the safety checks. The quorum is checked again before every step that can take the
+//! member down. An interrupted step is repeated. The exception is a reboot: the saved boot ID shows whether it has
+//! already happened.
 
 use super::{
     kernel::{HostKernels, QUERY},
@@ -30,7 +31,8 @@ use stead_placement::snapshot::{InstanceId, MemberName};
 use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of times the safety checks are tried before a turn, which rides out a leader election.
+/// Maximum number of attempts at the safety checks before a member is upgraded. Retrying gives a leader election time
+/// to finish.
 const MAX_CHECK_ATTEMPTS: u32 = 20;
 
 /// Progress of a host upgrade.
@@ -53,9 +55,9 @@ pub enum Event {
 pub struct Report {
     /// The members that were upgraded.
     pub done: Vec<MemberName>,
-    /// The members that remain because the run was interrupted or the window closed.
+    /// The members that were not upgraded because the run was interrupted or the maintenance window closed.
     pub remaining: Vec<MemberName>,
-    /// The instances that did not return to their members, each with an explanation.
+    /// The evacuated instances that were not moved back to their original members, each with the reason.
     pub not_returned: Vec<(InstanceId, String)>,
 }
 
@@ -114,8 +116,8 @@ impl Failure for UpgradeError {
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
     pub world: &'a dyn World,
-    /// Parameters for moving instances, and the windows in which a turn may start. Its client is replaced by a fresh
-    /// connection at each step.
+    /// Parameters for moving instances, including the maintenance windows in which a member's upgrade may start. The
+    /// request's client is replaced by a fresh connection at each step.
     pub request: Request<'a>,
     /// Time allowed for a member to become healthy again.
     pub timeout: Duration,
@@ -184,8 +186,8 @@ async fn installed_kernels(shell: &dyn Shell, member: &MemberName) -> Option<Hos
     HostKernels::parse(&output.stdout)
 }
 
-/// Upgrades the members one at a time and aborts at the first failure. Once `stop` is true, the current member is
-/// finished and no other is started. `restart` discards the progress of an interrupted upgrade.
+/// Upgrades the members one at a time and aborts at the first failure. Once `stop` is true, the upgrade finishes the
+/// current member and then returns. `restart` discards the progress of an interrupted upgrade.
 pub async fn upgrade(
     context: Context<'_>,
     options: &UpgradeOptions,
@@ -273,8 +275,9 @@ async fn wait_while(
     }
 }
 
-/// Waits until the cluster would keep its quorum without `member`. Another member may have failed since the turn
-/// started. Returns the remaining risk on a timeout.
+/// Waits until the cluster would keep its quorum without `member`. The check is repeated here because another member
+/// may have failed since the upgrade of `member` started. On a timeout, returns the reason why the quorum is still at
+/// risk.
 async fn wait_for_spare_quorum(context: Context<'_>, member: &MemberName) -> Option<String> {
     let risk = async || match context.world.health().await {
         Ok(health) => quorum_risk(&health, member),
@@ -283,8 +286,8 @@ async fn wait_for_spare_quorum(context: Context<'_>, member: &MemberName) -> Opt
     wait_while(context, member, risk).await
 }
 
-/// Runs the safety checks before a turn and returns the number of voters. Retries briefly to ride out an election or a
-/// missed heartbeat.
+/// Runs the safety checks before a member is upgraded, and returns the number of voters. Retries briefly, so that a
+/// leader election or a missed heartbeat does not fail the checks.
 async fn check_before_turn(
     context: Context<'_>,
     member: &MemberName,
@@ -321,7 +324,7 @@ async fn check_before_turn(
     }
 }
 
-/// Runs the remaining steps of a member's turn.
+/// Runs the remaining upgrade steps for one member.
 async fn take_turn(
     context: Context<'_>,
     turn: &Turn,
@@ -362,7 +365,7 @@ async fn take_turn(
             Step::Evacuate | Step::Restore => {
                 let client = retry(context, member, async || context.world.connect().await).await?;
                 let request = Request { client: &client, windows: &[], ..context.request };
-                // Never interrupt a turn that has started.
+                // Once a member's upgrade has started, never interrupt it.
                 let (_keep, never) = watch::channel(false);
                 let emit = |event| (context.emit)(Event::Moves(event));
                 let ended = match step {
@@ -461,8 +464,8 @@ async fn check_database_access(context: Context<'_>, member: &MemberName) -> Res
     Ok(())
 }
 
-/// Retries a cluster request until the timeout, since the member that was handling requests may be the one that is
-/// down.
+/// Retries a cluster request until the timeout. A request can fail temporarily because the member that was handling
+/// requests is being upgraded.
 async fn retry<T>(
     context: Context<'_>,
     member: &MemberName,

@@ -5,8 +5,8 @@
 use serde::Serialize;
 use std::cmp::Ordering;
 
-/// Prints the running kernel's release, then the paths of all installed kernels. These are in /boot on Debian, Ubuntu
-/// and SUSE, and next to their modules on Fedora and Arch.
+/// Prints the running kernel's release, then the paths of all installed kernels. Debian, Ubuntu and SUSE install
+/// kernels in /boot. Fedora and Arch install them next to their modules.
 pub const QUERY: [&str; 3] =
     ["sh", "-c", "uname -r; ls -d /boot/vmlinuz-* /lib/modules/*/vmlinuz 2>/dev/null; true"];
 
@@ -15,7 +15,7 @@ pub const QUERY: [&str; 3] =
 pub struct HostKernels {
     pub running: String,
     /// The newest installed release, preferring the running kernel's flavour. `None` if the host has no kernel of its
-    /// own, like a container.
+    /// own, for example because it is a container.
     pub newest: Option<String>,
 }
 

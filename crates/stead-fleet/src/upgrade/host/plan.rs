@@ -19,16 +19,16 @@ const OFFLINE_MS: u64 = 20_000;
 pub struct UpgradeOptions {
     /// The members to upgrade, or empty for all.
     pub members: Vec<MemberName>,
-    /// A shell command to run on this host before each turn.
+    /// A shell command to run on this host before each member is upgraded.
     pub before: Option<String>,
     /// A shell command to run on the member's host.
     pub run: Option<String>,
     /// A Stead image for the member to boot.
     pub image: Option<String>,
     pub reboot: bool,
-    /// A shell command to run on this host after each turn.
+    /// A shell command to run on this host after each member is upgraded.
     pub after: Option<String>,
-    /// Pause between members.
+    /// Seconds to pause between members.
     pub pause_s: u64,
     /// Skip members that already run their newest kernel.
     pub only_needed: bool,
@@ -37,7 +37,7 @@ pub struct UpgradeOptions {
     pub stop_unmovable: bool,
 }
 
-/// One step of a turn.
+/// One step in the upgrade of a member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Step {
@@ -104,7 +104,7 @@ pub struct Skipped {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Observed {
     pub health: Health,
-    /// The kernels of the members with shell access.
+    /// The running and installed kernels of each member that can be reached through a shell.
     pub kernels: BTreeMap<MemberName, HostKernels>,
     /// The evacuation plan for each member.
     pub evacuations: BTreeMap<MemberName, Evacuation>,
@@ -114,10 +114,10 @@ pub struct Observed {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Plan {
-    /// The turns, in execution order.
+    /// The steps for each member, in the order in which the members are upgraded.
     pub turns: Vec<Turn>,
     pub skipped: Vec<Skipped>,
-    /// Problems that will block a member's turn unless they are fixed first.
+    /// Problems that will block a member's upgrade unless they are fixed first.
     pub obstacles: BTreeMap<MemberName, Vec<String>>,
     /// The number of instances that each member's evacuation moves.
     pub moves: BTreeMap<MemberName, usize>,
@@ -242,11 +242,12 @@ pub fn quorum_risk(health: &Health, member: &MemberName) -> Option<String> {
     })
 }
 
-/// Returns the reason why a member does not count as back yet, or `None` if it does. `voters` is the number of voters
-/// before its turn.
+/// Returns the reason why a member is not ready yet after its upgrade, or `None` if it is ready. `voters` is the number
+/// of database voters before the member went down.
 ///
-/// The engines do not report how far a member's raft log has caught up. Rejoining the database is enough: the member
-/// receives missed entries from the leader before it votes on them, and committed entries stay safe in the meantime.
+/// The engines do not report how far a member's raft log has caught up, so this only checks that the member has
+/// rejoined the database. That is sufficient: the member receives the entries it missed from the leader before it votes
+/// on them, and committed entries stay safe in the meantime.
 pub fn not_ready_reason(health: &Health, member: &MemberName, voters: usize) -> Option<String> {
     let Some(m) = health.member(&member.0) else { return Some("the cluster does not list it".to_owned()) };
     match m.api {

@@ -15,11 +15,11 @@ const EXTENSION: &str = "upgrade";
 pub struct Progress {
     #[serde(rename = "wanted")]
     pub options: UpgradeOptions,
-    /// The remaining turns, starting with the current one.
+    /// The members that remain to be upgraded and their steps, starting with the current member.
     pub turns: Vec<Turn>,
     /// Index of the current step, which may already have completed.
     pub step: usize,
-    /// Number of voters before the current turn.
+    /// Number of database voters before the current member's upgrade started.
     pub voters: usize,
     /// The boot ID of the current member's host before its reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -30,10 +30,10 @@ impl Stored for Progress {
     const FORMAT: Format = Format::new("host upgrade progress");
 }
 
-/// Returns the member that an unfinished upgrade with these options may have taken down. Its cluster may be unavailable
-/// until that member is back.
+/// Looks for an unfinished upgrade with these options, and returns the member that it may have taken down. The cluster
+/// may be unavailable until that member is back.
 ///
-/// All progress files in `directory` are searched, because identifying the cluster would require a response from it.
+/// All progress files in `directory` are searched, because the cluster cannot be identified while it is unavailable.
 pub fn member_in_downtime(directory: &Path, options: &UpgradeOptions) -> Option<MemberName> {
     let files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
     files.filter(|path| path.extension().is_some_and(|e| e == EXTENSION)).find_map(|path| {

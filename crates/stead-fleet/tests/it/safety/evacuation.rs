@@ -1,4 +1,4 @@
-//! Tests that an instance that cannot be moved, stopped or started does not block the others.
+//! Tests that an evacuation continues with the other instances when one instance cannot be moved, stopped or started.
 
 use super::{drain, placement_of, rebalance, rebalanced, unbalanced_cluster};
 use jiff::Zoned;

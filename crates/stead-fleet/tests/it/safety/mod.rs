@@ -154,7 +154,8 @@ async fn nothing_is_stopped_for_a_target_that_lacks_what_it_needs() {
         !fake.requests().iter().any(|r| r.contains("/state") && r.starts_with("PUT")),
         "an instance was stopped"
     );
-    // A volume with the same name holds different data, unless the user declares the device portable.
+    // A volume with the same name on another member is assumed to hold different data, unless the user declares the
+    // device portable.
     fake.put_volume(volume("node3"));
     rebalanced(&fake, &drain("node1"), dir.path()).await;
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
@@ -205,7 +206,7 @@ async fn failed_restart_is_retried_by_every_later_run() {
         |e| matches!(e, Event::Restarted { error: Some(reason), .. } if reason.contains("No such profile"))
     ));
 
-    // The first run that can start the instance resolves the restart.
+    // The restart stays pending until a run manages to start the instance.
     let (summary, _) = rebalanced(&fake, &Policy::default(), dir.path()).await;
     assert!(summary.is_success(), "{summary:?}");
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
@@ -234,7 +235,7 @@ async fn member_with_a_leftover_volume_is_avoided() {
         name: "c0".into(),
         kind,
     };
-    // The leftover has a database record.
+    // The leftover volume has a database record.
     let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::LeftOver));
     let (summary, _) = rebalanced(&fake, &drain("node1"), dir.path()).await;
@@ -244,8 +245,8 @@ async fn member_with_a_leftover_volume_is_avoided() {
     let found = find_leftovers(&found, &Journal::peek(dir.path(), "").unwrap(), Dialect::Incus);
     assert_eq!((found.len(), found[0].member.0.as_str(), found[0].recorded), (1, "node2", true));
 
-    // The leftover exists only on disk: the first attempt fails, the second uses another member, and the rejection is
-    // recorded.
+    // The leftover volume exists only on disk. The first move fails, the second move uses another member, and the first
+    // target's rejection is recorded.
     let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     let first = planned_target(&fake).await;
     fake.put_volume(left(&first, VolumeKind::Hidden));
@@ -258,7 +259,7 @@ async fn member_with_a_leftover_volume_is_avoided() {
     let facts = observe::gather(&fake.client(), GatherOptions::QUIET).await.unwrap();
     assert!(!find_leftovers(&facts, &state, Dialect::Incus)[0].recorded);
 
-    // Every target has a leftover: the instance keeps running, and the next run does not stop it again.
+    // Every target has a leftover volume. The instance keeps running, and the next run does not stop it again.
     let (fake, dir) = (unbalanced_cluster(1, |_, _| {}), tempfile::tempdir().unwrap());
     fake.put_volume(left("node2", VolumeKind::Hidden));
     fake.put_volume(left("node3", VolumeKind::Hidden));
@@ -390,7 +391,7 @@ async fn instance_that_stops_late_is_restarted() {
     );
     assert_eq!(placement_of(&fake, "c0"), ("node1".into(), "Running".into()));
 
-    // If the instance stops even later, the next run restarts it.
+    // If the instance stops only after the run has ended, the next run restarts it.
     fake.inject(slow(), 1);
     rebalance(&client, &policy, dir.path(), limits).await.0.unwrap();
     let state = Journal::peek(dir.path(), "").unwrap();
@@ -533,7 +534,7 @@ async fn bandwidth_limit_needs_known_sizes() {
     let began = Instant::now();
     let (report, events) = rebalance(&client, &drain("node1"), dir.path(), limits.clone()).await;
     assert!(report.unwrap().summary.is_success());
-    // Each instance has 256 MiB. Even the first move waits until the budget covers its entire copy.
+    // Each instance has 256 MiB. Even the first move waits until the bandwidth budget covers its entire copy.
     assert!(matches!(events.first(), Some(Event::Throttled { .. })), "{events:?}");
     assert!(began.elapsed() >= Duration::from_millis(3 * 256), "{events:?}");
 

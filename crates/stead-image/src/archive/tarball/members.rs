@@ -135,7 +135,7 @@ impl<R: Read> Members<R> {
         Contents { members: self, size: member.size, at: 0, extents: member.extents.iter(), extent: None }
     }
 
-    /// Checks the end of the archive: the end marker must be present, followed only by zeros and by at most
+    /// Checks the end of the archive. The end marker must be present, and only zeros may follow it, up to a limit of
     /// `max_bytes`.
     ///
     /// Set `sealed` if a digest covers the archive. Truncation is then ruled out, so a missing marker and trailing data
@@ -405,8 +405,8 @@ impl<R: Read> Members<R> {
             if *offset < end {
                 return Err(bad(format!("whose extents overlap at offset {offset}")));
             }
-            // GNU tar starts each extent in a new block, but libarchive and others do not. Accept only archives where
-            // both readings agree.
+            // GNU tar expects each extent to start in a new block, but libarchive and others do not. Accept an archive
+            // only if both interpretations give the same result.
             if number > 0 && *length > 0 && !stored.is_multiple_of(BLOCK_BYTES) {
                 return Err(bad(format!(
                     "with an extent at offset {offset} that is not block-aligned in the archive"

@@ -29,8 +29,9 @@ pub struct TarPolicy {
     /// Whether to rewrite `bin/x`, `lib/x`, `var/run/x` and similar paths to `usr/bin/x`, `usr/lib/x` and `run/x`.
     /// Otherwise a directory in the layer would hide the base's symlink of the same name.
     pub merge_usr: bool,
-    /// Whether this is an OCI layer. If so, whiteouts (`.wh.NAME`) are interpreted, absolute names are relative to the
-    /// image's root, and symlinks may point above the root, which the kernel resolves to the root itself.
+    /// Whether this is an OCI layer. In an OCI layer, whiteouts (`.wh.NAME`) are interpreted and absolute names are
+    /// relative to the image's root. Symlinks may also point above the root, because the kernel resolves such a path to
+    /// the root itself.
     pub oci: bool,
     /// Whether a digest covers the archive. If so, a missing end marker does not indicate truncation.
     pub sealed: bool,
@@ -119,8 +120,8 @@ pub fn walk(
 ) -> Result<(), TarError> {
     let mut members = Members::new(reader);
     let walked = walk_members(&mut members, policy, each);
-    // Corrupt compressed data can look like a malformed tar before the checksum is reached. Read on, and report the
-    // corruption if there is any.
+    // Corrupt compressed data can look like a malformed tar before the checksum is reached. Read the rest of the data,
+    // so that a checksum failure is reported as the real cause.
     if let Err(TarError::Rejected { .. } | TarError::Malformed { .. }) = &walked
         && let Err(e) = members.drain(policy.max_bytes)
         && DecompressError::is_cause_of(&e)
@@ -203,7 +204,8 @@ fn check(member: &Member, policy: &TarPolicy) -> Result<Option<Entry>, TarError>
     }
     if policy.oci {
         if is_aufs_internal(&path) {
-            // AUFS stored hard-linked files in this directory, and other entries link to them.
+            // AUFS, an old Docker storage driver, kept hard-linked files in this directory. Other entries link to those
+            // files.
             let linked = path.starts_with(b".wh..wh.plnk/") && matches!(kind, Kind::File(_));
             return Ok(linked.then_some(Entry { path, kind, mode, uid, gid, xattrs: kept_xattrs(member) }));
         }
@@ -240,8 +242,8 @@ fn relative(path: &[u8]) -> &[u8] {
 
 /// Returns whether to keep an extended attribute. Only file capabilities and `user.*` attributes are kept.
 ///
-/// This drops ACLs, which squashfs cannot store, security labels from the source machine, and attributes that overlayfs
-/// would interpret, such as `trusted.overlay.redirect`.
+/// Three kinds of attributes are dropped as a result: ACLs, which squashfs cannot store; security labels from the
+/// source machine; and attributes that overlayfs would interpret, such as `trusted.overlay.redirect`.
 fn kept_xattr(name: &str) -> bool {
     name == "security.capability" || (name.starts_with("user.") && !name.starts_with("user.overlay."))
 }
@@ -337,7 +339,7 @@ pub fn merge_usr(path: Vec<u8>, directory: bool) -> Vec<u8> {
 #[derive(Debug, Default)]
 pub struct Tree {
     seen: BTreeMap<Vec<u8>, State>,
-    /// Whether the archive is stacked on lower layers, whose files its hard links may target.
+    /// Whether the archive is stacked on lower layers. If so, its hard links may point to files in those layers.
     has_lower_layers: bool,
 }
 
@@ -355,7 +357,7 @@ impl Tree {
         Self { has_lower_layers: true, ..Self::default() }
     }
 
-    /// Adds an entry, and returns whether it replaces an earlier one.
+    /// Adds an entry, and returns whether it replaces an earlier entry with the same path.
     ///
     /// # Errors
     /// Returns [`TarError::Rejected`] if the entry's parent is not a directory, if it replaces a directory, or if it is
@@ -516,8 +518,8 @@ impl<W: io::Write> Writer<W> {
     }
 }
 
-/// A reader that yields exactly the size in the header or fails. Otherwise a file that changes size while it is read
-/// would corrupt the rest of the archive.
+/// A reader that yields exactly as many bytes as the tar header specifies, or fails. Without this check, a file that
+/// changes size while it is being read would corrupt the rest of the archive.
 struct Exactly<'a> {
     inner: &'a mut dyn Read,
     remaining: u64,

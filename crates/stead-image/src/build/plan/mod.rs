@@ -43,7 +43,8 @@ pub struct BuildRequest {
     pub refresh: bool,
     /// Whether to also write a unified tarball for an instance image.
     pub unified: bool,
-    /// The store in which to look up images that the recipe references. Defaults to the store being built into.
+    /// The store in which to look up images that the recipe references. Defaults to the store that receives the built
+    /// image.
     pub kernels: Option<PathBuf>,
 }
 
@@ -93,7 +94,7 @@ pub struct BuildPlan {
     pub kind: RecipeKind,
     /// Hash of the parsed recipe and of all files that it references.
     pub recipe: Digest,
-    /// The steps in order. All steps before `files` run concurrently.
+    /// The steps in order. All steps before the `files` step run concurrently.
     pub steps: Vec<PlanStep>,
     /// Warnings about recipe keys that have no effect, and about skipped optional files.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -110,7 +111,8 @@ impl BuildPlan {
 /// The cached result of the base step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BaseParts {
-    /// A squashfs for nodes. For other kinds it is a zstd tar, which is merged into the root filesystem later.
+    /// The packed base. For a node image, this is a squashfs. For other kinds of image, it is a zstd-compressed tar
+    /// that is later merged into the root filesystem.
     pub artifact: Artifact,
     /// Installed packages and their versions.
     pub packages: BTreeMap<String, String>,
@@ -127,7 +129,8 @@ pub(crate) struct Job {
     pub dir: PathBuf,
     pub stead_node: PathBuf,
     pub unified: bool,
-    /// Whether to leave a container image's layers uncompressed, because a node unpacks them on first boot.
+    /// Whether to leave a container image's layers uncompressed. This is used for images that a node unpacks on first
+    /// boot.
     pub uncompressed: bool,
     pub recipe_digest: Digest,
     pub base_key: Digest,
@@ -251,7 +254,8 @@ impl Job {
     }
 
     /// Returns the cache key of the files layer, or `None` if the base has not been built yet. The layer depends on the
-    /// base because it holds the boot steps that regenerate removed identities.
+    /// base because it holds boot steps that regenerate the host identities, such as keys, that were removed from the
+    /// base.
     pub fn files_layer_key(&self, base: Option<&BaseParts>) -> Option<Digest> {
         if !matches!(self.recipe.base, Base::Debian(_)) {
             return Some(self.files_key.clone());
@@ -259,7 +263,7 @@ impl Job {
         let base = base?;
         let mut key = Key::new("files-layer-1");
         key.text(self.files_key.as_str()).text(&json(&base.left_out));
-        // Hash the steps too, since they can change between releases.
+        // Hash the boot steps too, since they can change between Stead releases.
         key.text(&json(&crate::secrets::with_steps(&self.recipe, &base.left_out).system.onboot));
         Some(key.digest())
     }

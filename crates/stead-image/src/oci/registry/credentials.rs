@@ -18,7 +18,7 @@ use stead_os::{CommandError, Program};
 
 /// Size limit for an auth file.
 const MAX_BYTES: u64 = 4 << 20;
-/// This is long because a helper may prompt the user to unlock a keyring.
+/// Timeout for a credential helper. It is long because the helper may prompt the user to unlock a keyring.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Docker Hub's name in image references. Auth files and helpers use the other names below.
 const DOCKER: &str = "docker.io";

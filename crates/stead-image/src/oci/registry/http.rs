@@ -34,8 +34,8 @@ use tokio_rustls::TlsConnector;
 
 /// Timeout for connecting, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a request with a body may make no progress. Some registries move a large layer to storage before they
-/// respond.
+/// Maximum time without progress for a request that has a body. It is long because some registries move a large layer
+/// to storage before they respond.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a request without a body.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -119,7 +119,8 @@ impl Client {
     /// Creates a client that trusts the system CAs and the certificates in the given PEM files.
     pub fn new(ca_files: &[PathBuf]) -> Result<Self, RegistryError> {
         let mut roots = RootCertStore::empty();
-        // Skip system certificates that cannot be read or parsed. If one is needed, the handshake reports it.
+        // Skip system certificates that cannot be read or parsed. If a skipped certificate was needed, the TLS
+        // handshake fails with an error.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         for path in ca_files {
             let found = certificates(path)?;

@@ -1,8 +1,9 @@
 //! Pushes container images to registries, following the OCI distribution specification.
 //!
 //! An image is pushed byte for byte ([`RawImage`]), so it keeps its digest. Blobs that the registry already has are
-//! skipped. Like containerd, Stead uploads each blob in a single request and restarts it if the connection breaks: some
-//! registries do not accept chunked uploads, and the most widely used one cannot resume an interrupted chunk.
+//! skipped. Like containerd, Stead uploads each blob in a single request and restarts the upload if the connection
+//! breaks. Chunked uploads are not used, because some registries do not accept them and the most widely used registry
+//! cannot resume an interrupted chunk.
 
 mod challenge;
 mod credentials;
@@ -24,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use std::{path::PathBuf, sync::Arc, time::Duration};
 use stead_model::Digest;
 
-/// Delays between retries, in seconds. Together they cover a registry restart.
+/// Delays between retries, in seconds. Their total is long enough for a registry to restart.
 const RETRY_DELAYS_S: [u64; 5] = [0, 1, 2, 4, 8];
 /// Maximum length of a registry's error message, in characters.
 const SHOWN_CHARS: usize = 500;
@@ -150,12 +151,12 @@ impl<'a> Registry<'a> {
         work(self).await
     }
 
-    /// Uploads a blob unless the registry has it, and returns whether it was uploaded. `before` is the progress in
-    /// bytes before this blob.
+    /// Uploads a blob unless the registry already has it, and returns whether it was uploaded. `before` is the number
+    /// of bytes already counted for earlier blobs, for progress reports.
     async fn push_blob(&mut self, blob: &Blob, before: u64) -> Result<bool> {
         let url = self.url(&format!("/blobs/{}", blob.digest))?;
-        // A redirect to blob storage also means that the blob exists. A HEAD response has no error body, so let the
-        // next request report any rejection.
+        // A redirect to blob storage also means that the blob exists. An error status is ignored here, because a HEAD
+        // response has no body that explains it. The next request reports the error.
         let status = self.request(&Method::HEAD, &url, Payload::Empty).await?.status;
         if status.is_success() || status.is_redirection() {
             return Ok(false);
@@ -214,7 +215,8 @@ impl<'a> Registry<'a> {
             (Challenge::Bearer { realm, service }, credentials) => {
                 format!("Bearer {}", self.token(&realm, service.as_deref(), credentials.as_ref()).await?)
             }
-            // The password has already been rejected. In contrast, a rejected token may simply have expired.
+            // Do not retry, because the registry has already rejected this password. A rejected token is different: it
+            // may simply have expired.
             (Challenge::Basic, _) if self.authorization.is_some() => return Ok(false),
             (Challenge::Basic, Some(Credentials::Password { user, password })) => basic(&user, &password),
             (Challenge::Basic, _) => return Err(RegistryError::NoCredentials { registry: self.name() }),
@@ -278,7 +280,8 @@ impl<'a> Registry<'a> {
     }
 }
 
-/// Returns the upload URL for a blob, given the `Location` header in the response from `own`.
+/// Returns the upload URL for a blob. `location` is the `Location` header of the response to a request for the URL
+/// `own`.
 ///
 /// A registry behind a proxy may report its internal scheme and port, so only the path is used if the host is the same.
 /// Returns `None` for a downgrade from HTTPS to HTTP on another host.
@@ -360,8 +363,9 @@ mod tests {
 
     /// Starts a fake registry on loopback.
     ///
-    /// The callback receives the number of identical earlier requests and `METHOD PATH AUTHORIZATION`. It returns a
-    /// status, a header name and a header value, which is also the body. `HERE` is replaced by the registry's address.
+    /// The callback receives the number of identical earlier requests and the string `METHOD PATH AUTHORIZATION`. It
+    /// returns a status, a header name and a header value. The header value is also sent as the body. `HERE` is
+    /// replaced by the registry's address.
     async fn registry(
         answer: impl Fn(usize, &str) -> (u16, &'static str, &'static str) + Send + Sync + 'static,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
