@@ -12,10 +12,12 @@ use stead_model::format::{Format, NewerFormat, Stored};
 use stead_model::{Failure, FailureKind};
 use tokio::time::{Instant, sleep};
 
-/// How long a database request may take before the members are probed. Adding [`PROBE_TIMEOUT`] gives less than 3 s.
+/// How long a database request may take before the members are probed. This delay and [`PROBE_TIMEOUT`] add up to less
+/// than 3 s.
 const FIRST_PROBE_DELAY: Duration = Duration::from_millis(750);
 
-/// Upper limit of the backoff between probes. A request can legitimately take minutes.
+/// The longest interval between probes. The interval grows while a request is pending, because a valid request can take
+/// minutes.
 const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Timeout for an unauthenticated `GET /1.0`. This normally takes milliseconds, unless the host's CPUs are overloaded.
@@ -176,8 +178,8 @@ impl ProbeResult {
         self.members.iter().filter(|m| predicate(m)).count()
     }
 
-    /// Returns whether quorum is lost, meaning that at most half of the voters are reachable. If the voters are
-    /// unknown, all members count as voters.
+    /// Returns whether quorum is lost, meaning that at most half of the voters are reachable. If it is not known which
+    /// members are voters, all members are counted as voters.
     ///
     /// Returns false if no member is reachable, because the problem may be this host's network.
     pub fn is_lost(&self) -> bool {
@@ -194,7 +196,7 @@ impl ProbeResult {
 /// directly.
 ///
 /// # Errors
-/// The outer error is [`NoQuorum`]. The inner result is the request's own.
+/// The outer result is [`NoQuorum`] if quorum is lost. The inner result is the result of the request itself.
 pub async fn with_quorum_check<T, E>(
     probe: impl AsyncFn() -> ProbeResult,
     request: impl Future<Output = Result<T, E>>,
@@ -303,7 +305,7 @@ mod tests {
     fn quorum_needs_a_majority_of_voters() {
         assert!(probed(&[("a", true, true), ("b", true, false), ("c", true, false)]).is_lost());
         assert!(!probed(&[("a", true, true), ("b", true, true), ("c", true, false)]).is_lost());
-        // Non-voters do not count.
+        // Members that are not voters do not affect quorum.
         assert!(!probed(&[("a", true, true), ("b", false, false), ("c", false, false)]).is_lost());
         assert!(probed(&[("a", true, true), ("b", true, false), ("c", false, true)]).is_lost());
         // No member is reachable, so the problem may be on this host.

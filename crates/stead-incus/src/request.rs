@@ -1,7 +1,7 @@
 //! The [`Request`] type, a plain value that describes an API call without sending it.
 //!
-//! Its fields are private, so the only way to `PUT` an object is [`Request::put`], which requires the [`ETag`] of the
-//! version that it replaces.
+//! The fields of a request are private, so the only way to `PUT` an object is [`Request::put`]. That method requires
+//! the [`ETag`] of the object version that is being replaced.
 
 use crate::Feature;
 use bytes::Bytes;
@@ -14,13 +14,14 @@ use std::{fmt, path::PathBuf, time::Duration};
 /// Default request timeout.
 ///
 /// Requests normally take well under a second. However, if the database leader loses power or network connectivity,
-/// requests on every member stall for 35 s and then succeed. A request that is abandoned earlier may still take effect.
-/// Without quorum, requests never complete; see [`crate::quorum`].
+/// requests on every member stall for 35 s and then succeed. If the client gives up before then, its request may still
+/// take effect. Without quorum, requests never complete; see [`crate::quorum`].
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(75);
 /// Timeout for requests and operations that transfer data. A few hundred gigabytes take an hour on a gigabit link.
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Default response size limit. It allows for a list of 20,000 instances with their state, at 10 KiB each.
+/// Default response size limit. It is large enough for a list of 20,000 instances with their state, at 10 KiB per
+/// instance.
 pub const DEFAULT_LIMIT_BYTES: u64 = 256 << 20;
 
 /// Identifies a version of an object. The server computes it from the fields that a `PUT` can change.
@@ -229,7 +230,7 @@ impl Request {
     }
 }
 
-/// Serialization cannot fail for this crate's types, because all their map keys are strings.
+/// Converts a request body to JSON. This cannot fail for this crate's types, because all their map keys are strings.
 fn json(body: &impl Serialize) -> Value {
     serde_json::to_value(body).unwrap_or(Value::Null)
 }
@@ -251,7 +252,8 @@ impl fmt::Debug for Request {
     }
 }
 
-/// Percent-encodes a path segment or query value. Only unreserved characters (RFC 3986, section 2.3) are kept.
+/// Percent-encodes a path segment or query value. Every character is encoded except the unreserved ones (RFC 3986,
+/// section 2.3).
 pub fn encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, ESCAPED).to_string()

@@ -35,7 +35,7 @@ pub struct TrustToken {
     pub expires_at: Option<String>,
 }
 
-/// A token cannot be decoded. The error never includes the token, which is a secret.
+/// An error from decoding a token. It never includes the token, which is a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     /// The token is not valid base64.

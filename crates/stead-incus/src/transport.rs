@@ -35,13 +35,13 @@ use tokio_tungstenite::{
 
 /// Maximum number of idle connections. More than a few concurrent requests are rare.
 const MAX_IDLE: usize = 4;
-/// Maximum idle time before a connection is discarded. The engines close idle connections after tens of seconds, and a
-/// stalled runtime may not have noticed yet.
+/// Maximum idle time before a connection is discarded. The engines close idle connections after tens of seconds. If the
+/// async runtime was stalled, it may not yet have noticed that a connection is closed.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(10);
 /// Chunk size for reading files, in bytes.
 const CHUNK: usize = 128 * 1024;
-/// Boundary for multipart bodies. It is long enough not to occur in an image, and fixed so that identical requests
-/// produce identical bytes.
+/// The boundary string for multipart bodies. It is long enough that it will not occur in an image. It is constant so
+/// that identical requests produce identical bytes.
 const BOUNDARY: &str = "stead-8f1b6f0a7d3c4e52b9c1-4d0e9a6b3f7c2e58a1d4";
 
 /// Maximum size of a WebSocket message. Events are a few KiB, and migrations send 4 MiB chunks.
@@ -59,13 +59,13 @@ impl<S: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for S {}
 
 /// A stream that discards writes after the peer has closed the connection, so that remaining data can still be read.
 ///
-/// The WebSocket library replies to pings while reading. If the engine sends a ping and its last output and then
-/// closes, the failed reply would otherwise cause that output to be lost.
+/// The WebSocket library replies to pings while it reads. The engine may send a ping, send its last output and then
+/// close the connection. Without this wrapper, the reply to the ping would fail and that output would be lost.
 #[derive(Debug)]
 pub(crate) struct DrainingStream<S> {
     inner: S,
-    /// Whether this is a Unix socket, where a reset arrives after all data and can be treated as EOF. A TCP reset
-    /// discards unread data, so it remains an error.
+    /// Whether the stream is a Unix socket. On a Unix socket, a connection reset is reported only after all data has
+    /// been read, so it can be treated as EOF. A TCP reset discards unread data, so it remains an error.
     is_unix: bool,
     hung_up: bool,
 }
@@ -229,7 +229,8 @@ impl Transport {
     pub fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
-    /// Returns how many connections have failed or been lost. If the count is unchanged, the server has not restarted.
+    /// Returns how many connections have failed or been lost. If two calls return the same count, the server did not
+    /// restart between them.
     pub fn losses(&self) -> u64 {
         self.losses.load(Ordering::Relaxed)
     }
@@ -242,8 +243,8 @@ impl Transport {
         self.with_timeout(request, self.exchange(request, None)).await
     }
 
-    /// Sends a request and atomically writes the body of a successful response to a file. For an error response, the
-    /// body is returned instead.
+    /// Sends a request. If it succeeds, the response body is written atomically to a file. If the server responds with
+    /// an error, the body is returned in the response instead.
     ///
     /// # Errors
     /// Returns the errors of [`Self::send`], and [`Error::Write`] if the file cannot be written.
@@ -366,8 +367,8 @@ impl Transport {
 
     /// Sends a request and reads the response headers.
     ///
-    /// If the server has just closed a reused connection, the request is retried on a new one. This happens only for a
-    /// `GET`, or if the server cannot have received the request.
+    /// If the server has just closed a reused connection, the request is retried on a new connection. A retry happens
+    /// only if the request is a `GET` or if the server cannot have received it.
     async fn send_head(
         &self,
         request: &Request,
@@ -398,7 +399,8 @@ impl Transport {
         Ok((connection, response))
     }
 
-    /// Reads the next chunk of a response body. Fails if it exceeds the remaining size limit, `left`.
+    /// Reads the next chunk of a response body. Fails if the chunk is larger than `left`, the number of bytes that the
+    /// size limit still allows.
     async fn next_chunk(
         &self,
         request: &Request,
@@ -570,8 +572,9 @@ mod tests {
         body.collect().await.unwrap().to_bytes().to_vec()
     }
 
-    /// Covers both ways in which the server can close after a ping: before the reply is sent, so the write fails, or
-    /// with the reply unread, so the next read gets a reset.
+    /// Covers the two cases in which the server closes the connection after a ping. If it closes before the client
+    /// replies, the client's write fails. If it closes without reading the reply, the client's next read gets a
+    /// connection reset.
     #[tokio::test]
     async fn output_after_a_ping_survives_a_hang_up() {
         use tokio_tungstenite::tungstenite::{Message, protocol::Role};
@@ -642,7 +645,7 @@ mod tests {
         assert!(e.is_unreachable());
     }
 
-    /// Starts a server that responds to every request, and returns its connection counter.
+    /// Starts a server that responds to every request. Returns a counter of the connections that it has accepted.
     fn server(socket: &Path) -> Arc<AtomicU64> {
         use std::io::{BufRead, BufReader, Write};
         let listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
@@ -680,7 +683,8 @@ mod tests {
             *since -= MAX_IDLE_TIME;
         }
         t.send(&Request::get("/1.0")).await.unwrap();
-        // An expired connection counts as lost, because the server may have restarted.
+        // A connection that was idle for too long counts as lost, because the server may have restarted in the
+        // meantime.
         assert_eq!((connections.load(Ordering::Relaxed), t.losses()), (2, 1));
     }
 

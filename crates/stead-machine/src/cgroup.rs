@@ -1,7 +1,7 @@
 //! Manages a machine's cgroups, at the same path in every mounted hierarchy (v1, v2 or both).
 //!
-//! The cgroup `stead/<cluster>/<node>` is created with its limits before the machine starts, and emptied and removed
-//! after it exits. Inside a container, the path is relative to the container's own cgroup.
+//! The cgroup `stead/<cluster>/<node>` is created, with its limits, before the machine starts. It is emptied and
+//! removed after the machine exits. If Stead runs inside a container, the path is relative to that container's cgroup.
 
 use crate::{MachineSpec, TeardownError};
 use rustix::process::Signal;
@@ -116,8 +116,8 @@ pub(crate) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Creates the cgroups and sets their limits. Processes from an earlier machine remain until [`Self::empty`] is
-    /// called.
+    /// Creates the cgroups and sets their limits. If the cgroups already exist, any processes left in them keep running
+    /// until [`Self::empty`] is called.
     pub(crate) fn create(
         cluster: &ClusterName,
         node: &NodeName,
@@ -137,7 +137,7 @@ impl Cgroups {
         Self::create_at(&standalone_paths(name, dir), Some(cpus), Some(memory))
     }
 
-    /// Returns the existing cgroups of a standalone machine, which may be none.
+    /// Returns those cgroups of a standalone machine that currently exist. The result may be empty.
     pub(crate) fn find_standalone(name: &str, dir: &Path) -> Result<Self, CgroupError> {
         let [.., own] = standalone_paths(name, dir);
         let leaves =
@@ -165,7 +165,7 @@ impl Cgroups {
         let mut tries = 0;
         loop {
             match Self::try_create(below, cpus, memory) {
-                // The cluster's last other machine just exited and removed the parent cgroup.
+                // Retry if the only other machine in the cluster has just exited and removed the parent cgroup.
                 Err(e) if tries < MAX_CREATE_ATTEMPTS && e.is_missing() => tries += 1,
                 other => return other,
             }
@@ -221,7 +221,7 @@ impl Cgroups {
         CgroupHandles::open(&self.leaves)
     }
 
-    /// Thaws any frozen processes in the cgroups, which could not be killed otherwise.
+    /// Thaws any frozen processes in the cgroups. A frozen process cannot be killed.
     pub(crate) fn thaw(&self) {
         self.leaves.iter().for_each(|leaf| thaw_below(leaf));
     }
@@ -243,7 +243,7 @@ impl Cgroups {
 /// Creates one child cgroup. Returns `false` if it already existed.
 fn create_level(h: &Hierarchy, parent: &Path, path: &Path) -> Result<bool, CgroupError> {
     if h.version == Version::V2 {
-        // Ignore failures here. Setting a limit reports a missing controller later.
+        // Ignore failures here. If a controller is missing, setting its limit reports the error later.
         enable_controllers(parent, |controller| {
             ["cpu", "memory", "pids", "io", "cpuset"].contains(&controller)
         });
@@ -341,7 +341,7 @@ fn clear(top: &Path, including_top: bool) -> Result<(), CgroupError> {
         if !including_top {
             all.retain(|p| p != top);
         }
-        // Deepest first.
+        // Remove the deepest cgroups first.
         let left = all.iter().rev().filter_map(|path| match fs::remove_dir(path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Some((path.clone(), e)),
             _ => None,

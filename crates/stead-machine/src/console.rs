@@ -18,7 +18,8 @@ use std::{
 };
 use stead_supervisor::files;
 
-/// The size at which the console log is rotated. A machine uses at most twice this much disk space for it.
+/// The size at which the console log is rotated. The current and rotated logs together use at most twice this much disk
+/// space.
 const MAX_BYTES: u64 = 16 << 20;
 /// How many bytes of console output an error includes.
 const TAIL_BYTES: u64 = 1000;
@@ -34,7 +35,8 @@ pub fn path(dir: &Path) -> PathBuf {
     dir.join("console.log")
 }
 
-/// Connects to the console of the running machine in `dir`. The console serves one client at a time; others wait.
+/// Connects to the console of the running machine in `dir`. The console serves one client at a time, and other clients
+/// wait until it is free.
 ///
 /// # Errors
 /// Fails if the machine is not running, or with [`io::ErrorKind::NotFound`] if its backend has no interactive console.
@@ -73,7 +75,8 @@ pub struct Terminal {
     /// The machine's end of the socket pair. Each boot gets a duplicate.
     machine: OwnedFd,
     host: UnixStream,
-    /// The lock is held from before each read until its bytes are scanned, so [`Self::saw_panic`] cannot miss any.
+    /// The reader thread takes this lock before each read and holds it until the bytes are scanned, so
+    /// [`Self::saw_panic`] cannot miss any output.
     seen: Arc<Mutex<PanicScanner>>,
     reader: JoinHandle<()>,
 }

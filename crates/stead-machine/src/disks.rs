@@ -31,7 +31,7 @@ pub fn ensure_file(path: &Path, size: Bytes) -> Result<(), PathError> {
     let create = || -> io::Result<()> {
         let file =
             File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-        // An empty file is either new or left by an interrupted creation.
+        // An empty file is either new or left over from an interrupted attempt to create it.
         if file.metadata()?.is_file() && file.metadata()?.len() == 0 {
             file.set_len(size.0)?;
         }
@@ -77,7 +77,7 @@ pub fn ensure_filesystem(path: &Path, size: Bytes, label: &str, id: [u8; 16]) ->
     if has_content(path) {
         return Ok(());
     }
-    // Build the file under a temporary name, because an existing file is always used as it is.
+    // Build the file under a temporary name. A half-formatted file at the final path would be used as it is.
     let new = path.parent().map_or_else(NamedTempFile::new, NamedTempFile::new_in).at("create disk", path)?;
     new.as_file().set_len(size.0).at("create disk", path)?;
     let id = id.iter().enumerate().fold(String::new(), |text, (at, byte)| {
@@ -99,8 +99,8 @@ pub fn ensure_filesystem(path: &Path, size: Bytes, label: &str, id: [u8; 16]) ->
     }
 }
 
-/// Checks that a block device is safe to write to: it is not mounted, not claimed by another device, and not a loop
-/// device whose file a machine writes to.
+/// Checks that a block device is safe to write to. The device must not be mounted or claimed by another device. If it
+/// is a loop device, no machine may be writing to its backing file.
 pub fn check_unused(device: &Path) -> io::Result<()> {
     let exclusive = OFlags::EXCL.bits() as i32;
     File::options().read(true).write(true).custom_flags(exclusive).open(device)?;

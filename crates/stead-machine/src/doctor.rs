@@ -78,14 +78,17 @@ pub fn observe(state_dir: &Path) -> HostFacts {
     HostFacts { go: host::go_version(), containers: host::containers(), probed: backend::probe(), ..facts }
 }
 
-/// Enough for an image with an engine, the writable layers of three machines and a storage pool.
+/// The recommended free disk space. It is enough for an image with an engine, the writable layers of three machines and
+/// a storage pool.
 const ENOUGH_DISK: Bytes = Bytes::gib(5);
-/// More containers than most hosts have memory for.
+/// The check warns if the kernel's limits allow fewer additional containers than this. Most hosts do not have enough
+/// memory for this many.
 const ENOUGH_CONTAINERS: u64 = 100;
-/// Twice the memory used by three namespace machines that run an engine and two instances.
+/// The recommended available memory. It is twice what three namespace machines use when they run an engine and two
+/// instances.
 const ENOUGH_MEMORY: Bytes = Bytes::gib(1);
 
-/// Evaluates the host facts. The checks are ordered as a user should fix them.
+/// Evaluates the host facts. The checks are returned in the order in which a user should fix their problems.
 pub fn checks(facts: &HostFacts) -> Vec<Check> {
     let mut all = vec![root(facts), auto(facts)];
     // Omit opt-in backends that are not installed, so that users are not prompted to install them.
@@ -138,7 +141,8 @@ fn backend_check(facts: &HostFacts, backend: Backend) -> Check {
     check(&name, Verdict::Ok, detail, None)
 }
 
-/// Returns `None` for a program that has no Debian package. Its backend's check reports it instead.
+/// Checks that a required program is installed. Returns `None` if the program has no Debian package, because the check
+/// for its backend reports it instead.
 fn tool_check(facts: &HostFacts, required: &ToolRequirement) -> Option<Check> {
     let Tool { name, package } = required.tool;
     let package = package?;

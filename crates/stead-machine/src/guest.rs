@@ -19,7 +19,8 @@ pub(crate) enum Exit {
 pub(crate) trait Guest {
     /// Returns the process's PID on the host.
     fn pid(&self) -> i32;
-    /// Waits for the guest to exit. Cancel-safe: it can be called again until it has returned.
+    /// Waits for the guest to exit. This method is cancel-safe: if its future is dropped before it completes, it can be
+    /// called again.
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit>;
     /// Requests a graceful shutdown. This is called only once, so implementations must repeat the request if the guest
     /// could miss it.

@@ -1,7 +1,7 @@
-//! Mounts squashfs layers on the host, once for all namespace machines of a cluster.
+//! Mounts squashfs layers on the host. Each layer is mounted once and shared by all namespace machines of a cluster.
 //!
-//! This module manages the mount points under one directory. The layer files belong to the image store, and nodes stack
-//! the layers themselves.
+//! This module manages only the mount points, which are all under one directory. The layer files belong to the image
+//! store, and each node combines the mounted layers into its own root filesystem.
 
 use crate::TeardownError;
 use rustix::{
@@ -57,8 +57,8 @@ pub enum LayerError {
 
 /// Mounts each layer at `<dir>/<key>` unless it is already mounted, and returns the mount points in order.
 ///
-/// The key is the digest in a content-addressed file's name. For other files it is a hash of the inode, size and
-/// timestamps, so a replaced file counts as a new layer.
+/// For a content-addressed file, the key is the digest in the file's name. For other files, it is a hash of the inode,
+/// size and timestamps, so a replaced file counts as a new layer.
 ///
 /// # Errors
 /// Fails at the first layer that cannot be mounted. Earlier layers stay mounted.
@@ -98,7 +98,7 @@ fn mount(path: &Path, at: &Path) -> Result<(), LayerError> {
     let options = Options { read_only: true, autoclear: true, ..Options::default() };
     let device = LoopDevice::attach(path, &options).map_err(LayerError::Loop)?;
     files::private_dir(at).map_err(failed)?;
-    // These flags restrict host processes. A node's overlay mount has its own flags.
+    // These flags apply only to processes on the host. A node's overlay mount has its own flags.
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
     rustix::mount::mount(device.path(), at, "squashfs", flags, None).map_err(|e| failed(e.into()))
 }
@@ -176,7 +176,8 @@ fn key(layer: &Path) -> io::Result<String> {
     let stem = layer.file_stem().unwrap_or_default().to_string_lossy();
     let hex = stem.rsplit(['-', '_', ':', '.']).next().unwrap_or_default();
     if hex.len() == 64 && hex.bytes().all(|b| b.is_ascii_hexdigit()) {
-        // Half of a SHA-256 is unique enough, and keeps the mount options for many layers within one page.
+        // Half of a SHA-256 digest is enough to avoid collisions. The shorter name keeps the overlay mount options
+        // within their limit of one memory page, even with many layers.
         return Ok(hex[..32].to_ascii_lowercase());
     }
     let meta = fs::metadata(layer)?;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-/// Returns the path of the lock held while a machine is being suspended. If the machine is paused and the lock is free,
-/// the supervisor completes or rolls back the suspend.
+/// Returns the path of the lock that is held while a machine is being suspended. If the machine is paused but the lock
+/// is free, the suspend was interrupted, and the supervisor completes it or rolls it back.
 pub fn suspend_lock(dir: &Path) -> PathBuf {
     dir.join("suspending.lock")
 }

@@ -15,7 +15,8 @@ pub struct MachineSpec {
     pub cluster: ClusterName,
     pub name: NodeName,
     pub backend: Backend,
-    /// `None` if the machine shares the host's kernel. Specs from older versions also lack it.
+    /// The accelerator, or `None` if the machine shares the host's kernel. It is also `None` in specs written by older
+    /// Stead versions.
     pub accelerator: Option<Accelerator>,
     /// The machine's directory (mode 0700). It holds `machine.json`, `lock`, `state.json`, `console.log`,
     /// `supervisor.log` and `qmp.sock`.
@@ -36,7 +37,7 @@ pub struct MachineSpec {
     pub layers_dir: PathBuf,
     /// The directory that holds `node.json` (mode 0600). VMs receive it as a drive.
     pub spec_dir: PathBuf,
-    /// The supervisor creates missing disks as sparse files, and never truncates or formats them.
+    /// The machine's disks. The supervisor creates missing disks as sparse files, and never truncates or formats them.
     pub disks: Vec<MachineDisk>,
     /// The NICs, in order.
     pub nics: Vec<MachineNic>,
@@ -67,13 +68,16 @@ pub struct Hosting {
     pub remote: RemoteName,
     /// The directory in which this host stores its remotes and their client keys.
     pub fleet: PathBuf,
-    /// The directory of the cluster's host network. Its bridges are also created on the remote.
+    /// The directory that stores the cluster's network on this host. The bridges defined there are also created on the
+    /// remote.
     pub network: PathBuf,
-    /// A unique ID that labels the cluster's objects on the remote, even if another cluster has the same name.
+    /// A unique ID with which the cluster's objects are labelled on the remote. It tells apart clusters that have the
+    /// same name.
     pub owner: String,
     /// The placement group. Machines in one group are spread across members and failure domains.
     pub group: String,
-    /// Whether the container is privileged, so that its root is root on the member.
+    /// Whether the container is privileged, which means that root in the container is also root on the member that
+    /// hosts it.
     pub privileged: bool,
 }
 
@@ -133,8 +137,8 @@ pub enum MachinePhase {
     Failed,
 }
 
-/// The state that a machine's supervisor writes to `<dir>/state.json`. It is current only while the supervisor holds
-/// the lock.
+/// The state that a machine's supervisor writes to `<dir>/state.json`. The file is up to date only while the supervisor
+/// holds the machine's lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineState {
     /// The supervisor's PID. SIGTERM stops the machine gracefully, and SIGQUIT kills it.
@@ -158,7 +162,7 @@ impl Stored for MachineState {
     const FORMAT: Format = Format::new("machine state");
 }
 
-/// A remote machine that is not running now, but may come back without action from this host.
+/// Describes a remote machine that is not running at the moment, but may start again without any action from this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Absence {
     /// A message that describes the instance's state.

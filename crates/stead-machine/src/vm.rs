@@ -1,6 +1,6 @@
 //! The description of a virtual machine, from which QEMU's arguments and Firecracker's requests are built.
 //!
-//! A standalone machine is described this way from the start, and the backends convert cluster nodes to it.
+//! A standalone machine's spec already has this form. The backends convert the spec of a cluster node to it.
 
 use crate::{
     Accelerator, MachineError, MachineSpec,
@@ -25,8 +25,8 @@ use stead_model::{
 use stead_os::{PathContext, chain, note};
 use stead_supervisor::{files, files::Durability};
 
-/// The address and prefix length of a machine on its [`Link::Management`] NIC. It is link-local, so no real network
-/// uses it.
+/// The address and prefix length of a machine on its [`Link::Management`] NIC. The address is link-local, so it does
+/// not conflict with real networks.
 pub const MANAGEMENT_ADDRESS: (Ipv4Addr, u8) = (Ipv4Addr::new(169, 254, 250, 15), 24);
 
 /// The default memory size of a node, enough for incusd, its database and two small instances.
@@ -51,7 +51,7 @@ impl Stored for VmSpec {
 pub struct Vm {
     /// The name used in errors and in the host's process list.
     pub name: String,
-    /// `None` if the machine shares the host's kernel.
+    /// The accelerator, or `None` if the machine shares the host's kernel.
     pub accelerator: Option<Accelerator>,
     /// The machine's directory (mode 0700), for sockets and logs.
     pub dir: PathBuf,
@@ -79,8 +79,8 @@ pub struct Vm {
     pub extras: Extras,
     /// How long a graceful shutdown may take before the machine is killed, in seconds.
     pub stop_timeout_s: u32,
-    /// The boot snapshot directory. If set, the machine is restored from a snapshot, which is created on first use,
-    /// instead of booting its kernel.
+    /// The boot snapshot directory. If set, the machine is restored from a snapshot instead of booting its kernel. The
+    /// snapshot is created on first use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub templates: Option<PathBuf>,
 }
@@ -93,10 +93,11 @@ pub struct Extras {
     /// elsewhere.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metadata: Option<PathBuf>,
-    /// The random number generator's setting. The default is an unlimited generator.
+    /// The setting for the random number generator device. By default, the machine has one with no rate limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rng: Option<RngArg>,
-    /// The memory that the host reclaims for as long as the guest can spare it, rounded down to MiB.
+    /// How much memory the balloon device reclaims for the host, rounded down to MiB. The host keeps this memory only
+    /// while the guest can spare it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub balloon: Option<Bytes>,
     /// The host socket that connects to the guest's vsock ports.
@@ -114,7 +115,7 @@ pub struct Extras {
     /// Whether the machine has a display device, which screenshots require.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub screen: bool,
-    /// The user that runs the VMM in a chroot jail, if it is jailed.
+    /// If set, the VMM runs in a chroot jail as this user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub jail: Option<Owner>,
 }
@@ -198,7 +199,8 @@ impl Vm {
         }
     }
 
-    /// Returns the template machine from which this machine and similar ones can be forked.
+    /// Returns the description of the template machine. This machine and similar ones can be restored from a boot
+    /// snapshot of the template.
     ///
     /// Per-machine drives are replaced by blank files in `dir`, and the NICs get placeholder addresses. With
     /// `has_root`, the template also assembles its root filesystem in memory.
@@ -245,8 +247,8 @@ impl NodeFiles {
     /// The file name of the spec drive, in the machine's directory.
     pub(crate) const DRIVE: &str = "spec.tar";
 
-    /// Returns the node's files and the drives that precede its disks: its layers, lowest first, then the spec drive.
-    /// `machine` is the machine's directory.
+    /// Returns the node's files, and the drives that come before its disks. Those drives are the layers, lowest first,
+    /// followed by the spec drive. `machine` is the machine's directory.
     pub fn with_drives(dir: PathBuf, layers: &[PathBuf], machine: &Path) -> (Self, Vec<Drive>) {
         let read_only =
             |serial: String, path: PathBuf| Drive { serial, path, read_only: true, ..Drive::default() };
@@ -289,7 +291,7 @@ pub struct Drive {
     #[serde(default)]
     pub is_device: bool,
     pub read_only: bool,
-    /// The file format. It is never guessed from the content, because the guest controls that.
+    /// The file format. It is never detected from the file's content, because the guest controls the content.
     #[serde(default)]
     pub format: DriveFormat,
     /// The I/O rate limits.
@@ -319,7 +321,7 @@ pub enum DriveFormat {
 pub struct Nic {
     pub mac: MacAddress,
     pub link: Link,
-    /// The MTU to advertise to the guest. A bridge link has its own MTU.
+    /// The MTU to advertise to the guest. A [`Link::Bridge`] specifies its own MTU instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u16>,
     /// Whether the metadata service is reachable through this NIC.

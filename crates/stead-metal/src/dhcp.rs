@@ -51,7 +51,8 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
     let mac = MacAddress(request.chaddr().try_into().ok()?);
     let kind = match request.opts().msg_type()? {
         MessageType::Discover => MessageType::Offer,
-        // A request on port 67 asks for an address lease, which is the real DHCP server's job.
+        // Answer requests only on the boot server port. A request on port 67 is for an address lease, which the
+        // network's own DHCP server handles.
         MessageType::Request if port == BOOT_SERVER_PORT => MessageType::Ack,
         _ => return None,
     };
@@ -95,7 +96,8 @@ pub fn answer(message: &[u8], port: u16, offer: &Offer) -> Option<(MacAddress, S
     Some((mac, file.to_owned(), bytes))
 }
 
-/// Returns the iPXE binary for a client architecture (RFC 4578 and the IANA registry). UEFI on amd64 has two numbers.
+/// Returns the iPXE binary for a client architecture code (see RFC 4578 and the IANA registry). UEFI on amd64 has two
+/// codes.
 fn ipxe_binary(architecture: u16) -> Option<&'static str> {
     match architecture {
         0 => Some(tftp::FOR_BIOS),
@@ -138,7 +140,7 @@ async fn answer_on(
 ) {
     let mut message = [0; 1500];
     loop {
-        // A receive error refers to an earlier reply that could not be delivered, so ignore it.
+        // Ignore receive errors. They only report that an earlier reply could not be delivered.
         let Ok((length, from)) = socket.recv_from(&mut message).await else { continue };
         let Some((mac, file, bytes)) = answer(&message[..length], port, offer) else { continue };
         if !is_known(mac) {
@@ -218,7 +220,7 @@ mod tests {
         let mut long_address = discover(&[class()]);
         long_address[2] = 200;
         assert_eq!(answer(&long_address, DHCP_SERVER_PORT, &offer()), None);
-        // A lease request is only answered on the boot server port.
+        // A DHCP request message is answered only on the boot server port.
         let request = message(MessageType::Request, &[class()]);
         assert_eq!(answer(&request, DHCP_SERVER_PORT, &offer()), None);
         assert!(answer(&request, BOOT_SERVER_PORT, &offer()).is_some());

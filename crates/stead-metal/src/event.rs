@@ -28,13 +28,14 @@ pub enum Event {
     Claimed {
         mac: MacAddress,
         node: String,
-        /// The address that received the spec. It is not the machine's if another host used the ticket first.
+        /// The address that received the spec. If another host used the machine's ticket first, this is that host's
+        /// address.
         to: IpAddr,
     },
-    /// A claim for a spec was rejected.
+    /// A request for a spec was rejected.
     Refused {
         mac: MacAddress,
-        /// The address that sent the claim.
+        /// The address that sent the request.
         from: IpAddr,
         #[serde(rename = "why")]
         reason: String,

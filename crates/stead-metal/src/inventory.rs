@@ -1,10 +1,12 @@
 //! The inventory of known machines, and the rules for handing each machine its node spec exactly once.
 //!
-//! MAC addresses are not secret, and neither is anything sent with the kernel over plain HTTP. Tickets and specs are
-//! therefore single-use: a second claim is rejected and reported to the operator. A machine stores its spec on its data
-//! disk and does not need to ask again.
+//! A machine receives a ticket along with its kernel, and presents the ticket to claim its spec. Tickets are sent over
+//! plain HTTP, so like MAC addresses they are not secret. Each ticket and each spec can therefore be used only once: a
+//! second claim is rejected and reported to the operator. A machine stores its spec on its data disk, so it does not
+//! need to claim the spec again.
 //!
-//! The only side effect is the file that records delivered specs. Time and randomness are passed in as arguments.
+//! This module's only side effect is writing the file that records delivered specs. The current time and random values
+//! are passed in as arguments.
 
 use crate::ServeError;
 use serde::{Deserialize, Serialize};
@@ -55,7 +57,7 @@ fn digest(text: &str) -> Digest {
     Digest::from_bytes(&Sha256::digest(text).into())
 }
 
-/// The persistent record of the digest of the last spec delivered to each machine.
+/// The persistent record of deliveries. For each machine, it holds the digest of the spec that was delivered last.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Delivered {
@@ -73,7 +75,7 @@ struct Issued {
     until: Instant,
 }
 
-/// A granted claim. The client may repeat it, because the response can be lost.
+/// A claim for a spec that was granted. The client may repeat the same claim, because the response can be lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Granted {
     /// Hash of the client's secret, which is only ever sent over TLS.
@@ -104,7 +106,7 @@ pub struct Inventory {
     tickets: BTreeMap<MacAddress, Issued>,
     granted: BTreeMap<MacAddress, Granted>,
     delivered: Delivered,
-    /// Machines that [`Inventory::commit`] resets to new.
+    /// The machines whose delivery records [`Inventory::commit`] deletes, so that they count as new again.
     reissue: BTreeSet<MacAddress>,
     file: PathBuf,
     /// Whether specs may be delivered repeatedly.
@@ -112,8 +114,9 @@ pub struct Inventory {
 }
 
 impl Inventory {
-    /// Loads the inventory. `file` records the delivered specs. Machines in `reissue` may claim theirs once more, and
-    /// with `is_open` every machine may claim repeatedly.
+    /// Loads the inventory. `file` records which specs have been delivered. Each machine in `reissue` may claim its
+    /// spec one more time, even if the spec was already delivered. If `is_open` is set, every machine may claim its
+    /// spec any number of times.
     ///
     /// # Errors
     /// Fails if two machines share a MAC address or the file is damaged.
@@ -148,15 +151,16 @@ impl Inventory {
         })
     }
 
-    /// Resets the machines in `reissue` to new and saves the record. Call this once the server is ready.
+    /// Deletes the delivery records of the machines in `reissue`, so that they count as new again, and saves the file.
+    /// Call this once the server is ready.
     pub fn commit(&mut self) -> Result<(), ServeError> {
         let reissue = std::mem::take(&mut self.reissue);
         self.delivered.given.retain(|mac, _| !reissue.contains(mac));
         self.save()
     }
 
-    /// Returns a machine's kernel arguments: whether it was provisioned before, its own arguments, then the common
-    /// ones.
+    /// Returns a machine's kernel arguments. The first argument says whether a spec has ever been delivered to the
+    /// machine. It is followed by the machine's own arguments and then by `common`.
     pub fn arguments(&self, machine: &Machine, common: &str) -> String {
         let history = if self.delivered.given.contains_key(&machine.mac) {
             InstallState::Existing
@@ -198,8 +202,8 @@ impl Inventory {
         (issued.token == hash(token) && now < issued.until).then(|| self.machine(mac).map(Machine::digest))?
     }
 
-    /// Delivers a spec. The delivery is recorded on disk before the spec is returned. Repeating the last granted claim
-    /// with the same `secret` succeeds again.
+    /// Delivers a spec. The delivery is recorded on disk before the spec is returned. A client may repeat the machine's
+    /// most recent successful claim if it presents the same `secret`.
     ///
     /// # Errors
     /// The inner error is a [`Refusal`]. The outer error means that the record could not be written.
@@ -211,7 +215,7 @@ impl Inventory {
     ) -> Result<Result<Machine, Refusal>, ServeError> {
         let Some(machine) = self.machine(claim.mac).cloned() else { return Ok(Err(Refusal::UnknownMachine)) };
         let secret = secret.map(hash);
-        // A claim can only be repeated for the spec that was recorded as delivered.
+        // Allow a repeated claim only if the machine's spec has not changed since it was delivered.
         if self.granted.get(&claim.mac).is_some_and(|last| Some(last.secret) == secret && now < last.until)
             && self.delivered.given.get(&claim.mac) == Some(&machine.digest())
         {
@@ -294,7 +298,8 @@ mod tests {
         assert_eq!(inventory.ticket(MAC, "a", now), Some(digest("one")));
         assert_eq!(inventory.claim(&claim("b"), None, now).unwrap(), Err(Refusal::InvalidTicket));
         assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Ok(machine("one")));
-        // The ticket is used up, and a new ticket does not help, even after a restart.
+        // The ticket cannot be used twice. A new ticket does not get the spec delivered again either, even after a
+        // server restart.
         assert_eq!(inventory.claim(&claim("a"), None, now).unwrap(), Err(Refusal::InvalidTicket));
         for mut inventory in [inventory, open(&[])] {
             inventory.issue(MAC, "c", now);
@@ -344,7 +349,7 @@ mod tests {
         assert_eq!(arguments(&inventory), "stead.state=new own all");
         inventory.issue(MAC, "a", now);
         inventory.claim(&claim("a"), None, now).unwrap().unwrap();
-        // Nothing changes unless the server starts and commits.
+        // Opening the inventory with `reissue` changes nothing until `commit` is called.
         drop(open(&[MAC]));
         assert_eq!(arguments(&open(&[])), "stead.state=existing own all");
         open(&[MAC]).commit().unwrap();
@@ -362,7 +367,7 @@ mod tests {
             inventory.claim(&claim("a"), None, now + TICKET_LIFETIME).unwrap(),
             Err(Refusal::InvalidTicket)
         );
-        // An open inventory delivers the spec every time.
+        // With `is_open`, the spec is delivered for every claim.
         for token in ["b", "c"] {
             inventory.issue(MAC, token, now);
             assert!(inventory.claim(&claim(token), None, now).unwrap().is_ok());

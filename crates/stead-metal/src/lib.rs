@@ -1,5 +1,5 @@
-//! Boots bare-metal machines over the network: HTTP for iPXE, TFTP and proxyDHCP for plain PXE firmware, and one-time
-//! delivery of each machine's node spec.
+//! Boots bare-metal machines over the network. It serves HTTP for iPXE, and TFTP and proxyDHCP for plain PXE firmware.
+//! It also delivers each machine's node spec, exactly once.
 //!
 //! ```text
 //! firmware ──DHCP──▶ an address (from the network's DHCP server) and the iPXE file name ([`dhcp`])

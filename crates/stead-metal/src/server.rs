@@ -1,6 +1,6 @@
 //! The netboot HTTP server. One port serves public files over plain HTTP and node specs over TLS.
 //!
-//! This module handles connections and routing. The [`Inventory`] decides which machine may receive what.
+//! This module handles connections and routing. The [`Inventory`] decides whether a machine may receive its spec.
 
 use crate::{Event, EventSink, Inventory, ServeError, dhcp, tftp};
 use bytes::Bytes;
@@ -133,8 +133,8 @@ fn lock(inventory: &Mutex<Inventory>) -> MutexGuard<'_, Inventory> {
 }
 
 impl Server {
-    /// Binds the HTTP port and opens the image's files. They stay open, so the image may be removed from the store
-    /// afterwards.
+    /// Binds the HTTP port and opens the image's files. The files stay open, so the image may be removed from the store
+    /// while the server runs.
     pub async fn bind(
         settings: Settings,
         image: &BootImage,
@@ -202,14 +202,16 @@ impl Server {
 }
 
 async fn accept(listener: &TcpListener, acceptor: &TlsAcceptor, shared: &Arc<Shared>) {
-    // Each connection holds a clone of its address's `Arc`, so the strong count is the number of connections.
+    // Each client address has an `Arc`, and every connection from that address holds a clone. The strong count
+    // therefore tracks the number of connections.
     let mut open: BTreeMap<IpAddr, Arc<()>> = BTreeMap::new();
     let handle = |stream: TcpStream, from: SocketAddr| {
         open.retain(|_, count| Arc::strong_count(count) > 1);
         let all: usize = open.values().map(|count| Arc::strong_count(count) - 1).sum();
         let permit = Arc::clone(open.entry(from.ip()).or_default());
         let is_admitted = all < MAX_CONNECTIONS && Arc::strong_count(&permit) - 1 <= MAX_CONNECTIONS_PER_PEER;
-        // Close an excess connection here, so that it does not count against the limits until its task runs.
+        // Close a connection that exceeds the limits right away. If it were closed in its task, it would count against
+        // the limits until the task runs.
         let admitted = is_admitted.then_some((stream, permit));
         let (acceptor, shared) = (acceptor.clone(), Arc::clone(shared));
         async move {
@@ -342,7 +344,7 @@ impl Shared {
         text(StatusCode::OK, pxe::script("/kernel", &format!("/initrd/{address}/{token}"), &arguments))
     }
 
-    /// Builds the cpio archive with a machine's ticket, which is appended to its initrd.
+    /// Builds a cpio archive that contains a machine's ticket. The archive is appended to the machine's initrd.
     fn ticket(&self, mac: MacAddress, token: &str, server: SocketAddr) -> Option<Vec<u8>> {
         let inventory = lock(&self.inventory);
         let spec = inventory.ticket(mac, token, Instant::now())?;

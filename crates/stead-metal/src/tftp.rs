@@ -1,5 +1,5 @@
-//! A read-only TFTP server for the two iPXE binaries (RFC 1350, with the options of RFCs 2347 to 2349). iPXE then
-//! switches to HTTP.
+//! A read-only TFTP server for the two iPXE binaries (RFC 1350, with the options of RFCs 2347 to 2349). Once iPXE is
+//! running, it downloads everything else over HTTP.
 //!
 //! [`Request::parse`] and [`Transfer`] have no side effects.
 
@@ -66,7 +66,7 @@ impl Request {
 pub struct Transfer {
     file: Arc<Vec<u8>>,
     block: usize,
-    /// The option acknowledgement (OACK), until the client has acknowledged it.
+    /// The option acknowledgement (OACK) packet. It is kept until the client has acknowledged it.
     oack: Option<Vec<u8>>,
     /// Number of blocks that the client has acknowledged.
     done: usize,
@@ -108,7 +108,8 @@ impl Transfer {
     /// Processes a packet from the client.
     pub fn receive(&mut self, packet: &[u8]) -> Reply {
         let [0, 4, high, low, ..] = packet else {
-            // An error packet or a malformed one. A repeated request would arrive on another port.
+            // This is an error packet or a malformed packet. It cannot be a repeated read request, which would arrive
+            // on another port.
             return Reply::Abort;
         };
         let number = u16::from_be_bytes([*high, *low]);

@@ -33,8 +33,8 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf};
 
-/// The protocol version. Increment it for any change that the other side would misinterpret, and describe the change in
-/// `docs/agent-api.md`.
+/// The protocol version. Increment it for any change that an older client or agent would misinterpret, and describe the
+/// change in `docs/agent-api.md`.
 pub const PROTOCOL: u32 = 2;
 /// The HTTP header that carries the sender's [`PROTOCOL`].
 pub const PROTOCOL_HEADER: &str = "stead-agent-protocol";
@@ -75,7 +75,7 @@ pub struct NodeStatus {
     pub name: NodeName,
     pub cluster: String,
     pub phase: NodePhase,
-    /// Changes on every boot. A VM uses the kernel's boot ID, and a namespace node generates a random one.
+    /// An ID that changes on every boot. A VM uses the kernel's boot ID, and a namespace node generates a random ID.
     pub boot_id: String,
     /// Milliseconds since the node's init process started.
     pub uptime_ms: u64,
@@ -86,8 +86,9 @@ pub struct NodeStatus {
     pub disks: Vec<DiskStatus>,
     /// Warnings for the operator, such as state that will be lost on reboot.
     pub warnings: Vec<String>,
-    /// Requirements of the cluster file or image that the node could not meet, such as a rejected sysctl, a failed boot
-    /// command or a disk that cannot safely be formatted. Also lists full and read-only disks.
+    /// Requirements from the cluster file or image that the node could not meet. Examples are a rejected sysctl, a
+    /// failed boot command and a disk that cannot safely be formatted. Disks that are full or read-only are listed here
+    /// too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unmet: Vec<String>,
     /// The reason why the node entered the rescue phase.
@@ -104,12 +105,13 @@ pub struct NodeStatus {
     pub version: String,
 }
 
-/// How long a service without a readiness check must run before it counts as up. This excludes services that exit
-/// immediately.
+/// How long a service without a readiness check must run before it counts as up. The delay prevents a service that
+/// exits immediately from being counted.
 const SETTLED_MS: u64 = 250;
 
 impl NodeStatus {
-    /// Returns whether every ready service has passed its readiness check or has been running long enough.
+    /// Returns whether every service in the ready state has either passed its readiness check or run for the minimum
+    /// time.
     pub fn settled(&self) -> bool {
         let ready = |s: &&ServiceStatus| s.state == ServiceState::Ready;
         self.services.iter().filter(ready).all(|s| s.checked || s.since_ms + SETTLED_MS <= self.uptime_ms)
@@ -152,7 +154,7 @@ pub enum EventKind {
     Running,
     /// The engine's bootstrap or cluster membership made progress.
     Engine,
-    /// The node responded to memory pressure, or had no response left to try.
+    /// The node took action against memory pressure, or found that no action was left to take.
     Pressure,
     /// The clock was corrected after the machine had been paused.
     Clock,
@@ -185,7 +187,8 @@ pub enum ServiceState {
 pub struct ServiceStatus {
     pub name: String,
     pub state: ServiceState,
-    /// When the service entered this state or was last started, on the same clock as [`NodeStatus::uptime_ms`].
+    /// When the service entered this state or was last started, in milliseconds on the same clock as
+    /// [`NodeStatus::uptime_ms`].
     pub since_ms: u64,
     /// Whether the current process has passed a readiness check. A service without a check is [`ServiceState::Ready`]
     /// as soon as it starts, even if it is about to fail.
@@ -215,7 +218,7 @@ pub struct DiskStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DiskOutcome {
-    /// The device was blank, so it was formatted, and mounted if the rule requires it.
+    /// The device was blank, so it was formatted. It was also mounted if the rule requires that.
     Formatted,
     /// The device already had the expected filesystem.
     Found,
@@ -234,7 +237,7 @@ pub enum EngineState {
     Waiting,
     /// The engine is initializing or joining a cluster.
     Forming,
-    /// Other nodes can join through this one, but it is not ready yet. Kubernetes only.
+    /// Other nodes can join the cluster through this node, but the node itself is not ready yet. Kubernetes only.
     Serving,
     /// The node is a member, and the cluster reports it as online.
     Online,
@@ -286,22 +289,24 @@ pub struct InstanceStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinTokenRequest {
     pub member: NodeName,
-    /// The address of the new member's engine. It identifies an existing member that was renamed in the engine.
+    /// The address of the new member's engine. If the node is already a member but was renamed in the engine, the
+    /// address identifies it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
     /// Whether the node joins as a Kubernetes control plane. The token then includes the cluster's private keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub control_plane: bool,
-    /// Whether the node's previous state is permanently lost. An unreachable member with the same name is then removed,
-    /// even if it has instances.
+    /// Whether the node's previous state is permanently lost. If so, an unreachable member with the same name is
+    /// removed, even if that member has instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
 }
 
 /// Requests a configuration for the engine's own client, and makes the engine trust the client's certificate.
 ///
-/// The client's private key is never sent. The client stores it as [`CLIENT_KEY`] and its certificate as
-/// [`CLIENT_CERTIFICATE`], next to the returned files, which may refer to them.
+/// The client's private key is never sent. The client must store its key as [`CLIENT_KEY`] and its certificate as
+/// [`CLIENT_CERTIFICATE`], in the same directory as the returned files. The returned files may refer to these two
+/// names.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AccessRequest {
@@ -423,30 +428,31 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemoveMemberRequest {
     pub member: NodeName,
-    /// The address of the member's engine. It identifies a member that was renamed in the engine.
+    /// The address of the member's engine. It is used to find the member if the member was renamed in the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
     /// Skips evacuation, and removes the member even if it is unreachable.
     #[serde(default)]
     pub force: bool,
-    /// With `force`, fails if the member still has instances. Incus and LXD only.
+    /// If this and `force` are both set, the removal fails when the member still has instances. Incus and LXD only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_unused: bool,
     /// Moves the workloads off the member without removing it.
     ///
-    /// On Kubernetes, this precedes a restart of the machine, after which the member is restored. On Incus and LXD, it
-    /// precedes the removal; if sent to the member itself, it also deletes the leftovers of failed copies in its pools.
+    /// On Kubernetes, a drain is requested before the machine restarts, and the member is restored afterwards. On Incus
+    /// and LXD, a drain is requested before the member is removed. If the request is sent to that member itself, it
+    /// also deletes any data that failed copies left in the member's storage pools.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[serde(rename = "stays")]
     pub drain_only: bool,
 }
 
-/// Cancels an interrupted removal. The node waits for its own work on the removal to finish, then restores the member
-/// if it is only evacuated.
+/// Cancels the interrupted removal of a member. The node first waits for any removal steps that it is still running. It
+/// then restores the member, provided that the member has been evacuated but not yet removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMemberRequest {
     pub member: NodeName,
-    /// The address of the member's engine. It identifies a member that was renamed in the engine.
+    /// The address of the member's engine. It is used to find the member if the member was renamed in the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<SocketAddr>,
 }
@@ -458,7 +464,8 @@ pub const BACKUP: &str = "backup";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetRequest {
-    /// Restores the cluster from the backup in [`BACKUP`] instead, with this node as its first member.
+    /// Restores the cluster from the backup in [`BACKUP`], with this node as its first member, instead of waiting for a
+    /// join token.
     pub from_backup: bool,
 }
 
@@ -515,7 +522,8 @@ pub struct TerminalSize {
 /// The exit status of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecExit {
-    /// The exit code: 128 plus the signal number if killed, 127 if not found, or 126 if not executable.
+    /// The exit code. It is 128 plus the signal number if the command was killed, 127 if it was not found, and 126 if
+    /// it is not executable.
     pub code: i32,
     /// The reason why the command could not be started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -575,7 +583,7 @@ mod tests {
 
     #[test]
     fn crash_looping_service_never_settles() {
-        // Restart more often than the timeline can record.
+        // Restart the service so many times that the timeline cannot hold all the events.
         for run in 0..1000 {
             let service = ServiceStatus { restarts: run, ..ready(u64::from(run) * 300) };
             for age in [0, 100, 199] {

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 pub struct Drivers {
     /// Pairs of a `modalias` pattern and a module name.
     aliases: Vec<(String, String)>,
-    /// The files of each module in load order: its dependencies first, then the module itself.
+    /// For each module, the files to load in order: first the module's dependencies, then the module itself.
     modules: BTreeMap<String, Vec<String>>,
 }
 

@@ -48,20 +48,22 @@ pub struct EngineFacts {
     pub title: &'static str,
     /// The name of the daemon's executable.
     pub daemon: &'static str,
-    /// The packages that can provide the daemon. Their version identifies the engine's version before it runs.
+    /// The packages that can provide the daemon. The package version gives the engine's version without having to run
+    /// the engine.
     pub packages: &'static [&'static str],
     /// The daemon's state directory on a node.
     pub directory: &'static str,
     /// The environment variable that overrides the daemon's state directory, if there is one.
     pub directory_variable: Option<&'static str>,
-    /// The possible paths of the Unix socket on any host, most likely first. On a node, the socket is in `directory`.
+    /// The paths at which the engine's Unix socket may be found on an arbitrary host, most likely first. On a Stead
+    /// node, the socket is in `directory`.
     pub sockets: &'static [&'static str],
-    /// The environment variable that points the engine's client to its configuration. This is the only variable that a
-    /// node may set for a client.
+    /// The environment variable that points the engine's client to its configuration. It is the only variable that a
+    /// node is allowed to include in the client configuration that it returns.
     pub client_variable: &'static str,
-    /// The command that prints a trust token; append the client name. Empty for Kubernetes.
+    /// The command that prints a trust token. The caller appends the client name. Empty for Kubernetes.
     pub client_token: &'static [&'static str],
-    /// The command that runs SQL on the cluster database; append the query. Empty for Kubernetes.
+    /// The command that runs SQL on the cluster database. The caller appends the query. Empty for Kubernetes.
     pub sql: &'static [&'static str],
     /// Kernel modules that a VM preloads, so that the daemon does not have to load them one at a time. Modules that are
     /// built in or missing are ignored.
@@ -76,10 +78,11 @@ pub struct EngineFacts {
     pub stop_seconds: u32,
 }
 
-/// A subdirectory of the Incus or LXD state directory. It exists while the node recovers a pool after losing its
-/// database.
+/// The name of a subdirectory of the Incus or LXD state directory. The subdirectory exists while a node that has lost
+/// its database is recovering its storage pool.
 pub const RECOVERY_DIRECTORY: &str = "stead-recovery";
-/// The suffix of the placeholder member that holds a node's database records while the node rejoins.
+/// While a node rejoins its cluster, a placeholder member holds the node's database records. The placeholder's name is
+/// the node's name plus this suffix.
 pub const PARKED_SUFFIX: &str = ".recovering";
 /// The cluster database tables that describe data in a member's storage pools.
 pub const RECORD_TABLES: [&str; 3] = ["instances", "storage_volumes", "storage_buckets"];
@@ -92,10 +95,12 @@ const INSTANCE_MODULES: &[&str] =
 const CONTAINER_MODULES: &[&str] =
     &["overlay", "bridge", "br_netfilter", "veth", "nf_tables", "nft_chain_nat", "nft_masq", "nf_conntrack"];
 
-/// Pods get 30 s by default, and the node's services get the remainder.
+/// The shutdown timeout for a Kubernetes node. By default, pods get 30 s of it, and the node's services get the
+/// remainder.
 const PODS_STOP_SECONDS: u32 = 60;
 
-/// Instances get 30 s by default, and the daemon gets the remainder.
+/// The shutdown timeout for an Incus or LXD node. By default, instances get 30 s of it, and the daemon gets the
+/// remainder.
 const INSTANCE_STOP_SECONDS: u32 = 60;
 
 /// The shutdown timeout for a node without an engine. Its services stop in sequence, with 20 s each by default.

@@ -1,4 +1,5 @@
-//! The two errors that parsers and validators share. [`SpecError`](crate::SpecError) adds the file and line to them.
+//! The two error types that parsers and validators share. [`SpecError`](crate::SpecError) adds the file name and line
+//! number to them.
 
 use crate::{Failure, FailureKind};
 

@@ -1,7 +1,7 @@
 //! Classifies errors for the command line and attaches hints to them.
 //!
 //! Every error type that can reach the command line implements [`Failure`] next to its definition. An error that wraps
-//! another delegates to it. Printing errors is left to the command.
+//! another error delegates to the inner error. Printing errors is left to the command.
 
 use serde::Serialize;
 use std::{error::Error, io};
@@ -52,7 +52,7 @@ pub trait Failure: Error {
 /// An I/O error is not bad input by default. Only the caller knows whether the user supplied the path.
 impl Failure for io::Error {}
 
-/// JSON errors concern data that Stead produced, so they are not bad input.
+/// Stead produced the JSON that these errors refer to, so they do not count as bad input.
 impl Failure for serde_json::Error {}
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ impl Instance {
         Evacuation::parse_or_stay(self.setting(EVACUATE))
     }
 
-    /// Returns whether any of the instance's devices depends on its host. [`MoveRules::blocker`] also checks volumes,
-    /// networks and backups.
+    /// Returns whether any of the instance's devices depends on the member that hosts the instance. For a check that
+    /// also covers volumes, networks and backups, use [`MoveRules::blocker`].
     pub fn has_host_devices(&self) -> bool {
         MoveRules::default()
             .device_blockers(self)
@@ -25,16 +25,16 @@ impl Instance {
         root.get("pool").map(String::as_str)
     }
 
-    /// Returns whether the instance would be live-migrated. This requires a VM with `migration.stateful` whose
-    /// `cluster.evacuate` does not request a cold move.
+    /// Returns whether the instance would be live-migrated. That is the case if it is a VM, `migration.stateful` is
+    /// enabled, and `cluster.evacuate` does not request a cold move.
     pub fn moves_live(&self) -> bool {
         self.kind == "virtual-machine"
             && is_true(self.setting("migration.stateful"))
             && !matches!(self.setting(EVACUATE), Some("migrate" | "refresh-migrate"))
     }
 
-    /// Returns the reason why the instance cannot be moved to any member, if there is one. `running` is whether it has
-    /// processes.
+    /// Returns why the instance cannot be moved to any other member, or `None` if it can be moved. Set `running` if the
+    /// instance currently has processes.
     pub fn unmovable(&self, running: bool) -> Option<&'static str> {
         let needs_stop = running && !self.moves_live();
         match self.evacuation() {

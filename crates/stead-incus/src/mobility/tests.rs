@@ -36,8 +36,8 @@ const ROOT: &str = "type=disk path=/ pool=local";
 
 #[test]
 fn every_device_type_has_a_rule() {
-    // Expected values: (Stead moves it by default, Stead moves it with cluster.evacuate=migrate, the engine never moves
-    // it).
+    // Each device has three expected values: whether Stead moves the instance by default, whether Stead moves it with
+    // cluster.evacuate=migrate, and whether the engine is unable to move it at all.
     for (device, expected) in [
         (ROOT, (true, true, false)),
         ("type=none", (true, true, false)),

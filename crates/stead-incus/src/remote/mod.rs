@@ -1,6 +1,8 @@
-//! Stores remotes, which are clusters reached over HTTPS, and establishes trust with them from a one-time token.
+//! Stores remotes, which are clusters that Stead reaches over HTTPS. This module also uses one-time tokens to make a
+//! cluster trust this host.
 //!
-//! Each remote has its own client certificate. Its file contains the private key and has mode 0600.
+//! Each remote has its own client certificate. The file that stores a remote contains the private key and has mode
+//! 0600.
 
 mod routes;
 
@@ -29,7 +31,7 @@ use stead_model::{
 use stead_os::{PathContext, PathError, chain};
 use time::OffsetDateTime;
 
-/// Matches the validity of the certificates that the `incus` and `lxc` clients generate.
+/// How long a client certificate is valid. The `incus` and `lxc` clients use the same period for their certificates.
 const VALIDITY: time::Duration = time::Duration::days(3650);
 /// Certificates are backdated by this much in case the server's clock is behind.
 const CLOCK_SKEW: time::Duration = time::Duration::days(1);
@@ -44,10 +46,10 @@ const DEFAULT_PORT: u16 = 8443;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Remote {
-    /// The `address:port` of each member, in connection order.
+    /// The `address:port` of each member, in the order in which connections are attempted.
     pub addresses: Vec<String>,
-    /// Number of leading addresses that came from the token or `--address`. The rest were reported by the cluster.
-    /// Defaults to 1.
+    /// How many entries at the start of `addresses` came from the token or from `--address`. The remaining entries were
+    /// reported by the cluster. Defaults to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named: Option<usize>,
     /// The pinned SHA-256 fingerprint of the cluster certificate, in hexadecimal.
@@ -88,9 +90,9 @@ pub enum RemoteError {
     /// No address of the cluster responded with the expected certificate.
     #[error("cannot reach the cluster{}", parenthesize(.others))]
     Unreachable {
-        /// The errors of the remaining addresses.
+        /// The errors for all addresses other than the first.
         others: Vec<String>,
-        /// The error of the first address.
+        /// The error for the first address.
         #[source]
         source: Box<Error>,
     },
@@ -134,8 +136,8 @@ impl Failure for RemoteError {
             ),
             Self::NoAddress => Some("pass the server's address with --address".into()),
             Self::Restricted { name, .. } => Some(format!(
-                "this command needs unrestricted access, unlike `stead fleet health`; run `stead fleet \
-                 forget {name}` and trust the cluster again with an unrestricted token"
+                "this command needs unrestricted access (`stead fleet health` does not); run `stead fleet \
+                 forget {name}`, then trust the cluster again with an unrestricted token"
             )),
             Self::Unreachable { source, .. } if matches!(**source, Error::Fingerprint { .. }) => Some(
                 "if this address belongs to another server, pass the right one with `trust --address`; if \
@@ -233,8 +235,8 @@ impl Remotes {
 }
 
 impl Remote {
-    /// Connects to the first address that responds. Attempts start in order and overlap, so a member that is down does
-    /// not delay the others.
+    /// Connects to the first address that responds. The addresses are tried in order, but without waiting for earlier
+    /// attempts to fail, so a member that is down does not block the connection.
     pub async fn connect(&self) -> Result<Client, RemoteError> {
         let mut tries: FuturesUnordered<_> = self
             .addresses
@@ -265,14 +267,14 @@ impl Remote {
     /// Checks that this host may connect to an address of the cluster.
     ///
     /// # Errors
-    /// Fails if the user did not specify the address and it is neither on-link nor in a network that the user
+    /// Fails unless the user specified the address, the address is on-link, or it is in a network that the user
     /// specified.
     pub async fn check_route(&self, address: &str) -> io::Result<()> {
         let checked = tokio::time::timeout(ADDRESS_TIMEOUT, routes::check(address, self.named_addresses()));
         checked.await.map_err(|_| io::ErrorKind::TimedOut)?
     }
 
-    /// Returns whether this host may connect to all of these members.
+    /// Returns whether this host may connect to every member in `known`.
     pub async fn may_probe(&self, known: &MemberList) -> bool {
         routes::permit_all(known, self.named_addresses()).await
     }
@@ -297,8 +299,8 @@ impl Remote {
         }
     }
 
-    /// Returns an error if the server at `address` presents another certificate. The TLS error alone says only that the
-    /// certificate was rejected.
+    /// Returns an error if the server at `address` presents a certificate other than the pinned one. This check is
+    /// needed because the TLS error says only that the certificate was rejected.
     async fn fingerprint_mismatch(&self, address: &str) -> Option<Error> {
         let certificate = tls::fetch_certificate(address, ADDRESS_TIMEOUT).await.ok()?;
         let (expected, found) = (self.fingerprint.clone(), tls::fingerprint(&certificate));
@@ -306,7 +308,8 @@ impl Remote {
         (found != expected).then_some(Error::Fingerprint { endpoint, expected, found })
     }
 
-    /// Returns the SHA-256 fingerprint of this host's client certificate, by which the cluster identifies it.
+    /// Returns the SHA-256 fingerprint of this host's client certificate. The cluster identifies this host by that
+    /// fingerprint.
     pub fn own_fingerprint(&self) -> Result<String, RemoteError> {
         let der = tls::certificate_from_pem(&self.certificate_pem)
             .map_err(request_failed("read the client certificate"))?;
@@ -337,8 +340,9 @@ impl Remote {
 /// Generates a client certificate and adds it to a cluster's trust store with a one-time token. Returns the remote and
 /// the projects that the token is restricted to, if any.
 ///
-/// Non-empty `addresses` replace those in the token, which may be unreachable from this host. At any address, the
-/// server must present the certificate that the token pins. After a server error, a new token is needed.
+/// If `addresses` is not empty, it is used instead of the token's addresses, which may be unreachable from this host.
+/// In either case, the server must present the certificate whose fingerprint is in the token. If the server returns an
+/// error, the next attempt needs a new token.
 pub async fn trust(
     token: &str,
     addresses: &[String],

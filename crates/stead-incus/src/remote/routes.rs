@@ -1,9 +1,11 @@
 //! Decides which member addresses of a remote this host may connect to.
 //!
-//! An address from the token or from `--address` is always permitted. Other addresses are reported by the cluster and
-//! may belong to a different machine on this host's networks, so they must pass [`stead_os::route`]. If a
-//! user-specified address is reached through the default route, its /24 or /64 counts as routed, which preserves
-//! failover for routed clusters.
+//! An address from the token or from `--address` is always permitted. The other addresses are reported by the cluster.
+//! On this host's networks, they may belong to an unrelated machine, so they must pass the checks in
+//! [`stead_os::route`].
+//!
+//! If an address that the user specified is reached through the default route, the other addresses in its /24 or /64
+//! are permitted too. This keeps failover working for clusters behind a router.
 
 use crate::{
     Client, Endpoint,
@@ -17,7 +19,8 @@ use stead_os::{route, route::RouteError};
 /// Checks that this host may connect to `address`. `named` lists the addresses that the user specified.
 ///
 /// # Errors
-/// Fails if the address does not resolve or has no permitted route. The message explains how to fix that.
+/// Fails if the address cannot be resolved or has no permitted route. For a routing failure, the message explains how
+/// to fix it.
 pub(super) async fn check(address: &str, named: &[String]) -> io::Result<()> {
     if named.iter().any(|own| own == address) {
         return Ok(());
@@ -44,20 +47,22 @@ async fn resolve(address: &str) -> io::Result<Vec<IpAddr>> {
     Ok(tokio::net::lookup_host(address).await?.map(|found| found.ip()).collect())
 }
 
-/// Returns whether all members may be probed. A partial probe would misreport the skipped members as a lost quorum.
+/// Returns whether all members may be probed. Probing only some of them would make the others look offline, and quorum
+/// could wrongly be reported as lost.
 pub(super) async fn permit_all(known: &MemberList, named: &[String]) -> bool {
     let checks = known.members.iter().map(|member| check(&member.address, named));
     join_all(checks).await.iter().all(Result::is_ok)
 }
 
-/// Probes the members of the cluster behind `client`. Returns an empty, inconclusive result unless this host may
-/// connect to all of them.
+/// Probes the members of the cluster that `client` is connected to. If this host is not permitted to connect to every
+/// member, nothing is probed and the result is empty.
 pub async fn probe_members(client: &Client, known: &MemberList) -> ProbeResult {
     match client.endpoint() {
         Endpoint::Https { address, .. } if !permit_all(known, std::slice::from_ref(address)).await => {
             ProbeResult::default()
         }
-        // With a unix socket, this host is a member and its engine already connects to these addresses.
+        // If the client uses a Unix socket, this host is itself a member, so its engine already connects to these
+        // addresses.
         _ => known.probe().await,
     }
 }

@@ -78,8 +78,9 @@ pub fn join_token(name: &str) -> Request {
 /// Evacuates or restores a member.
 pub fn set_member_state(name: &str, action: MemberAction) -> Request {
     let body = match action {
-        // Without a mode, the server stops an instance with a NIC on a local bridge instead of moving it, and the
-        // member cannot be removed. Servers without clustering_evacuation_mode ignore the key.
+        // Without an explicit mode, the server does not move instances that have a NIC on a local bridge. It only stops
+        // them, and they then prevent the member from being removed. Servers that lack the clustering_evacuation_mode
+        // extension ignore the mode.
         MemberAction::Evacuate => json!({ "action": "evacuate", "mode": "migrate" }),
         MemberAction::EvacuateAs(Some(mode)) => json!({ "action": "evacuate", "mode": mode.as_str() }),
         MemberAction::EvacuateAs(None) => json!({ "action": "evacuate" }),
@@ -116,7 +117,7 @@ pub enum EvacuationMode {
     Migrate,
     /// Live-migrates the instances.
     LiveMigrate,
-    /// Copies the instances incrementally, and stops them only for the last copy.
+    /// Copies the instances incrementally while they run, and stops them only for the final pass.
     RefreshMigrate,
 }
 
@@ -145,7 +146,7 @@ pub fn create_group(name: &str, group: &ClusterGroupPut) -> Request {
     body["name"] = name.into();
     Request::post("/1.0/cluster/groups", &body).needs(Feature::ClusterGroups)
 }
-/// Replaces a group's member list. A member cannot be removed from its last group. Get `etag` from [`group`], although
+/// Replaces a group's member list. Every member must remain in at least one group. Get `etag` from [`group`], although
 /// current servers ignore it.
 pub fn update_group(name: &str, group: &ClusterGroupPut, etag: ETag) -> Request {
     Request::put(group_path(name), group, etag).needs(Feature::ClusterGroups)
@@ -159,7 +160,8 @@ pub fn delete_group(name: &str) -> Request {
     Request::delete(group_path(name)).needs(Feature::ClusterGroups)
 }
 
-/// Removes a member. With `force`, the member is not contacted, and everything on it is removed from the cluster too.
+/// Removes a member from the cluster. With `force`, the member is not contacted, and everything that it hosts is
+/// removed from the cluster too.
 pub fn remove_member(name: &str, force: bool) -> Request {
     Request::delete(member_path(name)).query_if("force", force.then_some("1"))
 }

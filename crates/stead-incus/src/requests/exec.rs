@@ -9,7 +9,7 @@ use serde_json::json;
 pub struct Command {
     /// The program and its arguments.
     pub argv: Vec<String>,
-    /// Environment variables to add to the instance's own.
+    /// Environment variables to set in addition to those configured on the instance.
     pub environment: Config,
     /// The user ID to run as.
     pub user: u32,
@@ -28,7 +28,7 @@ impl Command {
     }
 }
 
-/// Starts a command. The server runs it once its WebSockets are connected.
+/// Starts a command. The server runs the command once the client has connected to the operation's WebSockets.
 pub fn begin(project: &str, name: &str, command: &Command) -> Request {
     let (width, height) = command.terminal.unwrap_or_default();
     let request = Request::post(

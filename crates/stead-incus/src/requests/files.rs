@@ -28,8 +28,8 @@ pub enum NewFile {
     Symlink(String),
 }
 
-/// Reads a path. The response headers give the file type. The body is raw bytes for a file or a symlink, and a JSON
-/// envelope with the entry names for a directory.
+/// Reads a file, symlink or directory. The response headers give the file type. For a file or symlink, the body is raw
+/// bytes. For a directory, it is a JSON envelope that lists the entry names.
 pub fn get(project: &str, name: &str, path: &str) -> Request {
     file(Request::get(instance(name, "/files")), project, path)
 }

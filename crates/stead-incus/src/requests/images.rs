@@ -64,7 +64,7 @@ fn with_properties(dialect: Dialect, request: Request, properties: &Config) -> R
     request.header(dialect.header(Header::Properties), pairs.join("&"))
 }
 
-/// A server to pull an image from. It must run the same engine.
+/// A server to pull an image from. It must run the same engine (Incus or LXD) as the server that pulls.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ImageServer {
     /// The server's URL, as `https://address:port`.

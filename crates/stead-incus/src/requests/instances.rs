@@ -50,8 +50,8 @@ pub fn update(project: &str, name: &str, instance: &InstancePut, etag: ETag) -> 
 }
 /// Updates only the given configuration keys and devices.
 ///
-/// The description is required, because the server would clear it otherwise.
-/// [`Client::patch_instance`](crate::Client::patch_instance) fills in the current one.
+/// The description is required, because the server clears it if the request omits it.
+/// [`Client::patch_instance`](crate::Client::patch_instance) passes the instance's current description.
 pub fn patch(
     project: &str,
     name: &str,
@@ -269,8 +269,8 @@ pub struct Move {
     pub project: Option<String>,
     /// Whether to live-migrate the instance.
     pub live: bool,
-    /// Whether to copy the running instance incrementally. It is stopped only for the last copy, then started on the
-    /// target.
+    /// Whether to copy the instance incrementally while it runs. The instance is stopped only for the final pass, and
+    /// is then started on the target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub refresh: bool,
     /// Whether to move the instance without its snapshots.

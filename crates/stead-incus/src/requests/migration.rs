@@ -1,7 +1,7 @@
 //! Requests for copying instances between servers that do not have to trust each other.
 //!
-//! One server creates an operation with one-time secrets, and the other connects to its WebSockets. In relay mode, the
-//! client connects to both.
+//! One server creates an operation with one-time secrets, and the other server connects to that operation's WebSockets.
+//! In relay mode, the client connects to both servers instead.
 
 use super::instances::{NewInstance, path};
 use crate::{Feature, Request};
@@ -75,8 +75,8 @@ pub fn send(project: &str, name: &str, options: CopyOptions, to: Option<&Peer>) 
 
 /// Starts the receiving side of a copy. The target connects to `from`, or waits for a connection if `from` is `None`.
 ///
-/// `base_image` is the fingerprint of the instance's original image. Less data is transferred if the target has that
-/// image.
+/// `base_image` is the fingerprint of the image that the instance was created from. Less data is transferred if the
+/// target already has that image.
 pub fn receive(
     project: &str,
     target: Option<&str>,

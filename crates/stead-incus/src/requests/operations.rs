@@ -4,8 +4,8 @@ use super::Scope;
 use crate::{Feature, Request, request::encode};
 use std::time::Duration;
 
-/// Lists the operations on all members, grouped by status: `{"running": […], "success": […]}`. Finished operations are
-/// listed for five seconds.
+/// Lists the operations on all members, grouped by status: `{"running": […], "success": […]}`. An operation stays in
+/// the list for five seconds after it finishes.
 pub fn list(scope: Scope<'_>) -> Request {
     scope.apply(Request::get("/1.0/operations?recursion=1"), Feature::OperationsAllProjects)
 }
@@ -34,7 +34,8 @@ pub fn path(id: &str) -> String {
     format!("/1.0/operations/{}", encode(id))
 }
 
-/// Removes the query (`?project=p`) that servers sometimes append. It is not needed to find the operation.
+/// Removes the query string (`?project=p`) that servers sometimes append to an operation's path. The server finds the
+/// operation without it.
 fn strip_query(path: &str) -> &str {
     path.split_once('?').map_or(path, |(p, _)| p)
 }

@@ -44,8 +44,8 @@ pub fn metrics(project: Option<&str>, member: Option<&str>) -> Request {
         .query_if("target", member)
         .needs(Feature::Metrics)
 }
-/// SQL query for the global database that returns each member's heartbeat age in milliseconds. The leader both writes
-/// the timestamps and computes the age, so clock skew has no effect.
+/// An SQL query for the global database that returns the time since each member's last heartbeat, in milliseconds. The
+/// database leader both writes the timestamps and computes their age, so clock skew between members has no effect.
 pub const HEARTBEATS: &str =
     "SELECT name, CAST((julianday('now') - julianday(heartbeat)) * 86400000 AS INTEGER) AS age_ms FROM nodes";
 

@@ -23,7 +23,7 @@ pub fn create_pool(name: &str, driver: &str, config: &Config, description: &str)
         &json!({ "name": name, "driver": driver, "config": config, "description": description }),
     )
 }
-/// Replaces a pool's configuration. Get `etag` from [`pool`]; it is `None` only for LXD 5.0, which sends no ETag for
+/// Replaces a pool's configuration. Get `etag` from [`pool`]. Pass `None` only for LXD 5.0, which sends no ETag for
 /// pools.
 pub fn update_pool(name: &str, pool: &StoragePoolPut, etag: Option<ETag>) -> Request {
     match etag {
@@ -44,7 +44,7 @@ pub fn patch_pool(name: &str, config: &Config) -> Request {
     Request::patch(path(name), &json!({ "config": config }))
 }
 
-/// Lists a pool's volumes of all types on all members.
+/// Lists all volumes in a pool, regardless of their type or member.
 pub fn volumes(pool: &str, scope: Scope<'_>) -> Request {
     let list = Request::get(format!("{}/volumes?recursion=1", path(pool)));
     scope.apply(list, Feature::VolumesAllProjects)

@@ -55,7 +55,7 @@ pub enum EventKind {
 }
 
 impl EventKind {
-    /// Returns the type's name in the API, or `None` if it cannot be subscribed to.
+    /// Returns the API's name for this event type, or `None` if clients cannot subscribe to the type.
     pub(crate) fn as_str(self) -> Option<&'static str> {
         match self {
             Self::Lifecycle => Some("lifecycle"),

@@ -77,8 +77,8 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// The configuration key that determines whether the engine restarts an instance after a host reboot or a member
-    /// restore. An explicit stop sets it to `STOPPED`.
+    /// The configuration key that determines whether the engine restarts an instance after its host reboots or its
+    /// member is restored from evacuation. Stopping the instance explicitly sets the key to `STOPPED`.
     pub const LAST_POWER: &str = "volatile.last_state.power";
 
     /// Returns whether the instance was running when its host was shut down or evacuated.

@@ -47,7 +47,8 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(d: D) -> R
     Ok(Option::<T>::deserialize(d)?.unwrap_or_default())
 }
 
-/// Deserializes a configuration map. Non-string values, which old LXD returns for `GET /1.0`, are converted to strings.
+/// Deserialises a configuration map and converts non-string values to strings. Old LXD versions return such values for
+/// `GET /1.0`.
 fn config<'de, D: Deserializer<'de>>(d: D) -> Result<Config, D::Error> {
     let raw: BTreeMap<String, Value> = nullable(d)?;
     Ok(raw

@@ -94,13 +94,13 @@ impl OperationStatus {
     }
     /// Returns whether the operation has started and not yet finished.
     ///
-    /// Pending operations do not count. Without quorum, servers create operations that they cannot start, and list them
-    /// until the next restart (`OperationCreate` in internal/server/operations/operations.go).
+    /// Pending operations do not count as in progress. A server without quorum creates operations that it cannot start,
+    /// and lists them as pending until it restarts (see `OperationCreate` in internal/server/operations/operations.go).
     pub fn is_in_progress(&self) -> bool {
         self.outcome() == Outcome::Running && self.status_code != PENDING
     }
-    /// Returns the operation's progress. Servers report text under `<stage>_progress`, and for some operations also
-    /// numbers under `progress`.
+    /// Returns the operation's progress. Servers report it as text in the metadata key `<stage>_progress`. Some
+    /// operations also have numeric values in the key `progress`.
     pub fn progress(&self) -> Option<Progress> {
         let map = self.metadata.as_object()?;
         let text = map
@@ -125,8 +125,8 @@ impl OperationStatus {
             speed_bytes: number("speed"),
         })
     }
-    /// Returns the WebSocket secrets, keyed by name. Migrations have `control`, `fs` and others at the top level of the
-    /// metadata. Commands have `0`, `1`, `2` and `control` under `fds`.
+    /// Returns the WebSocket secrets, keyed by name. A migration has the secrets `control`, `fs` and others at the top
+    /// level of its metadata. An exec operation has the secrets `0`, `1`, `2` and `control` under `fds`.
     pub fn secrets(&self) -> BTreeMap<String, String> {
         let metadata = self.metadata.get("fds").unwrap_or(&self.metadata);
         metadata

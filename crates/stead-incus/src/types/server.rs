@@ -87,8 +87,8 @@ impl Project {
     pub fn is(&self, setting: &str) -> bool {
         stead_model::instance::is_true(self.config.get(setting).map(String::as_str))
     }
-    /// Returns whether the project's restrictions forbid instances on `member` (`AllowClusterMember` in
-    /// internal/server/project/permissions.go).
+    /// Returns whether the project's restrictions forbid placing instances on `member`. See `AllowClusterMember` in the
+    /// engine's internal/server/project/permissions.go.
     pub fn excludes(&self, member: &Member) -> bool {
         let groups = self.config.get("restricted.cluster.groups").map_or("", String::as_str);
         let mut allowed = groups.split(',').map(str::trim).filter(|g| !g.is_empty()).peekable();

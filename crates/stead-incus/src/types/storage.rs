@@ -27,7 +27,8 @@ pub struct StoragePool {
     pub locations: Vec<String>,
 }
 
-/// Storage drivers for which `isRemote` is true (`storage/drivers` in Incus and LXD).
+/// The storage drivers that provide shared storage. These are the drivers for which `isRemote` is true in the
+/// `storage/drivers` package of Incus and LXD.
 const SHARED_DRIVERS: [&str; 10] = [
     "alletra",
     "ceph",
@@ -42,8 +43,8 @@ const SHARED_DRIVERS: [&str; 10] = [
 ];
 
 impl StoragePool {
-    /// Returns whether the pool's driver is a known shared storage driver.
-    /// [`Client::shared_pools`](crate::Client::shared_pools) queries the server, so it also covers newer drivers.
+    /// Returns whether the pool's driver is in the built-in list of shared storage drivers. To cover newer drivers too,
+    /// use [`Client::shared_pools`](crate::Client::shared_pools), which queries the server.
     pub fn is_shared(&self) -> bool {
         SHARED_DRIVERS.contains(&self.driver.as_str())
     }

@@ -38,7 +38,8 @@ impl Profile {
     };
 }
 
-/// Startup timeouts for a node, measured from the start of its machine. They allow for a heavily overloaded host.
+/// Startup timeouts for a node, measured from when its machine starts. They are long enough for a heavily overloaded
+/// host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StartupTimeouts {
     /// Time allowed for the agent to respond.
@@ -52,7 +53,7 @@ pub struct StartupTimeouts {
 pub struct LaunchPlan {
     /// The commands in execution order, with the file descriptor numbers they would receive.
     pub commands: Vec<Vec<String>>,
-    /// The API requests sent to the last command's process, in order.
+    /// The API requests that would be sent, in order, to the process that the last command starts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub requests: Vec<serde_json::Value>,
     /// The jail's root directory and the files mounted into it.
@@ -77,7 +78,8 @@ impl Stored for Traffic {
     const FORMAT: Format = Format::new("traffic counters");
 }
 
-/// The devices of a running machine whose limits have changed, identified by their index in the spec.
+/// The devices whose limits have changed on a running machine. Each device is identified by its index in the machine's
+/// spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangedDevices {
     /// Indexes of changed drives. The backend also rereads their sizes.
@@ -154,8 +156,8 @@ pub(crate) trait Driver: Sync {
     fn profile(&self) -> Profile;
     /// Returns the host programs that the backend runs.
     fn tools(&self) -> &'static [Tool];
-    /// Queries the backend's program for its version and features. This is slower than starting the program, so only
-    /// `stead doctor` calls it.
+    /// Queries the backend's program for its version and features. This takes longer than starting the program
+    /// normally, so only `stead doctor` calls this method.
     fn probe(&self) -> Option<(Tool, Probed)> {
         None
     }
@@ -178,8 +180,8 @@ pub(crate) trait Driver: Sync {
     }
     /// Returns the kind of device on the host side of each NIC.
     fn link_kind(&self) -> LinkKind;
-    /// Creates the resources that persist across a machine's reboots. Leftovers from an earlier supervisor are reused
-    /// or replaced.
+    /// Creates the resources that persist across a machine's reboots. Resources that an earlier supervisor left behind
+    /// are reused or replaced.
     ///
     /// `console` is a socket to attach to the serial console. Without it, console output goes to a log.
     fn prepare(
@@ -187,12 +189,13 @@ pub(crate) trait Driver: Sync {
         machine: MachineRef<'_>,
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError>;
-    /// Records the backend's defaults in a standalone machine's spec, so that they stay fixed when the machine is
-    /// edited or Stead is upgraded. Has no side effects.
+    /// Writes the backend's defaults into a standalone machine's spec, so that they do not change when the machine is
+    /// edited or Stead is upgraded. Changes nothing other than the spec.
     fn pin_defaults(&self, _: &mut Vm) {}
     /// Returns the commands and requests that would launch the machine, without running them.
     fn launch_plan(&self, vm: &Vm) -> Result<LaunchPlan, MachineError>;
-    /// Returns the operations available on a running machine, or `None` if the backend can only stop it.
+    /// Returns the operations available on a running machine, or `None` if stopping the machine is the only operation
+    /// that the backend supports.
     fn live(&self) -> Option<&dyn LiveControl> {
         None
     }
@@ -200,8 +203,8 @@ pub(crate) trait Driver: Sync {
     fn runtime_files(&self) -> &'static [&'static str] {
         &[]
     }
-    /// Removes the host resources that machines keep outside their directories, even after their supervisors were
-    /// killed. All nodes among them belong to one cluster. Idempotent.
+    /// Removes the host resources that `machines` use outside their directories. This works even if their supervisors
+    /// were killed, and is idempotent. If some of the machines are nodes, they must all belong to the same cluster.
     fn cleanup(&self, machines: &[MachineRef<'_>]) -> Result<(), TeardownError>;
     /// Returns whether [`Driver::cleanup`] also stops a machine's remaining processes, which makes it safe to kill the
     /// supervisor.

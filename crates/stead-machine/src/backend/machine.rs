@@ -1,4 +1,5 @@
-//! The one view of a machine that drivers and the supervisor work with, whichever format it is stored in.
+//! A common interface to cluster nodes and standalone machines, whose specs are stored in different formats. Drivers
+//! and the supervisor use it for both.
 
 use crate::{
     MachineError, MachineSpec, disks,
@@ -56,7 +57,8 @@ impl<'a> MachineRef<'a> {
         machines.iter().filter_map(|machine| machine.node()).collect()
     }
 
-    /// Returns the machine as a VM and the network namespace in which its VMM runs. Creates a node's missing disks.
+    /// Returns the machine's VM description, and the network namespace in which its VMM runs. For a node, also creates
+    /// any missing disks.
     pub(super) fn prepare_vm(self) -> Result<(Vm, Option<String>), MachineError> {
         match self {
             Self::Node(spec) => {

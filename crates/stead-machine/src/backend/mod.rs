@@ -1,6 +1,6 @@
-//! The machine backends and the selection of `--backend auto`.
+//! The machine backends, and the logic with which `--backend auto` selects one.
 //!
-//! Other modules query backend differences through the functions here and do not match on [`Backend`].
+//! Other modules must not match on [`Backend`]. They use the functions here to find out how backends differ.
 
 mod driver;
 pub(crate) mod firecracker;
@@ -57,8 +57,8 @@ table! {
     Incus => incus::Incus,
 }
 
-/// Startup timeouts for emulated nodes on any backend. On two cores, the agent took 18 s to respond and the engine 40
-/// s.
+/// Startup timeouts for emulated nodes on any backend. Measured on a two-core host, the agent responded after 18 s and
+/// the engine after 40 s.
 const EMULATED: StartupTimeouts =
     StartupTimeouts { agent: Duration::from_secs(120), running: Duration::from_secs(600) };
 
@@ -82,7 +82,8 @@ pub fn unmet_requirements(backend: Backend, host: &HostFacts) -> Vec<String> {
     driver(backend).unmet_requirements(host)
 }
 
-/// Returns whether a backend is relevant on this host: `auto` may select it, or its program is installed.
+/// Returns whether a backend is relevant on this host, meaning that `auto` may select it or that its program is
+/// installed.
 pub(crate) fn is_relevant(backend: Backend, host: &HostFacts) -> bool {
     driver(backend).is_automatic() || tools(backend).iter().any(|tool| host.has(tool.name))
 }
@@ -92,13 +93,13 @@ pub fn accelerator(backend: Backend, host: &HostFacts) -> Option<Accelerator> {
     driver(backend).accelerator(host)
 }
 
-/// Returns whether a backend can publish host ports regardless of a machine's other NICs
-/// ([`crate::vm::Link::Management`]).
+/// Returns whether a backend supports a management NIC ([`crate::vm::Link::Management`]). Such a NIC lets a machine
+/// publish ports on the host, whatever other NICs it has.
 pub fn has_management_nic(backend: Backend) -> bool {
     driver(backend).has_management_nic()
 }
 
-/// A fork was requested on a backend that has no boot snapshots.
+/// The error for requesting a fork (a start from a boot snapshot) on a backend that does not support boot snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the {0} backend does not support forks; use {names}", names = fork_backends())]
 pub struct ForksUnsupported(Backend);
@@ -113,13 +114,15 @@ impl From<Box<RemoteMachineError>> for MachineError {
     }
 }
 
-/// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting and defaults to no.
+/// Returns whether a machine is restored from a boot snapshot. `requested` is the user's setting, and `None` means
+/// `false`.
 pub fn forks(backend: Backend, requested: Option<bool>) -> Result<bool, ForksUnsupported> {
     let requested = requested.unwrap_or(false);
     if requested && !driver(backend).has_templates() { Err(ForksUnsupported(backend)) } else { Ok(requested) }
 }
 
-/// Deletes all boot snapshots (templates) and returns the number of bytes freed. Running forks keep their memory.
+/// Deletes all boot snapshots (templates) and returns the number of bytes freed. Machines that are running from a
+/// snapshot are not affected.
 pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
     let mut freed = 0;
     // A process that is creating a template holds this lock.
@@ -142,7 +145,8 @@ pub fn remove_templates(templates: &Path) -> Result<u64, MachineError> {
     Ok(freed)
 }
 
-/// Records a backend's defaults, such as device slots, in a standalone machine's spec. Has no side effects.
+/// Writes a backend's defaults, such as device slots, into a standalone machine's spec. Changes nothing other than the
+/// spec.
 pub fn pin_defaults(backend: Backend, vm: &mut Vm) {
     driver(backend).pin_defaults(vm);
 }
@@ -174,7 +178,8 @@ pub async fn adjust(spec: &VmSpec, changed: &ChangedDevices) -> Result<(), Machi
 /// the machine has paused and before the snapshot takes effect.
 ///
 /// # Errors
-/// Returns [`MachineError::Unsupported`] if the backend cannot do this, or the VMM's error. The machine keeps running.
+/// Returns [`MachineError::Unsupported`] if the backend cannot suspend machines, or the VMM's error. After an error,
+/// the machine keeps running.
 pub async fn suspend(spec: &VmSpec, on_paused: OnPaused<'_>) -> Result<(), MachineError> {
     live(spec.backend, "suspend a machine")?.suspend(&spec.vm, on_paused).await
 }
@@ -233,7 +238,7 @@ pub fn tools(backend: Backend) -> &'static [Tool] {
     driver(backend).tools()
 }
 
-/// Returns, for each machine, whether the host side of all its NICs exists in the cluster's network namespace.
+/// Returns, for each machine, whether the host-side links of all its NICs exist in the cluster's network namespace.
 ///
 /// All machines must belong to one cluster. The links are missing if the namespace was deleted manually and then
 /// recreated.
@@ -270,8 +275,8 @@ pub struct Choice {
 
 /// Selects a backend for `auto`. Has no side effects.
 ///
-/// Among the backends that work on this host, prefers KVM, then the host's own kernel, then emulation. If none works,
-/// returns the backend with the fewest requirements.
+/// Among the backends that work on this host, the order of preference is KVM, then sharing the host's kernel, then
+/// emulation. If no backend works, the one with the fewest requirements is returned.
 pub fn choose(host: &HostFacts) -> Choice {
     let mut backends: Vec<Backend> = ALL.iter().copied().filter(|b| driver(*b).is_automatic()).collect();
     backends.sort_by_key(|b| match accelerator(*b, host) {

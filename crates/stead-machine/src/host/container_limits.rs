@@ -1,13 +1,13 @@
 //! Estimates how many more system containers fit within the kernel's per-user limits on keys and inotify instances.
 //!
-//! Engines map all unprivileged containers on a host to the same user IDs, so the containers share one key quota. Their
-//! inotify instances also count against root, which created their user namespaces, so they share that limit with the
-//! host's services.
+//! Engines map all unprivileged containers on a host to the same user IDs, so the containers share one key quota. The
+//! containers' inotify instances count against root's limit, because root created their user namespaces. They therefore
+//! share that limit with the host's services.
 
 use std::fs;
 
-/// The measured inotify instances of a Debian 12 container: five for systemd and one each for udevd, resolved, logind
-/// and dbus.
+/// The number of inotify instances measured in a Debian 12 container: five for systemd and one each for udevd,
+/// resolved, logind and dbus.
 const INOTIFY_PER_CONTAINER: u64 = 9;
 /// The measured number of keys in a Debian 12 container.
 const KEYS_PER_CONTAINER: u64 = 16;
@@ -41,8 +41,8 @@ fn inotify_instances() -> u64 {
         as u64
 }
 
-/// Returns the highest key count of any container user. Lines of `/proc/key-users` have the form `UID: USAGE
-/// KEYS/INSTANTIATED COUNTED/LIMIT BYTES/LIMIT`.
+/// Returns the highest number of keys held by any user ID that belongs to containers. Lines of `/proc/key-users` have
+/// the form `UID: USAGE KEYS/INSTANTIATED COUNTED/LIMIT BYTES/LIMIT`.
 fn keys(key_users: &str) -> u64 {
     let counted = |line: &str| {
         let (user, rest) = line.split_once(':')?;

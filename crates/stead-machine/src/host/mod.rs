@@ -1,6 +1,6 @@
 //! Facts about the host's kernel, devices, programs and resources.
 //!
-//! [`observe`] collects them without changing anything. [`crate::backend`] and [`crate::doctor`] draw the conclusions.
+//! [`observe`] collects the facts without changing anything. [`crate::backend`] and [`crate::doctor`] evaluate them.
 
 mod container_limits;
 mod kvm;
@@ -76,10 +76,10 @@ pub struct Probed {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Device {
-    /// The node does not exist.
+    /// The device node does not exist.
     #[default]
     Missing,
-    /// The node exists but cannot be opened.
+    /// The device node exists but cannot be opened.
     #[serde(rename = "refused")]
     Inaccessible,
     #[serde(rename = "opens")]

@@ -18,7 +18,8 @@ use stead_os::{
     mountinfo::Mount,
 };
 
-/// Go normally responds in milliseconds. If it hangs, it is treated as not installed.
+/// The timeout for querying the Go version, which normally takes milliseconds. If the query times out, Go is treated as
+/// not installed.
 const GO_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Collects host facts and searches for `programs`. Free space is measured at `state_dir`, or at its nearest existing

@@ -57,7 +57,8 @@ impl ImageNode {
         Ok(())
     }
 
-    /// Checks that the image can boot with this spec on this backend, and from a boot snapshot if `forks` is set.
+    /// Checks that the image can boot with this spec on this backend. If `forks` is set, also checks that it supports
+    /// boot snapshots.
     pub fn check(&self, spec: &NodeSpec, backend: Backend, forks: bool) -> Result<(), CompatError> {
         if let Some(feature) = self.revision.missing_feature(spec) {
             return Err(CompatError::Older { image: self.image.clone(), feature });

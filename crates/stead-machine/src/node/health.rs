@@ -13,7 +13,7 @@ pub fn is_running(s: &NodeStatus) -> bool {
     s.phase == NodePhase::Running
 }
 
-/// Returns whether all services are running and have settled.
+/// Returns whether all services are running and each has either passed its readiness check or stayed up long enough.
 pub fn is_settled(s: &NodeStatus) -> bool {
     is_running(s) && s.settled()
 }
@@ -32,7 +32,8 @@ pub fn is_online(state: EngineState) -> bool {
     matches!(state, EngineState::Online | EngineState::Evacuated)
 }
 
-/// Returns whether the member can handle joins for other nodes, even if it is not ready to run workloads yet.
+/// Returns whether other nodes can join the cluster through this member. This can be true before the member is ready to
+/// run workloads.
 pub fn serves(state: EngineState) -> bool {
     is_online(state) || state == EngineState::Serving
 }
@@ -46,7 +47,7 @@ pub(super) enum Diagnosis {
     Refused(String),
     /// A service failed permanently.
     Failed { service: String, reason: String },
-    /// The node is still starting. Contains what it is waiting for.
+    /// The node is still starting. The string describes what it is waiting for.
     Pending(String),
 }
 

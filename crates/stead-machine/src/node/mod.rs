@@ -1,5 +1,5 @@
-//! The node inside a machine, as seen from the host: what its image supports, what its status means, and waiting for
-//! it to become ready. Shared by clusters and standalone machines.
+//! Host-side code for the node that runs inside a machine. It checks which features the node's image supports,
+//! interprets the node's status, and waits for the node to become ready. Both clusters and standalone machines use it.
 
 pub mod compat;
 pub mod health;

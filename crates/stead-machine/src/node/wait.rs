@@ -1,4 +1,5 @@
-//! Waits for a node to become healthy, and fails early with its logs if it never will.
+//! Waits for a node to become healthy. If the node has failed permanently, the wait ends early with an error that
+//! includes the node's logs.
 
 use super::health::{Diagnosis, diagnose};
 use crate::{MachinePhase, MachineState, supervise};
@@ -10,14 +11,14 @@ use stead_agent::{Client, ClientError};
 use stead_files::state;
 use stead_model::{NodeName, agent::NodeStatus};
 
-/// Poll interval for a starting node. It is short compared with the second that a start takes.
+/// Poll interval for a starting node. It is kept short because a node starts in about a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// Poll interval while the agent is not listening yet.
 const POLL_UNREACHABLE: Duration = Duration::from_millis(10);
-/// How long an engine must keep rejecting its configuration for the same reason before that counts as permanent. The
-/// node retries every second, and the cause may just have been fixed.
+/// How long an engine must keep rejecting its configuration for the same reason before the failure counts as permanent.
+/// A single rejection is not enough, because the cause may just have been fixed and the node retries every second.
 const REFUSED_FOR: Duration = Duration::from_secs(4);
-/// How long a machine on a remote may be absent before it no longer counts as rebooting.
+/// How long a machine on a remote may be unavailable before Stead stops assuming that it is rebooting.
 const ABSENT_FOR: Duration = Duration::from_secs(30);
 /// Number of console and service log lines shown for a failed node.
 const TAIL_LINES: usize = 15;
@@ -41,7 +42,7 @@ pub enum WaitError {
     Agent(#[from] ClientError),
 }
 
-/// The machine whose node to wait for.
+/// Identifies the machine that runs the node to wait for.
 #[derive(Debug, Clone, Copy)]
 pub struct WaitTarget<'a> {
     pub name: &'a NodeName,

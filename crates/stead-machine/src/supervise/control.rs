@@ -1,5 +1,5 @@
-//! Controls supervisors from other processes: starts them, reads their state, stops them, and cleans up after a killed
-//! one.
+//! Functions with which other processes control supervisors. They start and stop supervisors, read their state, and
+//! clean up after a supervisor has been killed.
 
 use crate::{
     MachineError, MachinePhase, MachineSpec, MachineState, TeardownError, backend, backend::MachineRef,
@@ -17,7 +17,8 @@ use stead_model::{cluster::Backend, format::Stored};
 use stead_os::PathContext;
 use stead_supervisor::{daemon, daemon::StopMode, files, files::Durability, teardown::Failures};
 
-/// A supervisor normally writes its state immediately. The margin is for overloaded hosts.
+/// How long to wait for a new supervisor to write its state. It normally does so immediately, but can be slow on an
+/// overloaded host.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a supervisor may take to clean up after its machine has exited.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,20 +27,23 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 const STANDALONE_FLAG: &str = "--alone";
 /// The flag that makes a supervisor exit with the command that started it.
 const TIED_FLAG: &str = "--tied";
-/// How long to wait for a machine that is already stopping. Its supervisor kills it after `stop_timeout_s`.
+/// How long to wait for a machine that is already stopping. The machine's supervisor kills it once `stop_timeout_s` has
+/// passed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// Writes `<dir>/machine.json` and starts a detached supervisor for it. Returns the supervisor's PID once it holds the
 /// lock.
 ///
 /// # Errors
-/// Returns [`MachineError::AlreadyRunning`], [`MachineError::Teardown`] if the directory's previous machine used
-/// another backend and cannot be cleaned up, or [`MachineError::Daemon`] if the supervisor exits during startup.
+/// Returns [`MachineError::AlreadyRunning`] if the machine is running. Returns [`MachineError::Teardown`] if the
+/// previous machine in the directory used another backend and cannot be cleaned up. Returns [`MachineError::Daemon`] if
+/// the supervisor exits during startup.
 pub fn spawn(exe: &Path, spec: &MachineSpec) -> Result<i32, MachineError> {
     let dir = &spec.dir;
     prepare_dir(dir)?;
     let file = dir.join("machine.json");
-    // A different backend would neither reuse nor remove what a killed supervisor left behind.
+    // If the backend has changed, clean up with the old one. The new backend would neither reuse nor remove the
+    // resources that a killed supervisor left behind.
     if let Some(old) = files::read_json::<MachineSpec>(&file).filter(|old| old.backend != spec.backend) {
         cleanup(&old).map_err(MachineError::Teardown)?;
     }
@@ -70,8 +74,8 @@ fn start(exe: &Path, dir: &Path, spec: &impl Stored, flags: &[&str]) -> Result<i
 
 /// Returns the supervisor's state, or `None` if no supervisor holds the lock.
 ///
-/// After [`mark_stopping`], [`stop`] or [`kill`], the phase is [`MachinePhase::Stopping`] even before the signal
-/// arrives.
+/// After a call to [`mark_stopping`], [`stop`] or [`kill`], the phase is [`MachinePhase::Stopping`], even if the
+/// supervisor has not received a signal yet.
 pub fn observe(dir: &Path) -> Option<MachineState> {
     if !files::is_supervised(dir) {
         return None;
@@ -95,8 +99,8 @@ pub fn observe(dir: &Path) -> Option<MachineState> {
     Some(state)
 }
 
-/// Records that a running machine is about to be stopped. Call this before stopping it by any means other than
-/// [`stop`], such as through its agent.
+/// Records that a running machine is about to be stopped. Call this before stopping the machine without using [`stop`],
+/// for example through its agent.
 pub fn mark_stopping(dir: &Path) -> Result<(), MachineError> {
     Ok(daemon::mark_stopping(dir, StopMode::Stop).at("record the pending stop in", dir)?)
 }
@@ -147,14 +151,14 @@ pub fn kill_all(dirs: &[PathBuf]) -> Vec<Result<(), MachineError>> {
     results
 }
 
-/// Returns the PIDs of machine and network supervisors under `top` whose directories were deleted or recreated while
-/// they ran. Their machines are still running.
+/// Returns the PIDs of orphaned machine and network supervisors. A supervisor is orphaned if its directory under `top`
+/// was deleted or recreated while it was running. The machines of such supervisors are still running.
 pub fn orphans(top: &Path) -> Vec<i32> {
     daemon::orphans(top)
 }
 
-/// Returns the `…/clusters/NAME` directories, in any state directory, that have running supervisors for this cluster
-/// name.
+/// Returns every `…/clusters/NAME` directory with this cluster name that has running supervisors. All state directories
+/// are covered.
 pub fn directories_of(cluster: &str) -> Vec<PathBuf> {
     daemon::directories_of(cluster)
 }
@@ -164,8 +168,8 @@ pub fn stop_orphans(top: &Path) -> Vec<i32> {
     daemon::stop_orphans(top, TEARDOWN_TIMEOUT)
 }
 
-/// Completes a stop that an interrupted command began. A machine in [`MachinePhase::Stopping`] has exited when this
-/// returns, and any other machine is left alone.
+/// Completes a stop that an interrupted command began. If the machine is in [`MachinePhase::Stopping`], this function
+/// returns once it has exited. A machine in any other phase is left alone.
 pub fn finish_stop(dir: &Path) -> Result<(), MachineError> {
     let Some(state) = observe(dir) else { return Ok(()) };
     if matches!(state.phase, MachinePhase::Starting | MachinePhase::Running) {
@@ -173,7 +177,7 @@ pub fn finish_stop(dir: &Path) -> Result<(), MachineError> {
     }
     match daemon::pending_stop(dir) {
         Some(StopMode::Kill) => kill(dir),
-        // Without a marker, the machine exited on its own and is being cleaned up.
+        // If no stop was recorded, the machine exited on its own and its supervisor is cleaning up.
         Some(StopMode::Stop) | None => stop(dir, FINISH_TIMEOUT),
     }
 }

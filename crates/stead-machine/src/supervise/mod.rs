@@ -42,17 +42,18 @@ use stead_os::{PathContext, chain, note};
 use stead_supervisor::{daemon, files, files::Durability};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A machine that reboots sooner than this is in a reboot loop, and the delay before its next start doubles.
+/// A machine that reboots before it has been up for this long is considered to be in a reboot loop. Each such reboot
+/// doubles the delay before the next start.
 const MIN_UPTIME: Duration = Duration::from_secs(5);
 /// The maximum delay before restarting a machine that is in a reboot loop.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// A killed machine that has not exited after this long is stuck in the kernel.
+/// How long to wait for a killed machine to exit. After that, it is assumed to be stuck in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Implements `stead machine supervise FILE`: supervises a machine until it powers off or is stopped, then removes its
 /// resources whatever the outcome.
 ///
-/// Blocks. Call it from the process's main thread, outside any runtime.
+/// This function blocks. Call it from the process's main thread, outside any async runtime.
 ///
 /// # Errors
 /// Returns [`MachineError::AlreadyRunning`] if another supervisor holds the lock. Otherwise reports a failed start, a
@@ -65,8 +66,8 @@ pub fn run(mut spec: MachineSpec) -> Result<(), MachineError> {
     runtime(&spec.dir)?.block_on(supervise(MachineRef::Node(&spec), false))
 }
 
-/// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the process that started this
-/// one exits.
+/// Like [`run`], but for a standalone machine. If `tied` is set, the machine stops when the supervisor's parent process
+/// exits.
 pub fn run_standalone(spec: &VmSpec, tied: bool) -> Result<(), MachineError> {
     let dir = &spec.vm.dir;
     let ended = runtime(dir)?.block_on(supervise(MachineRef::Standalone(spec), tied));
@@ -135,8 +136,8 @@ async fn supervise(spec: MachineRef<'_>, tied: bool) -> Result<(), MachineError>
     outcome
 }
 
-/// Runs a standalone machine in the foreground until it powers off, panics or is stopped. Blocks. Its directory must
-/// exist and be private.
+/// Runs a standalone machine in the foreground, and blocks until the machine powers off, panics or is stopped. The
+/// machine's directory must exist and be private.
 ///
 /// SIGTERM, SIGHUP and SIGINT stop the machine gracefully. SIGQUIT or a second SIGINT kills it.
 ///
@@ -191,7 +192,8 @@ impl StopSignals {
     }
 }
 
-/// Boots the machine until it stops. `terminal` is its console if it runs in the foreground.
+/// Boots the machine, and boots it again after each reboot, until it stops. `terminal` is the machine's console if it
+/// runs in the foreground.
 async fn boot_loop(
     spec: MachineRef<'_>,
     terminal: Option<&Terminal>,
@@ -251,8 +253,8 @@ async fn boot_loop(
     }
 }
 
-/// Stops a running guest: gracefully within `grace`, or immediately if a signal requests that before or during the
-/// shutdown. Returns a message if the graceful shutdown timed out.
+/// Stops a running guest, which has `grace` to shut down cleanly. If a signal requests a kill before or during the
+/// shutdown, the guest is killed immediately. Returns a message if the clean shutdown timed out.
 async fn stop_guest(
     grace: Duration,
     guest: &mut dyn Guest,

@@ -47,7 +47,7 @@ pub const TESTS: &[Test] = &[
 const PROBE: &str = r#"{"name":"probe","restart":"never","command":["sh","-c",
     "echo drives $(ls /dev/disk/by-serial) >/dev/console; kill -TERM 1"]}"#;
 
-/// Returns a supervisor wrapper whose PATH resolves the given names to the given programs.
+/// Returns a wrapper that runs the supervisor with a PATH in which each given name resolves to the given program.
 fn supervisor(up: &Up, programs: &[(&str, &Path)]) -> PathBuf {
     let bin = up.0.dir.join("bin");
     let _ = fs::remove_dir_all(&bin);
@@ -89,7 +89,7 @@ fn node_boots_stops_and_powers_off() {
     supervise::stop(&s.dir, Duration::from_secs(70)).expect("stop");
     gone(&s);
     assert!(console(&s).contains("services stopped"), "{}", console(&s));
-    // A guest that powers off only halts, which its supervisor must detect.
+    // Under Firecracker, a guest that powers off only halts its CPUs. The supervisor must detect that.
     let node = s.spec_dir.join("node.json");
     let text = fs::read_to_string(&node).expect("read the node spec");
     let services = format!("{{\"system\":{{\"services\":[{PROBE}]}},");
@@ -102,7 +102,8 @@ fn node_boots_stops_and_powers_off() {
     up.down();
 }
 
-/// Runs a real Firecracker from PATH up to the start of the guest, which needs KVM.
+/// Configures a real Firecracker from PATH. The test ends just before the guest would start, because that step needs
+/// KVM.
 fn real_firecracker_accepts_a_node() {
     let Some(real) =
         stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())
@@ -238,7 +239,8 @@ fn jail_confines_the_vmm() {
     up.down();
 }
 
-/// A real Firecracker accepts every machine feature, with and without a jail, up to the start of the guest.
+/// Checks that a real Firecracker accepts the requests for every machine feature, with and without a jail. The guest
+/// does not have to start.
 fn real_firecracker_accepts_every_feature() {
     let Some(real) =
         stead_os::command::find_preferring_user_path("firecracker").filter(|path| *path != exe())

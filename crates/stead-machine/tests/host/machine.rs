@@ -28,7 +28,8 @@ pub const TESTS: &[Test] = &[
     ("machine::startup_errors_are_reported", Needs::host, startup_errors_are_reported),
 ];
 
-/// An init that prints its environment, then runs the commands written to the file `command` next to its boot file.
+/// An init script that prints its environment and then runs any commands written to the file `command`. That file is in
+/// the same directory as the boot file.
 const INIT: &str = r#"#!/bin/busybox sh
 dir=${2%/*}
 trap 'echo asked to end; if [ -e $dir/deaf ]; then :; else busybox poweroff -f; fi' TERM
@@ -225,8 +226,9 @@ fn crash_timeout_and_kill() {
     eventually("the machine to be up a third time", || boots(&s) == 3);
     supervise::kill(&s.dir).expect("kill");
     gone(&s);
-    // Simulate a command that was killed after marking the stop but before sending the signal. The machine shows as
-    // stopping, and the next command completes the stop. An unmarked machine is left alone.
+    // Simulate a command that was killed after it marked the machine as stopping but before it sent the signal. The
+    // machine is reported as stopping, and the next command completes the stop. A machine that was not marked is left
+    // alone.
     supervise::spawn(&exe(), &s).unwrap();
     eventually("the machine to be up a fourth time", || boots(&s) == 4);
     supervise::finish_stop(&s.dir).expect("nothing to finish");
@@ -293,7 +295,8 @@ fn startup_errors_are_reported() {
     let mut s = spec(&up, "node1", 1);
     s.stead_node = "/nowhere/stead-node".into();
     let error = supervise::spawn(&exe(), &s).map(drop).map_err(|e| stead_os::chain(&e));
-    // Either `spawn` sees the early exit, or the supervisor was briefly up and its last state holds the error.
+    // Either `spawn` reports that the supervisor exited early, or `spawn` succeeds and the error is in the supervisor's
+    // last state.
     let reason = match error {
         Err(text) => text,
         Ok(()) => {

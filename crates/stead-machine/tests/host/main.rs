@@ -14,7 +14,7 @@ use libtest_mimic::{Arguments, Trial};
 use std::process::ExitCode;
 use stead_testkit::needs::Needs;
 
-/// The name of a test, its declaration and its function.
+/// A test's name, a function that returns its requirements, and the test function itself.
 type Test = (&'static str, fn() -> Needs, fn());
 
 fn main() -> ExitCode {
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     libtest_mimic::run(&arguments, trials).exit_code()
 }
 
-/// Does for this harness what `#[stead_test]` does for libtest.
+/// Wraps a test for this custom harness, in the same way that `#[stead_test]` wraps tests for libtest.
 fn trial(&(name, needs, test): &Test) -> Trial {
     let run = move || {
         stead_testkit::needs::run_named(name, needs(), test);

@@ -80,7 +80,7 @@ impl Up {
 }
 impl Drop for Up {
     fn drop(&mut self) {
-        // A failed test leaves its machines running.
+        // Stop any machines that a failed test left running.
         for machine in std::fs::read_dir(&self.0.dir).into_iter().flatten().flatten() {
             let _ = stead_machine::supervise::kill(&machine.path());
         }
@@ -287,11 +287,11 @@ fn published_ports() {
     round_trip(at);
     // The connection fails over to the first target that responds.
     round_trip(either);
-    // If the target refuses, the client gets a reset instead of waiting.
+    // If the target refuses the connection, the client receives a reset instead of hanging.
     let mut refused = TcpStream::connect(v6).unwrap();
     refused.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
     assert!(refused.read(&mut [0]).is_err(), "expected a connection reset");
-    // After a kill, a new supervisor reuses the same ports and is not blocked by the old dnsmasq.
+    // After the supervisor is killed, a new supervisor reuses the same ports and is not blocked by the old dnsmasq.
     let pid = rustix::process::Pid::from_raw(state.supervisor_pid).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
     eventually("the supervisor to exit", || stead_network::observe(&up.0).is_none());
@@ -455,7 +455,7 @@ fn egress() {
     ip(&["netns", "add", &host]);
     ip(&["netns", "add", &outside]);
     let gone = Gone(vec![host.clone(), outside.clone()]);
-    // A new namespace inherits the host's setting, and Docker or Podman may have enabled forwarding there.
+    // A new namespace inherits the host's IP forwarding setting, which Docker or Podman may have enabled.
     sh(&host, &["sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward"]);
     sh(&host, &["ip", "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", &outside]);
     for (ns, address) in [(&host, "192.0.2.2/24"), (&outside, "192.0.2.1/24")] {

@@ -105,8 +105,8 @@ fn shells(spec: &MachineSpec) -> usize {
     console(spec).matches("the shell is up").count()
 }
 
-/// Types a line on the serial console every second until `done` returns true. A shell that is still starting discards
-/// earlier input.
+/// Types a line on the serial console every second until `done` returns true. The line is repeated because a shell
+/// discards input that arrives while it is starting.
 fn type_until(spec: &MachineSpec, line: &str, what: &str, done: impl Fn() -> bool) {
     let mut typed: Option<Instant> = None;
     within(BOOT, what, || {
@@ -141,7 +141,8 @@ fn lifecycle() {
     s.initrd = Some(stead_testkit::initrd::from_script(&up.0.dir, INIT));
     supervise::spawn(&exe(), &s).expect("spawn");
     within(BOOT, "the guest's shell", || shells(&s) == 1);
-    // Expect virtio PCI devices: a drive (1001) for each layer, the spec and the disk, a NIC (1000) and an RNG (1005).
+    // Expect these virtio PCI devices: one drive (ID 1001) for each layer, one for the spec and one for the disk, plus
+    // a NIC (1000) and an RNG (1005).
     let drives = s.layers.len() + 2;
     let seen = console(&s);
     assert!(

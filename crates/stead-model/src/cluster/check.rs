@@ -21,11 +21,11 @@ const RESERVED_INTERFACE_NAMES: [&str; 14] = [
     "lo", "all", "default", "tunl0", "gre0", "gretap0", "erspan0", "ip_vti0", "ip6_vti0", "sit0", "ip6tnl0",
     "ip6gre0", "dummy0", "uplink",
 ];
-/// The minimum memory for a node with services. A smaller value probably has the wrong unit.
+/// The minimum memory for a node with services. A smaller value probably means that the user wrote the wrong unit.
 const MIN_MEMORY: Bytes = Bytes::mib(32);
-/// A VM's kernel and initrd use about half of this.
+/// The minimum memory for a VM. Its kernel and initrd use about half of this amount.
 const MIN_VM_MEMORY: Bytes = Bytes::mib(128);
-/// The engine's daemon alone uses about 150 MiB.
+/// The minimum memory for a node that runs an engine. The engine's daemon alone uses about 150 MiB.
 const MIN_ENGINE_MEMORY: Bytes = Bytes::mib(256);
 const MAX_CPUS: u32 = 1024;
 
@@ -73,7 +73,8 @@ pub(super) fn check(spec: &ClusterSpec) -> Result<(), KeyError> {
         (section, kind) if section.is_some() || kind.is_some_and(EngineKind::has_control_planes) => {
             drop(spec.kubernetes_nodes()?);
         }
-        // The image may still provide Kubernetes, so `up` repeats this check.
+        // The file names no engine, but the image may still provide Kubernetes. `stead up` repeats this check once the
+        // image is known.
         _ => {}
     }
     SystemSpec { sysctl: spec.sysctl.clone(), services: spec.services.clone(), ..Default::default() }
@@ -186,7 +187,7 @@ fn check_remote(
     }
 }
 
-/// Checks that every role exists, and that only roles outside the engine's cluster have their own image.
+/// Checks that every role exists, and that a role has its own image only if its nodes do not join the engine's cluster.
 fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
     if let Nodes::List(nodes) = &spec.nodes {
         for (i, node) in nodes.iter().enumerate() {
@@ -212,7 +213,8 @@ fn check_roles(spec: &ClusterSpec) -> Result<(), KeyError> {
                 return Err(KeyError::new(
                     key,
                     format!(
-                        "role name {role} is too long: at most 44 characters leave space for the node number"
+                        "role name {role} is too long: the limit is 44 characters, because node names add \
+                         a number to it"
                     ),
                 ));
             }
@@ -345,7 +347,7 @@ fn check_mac_addresses(nodes: &Nodes) -> Result<(), KeyError> {
 }
 
 /// Checks that the host has an address on the first network. Bare-metal clusters are exempt, because Stead does not
-/// configure the host there and `host: 0` only disables the nodes' DNS server.
+/// configure the host's network for them. In such a cluster, `host: 0` only means that the nodes get no DNS server.
 fn check_host_address(spec: &ClusterSpec) -> Result<(), KeyError> {
     let is_bare_metal =
         matches!(&spec.nodes, Nodes::List(nodes) if nodes.iter().all(|node| node.mac.is_some()));
@@ -466,7 +468,7 @@ fn check_addresses(spec: &ClusterSpec) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// Returns an error message if the node's number produces an unusable address on the network.
+/// Returns an error message if the address derived from the node's number cannot be used on the network.
 fn invalid_node_address(node: &ResolvedNode, network: &Network, addresses: &[IpNet]) -> Option<String> {
     let is_of = |prefix: IpNet, ip: IpAddr| {
         prefix.contains(&ip) && ip != prefix.network() && (ip.is_ipv6() || ip != prefix.broadcast())

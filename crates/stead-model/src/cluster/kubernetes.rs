@@ -28,7 +28,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-/// Default pod CIDRs. For each family, the first one that does not overlap a network is used.
+/// Default pod CIDRs. For each IP family, the first CIDR that does not overlap any of the cluster's networks is used.
 const POD_CIDRS: [&str; 6] = [
     "10.244.0.0/16",
     "172.24.0.0/16",
@@ -37,7 +37,7 @@ const POD_CIDRS: [&str; 6] = [
     "fd00:172:24::/56",
     "fd00:192:168::/56",
 ];
-/// Default Service CIDRs, selected in the same way.
+/// Default Service CIDRs. They are selected in the same way as the default pod CIDRs.
 const SERVICE_CIDRS: [&str; 6] = [
     "10.96.0.0/16",
     "172.25.0.0/16",
@@ -46,10 +46,11 @@ const SERVICE_CIDRS: [&str; 6] = [
     "fd00:172:25::/112",
     "fd00:198:18::/112",
 ];
-/// The maximum difference between the prefix lengths of the pod CIDR and a node's share of it (`clusterSubnetMaxDiff`
-/// in `pkg/controller/nodeipam/ipam/cidrset`).
+/// The maximum number of bits by which a node's pod subnet prefix may be longer than the cluster's pod CIDR prefix. See
+/// `clusterSubnetMaxDiff` in Kubernetes' `pkg/controller/nodeipam/ipam/cidrset`.
 const MAX_NODE_BITS: u8 = 16;
-/// The minimum number of host bits in a Service CIDR. Its first addresses are used by the API and DNS.
+/// The minimum number of host bits in a Service CIDR. The first addresses in the range are taken by the API and DNS
+/// Services.
 const MIN_SERVICE_BITS: u8 = 4;
 /// The maximum number of host bits that kubeadm accepts in a Service CIDR (`MaximumBitsForServiceSubnet`).
 const MAX_KUBEADM_SERVICE_BITS: u8 = 20;
@@ -60,7 +61,8 @@ const CONTROL_PLANE_TAINT: &str = "node-role.kubernetes.io/control-plane";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema, Default)]
 #[serde(deny_unknown_fields)]
 pub struct Kubernetes {
-    /// The number of control plane nodes: 1, 3 or 5. The first nodes of the cluster are used. Defaults to 1.
+    /// The number of control plane nodes: 1, 3 or 5. The first nodes in the cluster become the control planes. Defaults
+    /// to 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub control_planes: Option<u32>,
     /// The IP families for pods and Services, with the primary family first. Defaults to the families of the first
@@ -166,7 +168,7 @@ impl fmt::Display for IpFamily {
 #[derive(Debug, Clone, PartialEq, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Cni {
-    /// Use Stead's built-in network, or none if you install a plugin later.
+    /// Use Stead's built-in pod network, or use no pod network so that you can install a plugin later.
     Network(PodNetwork),
     /// Install a CNI plugin when the cluster is created.
     Installed(CniManifests),
@@ -274,7 +276,8 @@ impl ClusterSpec {
                 let all = node.nics.first()?.addresses.iter().map(IpNet::addr);
                 all.into_iter().find(|a| family.contains(a))
             };
-            // Give each node only the options of components that it runs, so that unrelated changes do not restart it.
+            // Give each node only the options for the components that it runs, so that changing other options does not
+            // restart the node.
             let has = |component: Component| {
                 control_plane || matches!(component, Component::Kubelet | Component::Proxy)
             };
@@ -384,7 +387,7 @@ fn families(options: &Kubernetes, lan: &Network) -> Result<Vec<IpFamily>, KeyErr
     Ok(if options.ip_families.is_empty() { has } else { options.ip_families.clone() })
 }
 
-/// A cluster's address ranges. They overlap neither each other nor any network.
+/// A cluster's Kubernetes address ranges. They do not overlap each other or any of the cluster's networks.
 struct Ranges {
     pods: Vec<IpNet>,
     services: Vec<IpNet>,
@@ -607,9 +610,9 @@ fn load_balancers(
 
 /// Returns subnets of a network that are usually unused, in order of preference.
 ///
-/// For IPv4, these are the second-to-last subnets of each size, starting with an eighth of the network or a /24. This
-/// leaves the lower half and the last subnet for nodes and DHCP leases. For IPv6, they lie above the node and lease
-/// addresses.
+/// For IPv4, each candidate is the second-to-last subnet of its size. The first candidate is an eighth of the network,
+/// but at most a /24, and the later ones are smaller. This leaves the lower half of the network and the last subnet for
+/// nodes and DHCP leases. For IPv6, the candidates lie above the addresses of nodes and leases.
 fn candidates(prefix: IpNet) -> Vec<IpNet> {
     match prefix {
         IpNet::V4(net) => {
@@ -627,8 +630,8 @@ fn candidates(prefix: IpNet) -> Vec<IpNet> {
     }
 }
 
-/// Returns the arguments that Stead manages and that users cannot override, each with the cluster file key that
-/// controls it, if any. A trailing `*` matches any suffix.
+/// Returns the component's arguments that Stead manages and that users cannot override. Each argument is paired with
+/// the cluster file key that controls it, if there is one. A trailing `*` in an argument's name matches any suffix.
 fn managed_arguments(component: Component) -> &'static [(&'static str, Option<&'static str>)] {
     match component {
         Component::Etcd => &[

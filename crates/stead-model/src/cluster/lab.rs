@@ -23,11 +23,12 @@ pub const ROUTER: &str = "router";
 /// The role of nodes that act as clients outside the cluster.
 pub const TESTER: &str = "tester";
 
-/// The host's address number on xcluster networks.
+/// The host part of this host's address on networks that follow the xcluster naming scheme.
 const XCLUSTER_HOST: u32 = 250;
-/// xcluster's address templates, which give a node the same number in both families.
+/// xcluster's address templates. They give a node the same number in its IPv4 and IPv6 addresses.
 const XCLUSTER_ADDRESSES: [&str; 2] = ["192.168.{net}.{index}/24", "fd00::192.168.{net}.{index}/120"];
-/// Maximum length of a network name, in bytes. Interface names add a prefix to it and are limited to 15 bytes.
+/// Maximum length of a network name, in bytes. Interface names consist of a prefix and the network name, and are
+/// limited to 15 bytes.
 pub(super) const MAX_NETWORK_NAME: usize = 10;
 
 /// The scheme for naming and numbering nodes.

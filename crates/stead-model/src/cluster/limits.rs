@@ -1,6 +1,6 @@
 //! Size limits for cluster files, as listed in docs/limits.md.
 //!
-//! They are checked first, to bound the time and memory that later checks use.
+//! The limits are checked before anything else, which bounds the time and memory that the other checks use.
 
 use super::{ClusterSpec, MAX_NODES, Nodes, RouteRule};
 use crate::{
@@ -13,9 +13,11 @@ use serde::Serialize;
 const MAX_RULES: usize = 4096;
 /// Maximum number of networks in one bond.
 const MAX_BOND_LINKS: usize = 64;
-/// Maximum total number of interfaces, and of next hops in `routes`. This allows 20 for each of [`MAX_NODES`] nodes.
+/// The maximum total number of interfaces in a cluster. The same limit applies to the total number of next hops in
+/// `routes`. It allows 20 per node in a cluster of [`MAX_NODES`] nodes.
 const MAX_TOTAL: usize = 20_000;
-/// Maximum size of the inherited `machine` and `overlays` settings, summed over all nodes, in bytes.
+/// Maximum total size, in bytes, of the `machine` and `overlays` settings that nodes inherit. The settings are counted
+/// once for each node.
 const MAX_INHERITED_BYTES: usize = 16 << 20;
 /// Maximum number of next hops to compare when computing routes. A ring of [`MAX_NODES`] routers needs 4 million.
 const MAX_ROUTE_CANDIDATES: usize = 8_000_000;

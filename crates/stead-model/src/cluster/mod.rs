@@ -65,7 +65,8 @@ impl Backend {
         self == Self::Firecracker
     }
 
-    /// Returns the backend's name for error messages, if images from the first release cannot run on it.
+    /// Returns `None` if images built by Stead's first release can run on this backend. Otherwise, returns the
+    /// backend's name for use in the error message.
     pub fn later_feature(self) -> Option<&'static str> {
         match self {
             Self::Namespace | Self::Qemu => None,
@@ -115,7 +116,8 @@ impl fmt::Display for BackendChoice {
         self.serialize(f)
     }
 }
-/// Implemented manually, because the error for a derived untagged variant would not list the valid names.
+/// Implemented manually, because with a derived implementation the error for an invalid name would not list the valid
+/// names.
 impl<'de> Deserialize<'de> for BackendChoice {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let name = String::deserialize(d)?;
@@ -354,8 +356,8 @@ pub struct Network {
     /// The nodes and roles attached to this network. Defaults to all nodes.
     #[serde(default)]
     pub nodes: Option<Vec<NodeName>>,
-    /// The host's address number within the prefix. Defaults to 1. With 0, the host has no address and serves neither
-    /// DNS nor DHCP on this network.
+    /// The host part of this host's address on the network. Defaults to 1. If set to 0, the host has no address and
+    /// serves neither DNS nor DHCP on this network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<u32>,
     /// For a VLAN, the parent network. For a bond, the networks to aggregate. No bridge is created if this is set.
@@ -432,7 +434,8 @@ pub struct Publish {
 }
 
 impl Publish {
-    /// The placeholder for any reachable node. A node that is actually named `any` takes precedence.
+    /// The node name that stands for any reachable node. If the cluster has a node that is actually named `any`, the
+    /// name refers to that node instead.
     pub const ANY: &str = "any";
 
     /// Returns whether the target is [`Publish::ANY`].
@@ -497,7 +500,8 @@ impl JsonSchema for Publish {
     }
 }
 
-/// IPv6 cannot be removed from a cluster, because the named network has no IPv4 prefix.
+/// The error for trying to remove IPv6 from a cluster in which a network has no IPv4 prefix. It holds the name of that
+/// network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("network {0} is IPv6-only")]
 pub struct Ipv6OnlyNetwork(pub String);
@@ -602,7 +606,7 @@ impl ClusterSpec {
                     ),
                 );
             }
-            // Networks that list their nodes are checked per node in `check`.
+            // For a network that lists its nodes, the `check` module validates each node's address instead.
             if let Some(v4) = n.ipv4.filter(|_| n.nodes.is_none())
                 && u64::from(names.len() as u32) + 10 > (1u64 << (32 - v4.prefix_len()))
             {
@@ -714,8 +718,8 @@ impl ClusterSpec {
         Ok(had)
     }
 
-    /// Returns the key path and file path of every file that the cluster file references. File paths are relative to
-    /// the cluster file.
+    /// Returns every file that the cluster file references, as a pair of the YAML key path and the file path. File
+    /// paths are relative to the cluster file.
     pub fn files(&self) -> Vec<(String, String)> {
         let mut files = Vec::new();
         let mut overlays = |key: &str, all: &[OverlaySource]| {

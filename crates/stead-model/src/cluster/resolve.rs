@@ -14,14 +14,14 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// The host's default address number on a network.
+/// The default host part of this host's address on a network.
 const HOST: u32 = 1;
-/// The address number of the first node.
+/// The host part of the first node's address.
 const FIRST: u32 = 2;
-/// The address numbers of the first router and the first tester.
+/// The host parts of the first router's address and the first tester's address.
 const FIRST_ROUTER: u32 = 201;
 const FIRST_TESTER: u32 = 221;
-/// Each role is assigned numbers in blocks of this size.
+/// Node numbers are allocated to roles in blocks of this size.
 const ROLE_NUMBERS: u32 = 20;
 
 /// A node with all defaults and overrides applied.
@@ -189,8 +189,8 @@ impl ClusterSpec {
 
     /// Returns all nodes with their defaults, overrides and addresses applied.
     ///
-    /// A node's number is the host part of its address on each network, and its MAC address is `02:ad:<net>:<3-byte
-    /// number>`. A node entry can override both on the first network.
+    /// A node's number is the host part of its address on each network. The node's MAC address is `02:ad:<net>:<3-byte
+    /// number>`. A node's entry in the cluster file can override its IP and MAC addresses on the first network.
     pub fn resolve(&self) -> Vec<ResolvedNode> {
         let plain = Role::default();
         let resolved = |(index, entry): (usize, Entry<'_>)| {
@@ -271,7 +271,8 @@ impl ClusterSpec {
         })
     }
 
-    /// Returns a node's static routes with their key paths. The node's own routes come before its role's.
+    /// Returns a node's static routes, each with the path of its key in the cluster file. The node's own routes come
+    /// before those of its role.
     pub(crate) fn routes_of<'a>(&'a self, node: &ResolvedNode) -> Vec<(String, &'a RouteRule)> {
         let own = match &self.nodes {
             Nodes::List(list) => list.get(node.index as usize).map(|own| &own.routes[..]).unwrap_or_default(),
@@ -287,7 +288,7 @@ impl ClusterSpec {
 }
 
 impl MachineDefaults {
-    /// Returns these settings with the keys that are set in `by` overriding them.
+    /// Returns a copy of these settings, overridden by every key that is set in `by`.
     fn overridden(&self, by: &Self) -> Self {
         Self {
             backend: by.backend.or(self.backend),
@@ -333,8 +334,8 @@ impl Network {
         }
     }
 
-    /// Returns the default network for a cluster with `nodes` nodes. It is a /24, or a /20 if that would leave too few
-    /// addresses for instances.
+    /// Returns the default network for a cluster with `nodes` nodes. The network is a /24, unless that would leave too
+    /// few addresses for instances, in which case it is a /20.
     pub fn default_lan(nodes: usize) -> Self {
         let ipv4 = if nodes > 200 { "10.88.0.0/20" } else { "10.88.0.0/24" };
         Self { ipv4: ipv4.parse().ok(), ipv6: "fd88::/64".parse().ok(), ..Self::named("lan".to_owned()) }

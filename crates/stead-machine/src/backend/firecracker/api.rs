@@ -38,13 +38,14 @@ const MAX_COMMAND_LINE: usize = 2048;
 const COMMAND_LINE_PER_DEVICE: usize = 40;
 /// The maximum number of virtio-mmio devices. Each device needs its own interrupt line.
 const MAX_DEVICES: usize = 16;
-/// The maximum number of devices on a PCI bus, which fewer guest kernels support.
+/// The maximum number of devices when the machine uses a PCI bus. Fewer guest kernels support PCI than virtio-mmio.
 const MAX_PCI_DEVICES: usize = 28;
 /// The maximum length of a Firecracker instance ID.
 const MAX_ID: usize = 64;
 /// The guest's vsock address: the first CID that vsock(7) does not reserve.
 const GUEST_CID: u32 = 3;
-/// The metadata size limit in bytes: the largest accepted file plus the overhead of the request.
+/// The metadata size limit in bytes. It is the size of the largest metadata file that Stead accepts, plus room for the
+/// rest of the request.
 const MAX_METADATA: usize = (1 << 20) + 4096;
 
 /// The socket directory, relative to the machine's directory. It has the same path inside a jail.
@@ -55,8 +56,8 @@ pub(super) const API_SOCKET: &str = "run/firecracker.sock";
 pub(super) const METRICS: &str = "run/metrics";
 /// The FIFO that receives Firecracker's log when it runs in a jail.
 pub(super) const MESSAGES: &str = "run/messages";
-/// The snapshot of a suspended machine. The state file is renamed into place only after both it and the memory file are
-/// complete.
+/// The snapshot of a suspended machine, which consists of a state file and a memory file. The state file is renamed
+/// into place only after both files are complete.
 pub(super) const SNAPSHOT: &str = "run/snapshot";
 pub(super) const NEW_SNAPSHOT: &str = "run/snapshot.new";
 pub(super) const MEMORY: &str = "run/memory";
@@ -153,7 +154,7 @@ pub(super) fn unsupported(vm: &Vm, reason: impl Into<String>) -> MachineError {
     MachineError::spec(&vm.name, Backend::Firecracker, reason)
 }
 
-/// Fails if `option` requires a newer version than the `installed` one.
+/// Fails if `option` requires a newer Firecracker version than `installed`.
 fn require(vm: &Vm, option: &str, since: Version, installed: Version) -> Result<(), MachineError> {
     match installed < since {
         true => Err(unsupported(
@@ -250,7 +251,8 @@ fn new_drive(vm: &Vm, at: usize, drive: &Drive) -> Request {
         ApiDrive {
             path_on_host: visible_path(vm, &drive.path, &drive_id),
             drive_id,
-            // Firecracker would move a root device to the front and add its own kernel arguments.
+            // If a drive were marked as the root device, Firecracker would make it the first drive and add its own
+            // kernel arguments.
             is_root_device: false,
             is_read_only: drive.read_only,
             cache_type: if drive.read_only { "Unsafe" } else { "Writeback" },
@@ -265,7 +267,7 @@ fn new_interface(vm: &Vm, at: usize, nic: &Nic, version: Version) -> Result<Requ
         unsupported(vm, "Firecracker supports only tap interfaces: pass `--nic TAP` or `--nic none`")
     })?;
     let mtu = match &nic.link {
-        // The bridge's MTU is only a hint, so skip it on versions that cannot pass it to the guest.
+        // The bridge's MTU is only a hint, so omit it if this Firecracker version cannot pass it to the guest.
         Link::Bridge { mtu, .. } => Some(*mtu).filter(|_| version >= Version::MTU),
         _ => nic.mtu,
     };
@@ -366,11 +368,12 @@ pub(super) fn restore(vm: &Vm, version: Version) -> Result<Vec<Request>, Machine
 
 /// Returns the kernel command line. Any guest process can read it, so it must not contain secrets.
 fn command_line(vm: &Vm) -> String {
-    // Without ACPI power management, the guest exits by resetting through the keyboard controller. A panic resets
-    // immediately.
+    // The guest has no ACPI power management, so it exits by triggering a reset through the keyboard controller. A
+    // kernel panic triggers that reset immediately.
     let mut words = vec!["console=ttyS0 reboot=k panic=-1 i8042.noaux i8042.nomux i8042.dumbkbd".to_owned()];
     if vm.node.is_some() {
-        // Firecracker generates its own drive serials, so pass the drive names in order.
+        // Firecracker generates the drives' serial numbers itself, so pass the drive names to the guest, in order, on
+        // the kernel command line.
         let names: Vec<&str> = vm.drives.iter().map(|Drive { serial, .. }| serial.as_str()).collect();
         words.push(VmBoot::drives_argument(&names));
     }
@@ -395,8 +398,8 @@ pub(super) fn id(vm: &Vm) -> String {
     vm.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' }).take(MAX_ID).collect()
 }
 
-/// Returns Firecracker's arguments, except for [`id`]. Socket paths are relative to keep them short, so the working
-/// directory must be the machine's directory or the jail.
+/// Returns Firecracker's arguments, except for the instance ID (see [`id`]). Socket paths are relative to keep them
+/// short, so Firecracker must run in the machine's directory or at the root of the jail.
 pub(super) fn argv(vm: &Vm) -> Vec<String> {
     // Without `--log-path`, Firecracker would log to the guest's console.
     let log = if vm.extras.jail.is_some() { MESSAGES } else { "/dev/stderr" };

@@ -50,7 +50,7 @@ pub(super) struct BalloonUpdate {
     pub amount_mib: u64,
 }
 
-/// A token bucket. A size and refill time of zero disable the limit.
+/// A token bucket. Setting both the size and the refill time to zero disables the limit.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(super) struct TokenBucket {
     size: u64,
@@ -84,7 +84,8 @@ impl RateLimiter {
         (!limits.is_none()).then_some(Self { bandwidth, ops })
     }
 
-    /// Returns the limiter for updating a running device. Removed limits must be sent explicitly as unlimited buckets.
+    /// Returns the limiter for updating a running device. To remove a limit, the request must explicitly include an
+    /// unlimited bucket.
     pub(super) fn for_update(limits: Limits) -> Self {
         let bucket = |rate: Option<Rate>| Some(rate.map_or(TokenBucket::UNLIMITED, Into::into));
         Self { bandwidth: bucket(limits.bytes), ops: bucket(limits.ops) }
@@ -97,7 +98,7 @@ pub(super) struct Drive {
     pub path_on_host: PathBuf,
     pub is_root_device: bool,
     pub is_read_only: bool,
-    /// Guest flushes reach the disk only with `Writeback`.
+    /// The guest's flush requests reach the host's disk only if this is `Writeback`.
     pub cache_type: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub io_engine: Option<&'static str>,

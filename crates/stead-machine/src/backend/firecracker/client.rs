@@ -12,9 +12,10 @@ use stead_http::client::Connection;
 use stead_os::unix_stream;
 use tokio::time::{Instant, timeout};
 
-/// Firecracker normally responds within milliseconds. The margin covers starting the vCPUs on an overloaded host.
+/// The request timeout. Firecracker normally responds within milliseconds, but starting the vCPUs can take much longer
+/// on an overloaded host.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The response size limit in bytes. Responses are at most a short error message.
+/// The response size limit in bytes. A response contains at most a short error message.
 const MAX_RESPONSE: usize = 64 << 10;
 
 /// The body of an error response.
@@ -23,7 +24,7 @@ struct Fault {
     fault_message: String,
 }
 
-/// Sends requests in order and stops at the first failure. Waits until `until` for Firecracker to open its socket.
+/// Sends requests in order and stops at the first failure. `until` is the deadline for Firecracker to open its socket.
 pub(super) async fn send(socket: &Path, until: Instant, requests: &[Request]) -> Result<(), ApiError> {
     let stream = unix_stream::connect(socket, until).await.map_err(ApiError::Connection)?;
     let mut connection = Connection::open("firecracker", stream).await.map_err(ApiError::other)?;

@@ -1,4 +1,5 @@
-//! Accumulates a machine's I/O counters. Firecracker reports deltas once a minute and on request.
+//! Accumulates a machine's I/O counters. Firecracker reports only the change since its previous report, once a minute
+//! and on request.
 
 use super::api::METRICS;
 use crate::backend::Traffic;
@@ -48,7 +49,7 @@ struct Packets {
 pub(super) struct Counters(JoinHandle<()>);
 
 impl Counters {
-    /// Creates the metrics FIFO and resets the totals from the previous boot.
+    /// Creates the metrics FIFO and clears the totals left over from the previous boot.
     pub(super) fn start(machine: &Path) -> io::Result<Self> {
         let deltas = pipe(&machine.join(METRICS))?;
         let sum = machine.join(TOTALS_FILE);

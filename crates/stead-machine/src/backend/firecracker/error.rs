@@ -20,7 +20,7 @@ pub(super) enum ApiError {
     #[error("cannot set {path} to {body}: {message}")]
     Refused {
         path: String,
-        /// The request body, or its file name if it may be secret.
+        /// The request body. If the body may contain secrets, this is the name of the file that holds it instead.
         body: String,
         /// Firecracker's error message.
         message: String,

@@ -42,12 +42,13 @@ use stead_model::Bytes;
 use stead_os::PathContext;
 use stead_supervisor::{child::SupervisedChild, sys, sys::ChildSetup};
 
-/// Memory allowed on top of the guest's, for Firecracker itself and the host's disk buffers.
+/// Memory that the jail may use in addition to the guest's memory. It covers Firecracker itself and the host's disk
+/// buffers.
 const MEMORY_OVERHEAD: Bytes = Bytes::mib(128);
 /// CPUs allowed on top of the guest's vCPUs.
 const CPU_OVERHEAD: u32 = 1;
-/// The device nodes that Firecracker opens, with major and minor numbers from Documentation/admin-guide/devices.txt. It
-/// uses `/dev/urandom` for metadata tokens.
+/// The device nodes that Firecracker opens, with major and minor numbers from Documentation/admin-guide/devices.txt.
+/// Firecracker reads `/dev/urandom` to generate tokens for the metadata service.
 const DEVICES: [(&str, u32, u32); 3] =
     [("dev/kvm", 10, 232), ("dev/net/tun", 10, 200), ("dev/urandom", 1, 9)];
 
@@ -102,8 +103,8 @@ impl Jail {
         machine.join("jail")
     }
 
-    /// Checks that the jail's user can access the files outside the machine's directory. The error explains how to fix
-    /// the problem.
+    /// Checks that the jail's user can access those of the machine's files that are outside the machine's directory. On
+    /// failure, the error explains how to grant access.
     pub(super) fn check(&self, vm: &Vm) -> Result<(), MachineError> {
         if !rustix::process::geteuid().is_root() {
             return Err(api::unsupported(
@@ -115,7 +116,7 @@ impl Jail {
         for BindMount { from, read_only, .. } in
             self.files.iter().filter(|file| !self.is_machine_file(&file.from))
         {
-            // A missing file is either created or reported later.
+            // Skip missing files. A later step either creates them or reports the error.
             let Ok(metadata) = from.metadata() else { continue };
             let shift = match (metadata.uid() == uid, metadata.gid() == gid) {
                 (true, _) => 6,
@@ -309,7 +310,7 @@ pub(super) struct Streams {
     pub messages: PipeWriter,
 }
 
-/// A Firecracker process, with its PID namespace guard if it was started by the jailer.
+/// A Firecracker process. If the jailer started it, this also holds the [`Guard`] of its PID namespace.
 pub(super) struct VmmProcess {
     pub process: SupervisedChild,
     _guard: Option<Guard>,
@@ -324,8 +325,8 @@ impl VmmProcess {
 
 /// The init process of a PID namespace. Killing it kills every process in the namespace.
 ///
-/// The jailer changes Firecracker's user, which clears the parent-death signal, so this guard ties Firecracker to the
-/// supervisor instead.
+/// The jailer changes the user that Firecracker runs as, which clears the parent-death signal. This guard takes the
+/// place of that signal: it ensures that Firecracker is killed when the supervisor exits.
 pub(super) struct Guard(SupervisedChild);
 
 impl Drop for Guard {

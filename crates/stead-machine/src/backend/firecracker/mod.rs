@@ -55,17 +55,18 @@ const PROGRAM: Tool = Tool { name: "firecracker", package: None };
 const JAILER: &str = "jailer";
 /// The size at which Firecracker's own log is rotated. It normally holds only a few lines.
 const MAX_LOG_BYTES: u64 = 1 << 20;
-/// Firecracker normally opens its socket within milliseconds. The margin is for overloaded hosts.
+/// How long to wait for Firecracker to open its socket. This normally takes milliseconds, but can take much longer on
+/// an overloaded host.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the log thread to write out Firecracker's final output.
 const LOG_FLUSH_DELAY: Duration = Duration::from_millis(100);
-/// The interval for resending Ctrl-Alt-Del, which a kernel ignores while booting. Seven presses within two seconds
-/// would make systemd reboot immediately.
+/// How often Ctrl-Alt-Del is resent, since a kernel ignores it while booting. The interval must not be too short,
+/// because systemd reboots immediately after seven presses within two seconds.
 const SHUTDOWN_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How long the vCPUs must use no CPU time before the kernel counts as halted. An idle kernel still handles timer
-/// interrupts.
+/// The guest kernel counts as halted once its vCPUs have used no CPU time for this long. A kernel that is merely idle
+/// still uses CPU time to handle timer interrupts.
 const HALT_QUIET_PERIOD: Duration = Duration::from_secs(1);
-/// Firecracker normally flushes its metrics within milliseconds of the request.
+/// How long to wait for Firecracker to flush its metrics. This normally takes milliseconds.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(super) struct Firecracker;
@@ -163,7 +164,7 @@ impl LiveControl for Firecracker {
             let before = counters::totals(&vm.dir);
             client::send(&vm.dir.join(API_SOCKET), Instant::now(), &[Request::flush_metrics()]).await.ok()?;
             let poller = Poller::new(METRICS_TIMEOUT, METRICS_TIMEOUT / 30);
-            // The totals stay unchanged if there was no new I/O, so the wait is bounded.
+            // The totals do not change if there was no new I/O, so wait for a change only until the timeout.
             while counters::totals(&vm.dir) == before && poller.wait().await {}
             counters::totals(&vm.dir)
         })
@@ -250,8 +251,8 @@ struct Machine {
     console_socket: Option<ConsoleSocket>,
     jail: Option<Arc<Jail>>,
     cgroups: Option<Cgroups>,
-    /// Holds the drive locks. They are POSIX locks, so closing any descriptor of the file in this process releases
-    /// them.
+    /// The open drive files, which hold the drives' locks. These are POSIX locks, so a lock is released as soon as this
+    /// process closes any descriptor of its file.
     _drives: Vec<File>,
 }
 
@@ -428,8 +429,8 @@ impl Running {
     }
 }
 
-/// Waits until the guest halts: its last console line reports a halt and its vCPUs have stopped running. Returns
-/// `false` if the console closes first.
+/// Waits until the guest halts, which means that its last console line is the kernel's halt message and its vCPUs have
+/// stopped running. Returns `false` if the console closes first.
 async fn wait_for_halt(halted: &mut watch::Receiver<bool>, pid: i32) -> bool {
     while halted.wait_for(|halted| *halted).await.is_ok() {
         let before = vcpu_times(pid);
@@ -475,7 +476,7 @@ impl Guest for Running {
     }
     fn exit(&mut self) -> LocalBoxFuture<'_, Exit> {
         Box::pin(async {
-            // Drain the console before reaping the process, because the console output explains a reboot.
+            // Read the console to its end before reaping the process, because the output shows why the guest rebooted.
             if wait_for_halt(&mut self.halted, self.vmm.process.pid).await {
                 self.vmm.process.signal(Signal::KILL);
                 let _ = self.vmm.process.wait().await;

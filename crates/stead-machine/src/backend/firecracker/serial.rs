@@ -1,7 +1,7 @@
 //! Connects a machine's serial console to Firecracker's standard streams.
 //!
-//! Also watches the output for the kernel's halt message. Firecracker has no power-off device, so it would otherwise
-//! keep running after the guest shuts down.
+//! This module also watches the output for the kernel's halt message. Firecracker has no power-off device, so its
+//! process keeps running after the guest shuts down and has to be killed.
 
 use std::{
     io,
@@ -54,7 +54,7 @@ fn ends_with_halt_message(end: &[u8]) -> bool {
         || message.ends_with("System halted instead")
 }
 
-/// Forwards console input to the current Firecracker process, across reboots.
+/// Forwards console input to the Firecracker process that is currently running. The socket stays open across reboots.
 #[derive(Debug)]
 pub(super) struct ConsoleSocket {
     socket: UnixStream,
@@ -78,7 +78,7 @@ impl ConsoleSocket {
         Ok(Self { socket, boot })
     }
 
-    /// Sends all further input to `boot`.
+    /// Sends all further console input to `boot`, the standard input of the new Firecracker process.
     pub(super) fn connect(&self, boot: PipeWriter) {
         *self.boot.lock().unwrap_or_else(PoisonError::into_inner) = Some(boot);
     }

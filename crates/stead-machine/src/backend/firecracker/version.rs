@@ -5,7 +5,8 @@ use crate::MachineError;
 use std::{fmt, str::FromStr, time::Duration};
 use stead_os::Program;
 
-/// `--version` normally returns within milliseconds. The margin is for overloaded hosts.
+/// The timeout for `firecracker --version`. It normally returns within milliseconds, but can take much longer on an
+/// overloaded host.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Firecracker version as (major, minor). It determines which API fields can be used.
@@ -13,19 +14,20 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Version(pub u32, pub u32);
 
 impl Version {
-    /// The first version that describes devices through ACPI, which distribution kernels require.
+    /// The oldest supported version. It is the first to describe devices through ACPI, which distribution kernels
+    /// require.
     pub(super) const OLDEST: Self = Self(1, 8);
     /// The newest version whose API specification Stead was checked against.
     pub(super) const NEWEST: Self = Self(1, 16);
-    /// Adds restoring a snapshot with different taps.
+    /// The first version that can restore a snapshot with different taps.
     pub(super) const NETWORK_OVERRIDES: Self = Self(1, 12);
-    /// Adds a PCI bus, which is faster than MMIO and supports more devices.
+    /// The first version with a PCI bus, which is faster than MMIO and supports more devices.
     pub(super) const PCI: Self = Self(1, 13);
-    /// Adds passing a NIC's MTU to the guest.
+    /// The first version that can pass a NIC's MTU to the guest.
     pub(super) const MTU: Self = Self(1, 16);
-    /// Adds rate limiting of console output.
+    /// The first version that can rate-limit console output.
     pub(super) const CONSOLE_RATE: Self = Self(1, 16);
-    /// Adds advancing the guest clock when a snapshot is restored.
+    /// The first version that can advance the guest's clock when a snapshot is restored.
     pub(super) const CLOCK: Self = Self(1, 16);
 
     /// Returns the version of the `firecracker` binary on `PATH`.

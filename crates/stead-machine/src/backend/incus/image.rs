@@ -23,8 +23,8 @@ pub(super) fn prefix(hosting: &Hosting) -> String {
     format!("stead/{}/", hosting.owner)
 }
 
-/// Returns the alias of a machine's image. Hashing the file names is enough, because store files are named after their
-/// digests.
+/// Returns the alias of a machine's image. Hashing only the file names is enough, because each file in the image store
+/// is named after the digest of its content.
 pub(super) fn alias(spec: &MachineSpec, hosting: &Hosting) -> String {
     let mut sum = Sha256::new();
     for file in spec.layers.iter().chain([&spec.stead_node]) {

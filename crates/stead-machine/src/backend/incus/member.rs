@@ -1,4 +1,5 @@
-//! Finds the member that holds a machine's volumes, and stores the member that the plan chose for it.
+//! Finds the member of the remote that holds a machine's volumes, and records which member the cluster's plan chose for
+//! the machine.
 
 use crate::spec::MachineSpec;
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ pub(super) fn member_of(volume: &Volume) -> Option<&str> {
     Some(volume.location.as_str()).filter(|location| !location.is_empty() && *location != "none")
 }
 
-/// Stores the member on which the machine's next supervisor creates its instance.
+/// Records the member on which the machine's instance will be created the next time its supervisor starts.
 pub fn assign_member(machine: &MachineSpec, member: &str) -> Result<(), PathError> {
     stead_files::private_dir(&machine.dir).at("create", &machine.dir)?;
     let path = member_file(machine);
@@ -29,7 +30,8 @@ pub(super) fn assigned_member(machine: &MachineSpec) -> Result<Option<String>, P
     Ok(stead_files::read_json(&path).at("read", &path)?.map(|Plain(member)| member))
 }
 
-/// The member is not part of the spec, so that a change of member never counts as a change of the machine.
+/// Returns the path of the file that records the chosen member. The member is kept out of the spec, so that choosing
+/// another member does not count as a change to the machine.
 fn member_file(machine: &MachineSpec) -> PathBuf {
     machine.dir.join("member.json")
 }

@@ -8,7 +8,8 @@
 //! published ports and clients work as they do on other backends. [`objects`] describes the remote's objects, and
 //! [`remote`] creates and deletes them.
 //!
-//! Unlike other machines, an instance keeps running if its supervisor is killed. The next supervisor replaces it.
+//! Unlike machines on other backends, an instance keeps running if its supervisor is killed. The next supervisor
+//! replaces the instance.
 
 mod image;
 mod member;
@@ -45,7 +46,8 @@ use stead_network::{HostNetworkSpec, netns};
 use stead_os::PathContext;
 use stead_supervisor::teardown::Failures;
 
-/// The first start includes packing the image, uploading it and copying it to the target member.
+/// Startup timeouts. They allow for a machine's first start, which includes packing the image, uploading it and copying
+/// it to the target member.
 const TIMEOUTS: StartupTimeouts =
     StartupTimeouts { agent: Duration::from_secs(540), running: Duration::from_secs(580) };
 
@@ -131,7 +133,8 @@ fn unsupported(name: &str, why: &str) -> MachineError {
 
 /// Runs `remove` against the machines' remote. Blocks the calling thread, and is safe to call inside a runtime.
 ///
-/// Does nothing if the remote has been forgotten, so that a cluster can still be taken down after its remote is lost.
+/// Does nothing if the remote was removed with `stead fleet forget`, so that a cluster can still be taken down after
+/// its remote is lost.
 fn on_remote(
     machines: &[&MachineSpec],
     remove: impl AsyncFnOnce(&RemoteClient<'_>) -> Result<(), RemoteMachineError> + Send,

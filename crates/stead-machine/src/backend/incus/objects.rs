@@ -1,8 +1,10 @@
 //! Builds the instance, network and volume definitions for a machine on a remote. Sends no requests.
 //!
 //! Each object is labelled with its cluster ([`OWNER`]) and its own name ([`ITSELF`]), and Stead changes an object only
-//! if both labels match. A user's copy of an object has the same labels but a different name, so it is left alone. The
-//! settings contain no secrets, because every client that can list instances can read them.
+//! if both labels match. If a user copies an object, the copy keeps the labels but has a different name, so Stead
+//! leaves it alone.
+//!
+//! The definitions contain no secrets, because every client that can list instances can read them.
 
 use crate::{MachineSpec, spec::Hosting};
 use ipnet::IpNet;
@@ -22,9 +24,9 @@ use stead_network::BridgeSpec;
 pub(super) const OWNER: &str = "user.stead.owner";
 /// The config key that holds an instance's name or a volume's `POOL/NAME`.
 pub(super) const ITSELF: &str = "user.stead.itself";
-/// The config key that holds the name of a volume's machine.
+/// The config key on a volume that holds the name of the machine that uses it.
 pub(super) const NODE: &str = "user.stead.node";
-/// Networks in any other project would have to be OVN networks.
+/// The project in which all objects are created. In any other project, the networks would have to be OVN networks.
 pub const PROJECT: &str = "default";
 
 fn config<const N: usize>(pairs: [(&str, &str); N]) -> Config {
@@ -41,15 +43,17 @@ fn network_hash(hosting: &Hosting, bridge: &str) -> u32 {
     u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
 }
 
-/// Returns the network's name on the remote. It is short because the name plus `-vx` must be a valid interface name.
+/// Returns the network's name on the remote. The name is kept short because it must still be a valid interface name
+/// with the suffix `-vx`.
 pub(super) fn network_name(hosting: &Hosting, bridge: &str) -> String {
     format!("stead{:07x}", network_hash(hosting, bridge) >> 4)
 }
 
 /// Returns the config of a bridge network that exists on every member.
 ///
-/// Each bridge gets the address that this host has in a local cluster, so each member is the router and DNS server for
-/// its own instances. On a clustered remote, multicast VXLAN connects the bridges.
+/// Every member's bridge gets the same IP address: the one that this host would have if the cluster ran locally. Each
+/// member therefore acts as the router and DNS server for its own instances. On a clustered remote, multicast VXLAN
+/// connects the bridges.
 pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_cluster: bool) -> Config {
     let mut all =
         config([(OWNER, &hosting.owner), ("bridge.mtu", &bridge.mtu.to_string()), ("dns.domain", domain)]);
@@ -58,7 +62,8 @@ pub(super) fn network(hosting: &Hosting, domain: &str, bridge: &BridgeSpec, is_c
         all.insert(format!("{family}.address"), address.map_or("none".to_owned(), ToString::to_string));
         if address.is_some() {
             all.insert(format!("{family}.nat"), bridge.nat.to_string());
-            // Disable DHCP, or the server on every member would respond.
+            // Disable DHCP. Otherwise every member would run a DHCP server, and all of them would respond to each
+            // request.
             all.insert(format!("{family}.dhcp"), "false".to_owned());
         }
     }
@@ -80,8 +85,8 @@ pub(super) fn prefixes(network: &Network) -> impl Iterator<Item = IpNet> {
     ["ipv4.address", "ipv6.address"].into_iter().filter_map(|key| network.config.get(key)?.parse().ok())
 }
 
-/// Returns an error message if the bridge's subnet overlaps one that the remote already uses. Each entry of `taken` is
-/// a prefix and a description of its user.
+/// Returns an error message if the bridge's subnet overlaps a subnet that the remote already uses. Each entry of
+/// `taken` is an IP prefix and a description of the network or member that uses it.
 pub(super) fn find_overlap(bridge: &BridgeSpec, taken: &[(IpNet, String)]) -> Option<String> {
     bridge.addresses.iter().find_map(|own| {
         let (_, user) =
@@ -106,8 +111,8 @@ pub(super) fn volume(spec: &MachineSpec, hosting: &Hosting, itself: &str, size: 
 
 /// Returns the instance definition, without an image source.
 ///
-/// `volumes` names the volume of each disk, in order. The instance uses the default profile, with the `unwanted`
-/// devices masked.
+/// `volumes` names the volume of each disk, in order. The instance uses the default profile, but does not inherit the
+/// devices listed in `unwanted`.
 pub(super) fn instance(
     spec: &MachineSpec,
     hosting: &Hosting,
@@ -122,10 +127,11 @@ pub(super) fn instance(
         (settings::GROUP_MODE, "spread"),
         (settings::GROUP_STRENGTH, "preferred"),
         (settings::GROUP_DOMAINS, "preferred"),
-        // The instance's volumes are local to its member, and the nested cluster tolerates the loss of a node.
+        // Never move the instance. Its volumes are local to its member, and the nested cluster tolerates the loss of a
+        // node.
         (settings::PIN, "true"),
         ("cluster.evacuate", "stop"),
-        // Override the profile.
+        // Set these keys explicitly, so that the profile cannot change them.
         ("boot.autostart", "true"),
         ("security.protection.delete", "false"),
         ("security.nesting", "true"),
@@ -169,7 +175,8 @@ fn disk_dir(serial: &str) -> String {
     format!("/machine/disks/{serial}")
 }
 
-/// Returns the boot configuration for the instance's init. `routers` are the bridges of the instance's member.
+/// Returns the boot configuration for the instance's init. `routers` holds the addresses of the bridges on the member
+/// that hosts the instance.
 pub(super) fn boot(spec: &MachineSpec, routers: Vec<Neighbour>) -> NamespaceBoot {
     let disks: BTreeMap<_, _> =
         spec.disks.iter().map(|disk| (disk.serial.clone(), disk_dir(&disk.serial).into())).collect();

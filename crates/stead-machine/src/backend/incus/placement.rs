@@ -1,6 +1,6 @@
-//! Reports which machines are tied to a member of the remote.
+//! Reports which machines must start on a particular member of the remote.
 //!
-//! The choice itself is part of the cluster's plan.
+//! Choosing a member for the other machines is part of the cluster's plan.
 
 use super::{
     member::member_of_volumes,
@@ -15,9 +15,9 @@ use stead_os::PathContext;
 /// Where a machine can start on a clustered remote.
 #[derive(Debug)]
 pub enum Whereabouts {
-    /// Its instance or one of its local volumes is on this member.
+    /// The machine must start on this member, which holds its instance or one of its local volumes.
     On(String),
-    /// Any member can host it. This is the instance that it would become, without its volumes.
+    /// Any member can host the machine. The value is the definition of its instance, without the volumes.
     Unplaced(Box<NewInstance>),
 }
 

@@ -1,8 +1,8 @@
-//! A local TCP proxy that represents a remote machine in its cluster's network on this host.
+//! A TCP proxy that makes a remote machine reachable on this host, in the network of the machine's cluster.
 //!
-//! The proxy is a network namespace that holds the machine's addresses and redirects connections to any port to a
-//! single socket. Each connection is tunnelled to the node through a command run in its instance, so this host only
-//! needs to reach the remote's API.
+//! The proxy is a network namespace that has the machine's IP addresses. It redirects all incoming connections,
+//! whatever their port, to a single socket. Each connection is then tunnelled to the node through a command that runs
+//! in the node's instance, so this host only needs to reach the remote's API.
 
 use super::objects::PROJECT;
 use crate::{
@@ -71,14 +71,14 @@ impl Proxy {
         Ok(Self(own))
     }
 
-    /// Accepts connections until the returned listener is dropped. Without a listener they are refused, as if the node
-    /// were off.
+    /// Accepts connections until the returned listener is dropped. While there is no listener, connections are refused
+    /// as if the node were powered off.
     pub(super) fn listen(&self) -> io::Result<TcpListener> {
         TcpListener::from_std(netns::inside(self.0.as_fd(), || relay::open(PORT, false))?)
     }
 }
 
-/// Returns the machine's addresses on a bridge that are reachable from this host.
+/// Returns those of the machine's addresses on `bridge` that this host can reach.
 fn addresses(spec: &MachineSpec, network: &HostNetworkSpec, bridge: &str) -> Vec<IpNet> {
     let Some(bridge) = network.bridges.iter().find(|one| one.name == bridge) else { return Vec::new() };
     let own = bridge.hosts.iter().filter(|host| host.name == spec.name).flat_map(|host| &host.addresses);

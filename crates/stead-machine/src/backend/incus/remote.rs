@@ -127,7 +127,8 @@ impl<'a> RemoteClient<'a> {
         }
     }
 
-    /// Converts an engine error, naming the offline member if there is one. The engine's own message does not name it.
+    /// Converts an engine error. If a member is offline, the result names that member, which the engine's own message
+    /// does not.
     async fn explain_error(&self, error: Error, what: String) -> RemoteMachineError {
         let members = self.members().await.unwrap_or_default();
         match members.iter().find(|member| member.status == "Offline") {
@@ -244,7 +245,7 @@ impl<'a> RemoteClient<'a> {
             .collect())
     }
 
-    /// Returns the default profile's root disk pool and the names of all its devices.
+    /// Returns the storage pool of the default profile's root disk, and the names of all devices in that profile.
     pub(super) async fn profile(&self) -> Result<(String, Vec<String>)> {
         let profile = self
             .client
@@ -259,8 +260,9 @@ impl<'a> RemoteClient<'a> {
         Ok((pool, profile.value.devices.into_keys().collect()))
     }
 
-    /// Returns the prefixes in use on the remote, excluding the network `except`: those of other networks, of the
-    /// responding member's interfaces, and of the members' cluster addresses.
+    /// Returns the IP prefixes that are in use on the remote, ignoring the network `except`. They include the subnets
+    /// of the other networks, the subnets of the host interfaces on the member that responds, and each member's cluster
+    /// address.
     async fn used_prefixes(
         &self,
         networks: &[Network],
@@ -308,8 +310,8 @@ impl<'a> RemoteClient<'a> {
             let patch = networks::patch(PROJECT, &name, &config);
             match changed[..] {
                 [] => continue,
-                // This update fails if any member is offline. The node can start without the new DNS records and gets
-                // them at the next start.
+                // This update fails if any member is offline. That is not fatal: the node can start without the new DNS
+                // records, and the update is retried at the next start.
                 [only] if only == "raw.dnsmasq" => {
                     self.run(&patch, "update the nodes' DNS records")
                         .await
@@ -342,8 +344,8 @@ impl<'a> RemoteClient<'a> {
         Ok(())
     }
 
-    /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. Members copy it from
-    /// each other.
+    /// Uploads the machine's image if the remote does not have it, and returns its fingerprint. One upload is enough,
+    /// because the members copy the image from each other.
     async fn ensure_image(&self, spec: &MachineSpec) -> Result<String> {
         let alias = image::alias(spec, self.hosting);
         if let Some(existing) = self.aliases().await?.into_iter().find(|one| one.name == alias) {
@@ -388,8 +390,8 @@ impl<'a> RemoteClient<'a> {
 
     /// Returns static neighbour entries for the bridges on the instance's member.
     ///
-    /// The bridges on all members share their IP addresses but, since Incus 6.0.5, have different MAC addresses.
-    /// Without static entries, a node would use whichever bridge replied last.
+    /// The bridges on all members have the same IP addresses but, since Incus 6.0.5, different MAC addresses. Without
+    /// static entries, a node would send its traffic to whichever bridge last answered its ARP or NDP request.
     async fn routers(
         &self,
         spec: &MachineSpec,
@@ -416,8 +418,8 @@ impl<'a> RemoteClient<'a> {
         Ok(all)
     }
 
-    /// Writes the node spec and boot configuration into the instance. The spec contains keys, so only root can read the
-    /// files.
+    /// Writes the node spec and boot configuration into the instance. The files are made readable only by root, because
+    /// the spec contains keys.
     async fn push_spec(&self, spec: &MachineSpec, name: &str, routers: Vec<Neighbour>) -> Result<()> {
         let boot = stead_files::to_json(&objects::boot(spec, routers))
             .at("write", Path::new(NamespaceBoot::IN_INSTANCE))?;
@@ -526,7 +528,8 @@ impl<'a> RemoteClient<'a> {
 
 /// Returns the name of a disk's volume, generating one on first use.
 ///
-/// The name is stored where other backends keep the disk file, so a node whose disks are moved aside gets new volumes.
+/// The name is stored at the path where other backends keep the disk file. As a result, a node gets new volumes if its
+/// disk files are moved away.
 fn volume_name(instance: &str, disk: &MachineDisk) -> Result<String> {
     let path = disk.path.with_extension("volume");
     if let Some(Plain(name)) = stead_files::read_json(&path).at("read", &path)? {

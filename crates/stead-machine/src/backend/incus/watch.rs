@@ -31,11 +31,12 @@ use tokio::{
 
 /// The shortest and longest polling interval. Polling backs off while the status stays the same.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
-/// After this long without a response, the watcher reconnects, possibly to another member.
+/// If the remote does not respond for this long, the watcher reconnects, possibly to another member.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// An instance that stays stopped this long is not rebooting or waiting for its member to start it.
+/// How long an instance must stay stopped to count as powered off. Until then, it may just be rebooting or waiting for
+/// its member to start it.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(60);
-/// The console log size limit, which exceeds what the engine keeps.
+/// The size limit for downloading the console log. It is larger than the log that the engine keeps.
 const CONSOLE_BYTES: u64 = 1 << 20;
 /// The limit on concurrent connections. Each one uses a process in the instance and four connections to the remote.
 const MAX_CONNECTIONS: usize = 128;
@@ -116,7 +117,7 @@ async fn serve(proxy: &Proxy, name: &str, mut clients: watch::Receiver<Option<Cl
             }
         };
         tokio::select! {
-            // Drop the connections when the client changes, because they would hang.
+            // Drop the open connections when the API client is replaced, because they would hang otherwise.
             _ = clients.changed() => {}
             Err(e) = accepting => return format!("cannot accept connections for the instance: {e}"),
         }
@@ -143,7 +144,7 @@ struct Watcher<'a> {
     hosting: &'a Hosting,
     name: &'a str,
     desired: watch::Receiver<DesiredState>,
-    /// The client through which the instance was last seen running.
+    /// The API client that most recently reported the instance as running.
     client: watch::Sender<Option<Client>>,
     absent: watch::Sender<Option<Absence>>,
     console: PipeWriter,
@@ -257,8 +258,8 @@ async fn check_member(client: &Client, member: Option<&str>) -> Result<Option<In
     Ok((status != "online").then(|| InstanceState::Unreachable(format!("member {member} is {status}"))))
 }
 
-/// Returns the console output added since the last poll. The engine's log drops its oldest bytes and is cleared on
-/// reboot.
+/// Returns the console output added since the last poll. The engine does not only append to its log: it also drops the
+/// oldest bytes, and clears the log on reboot.
 fn new_output<'a>(before: &[u8], now: &'a [u8]) -> &'a [u8] {
     if let Some(rest) = now.strip_prefix(before) {
         return rest;

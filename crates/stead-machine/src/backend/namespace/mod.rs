@@ -1,12 +1,12 @@
 //! The `namespace` backend, which runs a machine on the host's kernel in its own PID, mount, UTS, IPC, network and
 //! cgroup namespaces.
 //!
-//! This module manages the machine's cgroups, loop devices, veths and console, and starts and stops its PID 1. What PID
-//! 1 does is up to `stead-node namespace FILE`.
+//! This module manages the machine's cgroups, loop devices, veths and console, and starts and stops its PID 1. PID 1
+//! itself is implemented by `stead-node namespace FILE`.
 //!
-//! Each boot has a dedicated thread that lives until the machine exits, for two reasons. The kernel ties a child's
-//! parent-death signal to the thread that forked it. A thread can also enter the new network and PID namespaces before
-//! forking, so the interfaces exist before PID 1 starts.
+//! Each boot has a dedicated thread that lives until the machine exits, for two reasons. First, the kernel sends a
+//! child its parent-death signal when the thread that forked it exits. Second, the thread can enter the new network and
+//! PID namespaces before it forks, so the interfaces exist before PID 1 starts.
 
 mod standalone;
 
@@ -53,14 +53,15 @@ use stead_supervisor::{
     child::SupervisedChild, files, files::Durability, sys, sys::ChildSetup, teardown::Failures,
 };
 
-/// A node normally starts in half a second and a Kubernetes control plane in ten seconds, but a heavily overloaded host
-/// has needed two minutes. The node itself gives up after five minutes and reports the cause, so wait longer than that.
+/// Startup timeouts. A node normally starts in half a second, and a Kubernetes control plane in ten seconds, but a
+/// start has taken two minutes on a heavily overloaded host. The node itself gives up after five minutes and reports
+/// the cause, so the host waits longer than that.
 const TIMEOUTS: StartupTimeouts =
     StartupTimeouts { agent: Duration::from_secs(15), running: Duration::from_secs(360) };
 
 /// The signal that terminates a PID namespace's init when it calls `reboot(2)` to restart (see pid_namespaces(7)).
 const REBOOTED: i32 = 1;
-/// The corresponding signal for power-off and halt.
+/// The signal that terminates a PID namespace's init when it calls `reboot(2)` to power off or halt.
 const POWERED_OFF: i32 = 2;
 
 /// The node's boot configuration file, in the machine's directory.
@@ -209,7 +210,8 @@ impl Guest for Init {
     }
     fn kill(&self) {
         self.process.signal(Signal::KILL);
-        // The machine exits only after all its processes have, and frozen processes cannot exit.
+        // Thaw the cgroups, because frozen processes cannot exit and the machine exits only once all its processes have
+        // exited.
         self.cgroups.thaw();
     }
 }

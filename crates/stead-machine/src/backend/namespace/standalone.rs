@@ -1,8 +1,8 @@
-//! Runs a standalone machine on the namespace backend. The machine has its own cgroups, layer mounts and passt network,
-//! which cluster nodes would share.
+//! Runs a standalone machine on the namespace backend. Unlike cluster nodes, which share such resources, the machine
+//! has its own cgroups, layer mounts and passt network.
 //!
-//! Its NICs are taps inside its network namespace, and the supervisor forwards their frames. It can therefore connect
-//! to the same networks as a VM.
+//! The machine's NICs are taps inside its network namespace, and the supervisor forwards their frames. The machine can
+//! therefore connect to the same networks as a VM.
 
 use super::{BOOT_FILE, Init, init};
 use crate::{
@@ -134,7 +134,8 @@ pub(super) struct Machine {
     vm: Vm,
     cgroups: Cgroups,
     _disks: Vec<LoopDevice>,
-    /// Taken last, because closing any other descriptor of a locked file in this process releases its lock.
+    /// The drive locks. They are acquired last, because this process loses a file's lock as soon as it closes any
+    /// descriptor of that file.
     _locks: Vec<File>,
 }
 

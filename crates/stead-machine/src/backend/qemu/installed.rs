@@ -8,12 +8,13 @@ use crate::host::Probed;
 use std::{collections::BTreeSet, fmt, time::Duration};
 use stead_os::Program;
 
-/// The first version with `-netdev stream`. Debian 12 ships it.
+/// The oldest supported QEMU version. It is the first with `-netdev stream`, and Debian 12 ships it.
 const OLDEST: [u32; 2] = [7, 2];
-/// QEMU normally responds in a tenth of a second. The margin is for overloaded hosts.
+/// The probe timeout. QEMU normally responds in a tenth of a second, but can take much longer on an overloaded host.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The options whose value may name a feature that QEMU lacks, with the name of that kind of feature in messages.
+/// The command-line options whose value names a feature that QEMU may lack. Each option is paired with the term that
+/// messages use for that kind of feature.
 const KINDS: [(&str, &str); 3] =
     [("-machine", "machine type"), ("-device", "device"), ("-netdev", "network")];
 
@@ -54,7 +55,8 @@ pub(super) fn common_features() -> BTreeSet<Feature> {
     parts.collect()
 }
 
-/// Checks QEMU's version and whether it has the features in `needs`. Returns `None` if QEMU does not respond. Blocks.
+/// Checks QEMU's version and whether it has the features in `needs`. Returns `None` if QEMU does not respond. This
+/// function blocks the calling thread.
 pub(super) fn probe(needs: &BTreeSet<Feature>) -> Option<Probed> {
     let query =
         |words: &[&str]| Some(Program::new(PROGRAM.name).args(words).timeout(TIMEOUT).run().ok()?.text());

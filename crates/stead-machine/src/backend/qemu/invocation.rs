@@ -18,13 +18,15 @@ use stead_model::{
 use stead_network::passt::{ADDRESS, GATEWAY, RESOLVER};
 
 pub(crate) const PROGRAM: Tool = Tool { name: "qemu-system-x86_64", package: Some("qemu-system-x86") };
-/// The PCI bus has 32 slots. The chipset uses up to four, and the random number generator uses one.
+/// The maximum number of drives and NICs. The PCI bus has 32 slots, of which the chipset uses up to four and the random
+/// number generator uses one.
 const MAX_DEVICES: usize = 27;
 
 /// The inputs to an invocation other than the machine's spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LaunchContext {
-    /// Whether vhost-net is available to move packets between taps and a KVM guest inside the kernel.
+    /// Whether vhost-net is available. It moves packets between a tap and a KVM guest without leaving the host's
+    /// kernel.
     pub vhost: bool,
     /// The host side of each NIC, in order.
     pub netdevs: Vec<Netdev>,
@@ -52,8 +54,8 @@ pub(crate) enum Netdev {
     Tap(i32),
     /// A connected socket that carries frames, as a descriptor that QEMU inherits.
     Connected(i32),
-    /// A socket in the machine's directory on which QEMU listens for a switch. QEMU listens again after the switch
-    /// exits.
+    /// A socket in the machine's directory on which QEMU waits for a switch to connect. If the switch exits, QEMU waits
+    /// for a new connection.
     Listen(String),
     /// A listening socket for a vhost-user switch, which accesses guest memory directly. QEMU starts only after the
     /// switch connects.
@@ -134,7 +136,7 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
     };
     let is_shared = facts.netdevs.iter().any(|netdev_kind| matches!(netdev_kind, Netdev::VhostUser(_)));
     let backend = match &facts.start {
-        // A memfd is sealed against shrinking, which the switch requires before it maps the memory.
+        // Use a memfd, which is sealed against shrinking. The switch maps the memory only if it has that seal.
         StartMode::Kernel | StartMode::Resume(_) if is_shared => {
             format!("memory-backend-memfd,id=ram,size={memory},share=on")
         }
@@ -178,11 +180,11 @@ pub(crate) fn invocation(vm: &Vm, facts: &LaunchContext) -> Result<Invocation, M
         if let Netdev::VhostUser(socket) = netdev_kind {
             let [_, id] = devices::nic_ids(nic.mac);
             argv.pair("-chardev", format!("socket,id={id},path={socket},server=on,wait=off"));
-            // QEMU would let the guest turn offloads off without notifying the switch.
+            // Otherwise QEMU would let the guest turn offloads off without notifying the switch.
             device["ctrl_guest_offloads"] = false.into();
             if accelerator == Accelerator::Tcg {
-                // With MSI-X vectors, QEMU 7.2 crashes under emulation when the NIC starts, because it tries to use
-                // KVM. QEMU 10 does not crash, but is no faster with them.
+                // Disable MSI-X vectors. With them, QEMU 7.2 crashes under emulation when the NIC starts, because it
+                // tries to use KVM. QEMU 10 does not crash, but the vectors do not make it any faster.
                 device["vectors"] = 0.into();
             }
         }
@@ -222,8 +224,9 @@ fn kernel_command_line(vm: &Vm) -> String {
     // Reboot immediately on panic. The supervisor rate-limits reboot loops.
     let mut line = "console=ttyS0 panic=-1".to_owned();
     if vm.accelerator == Some(Accelerator::Tcg) {
-        // Under emulation, mitigations protect nothing, the clocks are the host's, and every instruction is expensive.
-        // Never use these flags with KVM, where they would weaken the guest's security.
+        // Skip checks and hardening that only slow an emulated guest down: CPU mitigations protect nothing under
+        // emulation, the guest's clocks come from the host, and every instruction is expensive. Never use these flags
+        // with KVM, where they would weaken the guest's security.
         line.push_str(
             " no_timer_check tsc=reliable mitigations=off nokaslr cryptomgr.notests init_on_alloc=0",
         );

@@ -1,6 +1,7 @@
 //! Implements hotplug, rate limit changes, suspend and I/O counters for a running QEMU machine.
 //!
-//! These operations use the control QMP socket, because the supervisor occupies the other one.
+//! These operations use QEMU's second QMP socket, the control socket, because the supervisor is connected to the first
+//! one.
 
 use super::{
     Qemu,
@@ -41,16 +42,16 @@ pub(super) const SUSPENDED: &str = "suspended";
 /// The temporary name of the state file while it is being written.
 pub(super) const NEW_SUSPENDED: &str = "suspended.new";
 /// The file that lists the MAC addresses of a suspended machine's vhost-user NICs. The guest has negotiated offloads on
-/// them, so they must be resumed with vhost-user again.
+/// these NICs, so they must use vhost-user again when the machine resumes.
 pub(super) const SHARED: &str = "suspended.shared";
-/// The file that holds a suspended machine's versioned machine type, such as `pc-i440fx-7.2`. In a newer QEMU, `pc`
-/// means a newer type that cannot load the saved state.
+/// The file that holds a suspended machine's versioned machine type, such as `pc-i440fx-7.2`. The version is needed
+/// because a newer QEMU maps plain `pc` to a newer type, which cannot load the saved state.
 const TYPE: &str = "suspended.type";
 /// How long QEMU may take to create its sockets.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for reading I/O counters.
 const COUNTERS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a guest may take to release a device. Kernels do so either within milliseconds or never.
+/// How long a guest may take to release a device. A guest kernel either releases it within milliseconds or never does.
 const UNPLUG_TIMEOUT: Duration = Duration::from_secs(15);
 /// A migration bandwidth, in bytes per second, that is faster than any disk. Suspending does not need to be throttled.
 const UNLIMITED_BANDWIDTH: u64 = 1 << 40;
@@ -147,8 +148,8 @@ impl LiveControl for Qemu {
             let qmp = connect(vm, TIMEOUT).await?;
             // The guest keeps running until nearly all of its memory has been written.
             let converges = MigrationCapability { capability: "auto-converge", state: true };
-            // A fork starts with this capability set. Clear it, or the state file would depend on the template's
-            // memory.
+            // A machine that was restored from a template (a fork) starts with this capability set. Clear it, or the
+            // state file would depend on the template's memory.
             let in_file = MigrationCapability { capability: "x-ignore-shared", state: false };
             execute(&qmp, &MigrateSetCapabilities { capabilities: vec![converges, in_file] }).await?;
             execute(&qmp, &MigrateSetParameters { max_bandwidth: UNLIMITED_BANDWIDTH }).await?;
@@ -220,7 +221,7 @@ async fn update_drive(qmp: &Qmp, drive: &Drive) -> Result<(), MachineError> {
     // A block device's metadata reports no size, so seek to the end.
     let size = File::open(&drive.path).and_then(|mut file| file.seek(SeekFrom::End(0)));
     let size = size.at("read", &drive.path)?;
-    // Resizing would truncate a partial final sector.
+    // Skip the resize unless the size is a whole number of sectors, because QEMU would truncate a partial final sector.
     let is_aligned = size > 0 && size % 512 == 0;
     if is_aligned && !drive.read_only && drive.format == DriveFormat::Raw {
         execute(qmp, &BlockResize { node_name: top, size }).await?;
@@ -257,7 +258,8 @@ impl Hotplug for Qemu {
                 Device::Nic(nic) => nic_ids(nic.mac)[0].clone(),
             };
             match qmp.execute(&DeviceDel { id: id.clone() }, TIMEOUT).await {
-                // The device is already gone: another command removed it, or an earlier request completed late.
+                // The device is already gone. Either another command removed it, or the guest released it after an
+                // earlier request had timed out.
                 Err(QmpError::Rejected { refusal, .. }) if refusal.class == "DeviceNotFound" => {}
                 Err(QmpError::Rejected { refusal, .. })
                     if !refusal.desc.contains("in the process of unplug") =>
@@ -312,7 +314,8 @@ async fn plug_nic(qmp: &Qmp, new: &Nic, machine: MachineType) -> Result<(), Mach
     execute(qmp, &DeviceAdd(nic(new, machine))).await
 }
 
-/// Returns the netdev definition for a NIC, or `None` if QEMU cannot create it without help.
+/// Returns the netdev definition for a NIC that is attached to a host tap or a socket. Returns `None` for other links,
+/// which QEMU cannot set up by itself.
 fn netdev(nic: &Nic) -> Option<Value> {
     let [_, id] = nic_ids(nic.mac);
     match &nic.link {

@@ -112,7 +112,8 @@ impl Driver for Qemu {
         console: Option<OwnedFd>,
     ) -> Result<Box<dyn Prepared>, MachineError> {
         let (mut vm, netns) = machine.prepare_vm()?;
-        // A standalone machine has pinned its type and slots already. A node's devices never change, so it needs no slots.
+        // The spec of a standalone machine already records its machine type and device slots. A node's devices never
+        // change, so a node needs no fixed slots.
         if machine.node().is_some() {
             slots::choose_type(&mut vm);
         }
@@ -188,12 +189,13 @@ fn has_vhost() -> bool {
     Path::new("/dev/vhost-net").exists()
 }
 
-/// A machine whose disks exist.
+/// A machine whose disks have been created and that is ready to boot.
 struct Machine {
     vm: Vm,
     /// The network namespace that QEMU runs in.
     netns: Option<String>,
-    /// The socket attached to the serial console. Without it, the console gets a log and a listening socket.
+    /// The socket attached to the serial console. If there is none, console output goes to a log, and QEMU listens on a
+    /// socket for an interactive client.
     console: Option<OwnedFd>,
     /// The boot snapshot from which the next boot is restored.
     template: Option<Template>,
@@ -275,7 +277,8 @@ impl Machine {
         let vm = &self.vm;
         let path = suspended(&vm.dir);
         if let Some(node) = &vm.node {
-            // The node has already read its spec drive, but the drive must keep its size.
+            // The node does not read its spec drive again. Write it anyway, because the drive must have the same size
+            // as when the machine was suspended.
             let fork = vm.templates.is_some().then(|| Template::fork(vm)).transpose();
             node.write_drive(&vm.dir, fork.at("generate a random seed for", &vm.dir)?)?;
         }
@@ -317,7 +320,7 @@ impl Machine {
         let failed = MachineError::start(&vm.name);
         let mut netdevs = Vec::new();
         let mut network = Network::default();
-        // A resumed machine must use vhost-user on the same NICs as before.
+        // A resumed machine must use vhost-user on the same NICs as when it was suspended.
         let shared = if matches!(start, StartMode::Resume(_)) { shared(&vm.dir) } else { Vec::new() };
         let mut metadata = match &vm.extras.metadata {
             Some(path) => Some(Metadata::read(path).at("read", path)?),
@@ -349,8 +352,8 @@ impl Machine {
                     started => {
                         let (uplink, listener) = started?;
                         network.uplink = Some(uplink);
-                        // Relay the frames instead of letting QEMU accept passt's connection. Both block on their
-                        // sockets, so with traffic in both directions they could deadlock.
+                        // Relay the frames instead of connecting passt directly to QEMU. Both programs use blocking
+                        // sockets, so they could deadlock when traffic flows in both directions.
                         let passt = frame_relay::Network::accepted(listener).map_err(failed)?;
                         keep.push(network.wire(passt, metadata.take()).map_err(failed)?);
                         Netdev::Connected(keep[keep.len() - 1].as_raw_fd())
@@ -410,7 +413,7 @@ impl Machine {
 
 /// Chooses how a machine with the given start mode exchanges frames with the switch.
 fn transport(switch: &Path, start: &StartMode) -> Transport {
-    // Forks map their memory privately, so they cannot use vhost-user.
+    // A machine that is restored from a template maps its memory privately, so it cannot use vhost-user.
     if *start == StartMode::Kernel && control::supports(switch, Transport::VhostUser) {
         Transport::VhostUser
     } else {
@@ -437,7 +440,7 @@ impl Network {
         mem::take(&mut self.ports)
     }
 
-    /// Starts a relay between the machine and `network`, and returns the machine's end of it.
+    /// Starts a relay between the machine and `network`, and returns the socket for the machine's end of the relay.
     fn wire(&mut self, network: frame_relay::Network, metadata: Option<Metadata>) -> io::Result<OwnedFd> {
         let (ours, theirs) = UnixStream::pair()?;
         self.wires.push(FrameRelay::start(Endpoint::Stream(ours.into()), network, metadata)?);
@@ -499,7 +502,7 @@ impl Process {
                 Err(e) => {
                     self.child.signal(Signal::KILL);
                     let _ = self.child.wait().await;
-                    // QEMU closes the connection when it rejects a state, and reports the cause only in its log.
+                    // When QEMU rejects a saved state, it closes the connection and reports the cause only in its log.
                     if !matches!(e, TemplateError::Qmp(QmpError::Closed { .. })) {
                         return Err(e);
                     }
@@ -510,7 +513,7 @@ impl Process {
         Err(TemplateError::Exited(self.diagnose(dir).await))
     }
 
-    /// Explains why QEMU exited, from its missing features and the end of its log.
+    /// Explains why QEMU exited, based on the features that it lacks and the last lines of its log.
     async fn diagnose(&self, dir: &Path) -> String {
         let needs = self.needs.clone();
         let probed = spawn_blocking(move || installed::probe(&needs)).await.ok().flatten();

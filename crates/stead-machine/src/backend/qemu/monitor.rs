@@ -1,5 +1,5 @@
-//! The supervisor's QMP connection. It presses the power button, records why QEMU exited, resumes a machine that was
-//! paused by a full disk, and reconnects switches.
+//! The supervisor's QMP connection. It is used to press the power button, record why QEMU exited, resume a machine that
+//! was paused because the host's disk was full, and reconnect the machine to its switches.
 //!
 //! The protocol itself is implemented in `stead_os::qmp`.
 
@@ -21,9 +21,10 @@ use stead_os::{
 use stead_supervisor::files::Lock;
 use tokio::{sync::Notify, task::JoinHandle, time::timeout};
 
-/// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
+/// How long to wait for QEMU to listen on its socket. This normally takes milliseconds, but can take much longer on an
+/// overloaded host.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// QEMU normally responds immediately. The margin is for overloaded hosts.
+/// The timeout for a QMP command. QEMU normally responds immediately, but can be slow on an overloaded host.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between presses of the power button.
 const POWER_BUTTON_INTERVAL: Duration = Duration::from_secs(2);
@@ -71,8 +72,8 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    /// Connects to the QEMU in `dir` once it is listening, sets the balloon target to `left`, and keeps the switch
-    /// ports connected.
+    /// Connects to the QEMU process in `dir` as soon as it is listening. The monitor then sets the balloon target to
+    /// `left` and keeps `ports` connected to their switches.
     pub(super) fn start(dir: &Path, left: Option<Balloon>, mut ports: Ports) -> Self {
         let socket = dir.join(QMP_SOCKET);
         let qmp = async move {
@@ -93,8 +94,8 @@ impl Monitor {
         Self { button, watch }
     }
 
-    /// Presses the power button repeatedly until QEMU exits. A guest kernel ignores presses until something is
-    /// listening for them.
+    /// Presses the power button repeatedly until QEMU exits. One press is not enough, because the guest ignores the
+    /// button until a handler for it is running.
     pub(super) fn press_power_button(&self) {
         self.button.notify_one();
     }
@@ -167,7 +168,7 @@ async fn watch(
     // QEMU pauses the machine when the host's disk is full. Resume it once space is available.
     let (mut disk_full, mut has_logged) = (false, false);
     let mut plug = tokio::time::interval(RECONNECT_INTERVAL);
-    // The machine pauses after its state is written, and the suspend command then stops it.
+    // During a suspend, the machine pauses once its state is written. The suspend command is then expected to stop it.
     let mut paused = false;
     loop {
         tokio::select! {
@@ -188,7 +189,7 @@ async fn watch(
                 Some(event) if event.name == "NETDEV_STREAM_DISCONNECTED" => {
                     ports.mark_disconnected(event.data["netdev-id"].as_str().unwrap_or_default());
                 }
-                // The first SHUTDOWN event has the cause; later ones are side effects.
+                // The first SHUTDOWN event reports the real cause. Any later events are side effects of the first.
                 Some(event) => reason = reason.or(Reason::from_event(&event)),
                 None => return reason,
             },
@@ -282,7 +283,7 @@ mod tests {
     async fn presses_until_the_guest_exits_and_keeps_the_first_reason() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = Monitor::start(dir.path(), None, Ports::default());
-        // Press before QEMU is listening.
+        // Press the button before QEMU is listening.
         monitor.press_power_button();
         let mut qemu = FakeQemu::open(dir.path()).await;
         for expected in ["qmp_capabilities", "system_powerdown", "system_powerdown"] {

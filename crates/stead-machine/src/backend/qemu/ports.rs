@@ -1,7 +1,7 @@
 //! Connects a machine's NICs to their switches when QEMU starts, and reconnects them after a switch restarts.
 //!
-//! QEMU is the listening side. With the `stream` transport, the machine can start without a switch. With `vhost-user`,
-//! QEMU does not start until a client has connected.
+//! QEMU listens, and the switch connects to it. With the `stream` transport, the machine can start without a switch.
+//! With `vhost-user`, QEMU does not start until a client has connected.
 
 use std::{mem, path::PathBuf, time::Duration};
 use stead_os::{chain, note, poll::Poller};
@@ -13,11 +13,13 @@ use tokio::{
     time::timeout,
 };
 
-/// A switch normally responds between two frames. The margin is for overloaded hosts.
+/// The timeout for a request to a switch. A switch normally responds before it forwards the next frame, but can be slow
+/// on an overloaded host.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// QEMU normally listens within milliseconds of starting. The margin is for overloaded hosts.
+/// How long to wait for QEMU to listen after it starts. This normally takes milliseconds, but can take much longer on
+/// an overloaded host.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// The socket file appears shortly before QEMU listens on it.
+/// How long to keep retrying once the socket file exists. QEMU creates the file shortly before it listens on it.
 const LISTEN_TIMEOUT: Duration = Duration::from_millis(100);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -63,8 +65,8 @@ impl Ports {
         self.unplugged.push(port);
     }
 
-    /// Connects the `vhost-user` ports, without which QEMU does not start. Uses a placeholder if a switch is
-    /// unavailable.
+    /// Connects the `vhost-user` ports, because QEMU does not start until they are connected. If a port's switch is
+    /// unavailable, a placeholder client connects instead.
     pub(super) async fn connect_at_start(&mut self) {
         let startup = Poller::new(START_TIMEOUT, POLL_INTERVAL);
         for port in mem::take(&mut self.unplugged) {
@@ -122,7 +124,7 @@ impl Ports {
         });
     }
 
-    /// Marks a `stream` port as disconnected after QEMU reports it.
+    /// Marks a `stream` port as disconnected. Called when QEMU reports the disconnection.
     pub(super) fn mark_disconnected(&mut self, id: &str) {
         self.unplugged.extend(self.plugged.extract_if(.., |port| port.id == id));
     }

@@ -1,7 +1,7 @@
 //! Chooses a machine's chipset and assigns fixed PCI slots to its devices.
 //!
-//! By default QEMU numbers devices in order. Removing one would then shift the others at the next start, and a
-//! suspended machine's state would no longer match them.
+//! By default, QEMU assigns slots in command-line order. Removing a device would then shift the later devices at the
+//! next start, and the saved state of a suspended machine would no longer match its devices.
 
 use crate::{Accelerator, vm::Vm};
 use serde_json::Value;
@@ -12,11 +12,11 @@ use stead_model::machine::MachineType;
 const SLOTS: Range<u8> = 5..32;
 /// Spare root ports on a `q35` machine, for hotplug. The guest kernel probes each one at boot.
 const SPARE_PORTS: usize = 8;
-/// The first slot that holds root ports. Each slot holds eight, one per function.
+/// The first slot that holds root ports. Each slot holds eight ports, one per PCI function.
 const FIRST_ROOT_PORT_SLOT: u8 = 0x18;
 
-/// Sets the default chipset unless the machine already has one. `microvm` is not an option: distribution kernels find
-/// no NIC on it, and it has no hotplug.
+/// Sets the default chipset unless the machine already has one. `microvm` is never chosen, because distribution kernels
+/// do not detect its NICs and it does not support hotplug.
 pub(super) fn choose_type(vm: &mut Vm) {
     let default = if vm.accelerator == Some(Accelerator::Kvm) { MachineType::Q35 } else { MachineType::Pc };
     vm.extras.machine_type.get_or_insert(default);
@@ -49,8 +49,8 @@ fn all(vm: &Vm) -> Range<u8> {
     }
 }
 
-/// Returns a free slot, preferably after all used ones so that existing devices keep their names when the guest
-/// reboots.
+/// Returns a free slot. A slot that comes after all used slots is preferred, so that existing devices keep their names
+/// when the guest reboots.
 pub(super) fn free(vm: &Vm) -> Option<u8> {
     let drives = vm.drives.iter().map(|drive| drive.slot);
     let taken: Vec<u8> = drives.chain(vm.nics.iter().map(|nic| nic.slot)).flatten().collect();
@@ -66,7 +66,7 @@ pub(super) fn root_ports(vm: &Vm) -> impl Iterator<Item = String> {
     })
 }
 
-/// Sets a device's PCI address. Without a slot, QEMU uses the first free one.
+/// Sets a device's PCI address. If the device has no assigned slot, QEMU uses the first free slot.
 pub(super) fn set_address(device: &mut Value, place: Option<u8>, machine: MachineType) {
     match (place, machine) {
         (Some(slot), MachineType::Pc) => device["addr"] = format!("{slot:x}").into(),

@@ -1,8 +1,9 @@
-//! Creates and restores boot snapshots (templates). A template is a machine that was booted up to the point where it
-//! needs its own identity, then saved.
+//! Creates and restores boot snapshots (templates). To create a template, a machine is booted up to the point where it
+//! needs its own identity, and is then saved. A machine that is restored from a template is called a fork.
 //!
-//! Each template is a directory with the guest's memory, which forks map copy-on-write, and its device state. Templates
-//! are invalid after a host reboot, because they are never synced to disk and the host's kernel may have changed.
+//! Each template is a directory that holds the guest's memory and its device state. Forks map the memory copy-on-write.
+//! Templates are invalid after a host reboot, because they are never synced to disk and the host's kernel may have
+//! changed.
 
 use super::{
     has_vhost,
@@ -51,7 +52,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// QEMU normally responds immediately. The margin is for overloaded hosts.
+/// The timeout for a QMP command. QEMU normally responds immediately, but can be slow on an overloaded host.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval for polling a migration or the template lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -83,8 +84,8 @@ pub(super) enum TemplateError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Template {
     dir: PathBuf,
-    /// Whether the template includes the assembled root. Machines that keep their root's changes in memory can all
-    /// share it.
+    /// Whether the root filesystem is already assembled in the template. Such a template can be shared by all machines
+    /// that keep the writable layer of their root filesystem in memory.
     has_root: bool,
 }
 
@@ -167,7 +168,7 @@ impl Template {
         File::open(&self.dir).and_then(|dir| dir.set_modified(SystemTime::now())).is_ok()
     }
 
-    /// Deletes the template. Running forks keep their mapping of its memory.
+    /// Deletes the template. Running forks are not affected, because they keep its memory mapped.
     pub(super) fn remove(&self) {
         let _ = fs::remove_dir_all(&self.dir);
     }
@@ -177,8 +178,8 @@ impl Template {
         Ok(open(&self.state())?)
     }
 
-    /// Generates the time, random seed and MAC addresses that give a fork its own identity. They are new for each
-    /// start.
+    /// Generates the time, random seed and MAC addresses that give a fork its own identity. The values are generated
+    /// again for each start.
     pub(super) fn fork(vm: &Vm) -> io::Result<Fork> {
         let mut seed = [[0; 8]; 4];
         rustix::rand::getrandom(seed.as_flattened_mut(), rustix::rand::GetRandomFlags::empty())?;
@@ -189,12 +190,12 @@ impl Template {
     }
 }
 
-/// Returns a pipe that streams a file written by [`save`], for QEMU to inherit. Since version 11, QEMU does not accept
-/// a regular file's descriptor.
+/// Returns a pipe for QEMU to inherit, which streams a file that was written by [`save`]. A pipe is needed because QEMU
+/// 11 and later do not accept the descriptor of a regular file.
 pub(super) fn open(state: &Path) -> Result<OwnedFd, PathError> {
     let mut file = File::open(state).at("open", state)?;
     let (end, mut pipe) = io::pipe().at("create a pipe for", state)?;
-    // The thread exits at the latest when QEMU does, because that closes the pipe.
+    // The thread cannot outlive QEMU, because the pipe closes when QEMU exits.
     let write = move || io::copy(&mut file, &mut pipe);
     thread::Builder::new().name("state".to_owned()).spawn(write).at("read", state)?;
     Ok(end.into())
@@ -349,7 +350,8 @@ async fn create(vm: &Vm, template: &Vm) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// The console prefix of a node that cannot continue to boot. Nodes from images that predate templates print it.
+/// The prefix of the console line that a node prints when it cannot continue to boot. This happens if the node's image
+/// is too old to support templates.
 const RESCUE: &str = "rescue: ";
 
 /// Reads the console until the node reports that it is ready. On failure, returns the end of the console output.

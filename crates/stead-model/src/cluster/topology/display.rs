@@ -10,7 +10,7 @@ const MAX_NAMED_HOPS: usize = 4;
 /// Consecutive nodes that differ only in their number.
 #[derive(Debug)]
 pub struct Group<'a> {
-    /// Never empty.
+    /// The nodes in the group. There is always at least one.
     pub nodes: Vec<&'a TopologyNode>,
 }
 
@@ -97,7 +97,7 @@ impl fmt::Display for Topology {
             let forwards = if first.forwards { ", forwards" } else { "" };
             writeln!(f, "  {}: {}{forwards}", group.name(), nics.join(", "))?;
             let mut routes: Vec<String> = first.routes.iter().map(|route| self.route(route)).collect();
-            // IPv4 and IPv6 usually have the same next hops.
+            // Remove duplicates, because the IPv4 and IPv6 routes usually have the same next hops.
             routes.sort();
             routes.dedup();
             if !routes.is_empty() {

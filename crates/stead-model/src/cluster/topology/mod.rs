@@ -1,7 +1,7 @@
 //! A cluster's network topology: its networks, and each node's interfaces and routes.
 //!
-//! [`Topology::from_spec`] computes it from the cluster file. It is shown by `up --dry-run` and `graph`, used to
-//! generate node specs, and used to look up links for faults and packet captures.
+//! [`Topology::from_spec`] computes the topology from the cluster file. `up --dry-run` and `graph` display it. It is
+//! also used to generate node specs, and to look up links for faults and packet captures.
 
 use crate::{
     KeyError, ParseError,
@@ -96,8 +96,8 @@ impl Topology {
         self.nodes.iter().find(|topo_node| topo_node.name.as_str() == name)
     }
 
-    /// Looks up a link by a name such as `node1:eth1` or `node1:lan`. The name of a two-node network selects the first
-    /// node's end.
+    /// Looks up a link by a name such as `node1:eth1` or `node1:lan`. If `name` is a network with exactly two nodes,
+    /// the first node's link to that network is returned.
     ///
     /// # Errors
     /// Returns a message if the name is unknown or ambiguous.

@@ -1,4 +1,5 @@
-//! Computes each node's routes from the shortest paths through forwarding nodes and from the file's static routes.
+//! Computes each node's routes. They come from two sources: the shortest paths through forwarding nodes, and the static
+//! routes in the cluster file.
 
 use super::{Topology, TopologyNode};
 use crate::{
@@ -12,7 +13,8 @@ use crate::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::{collections::VecDeque, mem, net::IpAddr};
 
-/// The index of the management network. Forwarding over it would bypass the topology.
+/// The index of the management network. It is never used for forwarding, because all nodes are attached to it and
+/// traffic would bypass the topology.
 const MANAGEMENT: usize = 0;
 
 impl Topology {
@@ -145,8 +147,8 @@ impl Topology {
 }
 
 impl TopologyNode {
-    /// Returns another node's addresses on the networks that both share, or only on `network`. The management network
-    /// is used only if they share no other.
+    /// Returns the addresses that `other` has on the networks that it shares with this node. If `network` is set, only
+    /// that network is considered. The management network is used only if the two nodes share no other network.
     fn next_hops_to(&self, other: &Self, network: Option<&str>) -> Vec<IpAddr> {
         let shared = self.nics.iter().enumerate().filter(|(_, nic)| !nic.addresses.is_empty());
         let selected = shared.filter(|(_, nic)| network.is_none_or(|network| network == nic.network));

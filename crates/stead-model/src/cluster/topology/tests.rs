@@ -155,7 +155,7 @@ fn wires_are_found_by_interface_network_or_link() {
     let wire = lab.wire("router1:odd").unwrap();
     assert_eq!((wire.node.as_str(), wire.nic.name.as_str(), wire.index), ("router1", "eth3", 3));
     assert_eq!(lab.wire("router1:eth3"), Ok(wire.clone()));
-    // A link name refers to the end on whichever of its nodes comes first in the file.
+    // A link's name selects one end of the link: the end at the node that comes first in the file.
     assert_eq!(lab.wire("odd"), Ok(wire));
     assert!(lab.wire("lan").unwrap_err().to_string().contains("specify one node's link"));
     assert!(lab.wire("nowhere").is_err() && lab.wire("node9:eth0").is_err());
@@ -200,7 +200,7 @@ fn xcluster_naming_and_numbering() {
     assert_eq!(spec.networks[0].host_addresses()[0].to_string(), "192.168.0.250/24");
     let lab = Topology::from_spec(&spec).unwrap();
     assert_eq!(hops(&lab, "vm-001", "net2"), ["192.168.1.201"]);
-    // A parsed spec is unchanged after a round trip through the cluster record.
+    // A parsed spec is unchanged after it is serialised and deserialised, as happens when a cluster is stored.
     let again: ClusterSpec = serde_json::from_str(&serde_json::to_string(&spec).unwrap()).unwrap();
     assert_eq!((&again, again.check()), (&spec, Ok(())));
 }
