@@ -18,7 +18,8 @@ pub struct Faults {
     /// The delay added to each frame, in microseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub delay_us: u64,
-    /// The maximum random variation of the delay in either direction, in microseconds. Jitter can reorder frames.
+    /// The maximum random amount by which the delay is shortened or lengthened, in microseconds. Jitter can reorder
+    /// frames.
     #[serde(skip_serializing_if = "is_default")]
     pub jitter_us: u64,
     /// The percentage of frames to drop.
@@ -120,7 +121,7 @@ impl Faults {
         Ok(new)
     }
 
-    /// Merges in the faults of `other`, which takes precedence where both set the same fault.
+    /// Merges in the faults of `other`. If both set the same fault, the value from `other` is used.
     pub fn with(self, other: &Self) -> Self {
         fn either<T: Default + PartialEq>(own: T, other: T) -> T {
             if other == T::default() { own } else { other }

@@ -4,7 +4,7 @@
 //! 1. [`decode`] migrates older versions and rejects newer ones with [`FormatError::Newer`]. A caller that gets this
 //! error must not overwrite or delete the document, or treat it as missing.
 //!
-//! To change a format, either add an optional key, or append a [`Migration`], which increments the version.
+//! To change a format, either add an optional key, or append a [`Migration`]. Each migration increments the version.
 //! `docs/formats.md` lists all formats. File I/O is left to `stead-files`.
 
 use crate::Failure;
@@ -51,8 +51,8 @@ impl Format {
         Self { tag: Tag::Field, ..Self::new(name) }
     }
 
-    /// Declares a format whose version 1 is written without the `schema` key. Use this for documents that an already
-    /// released supervisor, node or command may read, because those releases reject unknown keys.
+    /// Declares a format whose version 1 is written without the `schema` key. Use this for documents that a supervisor,
+    /// node or command from an earlier release may read, because those releases reject unknown keys.
     pub const fn implicit(name: &'static str) -> Self {
         Self { tag: Tag::Implicit, ..Self::new(name) }
     }
@@ -63,7 +63,7 @@ impl Format {
         Self { migrations, ..self }
     }
 
-    /// Returns the version that this build writes, which is also the newest that it can read.
+    /// Returns the format version that this build writes. It is also the newest version that this build can read.
     pub const fn version(&self) -> u32 {
         self.migrations.len() as u32 + 1
     }
@@ -77,8 +77,8 @@ impl Format {
         Ok(())
     }
 
-    /// Migrates a document to the current version, and fails if it is newer. The `schema` key is removed unless the
-    /// type has such a field.
+    /// Migrates a document to the current version. Fails if the document is newer than that version. The `schema` key
+    /// is removed unless the type has its own `schema` field.
     pub fn upgrade(&self, document: &mut Value) -> Result<(), NewerFormat> {
         let Some(object) = document.as_object_mut() else { return Ok(()) };
         let stated = object.get(VERSION_KEY).and_then(Value::as_u64).filter(|version| *version > 0);
@@ -96,8 +96,8 @@ impl Format {
         Ok(())
     }
 
-    /// Classifies a parse error. Keys and enum values are never removed from a format, so an unknown one must have been
-    /// added by a later release without a version change.
+    /// Classifies a parse error. An unknown key or enum value means that a later release wrote the document without
+    /// changing the version, because keys and enum values are never removed from a format.
     fn error(&self, source: &serde_json::Error) -> FormatError {
         let message = source.to_string();
         let short = |text: &str| text.chars().take(MAX_DETAIL).collect();
@@ -117,8 +117,8 @@ pub trait Stored: Serialize + DeserializeOwned {
     const FORMAT: Format;
 }
 
-/// A stored string, list or map. Such a value cannot hold a version, so any later version of it must be an object with
-/// a `schema` key.
+/// A stored string, list or map. Such a value has no place for a version number, so any future version of its format
+/// must be an object with a `schema` key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Plain<T>(pub T);
@@ -150,7 +150,7 @@ pub enum NewerFormat {
 }
 
 impl NewerFormat {
-    /// Searches an error chain for this error, including inside I/O errors.
+    /// Searches an error chain for a `NewerFormat` error, including one that is wrapped in an I/O error.
     pub fn find<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e Self> {
         if let Some(FormatError::Newer(newer)) = error.downcast_ref() {
             return Some(newer);

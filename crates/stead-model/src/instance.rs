@@ -14,35 +14,37 @@ pub const GROUP_DOMAINS: &str = "user.stead.group.domains";
 pub const DOMAIN: &str = "user.stead.domain";
 /// Set to `true` to prevent the instance from ever being moved.
 pub const PIN: &str = "user.stead.pin";
-/// A comma-separated list of devices that have an equivalent on every member, and so do not block a move.
+/// A comma-separated list of the instance's devices that have an equivalent on every cluster member. These devices do
+/// not prevent the instance from being moved.
 pub const PORTABLE_DEVICES: &str = "user.stead.portable-devices";
 /// The engine's own key for how an instance is handled when its member is evacuated.
 pub const EVACUATE: &str = "cluster.evacuate";
-/// A comma-separated list of roles that the instance's member must have.
+/// A comma-separated list of roles that a cluster member must have to run the instance.
 pub const ROLES: &str = "user.stead.roles";
-/// The prefix for sysctls that the member must provide, as in `user.stead.sysctl.vm.max_map_count`. Also valid in
-/// profiles.
+/// The key prefix for sysctls that the instance requires on its cluster member, as in
+/// `user.stead.sysctl.vm.max_map_count`. Also valid in profiles.
 pub const SYSCTL: &str = "user.stead.sysctl.";
-/// The prefix for kernel modules that the member must load, as in `user.stead.module.br_netfilter=true`. Also valid in
-/// profiles.
+/// The key prefix for kernel modules that the instance requires on its cluster member, as in
+/// `user.stead.module.br_netfilter=true`. Also valid in profiles.
 pub const MODULE: &str = "user.stead.module.";
 /// The image channel that the instance follows, if its image does not specify one.
 pub const CHANNEL: &str = "user.stead.channel";
 /// Set to `true` if the root disk holds no data and may be rebuilt from an image.
 pub const REBUILD: &str = "user.stead.rebuild";
-/// The interface whose address Terraform reports. Only the Terraform providers for Incus and LXD read this key, and
-/// they set no key of their own.
+/// The interface whose address Terraform reports. Only the Terraform providers for Incus and LXD read this key. They
+/// set no key of their own, so Stead uses this key to recognise instances that Terraform manages.
 pub const TERRAFORM: &str = "user.access_interface";
 /// Set to `true` to prevent the instance from being stopped under memory pressure.
 pub const OOM_SKIP: &str = "user.oomSkip";
 /// Written by Stead to record when and why it stopped the instance.
 pub const STOPPED: &str = "user.stead.stopped";
 
-/// Written by Stead during a copy-based move. It holds, as JSON, the settings to restore afterwards, which were changed
-/// so that the copy and the original do not conflict.
+/// Written by Stead while it moves an instance by copying it. Stead changes some settings so that the copy and the
+/// original do not conflict. This key holds their original values as JSON, to be restored after the move.
 pub const IDENTITY: &str = "user.stead.identity";
 
-/// Parses a boolean as both engines do (`IsTrue`, `IsFalse`). Each value has four case-insensitive spellings.
+/// Parses a boolean as Incus and LXD do (`IsTrue`, `IsFalse`). True and false each have four spellings, which are
+/// case-insensitive.
 pub fn parse_bool(value: &str) -> Option<bool> {
     let is = |spellings: [&str; 4]| spellings.iter().any(|spelling| value.eq_ignore_ascii_case(spelling));
     is(["true", "1", "yes", "on"])
@@ -55,8 +57,8 @@ pub fn is_true(value: Option<&str>) -> bool {
     value.and_then(parse_bool) == Some(true)
 }
 
-/// Returns whether a protection key is enabled. Any value that is not clearly false counts, because leaving an instance
-/// untouched is the safe choice.
+/// Returns whether a key that protects an instance is enabled. Any value that is not clearly false enables the
+/// protection, because leaving an instance untouched is the safe choice.
 pub fn protects(value: Option<&str>) -> bool {
     value.is_some_and(|value| !value.is_empty() && parse_bool(value) != Some(false))
 }

@@ -14,7 +14,8 @@ const FEATURES: [&str; 1] = ["RootlessControlPlane"];
 /// The control plane taint's key before and after Kubernetes 1.24.
 const MASTER: (&str, &str) = ("node-role.kubernetes.io/master", "node-role.kubernetes.io/control-plane");
 
-/// Component arguments that have been removed since the older API versions. Components fail to start if given them.
+/// Component arguments that Kubernetes has removed since the older API versions were current. A component fails to
+/// start if it is given one of them.
 const REMOVED_ARGUMENTS: [(&str, &[&str]); 6] = [
     (
         "apiServer",

@@ -28,14 +28,14 @@ pub const DOMAIN: &str = "cluster.local";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KubernetesSpec {
-    /// Whether the node is a control plane. It also runs pods, unless it is tainted.
+    /// Whether the node is a control plane node. A control plane node also runs pods, unless it is tainted.
     pub control_plane: bool,
     /// How the components are started.
     #[serde(default)]
     pub bootstrap: Bootstrap,
     /// The node's addresses, one per IP family, with the primary family first.
     pub addresses: Vec<IpAddr>,
-    /// The pod CIDRs, in the same family order as `addresses`. Each node is allocated a subnet of each.
+    /// The pod CIDRs, in the same IP family order as `addresses`. Each node is allocated one subnet from each CIDR.
     #[schemars(with = "Vec<String>")]
     pub pod_cidrs: Vec<IpNet>,
     /// The Service CIDRs, in the same family order as `addresses`.
@@ -60,7 +60,8 @@ pub struct KubernetesSpec {
     /// Taints to set when the node registers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub taints: Vec<Taint>,
-    /// YAML manifests, keyed by name. The first control plane applies them in name order once the API is available.
+    /// YAML manifests, keyed by name. The first control plane node applies them in name order once the API is
+    /// available.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub manifests: BTreeMap<String, String>,
     /// Additional arguments and configuration for Kubernetes components.
@@ -77,7 +78,7 @@ pub struct KubernetesSpec {
 pub struct Registry {
     /// The port used in image names. Images are named `localhost:PORT/NAME` on both the nodes and the host.
     pub port: u16,
-    /// The address that the registry listens on. The node that has this address runs it.
+    /// The address that the registry listens on. The registry runs on the node that has this address.
     pub address: SocketAddr,
 }
 

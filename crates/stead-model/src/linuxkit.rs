@@ -23,7 +23,7 @@ pub struct Imported {
     pub skipped: Vec<String>,
 }
 
-/// A LinuxKit configuration. Unknown keys are rejected, so that other YAML files are not mistaken for one.
+/// A LinuxKit configuration. Unknown keys are rejected, so that an unrelated YAML file is not accepted by mistake.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct LinuxKit {
@@ -302,7 +302,8 @@ impl Parts {
             self.skipped
                 .push(format!("{path}: build metadata ({metadata}) is not generated, so the file is empty"));
         }
-        // Recipes do not expand `~`. An optional file would be skipped silently, and it is usually an SSH key.
+        // Report sources in the home directory, because recipes do not expand `~`. If such a file is optional, it would
+        // otherwise be skipped silently, and it is usually an SSH key.
         let in_home = source.as_ref().filter(|source| source.starts_with('~'));
         self.skipped.extend(
             in_home.map(|source| format!("{path}: copy {source} next to the recipe and update `source`")),

@@ -25,7 +25,7 @@ use std::{
 pub const GRACE_SECONDS: u32 = 30;
 /// The default size of the file that stores a machine's changes.
 pub const KEEP_SIZE: Bytes = Bytes::gib(20);
-/// The minimum size of that file, which must hold a filesystem, its journal and some data.
+/// The minimum size of the file that stores a machine's changes. It must hold a filesystem, its journal and some data.
 const MIN_KEEP_SIZE: Bytes = Bytes::mib(128);
 /// The maximum length of an interface name, in bytes (IFNAMSIZ without the terminating NUL).
 const MAX_INTERFACE_NAME: usize = 15;
@@ -135,7 +135,7 @@ impl MachineFile {
         self.nics.clone().unwrap_or_else(|| vec![NicArg::default()])
     }
 
-    /// Validates the combination of keys. An error's reason continues a sentence that starts with its key.
+    /// Validates the combination of keys. An error's key and reason read as one sentence, with the key as its subject.
     pub fn check(&self) -> Result<(), KeyError> {
         let nics = self.nics.as_ref().map_or(0, Vec::len);
         for (key, count) in [("disks", self.disks.len()), ("nics", nics), ("publish", self.publish.len())] {
@@ -180,7 +180,8 @@ impl MachineFile {
         if self.metadata.is_some() && self.fork == Some(true) {
             return Err(KeyError::new(
                 "fork",
-                "cannot be used with `metadata`, because one machine's metadata would be in the memory of the others",
+                "cannot be used with `metadata`, because machines restored from the same boot snapshot \
+                 would have another machine's metadata in their memory",
             ));
         }
         if self.kernel.is_some() && !self.command.is_empty() {
@@ -423,9 +424,10 @@ pub struct NicArg {
     pub rx: Limits,
     /// Rate limits for traffic from the machine.
     pub tx: Limits,
-    /// Whether this interface can reach the metadata service. If no interface sets this, all capable interfaces can.
+    /// Whether this interface can reach the metadata service. If no interface sets this, the service is reachable
+    /// through every interface that supports it.
     pub has_metadata: bool,
-    /// A static address for an image's node. The node uses DHCP if this is `None`.
+    /// A static address, for a machine that boots an image. The machine uses DHCP if this is `None`.
     pub address: Option<Ipv4Net>,
 }
 
@@ -709,7 +711,7 @@ mod tests {
         let limited: DiskArg = "a.img:ro:bytes=1MiB/s:ops=5/s:async".parse().unwrap();
         assert_eq!(limited.to_string(), "a.img:ro:bytes=1MiB/s:ops=5/s:async");
         assert!(limited.is_async && limited.read_only && limited.limits.ops.unwrap().amount == 5);
-        // An explicit mode keeps option-like text in the path.
+        // If the mode is explicit, any text before it is part of the path, even if it looks like an option.
         assert_eq!(disk("a:bytes=1:rw"), Ok(("a:bytes=1".into(), false)));
         for bad in ["a.img:byte=1", "a.img:bytes=x", "a.img:bytes=1:bytes=2", "a.img:async=1", "a.img:bytes"]
         {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_untagged::UntaggedEnumVisitor;
 use std::fmt;
 
-/// The directory on a node whose archives the container runtime imports at boot, in name order.
+/// The directory on a node that holds image archives. The container runtime imports them at boot, in name order.
 pub const IMPORT_DIR: &str = "/usr/lib/stead/containers";
 
 /// A container image to preload. Set exactly one of `recipe`, `oci` and `registry`.

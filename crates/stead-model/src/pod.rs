@@ -36,7 +36,8 @@ pub struct PodFile {
     /// The name of the engine's cluster.
     #[serde(default = "cluster")]
     pub cluster: ClusterName,
-    /// The image that the node boots. Defaults to the pod's only image that has an engine.
+    /// The image that the node boots. If omitted, the pod must contain exactly one image with an engine, and that image
+    /// is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageName>,
     /// How the node runs inside the pod.
@@ -89,8 +90,8 @@ pub enum Peers {
     Services(ServicePeers),
 }
 
-/// Peer discovery through the Kubernetes API. The pods must belong to one StatefulSet. The first pod records in a
-/// ConfigMap of the same name that it has created the cluster, so that it never creates a second one.
+/// Peer discovery through the Kubernetes API. The pods must belong to one StatefulSet. After the first pod creates the
+/// cluster, it records this in a ConfigMap named after the StatefulSet, so that it never creates a second cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServicePeers {
@@ -165,8 +166,8 @@ pub struct Volume {
     /// The size of the disk image file. The file is sparse, so it uses only the disk space that is needed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size: Option<Bytes>,
-    /// Whether the volume is deleted with the pod, like an emptyDir. If a pod finds it empty, the pod replaces the
-    /// existing member of the same name, and that member's instances are lost.
+    /// Whether the volume is deleted with the pod, like an emptyDir. A pod that starts with an empty ephemeral volume
+    /// replaces the existing cluster member of the same name. That member's instances are lost.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ephemeral: bool,
 }
@@ -214,7 +215,7 @@ impl Default for PodFile {
 }
 
 impl Peers {
-    /// Returns the DNS names to resolve, which is empty if the peers come from the Kubernetes API.
+    /// Returns the DNS names to resolve. The list is empty if the peers come from the Kubernetes API.
     pub fn names(&self) -> &[String] {
         match self {
             Self::Name(name) => std::slice::from_ref(name),
@@ -296,8 +297,8 @@ impl PodFile {
     }
 }
 
-/// Returns a pod's StatefulSet ordinal, which is the suffix of its hostname. Returns `None` if it is missing or too
-/// large.
+/// Returns a pod's StatefulSet ordinal, which is the suffix of its hostname. Returns `None` if the hostname has no
+/// numeric suffix or the number is too large.
 pub fn replica(hostname: &str) -> Option<u32> {
     hostname.rsplit_once('-')?.1.parse().ok().filter(|number| *number < u32::from(u16::MAX))
 }

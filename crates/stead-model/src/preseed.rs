@@ -9,8 +9,8 @@ use serde_json::Value;
 use serde_saphyr::Spanned;
 use std::collections::BTreeMap;
 
-/// A preseed scalar as it was written. In JSON it is a string, or `{"plain": "1.50"}` if a YAML parser could give it
-/// another type.
+/// A preseed scalar as it was written. In JSON, it is stored as a string. A scalar that a YAML parser could read as
+/// another type is stored as `{"plain": "1.50"}` instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RawScalar {
     /// A value that every YAML parser treats as a string: quoted, a block scalar or ordinary words.
@@ -91,7 +91,7 @@ impl<'de> Deserialize<'de> for RawScalar {
     }
 }
 
-/// A scalar and its position in the cluster file, which is used to determine whether it was quoted.
+/// A scalar and its position in the cluster file. The position is used to determine whether the scalar was quoted.
 #[derive(Deserialize)]
 #[serde(transparent)]
 struct SpannedScalar {

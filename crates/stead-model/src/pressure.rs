@@ -23,9 +23,10 @@ pub struct Pressure {
     pub moves: bool,
 }
 
-/// Enough memory for the engine to stop an instance.
+/// The default threshold, which leaves the engine enough memory to stop an instance.
 const DEFAULT_FREE: Bytes = Bytes::mib(64);
-/// Below this, the kernel's OOM killer acts first. A smaller value probably has the wrong unit.
+/// The minimum threshold. With a lower one, the kernel's OOM killer would act before the node does. A smaller value was
+/// probably written with the wrong unit.
 const MIN_FREE: Bytes = Bytes::mib(16);
 
 fn free() -> Bytes {

@@ -389,7 +389,8 @@ impl GoSource {
 
 /// Validates each source, and checks that no two programs are installed at the same path.
 ///
-/// `taken` maps the paths that other parts of the recipe use to their key. An error includes the source's index.
+/// `taken` maps each path that the rest of the recipe uses to the recipe key that uses it. An error includes the index
+/// of the offending source.
 pub fn check_all(all: &[Programs], taken: &BTreeMap<String, String>) -> Result<(), (usize, KeyError)> {
     let mut seen = BTreeSet::new();
     for (n, programs) in all.iter().enumerate() {

@@ -329,12 +329,12 @@ pub struct OverlayOptions {
     /// Directories to search when the script calls `$XCLUSTER ovld NAME`. Overlays found there also count as inputs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search: Vec<String>,
-    /// Programs to provide to the script, in the same format as a recipe's `programs`. They are placed on its PATH and
-    /// in `$GOPATH/bin`, `$XCLUSTER_WORKSPACE/bin` and `$KUBERNETESD`. With `to: /NAME.tgz/DIR`, they are placed in
-    /// that archive in `$ARCHIVE`.
+    /// Programs to provide to the script, in the same format as a recipe's `programs`. They are placed on the script's
+    /// PATH and in `$GOPATH/bin`, `$XCLUSTER_WORKSPACE/bin` and `$KUBERNETESD`. With `to: /NAME.tgz/DIR`, they are
+    /// placed in the archive `NAME.tgz` in `$ARCHIVE`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub programs: Vec<Programs>,
-    /// Whether to preserve the numeric owners of a plain directory's files. By default, they are owned by root.
+    /// Whether files keep their numeric owners if the overlay is a plain directory. By default, they are owned by root.
     #[serde(default)]
     pub keep_owners: bool,
 }
@@ -450,8 +450,8 @@ pub struct Service {
     /// The maximum number of open files. Defaults to the node's own limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nofile: Option<u64>,
-    /// Whether to signal only the main process instead of the entire cgroup. Engines need this, because their cgroup
-    /// contains their instances.
+    /// Whether to send the stop signal only to the main process instead of the entire cgroup. Engines need this,
+    /// because an engine's cgroup also contains its instances.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop_main_only: bool,
 }
@@ -507,7 +507,8 @@ pub struct DiskRule {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DiskMatch {
-    /// Match the serial number of a virtio or SCSI drive. For a disk in a cluster file, this is its name.
+    /// Match the serial number of a virtio or SCSI drive. The serial number of a disk that is declared in a cluster
+    /// file is the disk's name.
     Serial(String),
     /// Match the device with this filesystem label, or else the first blank device.
     LabelOrFirstBlank(String),
@@ -682,7 +683,8 @@ fn programs_error(file: &str, yaml: &str, n: usize, KeyError { key, reason }: Ke
 }
 
 impl SystemSpec {
-    /// Validates complete settings, including the image's.
+    /// Validates the settings after they have been merged with the image's settings. Every service dependency must
+    /// exist.
     pub fn check(&self) -> Result<(), KeyError> {
         self.check_partial()?;
         let names: BTreeSet<&str> = self.services.iter().map(|s| s.name.as_str()).collect();
@@ -697,7 +699,8 @@ impl SystemSpec {
         Ok(())
     }
 
-    /// Validates partial settings, whose services may depend on services in the image.
+    /// Validates settings that have not been merged with the image's settings yet. A service may depend on a service
+    /// that only the image defines.
     pub fn check_partial(&self) -> Result<(), KeyError> {
         // The hostname is written to /etc/hostname and /etc/hosts.
         let is_separator = |c: char| c.is_whitespace() || c.is_control();

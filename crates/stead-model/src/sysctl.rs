@@ -1,8 +1,9 @@
-//! The sysctl.d(5) and modules-load.d(5) files that record the kernel settings applied to a host for its instances.
+//! The sysctl.d(5) and modules-load.d(5) files in which Stead records the kernel settings that a host's instances
+//! require.
 //!
-//! `stead fleet sysctl apply` writes these files. On other distributions, the usual system services read them at boot.
-//! A Stead node stores them with its engine's persistent state and applies them itself. Deciding which settings are
-//! needed is left to the caller.
+//! `stead fleet sysctl apply` writes these files. A Stead node stores them with its engine's persistent state and
+//! applies them itself. On any other Linux host, the usual system services read them at boot. Deciding which settings
+//! are needed is left to the caller.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ pub const SYSCTL_FILE: &str = "stead-sysctl.conf";
 /// The name of the kernel modules file in a node's engine directory.
 pub const MODULES_FILE: &str = "stead-modules.conf";
 
-/// The first line of both files. Stead does not manage a file that lacks it.
+/// The first line of both files. Stead manages a file only if it starts with this line.
 const HEADER: &str = "# Written by `stead fleet sysctl apply`, which overwrites changes made here.";
 /// The prefix of the comment that records a parameter's previous value.
 const BEFORE: &str = "# before: ";

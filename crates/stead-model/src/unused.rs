@@ -1,6 +1,7 @@
 //! Finds keys that are valid but have no effect in their context.
 //!
-//! Earlier releases accepted such files, so commands only warn about these keys. The equivalent flags are errors.
+//! Commands only warn about these keys, because earlier releases accepted files that contain them. The equivalent
+//! command-line flags are rejected with an error.
 
 use crate::{
     ClusterSpec, MachineFile, Recipe,

@@ -68,7 +68,7 @@ impl Reconnect {
 }
 
 impl Network {
-    /// Uses the pending connection on `listener`, and later ones after it closes.
+    /// Uses the pending connection on `listener`. Whenever a connection closes, the next one is accepted.
     pub fn accepted(listener: StdListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         Self::connect(Reconnect::Listener(listener))
@@ -165,7 +165,8 @@ async fn transmit(from: &mut Source, mut to: Sink, to_metadata: Option<&mpsc::Se
         if let Some(to_metadata) = to_metadata {
             frames.take(metadata::is_for_metadata, |frame| drop(to_metadata.try_send(frame)));
         }
-        // Ignore write errors. `receive` detects a closed network, and cancelling it here could split a frame.
+        // Ignore write errors, because `receive` detects a closed network. Returning here would cancel `receive`,
+        // possibly in the middle of a frame.
         let _ = to.write(&frames).await;
         frames.0.clear();
     }

@@ -73,7 +73,7 @@ fn is_forwarding() -> bool {
 ///
 /// `port` is the UDP port for VXLAN, and `published` lists the ports to forward to the machine.
 pub fn create(port: u16, published: &[u16]) -> Result<u16, KernelNetError> {
-    // Install the filter first, so that no unknown host can send frames in the meantime.
+    // Install the filter first, so that no unknown host can send frames while the devices are being created.
     nft(&peer_rules(port, &BTreeSet::new()))?;
     nft(&rules(published, resolver()))?;
     for name in [EGRESS_TAP, LAN_TAP] {

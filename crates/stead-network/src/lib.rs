@@ -1,8 +1,9 @@
 //! The host side of machines' networks.
 //!
 //! - A cluster's network ([`up`], [`down`]) is one namespace with bridges, dnsmasq, NAT, published ports, link
-//!   [`faults`] and packet [`capture`]. A rootless [`session`] lets an unprivileged user have one.
-//! - A standalone machine uses [`passt`] or, in a pod, [`kernel_net`]. A [`frame_relay`] can add a [`metadata`] service.
+//!   [`faults`] and packet [`capture`]. A rootless [`session`] lets an unprivileged user create such a network.
+//! - A standalone machine uses [`passt`] or, in a pod, [`kernel_net`]. A [`frame_relay`] can add a [`metadata`]
+//!   service.
 //! - [`netlink`], [`netns`] and [`tap`] wrap the kernel's interfaces.
 //!
 //! This crate does not start machines. `stead-machine` attaches each machine's interfaces to these networks.

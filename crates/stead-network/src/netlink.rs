@@ -170,9 +170,10 @@ impl Links {
         mtu: u16,
         addresses: &[IpNet],
     ) -> Result<()> {
-        // Disable multicast snooping, because there is no querier and neighbour discovery must reach every node.
-        // Set a fixed MAC address, or the bridge would adopt the lowest address among its ports. Each such change
-        // flushes the neighbour entries and their queued packets, which delays connections by a one-second TCP retry.
+        // Disable multicast snooping, because there is no querier and neighbour discovery must reach every node. Set a
+        // fixed MAC address, or the bridge would adopt the lowest MAC address among its ports. Each change of address
+        // flushes the neighbour entries and their queued packets, so connections would stall for one second until TCP
+        // retries.
         let bridge = LinkBridge::new(name)
             .append_info_data(InfoBridge::MulticastSnooping(false))
             .address(mac.0.to_vec())
@@ -290,8 +291,8 @@ impl Links {
             .collect())
     }
 
-    /// Creates a veth pair with `name` in this namespace, optionally on `bridge`, and its peer in another namespace. A
-    /// stale pair with the same name is deleted first.
+    /// Creates a veth pair. The end called `name` is in this namespace and is attached to `bridge` if one is given. Its
+    /// peer is in another namespace. A stale pair with the same name is deleted first.
     pub async fn add_veth(
         &self,
         name: &str,
@@ -319,8 +320,8 @@ impl Links {
         }
         created.map_err(failed("create veth", name))?;
         if let Some(mac) = peer.mac.filter(|_| bridge.is_some()) {
-            // Add a static FDB entry. Until the bridge learns the address, it would flood the machine's traffic to all
-            // ports.
+            // Add a static FDB entry. Without it, the bridge would flood the machine's traffic to all ports until it
+            // learned the MAC address.
             let entry = self.0.neighbours().add_bridge(self.index(name).await?, &mac.0);
             let entry = entry.state(NeighbourState::Noarp).replace();
             entry.execute().await.map_err(failed("add a bridge FDB entry for", name))?;
@@ -397,7 +398,8 @@ impl Links {
             .map_err(failed("attach", format!("{name} to bridge {bridge}")))
     }
 
-    /// Disables ARP on a link, so that this namespace does not reply there for its other addresses.
+    /// Disables ARP on a link, so that this namespace does not answer ARP requests on that link for the addresses of
+    /// its other links.
     pub(crate) async fn disable_arp(&self, name: &str) -> Result<()> {
         let message = LinkUnspec::new_with_index(self.index(name).await?).arp(false).build();
         self.0.link().change(message).execute().await.map_err(failed("disable ARP on", name))

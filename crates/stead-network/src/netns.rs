@@ -1,6 +1,6 @@
-//! Creates, removes and enters named network namespaces, compatibly with `ip netns`.
+//! Creates, removes and enters named network namespaces. It uses the same conventions as `ip netns`.
 //!
-//! Namespaces are entered by single threads. Their contents are managed elsewhere.
+//! Only individual threads enter a namespace, never the whole process. Other modules manage what is inside a namespace.
 
 pub use rustix::net::AddressFamily;
 
@@ -79,8 +79,8 @@ pub fn remove(netns: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes the lock that serialises adding and removing names. It lives outside `DIR`, where it would keep the mount
-/// busy.
+/// Takes the lock that serialises adding and removing names. The lock file is outside `DIR`, because an open file
+/// inside `DIR` would keep the mount busy.
 fn lock() -> io::Result<Lock> {
     fs::create_dir_all(LOCK_DIR)?;
     Lock::wait(&Path::new(LOCK_DIR).join("netns.lock"))
@@ -99,8 +99,8 @@ fn share() -> io::Result<()> {
     }
 }
 
-/// Creates unconnected, non-blocking TCP sockets in a named namespace and opens its routing table. They stay bound to
-/// that namespace and can be used from any thread.
+/// Creates unconnected, non-blocking TCP sockets in a named namespace, and opens the namespace's routing table. The
+/// sockets stay in that namespace and can be used from any thread.
 pub fn sockets(netns: &str, family: AddressFamily, count: usize) -> io::Result<(Vec<TcpStream>, Routes)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     inside(open(netns)?.as_fd(), || {

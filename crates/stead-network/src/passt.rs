@@ -39,7 +39,8 @@ const OLDEST_RELIABLE: u32 = 20_250_503;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the previous boot's passt may take to release its ports.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The delay before restarting passt. If it exited because its machine did, the restart is cancelled by then.
+/// The delay before restarting passt. If passt exited because its machine stopped, the restart is cancelled during this
+/// delay.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The socket in the machine's directory to which passt is connected.
 pub const SOCKET: &str = "uplink.sock";
@@ -89,11 +90,11 @@ pub enum PasstError {
 impl PasstError {
     /// Returns passt's message if this host cannot run passt but can run QEMU's user-mode network.
     ///
-    /// That is the case without a route, and when passt cannot create its sandbox namespaces. The default seccomp
-    /// profiles of Docker and containerd forbid that without CAP_SYS_ADMIN.
+    /// passt cannot run if the host has no route, or if passt cannot create the namespaces for its sandbox. The default
+    /// seccomp profiles of Docker and containerd forbid creating namespaces without CAP_SYS_ADMIN.
     pub fn fallback_reason(&self) -> Option<&str> {
         let Self::Start { output } = self else { return None };
-        // Root gets the second error if it lacks the capability to change its user.
+        // passt reports "Can't set GID" when it runs as root without the capability to change its user.
         let is_confined = output.contains("namespace") || output.starts_with("Can't set GID");
         (is_confined || is_offline(output)).then_some(output)
     }
@@ -158,7 +159,7 @@ impl Drop for Uplink {
 
 /// Returns a length-prefixed ARP probe for the machine's address (RFC 5227).
 ///
-/// A restarted passt learns the machine's MAC address from the reply, and cannot deliver anything until then.
+/// A restarted passt cannot deliver any frames until it has learned the machine's MAC address from the reply.
 fn arp_probe() -> Vec<u8> {
     let from = [0x02, 0, 0, 0, 0, 1];
     // An ARP request for IPv4 over Ethernet.
@@ -201,8 +202,8 @@ impl Passt {
         Ok(passt)
     }
 
-    /// passt installs its seccomp filter once everything is open. Compare filter counts, because in a container it also
-    /// inherits filters.
+    /// passt installs its seccomp filter once all its ports are open. In a container it also inherits filters, so this
+    /// compares the number of filters instead of checking whether there are any.
     fn is_ready(&self) -> bool {
         filters(&self.0.pid.to_string()) > filters("self")
     }
@@ -212,7 +213,7 @@ impl Passt {
 fn filters(pid: &str) -> u32 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let number = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok());
-    // The count exists since Linux 5.9. Older kernels report only whether seccomp is active.
+    // The filter count is available from Linux 5.9. Older kernels report only whether seccomp is active.
     number("Seccomp_filters:").or_else(|| number("Seccomp:")).unwrap_or(0)
 }
 

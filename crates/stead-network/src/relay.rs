@@ -12,8 +12,8 @@ use stead_http::{
 use tokio::net::{TcpListener, TcpStream};
 
 const BACKLOG: i32 = 128;
-/// The limit on concurrent connections; further clients wait. At two descriptors each, this leaves half of the usual
-/// 1024 free.
+/// The limit on concurrent connections; further clients wait. Each connection uses two file descriptors, so half of the
+/// usual limit of 1024 stays free.
 const CONNECTIONS: usize = 256;
 
 /// Proxies connections on `port` in this network namespace to `target`. Runs forever. With `only_v6`, the IPv4 port is
@@ -28,8 +28,8 @@ pub async fn relay(port: u16, only_v6: bool, target: SocketAddr) -> io::Result<(
 
 /// Proxies one connection and always closes the client's side cleanly, even if the server resets.
 ///
-/// Engines reset a connection that they close with unread data, and passing that on would end all connections of a
-/// `kubectl port-forward` (kubernetes/kubernetes#111825).
+/// An engine resets a connection if it closes it with unread data. Passing that reset on to the client would end all
+/// connections of a `kubectl port-forward` (kubernetes/kubernetes#111825).
 async fn proxy(client: TcpStream, target: SocketAddr) {
     forward(client, TcpStream::connect(target).await, OnFailure::CloseGracefully).await;
 }

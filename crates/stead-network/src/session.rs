@@ -85,8 +85,8 @@ fn start(exe: &Path, dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the session is ready and returns the holder's PID. The command that started the holder may have been
-/// killed before then.
+/// Waits until the session is ready and returns the holder's PID. The wait is needed even for an existing holder,
+/// because the command that started it may have been killed before the session was ready.
 fn wait_for_holder(dir: &Path) -> io::Result<i32> {
     let poller = Poller::new(START_TIMEOUT, POLL_INTERVAL);
     loop {
@@ -123,8 +123,8 @@ pub fn hold(dir: &Path) -> io::Result<()> {
     let _ = fs::remove_file(state_file(dir));
     let (user, group) = (geteuid().as_raw(), getegid().as_raw());
     sys::unshare_thread(UnshareFlags::NEWUSER | UnshareFlags::NEWNS)?;
-    // Required before writing gid_map, because dropping a group could grant access that the group is denied
-    // (user_namespaces(7)).
+    // The kernel requires setgroups(2) to be disabled before gid_map is written. Otherwise a process could drop a group
+    // to get access that is denied to that group (user_namespaces(7)).
     fs::write("/proc/self/setgroups", "deny")?;
     fs::write("/proc/self/uid_map", format!("0 {user} 1"))?;
     fs::write("/proc/self/gid_map", format!("0 {group} 1"))?;

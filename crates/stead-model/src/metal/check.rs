@@ -9,10 +9,10 @@ use crate::{
 };
 use serde::{Deserialize, de::IgnoredAny};
 
-/// Maximum number of keys to report, because finding each key's line parses the file again.
+/// The maximum number of keys to report. It is limited because the file is parsed again to find each key's line.
 const MAX_REPORTED: usize = 10;
 
-/// The keys that [`ClusterSpec::from_yaml`] normalizes away, as written in the file.
+/// The original values of the keys that [`ClusterSpec::from_yaml`] rewrites or removes when it normalises the file.
 #[derive(Deserialize)]
 struct RawKeys {
     #[serde(default)]

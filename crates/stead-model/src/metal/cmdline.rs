@@ -15,10 +15,10 @@ const DISK: &str = "stead.disk=";
 const WAIT: &str = "stead.disk_wait=";
 /// `stead.state=new|existing`
 const STATE: &str = "stead.state=";
-/// A controller with many drives can take this long to enumerate them.
+/// The default time to wait for disks. A controller with many drives can take this long to enumerate them.
 const DEFAULT_WAIT: Duration = Duration::from_secs(60);
-/// The maximum wait. Even with its extension for busy buses, it must end before the boot ticket expires after 30
-/// minutes.
+/// The maximum time to wait for disks, in seconds. The node may double the wait while devices keep appearing, and must
+/// still finish before its boot ticket expires after 30 minutes.
 const MAX_WAIT_S: u64 = 600;
 /// The maximum length of the arguments, in bytes. The amd64 kernel truncates at 2047 bytes, and Stead adds up to 200.
 pub const MAX_BYTES: usize = 1800;
@@ -63,7 +63,7 @@ pub fn check(arguments: &str) -> Result<(), CmdlineError> {
         {
             return Err(CmdlineError::IpxeSyntax(argument.to_owned()));
         }
-        // Stead sets all other `stead.` arguments itself, and a second value would be ignored.
+        // Stead sets all other `stead.` arguments itself, so a value from the user would be ignored.
         if argument.starts_with("stead.") && ![DISK, WAIT, STATE].iter().any(|key| argument.starts_with(key))
         {
             return Err(CmdlineError::Invalid(argument.to_owned()));
@@ -111,7 +111,7 @@ impl InstallState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedDisk {
     pub role: DiskRole,
-    /// The serial number. With role `data`, [`DATA_SERIAL`] matches any disk.
+    /// The serial number. If the role is `data`, the special value [`DATA_SERIAL`] matches any disk.
     pub serial: String,
     /// The expected size in bytes, or 0 if unspecified.
     pub size: u64,
@@ -139,9 +139,9 @@ impl NamedDisk {
 /// The disk settings on a kernel command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskArguments {
-    /// Contains at most one disk with role `data`; the last one specified takes effect.
+    /// The named disks. At most one has the role `data`: if several are specified, the last one is used.
     pub disks: Vec<NamedDisk>,
-    /// If the argument is repeated, the last value takes effect.
+    /// The value of `stead.state`. If the argument is repeated, the last value takes effect.
     pub history: InstallState,
     /// How long to wait for missing disks.
     pub wait: Duration,

@@ -183,7 +183,8 @@ impl ImageContents {
     pub const FILE: &str = "image.json";
     /// The directory on a medium that contains the image files.
     pub const DIR: &str = "stead";
-    /// The name of the tar archive with `node.json`, next to this file on a medium or in the initrd.
+    /// The name of the tar archive that contains `node.json`. On a medium or in the initrd, it is stored next to
+    /// [`Self::FILE`].
     pub const SPEC: &str = "spec.tar";
 
     /// Parses the file. Fails if it is invalid, lists no layers or was written by a newer release.
@@ -200,8 +201,8 @@ impl Stored for ImageContents {
     const FORMAT: Format = Format::with_field("bare-metal image description");
 }
 
-/// Selects the slot to boot. It is stored as a GRUB environment block, and GRUB clears `once` before it tries that
-/// slot.
+/// Selects the slot to boot. The choice is stored as a GRUB environment block. GRUB clears `once` before it boots the
+/// slot that `once` names.
 ///
 /// | State | Next boot |
 /// |---|---|
@@ -267,7 +268,7 @@ impl BootChoice {
     }
 }
 
-/// A new image cannot be installed, because the running slot is itself on trial.
+/// A new image cannot be installed, because the running image is in a trial boot and is not marked good yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the running image is still being tried and is not marked good yet; wait until the node is healthy")]
 pub struct SlotOnTrial;
@@ -421,7 +422,7 @@ mod tests {
         let block = BootChoice { good: Slot::A, once: Some(Slot::B) }.to_block();
         let text = String::from_utf8_lossy(&block).into_owned();
         assert!(text.starts_with("# GRUB Environment Block\ngood=a\nonce=b\n###"), "{text}");
-        // Cover the block after `set once=; save_env once`, and with the variable removed.
+        // Test both forms of a cleared `once`: empty, as after `set once=; save_env once`, and removed.
         for once in ["once=\n", ""] {
             let mut grubs = format!("# GRUB Environment Block\ngood=b\n{once}").into_bytes();
             grubs.resize(BootChoice::BYTES, b'#');

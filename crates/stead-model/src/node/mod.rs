@@ -1,8 +1,8 @@
 //! The node spec, which is the JSON configuration that a node boots with.
 //!
-//! It is stored as `node.json` at the root of the spec drive. For a namespace machine, that is a directory. For a VM,
-//! it is a block device with serial `spec` that contains a tar archive. Layers are separate drives, from `layer0`
-//! (lowest) to `layerN`, with boot overlays last.
+//! The spec is stored as `node.json` at the root of the spec drive. For a namespace machine, the spec drive is a
+//! directory. For a VM, it is a block device with the serial number `spec` that contains a tar archive. Image layers
+//! are separate drives, from `layer0` (lowest) to `layerN`, with boot overlays last.
 
 mod revision;
 
@@ -52,7 +52,7 @@ pub struct NodeSpec {
     /// The network configuration.
     #[serde(default)]
     pub network: NetworkSpec,
-    /// System settings to merge into the image's own.
+    /// System settings to merge into the image's system settings.
     #[serde(default)]
     pub system: SystemSpec,
     /// Where changes to the root filesystem are stored.
@@ -142,7 +142,7 @@ pub struct Interface {
 }
 
 impl Interface {
-    /// Describes an existing interface that is only brought up.
+    /// Describes an existing interface that needs no configuration other than being brought up.
     pub fn named(name: String) -> Self {
         Self {
             name,
@@ -228,8 +228,8 @@ pub struct Route {
 
 /// The boot parameters that a supervisor passes to `stead-node namespace FILE`.
 ///
-/// That process runs as PID 1 in new PID, mount, UTS, IPC, network and cgroup namespaces. It is already in its cgroups
-/// and has its interfaces.
+/// That process runs as PID 1 in new PID, mount, UTS, IPC, network and cgroup namespaces. By the time it reads this
+/// file, it has been placed in its cgroups and its network interfaces exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamespaceBoot {
@@ -260,7 +260,8 @@ pub struct Neighbour {
 }
 
 impl NamespaceBoot {
-    /// The path of this file in a system container, whose init process is started without arguments.
+    /// The path of the boot parameters inside a system container. The path is fixed, because the container's init
+    /// process is started without arguments.
     pub const IN_INSTANCE: &str = "/machine/boot.json";
 }
 
@@ -294,12 +295,14 @@ pub struct Fork {
 impl VmBoot {
     /// The file name on the spec drive.
     pub const FILE: &str = "boot.json";
-    /// The size of a forked machine's spec drive, in bytes. It must match the size that the template was booted with.
+    /// The size of the spec drive of a machine that is restored from a boot snapshot, in bytes. It must match the size
+    /// of the drive that the template was booted with.
     pub const FORK_DRIVE: u64 = 4 << 20;
     /// The serial number of the spec drive.
     pub const SPEC_SERIAL: &str = "spec";
 
-    /// The kernel argument for a template. Its spec drive is blank, and the node waits until a spec appears.
+    /// The kernel argument that boots a node as a template for boot snapshots. A template's spec drive is blank, and
+    /// the node waits until a spec appears.
     const TEMPLATE: &str = "stead.template=";
     /// The console message that a template prints when it cannot continue without a spec.
     pub const READY: &str = "stead: waiting for a spec";
@@ -307,8 +310,9 @@ impl VmBoot {
     /// The kernel argument that lists the drives in attachment order, for backends that cannot set serial numbers.
     const DRIVES: &str = "stead.drives=";
 
-    /// Formats the template argument. The node assembles its root from `layers` layers before waiting, and keeps
-    /// changes in memory. With 0, it assembles the root later, according to the spec.
+    /// Formats the template argument. Before it waits for a spec, the node assembles its root filesystem from `layers`
+    /// layers, with changes kept in memory. If `layers` is 0, the node assembles its root filesystem only after it
+    /// receives the spec.
     pub fn template_argument(layers: u32) -> String {
         format!("{}{layers}", Self::TEMPLATE)
     }

@@ -1,7 +1,7 @@
 //! Revisions of `stead-node`, and the features that older revisions lack.
 //!
 //! An image contains the `stead-node` of the release that built it, and that binary rejects unknown keys in its node
-//! spec. The host must therefore write each spec for the revision in the node's image.
+//! spec. The host must therefore use only the keys that the revision in the node's image supports.
 
 use super::{Interface, NodeSpec};
 use std::{io::BufRead, iter};
@@ -24,8 +24,8 @@ impl NodeRevision {
 
     /// Detects the revision of a `stead-node` binary.
     ///
-    /// The first two revisions have no marker, so they are recognized by strings in their agent. Any other binary
-    /// without a marker is assumed to be current.
+    /// The first two revisions have no marker, so they are recognised by strings from their agent API code. Any other
+    /// binary without a marker is assumed to have the current revision.
     pub fn of_binary(binary: &[u8]) -> Self {
         let number = |rest: &[u8]| {
             let end = rest.iter().take(10).position(|byte| *byte == b'\n')?;
@@ -55,7 +55,8 @@ impl NodeRevision {
     }
 }
 
-/// Returns the bytes after each occurrence of `text`. `skip_until` uses memchr, which matters for binaries of many MiB.
+/// Returns the bytes after each occurrence of `text`. It uses `skip_until`, whose memchr search is fast enough for
+/// binaries of many MiB.
 fn after_each<'a>(binary: &'a [u8], text: &'a str) -> impl Iterator<Item = &'a [u8]> {
     let mut rest = binary;
     let ends = iter::from_fn(move || (rest.skip_until(text.bytes().last()?).ok()? > 0).then_some(rest));

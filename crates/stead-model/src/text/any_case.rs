@@ -1,7 +1,8 @@
 //! Makes enum values case-insensitive, so that `Incus` matches `incus`, and `OnFailure` or `on_failure` match
 //! `on-failure`.
 //!
-//! It wraps any deserializer, so it applies to every enum in every file format. Keys and free text are unaffected.
+//! [`AnyCase`] wraps any deserializer, so this applies to every enum in every file format. Keys and free text are
+//! unaffected.
 
 use serde::de::{
     Deserialize, DeserializeSeed, Deserializer, EnumAccess, Error, IntoDeserializer, MapAccess, SeqAccess,

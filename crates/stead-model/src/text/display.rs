@@ -31,7 +31,8 @@ fn escaped(text: &str, kept: &[char]) -> String {
     out
 }
 
-/// Shortens a message to about `limit` bytes by eliding the middle of very long words, and then of the entire text.
+/// Shortens a message to about `limit` bytes. It first removes the middle of very long words, and then, if necessary,
+/// the middle of the entire text.
 pub fn excerpt(text: &str, limit: usize) -> String {
     let word = |word: &str| if word.len() > MAX_WORD_BYTES { shortened(word, 120) } else { word.to_owned() };
     shortened(&text.split_inclusive(char::is_whitespace).map(word).collect::<String>(), limit)

@@ -70,15 +70,15 @@ pub struct SpecError {
 }
 
 impl SpecError {
-    /// Creates an error for `key`, with its line in the YAML `text` if that is unambiguous.
+    /// Creates an error for `key`. The error includes the key's line in the YAML `text`, unless the key is ambiguous.
     ///
     /// `key` is a path such as `base.debian.suite` or `networks[1].ipv4`, or the name of a key at any depth.
     pub fn for_key(file: &str, text: &str, key: &str, message: impl Into<String>) -> Self {
         Self::at(file, yaml_line_of(text, key), key, message)
     }
 
-    /// Like [`Self::for_key`], but for JSON. It avoids the YAML parser, which would account for a fifth of
-    /// `stead-node`'s size.
+    /// Like [`Self::for_key`], but for JSON. This keeps the YAML parser out of `stead-node`, where it would account for
+    /// a fifth of the binary's size.
     pub fn for_json_key(file: &str, json: &str, key: &str, message: impl Into<String>) -> Self {
         Self::at(file, json_line_of(json, key), key, message)
     }
@@ -138,8 +138,8 @@ impl<'de> Deserialize<'de> for Tree {
     }
 }
 
-/// The maximum number of list items whose position is recorded, because that is slow. Later items report the line of
-/// the list.
+/// The maximum number of list items whose position is recorded, because recording positions is slow. Errors in any
+/// further items report the line of the list itself.
 const MAX_PLACED_ITEMS: usize = 2 * MAX_ENTRIES;
 
 struct TreeVisitor;
@@ -295,8 +295,8 @@ fn without_empty_documents(text: &str) -> &str {
     text
 }
 
-/// Splits a parser message into its text and its line and column. Each enclosing untagged enum appends another
-/// position, and the first one is the error's.
+/// Splits a parser message into its text and its line and column. A message can contain several positions, because each
+/// enclosing untagged enum appends one. The first position is where the error occurred.
 fn split_position(full: &str) -> (&str, Option<(u64, u64)>) {
     let Some((message, place)) = full.split_once(" at line ") else { return (full, None) };
     let numbers = place.split(" at line ").next().unwrap_or_default().split_once(", column ");

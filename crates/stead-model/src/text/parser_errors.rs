@@ -1,4 +1,5 @@
-//! Rewrites YAML and JSON parser errors for the file's author. The original messages mention Rust types and functions.
+//! Rewrites YAML and JSON parser errors so that a file's author can understand them. The original messages mention Rust
+//! types and functions.
 //!
 //! This works on the message text, because the parsers embed nested errors as strings.
 

@@ -25,10 +25,10 @@ use stead_os::{
     packet::{BpfInstruction, PacketSocket},
 };
 
-/// The interval for retrying a missing link, whose machine may restart.
+/// The interval for trying again to capture on a missing link. The link returns if its machine restarts.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The BPF program of `tcpdump -ddd not ether multicast`. Frames that a bridge floods to hundreds of nodes would
-/// overflow the queue of a [`PacketTracer`].
+/// A BPF filter that accepts only unicast frames, as compiled by `tcpdump -ddd not ether multicast`. Without it, frames
+/// that a bridge floods to hundreds of nodes would overflow the queue of a [`PacketTracer`].
 const UNICAST_ONLY: [BpfInstruction; 4] = [
     BpfInstruction { code: 48, jt: 0, jf: 0, k: 0 },
     BpfInstruction { code: 69, jt: 0, jf: 1, k: 1 },
@@ -172,7 +172,7 @@ pub fn capture(
     Ok(captured)
 }
 
-/// One observation of a marked packet on a link.
+/// One observation of a traced packet on a link. A traced packet is recognised by its mark, a string that it contains.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sighting {
     /// The interface name in the cluster's network namespace.
@@ -189,7 +189,7 @@ pub struct Sighting {
     pub number: u32,
 }
 
-/// Watches all links of a network for packets that contain a mark.
+/// Watches all links of a network for packets that contain a given string, called the mark.
 #[derive(Debug)]
 pub struct PacketTracer {
     socket: PacketSocket,

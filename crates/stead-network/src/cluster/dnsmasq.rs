@@ -48,7 +48,7 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         "group=root",
         "bind-dynamic",
         "except-interface=lo",
-        // The range is used only by dnsmasq, so leases need no ping check.
+        // Only dnsmasq assigns addresses in the range, so it does not need to ping an address before leasing it.
         "no-ping",
         "dhcp-authoritative",
         "dhcp-rapid-commit",
@@ -64,7 +64,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
         Some(server) => push(format!("server={}#{}", server.ip(), server.port())),
         None => push(format!("local=/{domain}/")),
     }
-    // A machine on several networks gets one default route: via the first network with NAT, or else the first network.
+    // A machine on several networks gets only one default route. It goes through the first network with NAT, or through
+    // the first network if none has NAT.
     let default_route = bridges.iter().position(|b| b.dhcp && b.nat).or(bridges.iter().position(|b| b.dhcp));
     for (i, bridge) in bridges.iter().enumerate() {
         let name = &bridge.name;
@@ -84,8 +85,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
                 }
                 IpNet::V6(net) => {
                     let (start, end) = range_v6(*net);
-                    // Offer stateful DHCPv6 to clients that request it. Others use SLAAC, and dnsmasq names their
-                    // addresses after their DHCPv4 leases.
+                    // Offer stateful DHCPv6 to clients that request it. Other clients use SLAAC, and dnsmasq gives
+                    // their IPv6 addresses the hostnames from their DHCPv4 leases.
                     push("enable-ra".to_owned());
                     push(format!("dhcp-range=set:{name},{start},{end},slaac,ra-names,64,{LEASE}"));
                     let lifetime = if Some(i) == default_route { ",10,1800" } else { ",10,0" };
@@ -103,8 +104,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
             let v4 = host.addresses.iter().find(|a| a.is_ipv4());
             let v6 = host.addresses.iter().find(|a| a.is_ipv6());
             let addresses: String = [v4, v6].iter().flatten().map(|a| format!(",{a}")).collect();
-            // A node's plain name resolves to its first network. Names for its other networks include the network's
-            // name.
+            // A node's plain name resolves to its address on its first network. Its addresses on other networks are
+            // named `NODE.NETWORK.DOMAIN`.
             let known = bridges[..i].iter().any(|b| b.hosts.iter().any(|h| h.name == host.name));
             let names = if known {
                 format!("{}.{name}.{domain}", host.name)
@@ -114,7 +115,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
             if !addresses.is_empty() {
                 push(format!("host-record={names}{addresses}"));
                 if upstream.is_some() && !known {
-                    // Claim only the nodes' names, because the domain may also be a public one, such as `dev`.
+                    // Answer locally only for the nodes' names, not for the whole domain, because the domain may also
+                    // be a public one, such as `dev`.
                     push(format!("local=/{}.{domain}/", host.name));
                 }
                 let v4 = v4.map(|a| format!(",{a}")).unwrap_or_default();
@@ -130,7 +132,8 @@ pub(crate) fn config(spec: &HostNetworkSpec, upstream: Option<SocketAddr>) -> Op
 
 /// Returns dnsmasq's arguments. Leases persist across restarts.
 ///
-/// A rootless session cannot change groups at all, and `--no-daemon` is the only mode in which dnsmasq does not try to.
+/// A process in a rootless session cannot change its groups, and dnsmasq tries to change them in every mode except
+/// `--no-daemon`.
 pub(crate) fn arguments(spec: &HostNetworkSpec, config: &Path, in_session: bool) -> [OsString; 3] {
     let option = |name: &str, path: &Path| {
         let mut option = OsString::from(name);
@@ -146,8 +149,8 @@ pub(crate) fn arguments(spec: &HostNetworkSpec, config: &Path, in_session: bool)
 
 /// Returns the DHCP range in an IPv4 prefix, or `None` if no address is free.
 ///
-/// The range lies in the gap between fixed addresses that yields the most leases. Up to the first half of that gap is
-/// left for future nodes.
+/// The fixed addresses divide the prefix into gaps of free addresses. The range is placed in whichever gap allows the
+/// most leases. Up to half of that gap, at its start, is left free for future nodes.
 fn range_v4(net: Ipv4Net, bridge: &BridgeSpec) -> Option<(Ipv4Addr, Ipv4Addr)> {
     let network = u32::from(net.network());
     let fixed = bridge.hosts.iter().flat_map(|h| &h.addresses);

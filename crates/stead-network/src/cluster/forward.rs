@@ -63,7 +63,7 @@ impl std::fmt::Debug for Accepted {
 #[derive(Debug)]
 struct Targets {
     addresses: Vec<SocketAddr>,
-    /// The index of the target to try first: the one that responded last.
+    /// The index of the target to try first, which is the target that responded most recently.
     preferred: AtomicUsize,
     /// The file with the client certificate, for targets that require mutual TLS.
     identity: Option<PathBuf>,
@@ -96,7 +96,7 @@ impl Targets {
         Ok(Box::new(handshake.await.map_err(|_| io::ErrorKind::TimedOut)??))
     }
 
-    /// Connects to the first target that responds. Later connections try a failed target last.
+    /// Connects to the first target that responds. If a target fails, later connections try it last.
     async fn connect(&self) -> io::Result<TcpStream> {
         let count = self.addresses.len();
         if count == 1 {
@@ -129,8 +129,8 @@ async fn connect_to_node(target: SocketAddr) -> io::Result<TcpStream> {
     TcpStream::connect(target).await
 }
 
-/// Enables TCP keepalive. A killed machine does not close its connections, and clients should fail over to another
-/// target quickly.
+/// Enables TCP keepalive. A machine that is killed does not close its connections, so keepalive is needed for clients
+/// to fail over to another target quickly.
 fn enable_keepalive(node: &TcpStream) -> io::Result<()> {
     set_keepalive(node, KEEPALIVE_IDLE, Duration::from_secs(1), KEEPALIVE_PROBES)?;
     let longest = KEEPALIVE_IDLE + Duration::from_secs(1) * KEEPALIVE_PROBES;
@@ -182,7 +182,8 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Starts listening. For port 0, reuses the port in `before` if it is still free.
+    /// Starts listening. If the requested port is 0, reuses the previously allocated address `before` if it is still
+    /// free.
     pub async fn listen(
         connector: &Connector,
         published: &PublishTarget,
@@ -226,7 +227,8 @@ impl Drop for Forwarder {
     }
 }
 
-/// Hands clients over to the connector's thread, where their connections outlive this listener.
+/// Accepts clients and hands them over to the connector's thread, so that their connections stay open when this
+/// listener closes.
 async fn accept(listener: TcpListener, targets: watch::Receiver<Arc<Targets>>, connector: Connector) {
     let hand_over = |client: TcpStream, _| {
         let (targets, connector) = (targets.clone(), connector.clone());

@@ -1,7 +1,7 @@
 //! A cluster's host network: one network namespace with bridges, dnsmasq, NAT and published ports.
 //!
-//! This module manages the namespace `stead-<cluster>`, its contents, and the veth and nftables table on the host that
-//! provide egress. Each machine's supervisor attaches that machine's interfaces.
+//! This module manages the namespace `stead-<cluster>` and its contents. It also manages the veth pair and the nftables
+//! table on the host that provide egress. Each machine's supervisor attaches that machine's interfaces.
 
 pub mod capture;
 mod dns_forwarder;
@@ -135,8 +135,8 @@ fn digest(spec: &HostNetworkSpec) -> String {
 /// Creates or updates the network to match the spec, and returns once dnsmasq responds and the published ports are
 /// listening. Idempotent.
 ///
-/// Running machines and their connections are not disturbed. A supervisor from an older release is replaced, which
-/// keeps links, leases and port numbers but closes connections through published ports.
+/// Running machines and their connections are not disturbed. A supervisor from an older release is replaced. Links,
+/// DHCP leases and port numbers survive the replacement, but connections through published ports are closed.
 ///
 /// # Errors
 /// After a failure, whatever was created stays in place for the next `up` or `down`.
@@ -160,7 +160,8 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     let file = spec.dir.join("network.json");
     files::write_json(&file, spec, Durability::Durable).at("write", &file)?;
     let spec_digest = digest(spec);
-    // An older supervisor may ignore the new spec. A pending stop means that a `down` was interrupted.
+    // Replace a supervisor from an older release, which may ignore the new spec. Also replace one with a pending stop
+    // request, which means that a `down` was interrupted.
     if running.is_some_and(|state| state.is_outdated()) || daemon::pending_stop(&spec.dir).is_some() {
         stop_supervisor(spec)?;
     }
@@ -170,7 +171,8 @@ pub fn up(exe: &Path, spec: &HostNetworkSpec) -> Result<NetworkState, NetworkErr
     {
         return Ok(state.clone());
     }
-    // Count attempts, so that a state written before the signal is not mistaken for the result.
+    // Remember the supervisor's attempt count, so that a state that it wrote before receiving the signal is not
+    // mistaken for the result.
     let mut attempts_before = 0;
     match files::supervisor(&spec.dir).and_then(Pid::from_raw) {
         Some(pid) => {
@@ -252,7 +254,7 @@ const SYSCTLS: [(&str, &str, bool); 8] = [
     // A new namespace may inherit the host's setting (net.core.devconf_inherit_init_net).
     ("net/ipv6/conf/all/disable_ipv6", "0", false),
     ("net/ipv6/conf/all/forwarding", "1", false),
-    // Stead assigns unique addresses, so duplicate address detection would only add a second for each.
+    // Stead assigns unique addresses, so duplicate address detection would only delay each address by a second.
     ("net/ipv6/conf/default/accept_dad", "0", false),
     ("net/ipv6/conf/default/accept_ra", "0", false),
     // Give bridges link-local addresses. `create_links` turns this off again for later links.
@@ -262,7 +264,7 @@ const SYSCTLS: [(&str, &str, bool); 8] = [
     ("net/bridge/bridge-nf-call-ip6tables", "0", false),
 ];
 
-/// The host's number on every network. Nodes are numbered from 2 (`ClusterSpec::resolve`).
+/// The host part of the host's own address on every network. Node addresses start at 2 (`ClusterSpec::resolve`).
 const HOST_PART: u8 = 1;
 
 fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
@@ -286,15 +288,15 @@ fn create_links(spec: &HostNetworkSpec) -> Result<(), NetworkError> {
                 links.disable_arp(&bridge.name).await?;
                 continue;
             }
-            // Add static neighbour entries. Otherwise each lookup would be broadcast to every node, repeatedly until
-            // its target is up.
+            // Add static neighbour entries. Otherwise each address lookup would be broadcast to every node, and
+            // repeated until the node with that address is up.
             let nodes =
                 bridge.hosts.iter().flat_map(|h| h.addresses.iter().map(move |a| (*a, h.mac))).collect();
             links.ensure_neighbours(&bridge.name, nodes).await?;
         }
         Ok(())
     })?;
-    // The host side of machine links needs no IPv6 address, or the traffic that one causes.
+    // The host side of a machine's link needs no IPv6 address, and having one would cause extra traffic.
     let no_address = ("net/ipv6/conf/default/addr_gen_mode".to_owned(), "1", false);
     set_sysctls(spec, ns.as_fd(), [no_address])
 }

@@ -1,9 +1,9 @@
 //! Provides egress from a cluster's namespace through a veth to the host, with masquerading at both ends.
 //!
-//! Inside the namespace, outgoing traffic is masqueraded to the uplink's address, and on the host that address is
-//! masqueraded again. Clusters with identical prefixes can therefore all have egress at once. On the host, this adds
-//! only the veth `stead-<hash>`, the nftables table `stead_<cluster>`, and forwarding on the interfaces that need it.
-//! [`remove`] undoes all three.
+//! Inside the namespace, outgoing traffic is masqueraded to the address of the veth, called the uplink. On the host,
+//! that address is masqueraded again. Clusters with identical prefixes can therefore all have egress at once. Only
+//! three things change on the host: the veth `stead-<hash>` is added, the nftables table `stead_<cluster>` is added,
+//! and forwarding is enabled on the interfaces that need it. [`remove`] undoes all three.
 //!
 //! IPv6 egress works only if the host already forwards IPv6 or its kernel supports per-interface forwarding (Linux
 //! 6.17). Enabling forwarding globally would make the host ignore its router's advertisements.
@@ -183,7 +183,7 @@ pub(super) fn ensure(spec: &HostNetworkSpec) -> Result<(), NatError> {
         Some(plan) => plan,
         None => choose(&spec.cluster)?,
     };
-    // Store the plan before creating anything, so that `down` can find it all.
+    // Store the plan before creating anything, so that `down` can find everything that was created.
     files::write_json(&path, &plan, Durability::Durable).at("write", &path)?;
     let name = spec.netns();
     let ns_path = netns::path(&name);
@@ -202,7 +202,7 @@ fn egress_interfaces() -> Result<EgressInterfaces, LinkError> {
     netlink::with(None, async |links: Links| links.default_interfaces().await)
 }
 
-/// Enables forwarding again if the host's egress interfaces differ from `known`, and returns the current ones.
+/// Returns the host's current egress interfaces. If they differ from `known`, also enables forwarding on them.
 pub(super) fn follow(spec: &HostNetworkSpec, known: EgressInterfaces) -> Result<EgressInterfaces, NatError> {
     let now = egress_interfaces()?;
     if now != known
@@ -227,7 +227,8 @@ pub(super) fn firewall_warnings() -> Vec<String> {
         drops_the_rest(&list(&["list", "chain", family, table, chain]))
     };
     let chains = dropping_chains(&list(&["-j", "list", "chains"]), ends_so);
-    // A firewall that mentions Stead's links either allows them or drops them on purpose.
+    // Do not warn about a firewall whose rules mention Stead's links. It either allows their traffic or drops it on
+    // purpose.
     let unaware = chains.into_iter().filter(|(family, table, _)| {
         !list(&["list", "table", family, table]).contains(&format!("\"{LINK_PREFIX}"))
     });
@@ -246,7 +247,8 @@ pub(super) fn firewall_warnings() -> Vec<String> {
         .collect()
 }
 
-/// Finds the chains that drop forwarded IPv4 packets by default in nft's JSON output, as (family, table, name).
+/// Searches nft's JSON output for chains that drop forwarded IPv4 packets by default. Returns each as (family, table,
+/// name).
 ///
 /// `drops_the_rest` reports whether a chain with an accept policy ends in a rule that drops everything.
 fn dropping_chains(
@@ -300,7 +302,8 @@ fn create_uplink(plan: &Plan, ns: BorrowedFd<'_>) -> Result<(), NatError> {
         if !exists || links.find(&plan.link).await?.is_none() {
             let peer = VethPeer { name: UPLINK, netns: ns, mac: None };
             links.add_veth(&plan.link, None, MTU, peer).await?;
-            // The link's sysctls exist only now, and this one must be set before addresses are added.
+            // Set this sysctl after the link is created, because it does not exist earlier, and before any address is
+            // added.
             let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{}/accept_dad", plan.link), "0");
         }
         for v6 in [false, true] {
@@ -334,8 +337,8 @@ fn nft(path: &Path, rules: &str, ns: Option<BorrowedFd<'_>>) -> Result<(), NatEr
     Ok(())
 }
 
-/// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that the last
-/// cluster can disable it again.
+/// Enables forwarding on the uplink and the egress interfaces. Records each interface that it changes, so that
+/// forwarding can be disabled again when the last cluster is removed.
 fn forward(plan: &Plan, egress: &EgressInterfaces) -> Result<(), NatError> {
     let dir = Path::new(FORWARDING_DIR);
     fs::create_dir_all(dir).at("create", dir)?;

@@ -52,7 +52,7 @@ pub struct BridgeSpec {
     pub nat: bool,
     /// The nodes' fixed addresses. They get DNS records and are excluded from the DHCP range.
     pub hosts: Vec<HostEntry>,
-    /// Address ranges that are assigned by something else and excluded from the DHCP range.
+    /// Address ranges that are excluded from the DHCP range, because they are not managed by dnsmasq.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reserved: Vec<IpNet>,
 }

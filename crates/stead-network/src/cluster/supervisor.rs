@@ -1,7 +1,7 @@
 //! The supervisor process of a cluster's network. It runs and restarts dnsmasq, forwards DNS queries and published
 //! ports, applies link faults, and follows changes to the host's default route.
 //!
-//! These run only while the supervisor holds the network's lock. The namespace outlives the supervisor.
+//! These services run only while the supervisor holds the network's lock. The namespace outlives the supervisor.
 
 use super::{
     HostNetworkSpec, NetworkError, NetworkState, SUPERVISOR_VERSION, digest, dns_forwarder,
@@ -223,7 +223,7 @@ impl Supervisor {
 
     async fn publish(&mut self) -> Result<(), NetworkError> {
         let mut old = std::mem::take(&mut self.forwarders);
-        // Keep the listener of a port that only moves to another node.
+        // If only a published port's target node has changed, keep its listener.
         let mut kept: Vec<Option<Forwarder>> =
             self.spec.publish.iter().map(|published| take(&mut old, |f| f.is_for(published))).collect();
         for (published, kept) in self.spec.publish.iter().zip(&mut kept) {
@@ -231,7 +231,8 @@ impl Supervisor {
                 *kept = take(&mut old, |f| f.listening == published.publish.listen);
             }
         }
-        // Close unpublished ports before opening any, because a new port may need the same address.
+        // Close the ports that are no longer published before opening any, because a new port may need the same
+        // address.
         for forwarder in old {
             forwarder.close().await;
         }

@@ -18,7 +18,7 @@ const MAX_TOKENS: usize = 64;
 const TTL: [&str; 2] = ["x-metadata-token-ttl-seconds", "x-aws-ec2-metadata-token-ttl-seconds"];
 const TOKEN: [&str; 2] = ["x-metadata-token", "x-aws-ec2-metadata-token"];
 
-/// Returns cryptographically random bytes. The kernel never returns fewer than requested for up to 256 bytes.
+/// Returns cryptographically random bytes. For requests of up to 256 bytes, the kernel never returns a short read.
 pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     rustix::rand::getrandom(&mut bytes[..], rustix::rand::GetRandomFlags::empty())?;

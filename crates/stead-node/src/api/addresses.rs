@@ -28,8 +28,8 @@ impl Addresses {
     }
 }
 
-/// Returns the local address. On a point-to-point link that is `Local`, and `Address` is the peer; IPv6 only has
-/// `Address`.
+/// Returns the local address from a netlink message. On a point-to-point link, the `Local` attribute holds the local
+/// address and `Address` holds the peer's. IPv6 messages have only `Address`.
 fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     let local = message.attributes.iter().find_map(|a| match a {
         AddressAttribute::Local(ip) => Some(*ip),

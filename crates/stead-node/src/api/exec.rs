@@ -66,8 +66,8 @@ pub async fn serve(upgraded: Upgraded, reaper: Reaper) {
     }
 }
 
-/// Resolves when the peer closes the connection, even if data is still unread. That happens when the command does not
-/// read its stdin.
+/// Resolves when the peer closes the connection, even if some of its data is still unread. Data stays unread when the
+/// command does not read its stdin.
 async fn closed_by_peer(fd: io::Result<AsyncFd<std::os::fd::OwnedFd>>) {
     let Ok(fd) = fd else { return pending().await };
     loop {

@@ -31,8 +31,8 @@ const QUEUE: usize = 2;
 const CHUNK: usize = 64 * 1024;
 /// A transfer is aborted if the client neither sends nor receives a chunk for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// After an error, the remaining upload is discarded for at most this long and at most `DISCARD_LIMIT` bytes, so that
-/// the client receives the error instead of a connection reset.
+/// After an error, the rest of the upload is read and discarded, so that the client receives the error instead of a
+/// connection reset. Discarding stops after this long, or after `DISCARD_LIMIT` bytes.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const DISCARD_LIMIT: usize = 64 << 20;
 

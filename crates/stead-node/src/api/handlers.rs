@@ -190,7 +190,7 @@ impl Api {
         Ok(response::stream("text/plain; charset=utf-8", logs::stream(reader, follow)))
     }
 
-    /// Returns the names of all services, plus those of logs left by an earlier boot.
+    /// Returns the log names: one for each service, plus the names of logs left by an earlier boot.
     async fn log_names(&self) -> BTreeSet<String> {
         let dir = self.handle.log_dir().to_owned();
         let files = blocking(move || {
@@ -232,8 +232,8 @@ impl Api {
     }
 }
 
-/// Returns the protocol version to respond with: the client's, if this agent supports it. Protocol 1 clients send no
-/// version header and can read responses of the current version.
+/// Returns the protocol version to respond with, which is the client's version if this agent supports it. Protocol 1
+/// clients send no version header and can read responses of the current version.
 fn negotiate(request: &Request<Incoming>) -> Result<u32, ApiError> {
     let Some(header) = request.headers().get(PROTOCOL_HEADER) else { return Ok(PROTOCOL) };
     let requested = header.to_str().unwrap_or("?");

@@ -77,7 +77,7 @@ impl Reader {
             if n > 0 {
                 return Ok(n);
             }
-            // If it was rotated twice, the file that was skipped now has the rotated name.
+            // If the log was rotated twice since the last read, the unread file in between is now `<service>.log.1`.
             let between = match open(&self.rotated)? {
                 Some(between) if inode(&between)? != inode(file)? && newer(&between, file)? => Some(between),
                 _ => None,
@@ -127,8 +127,8 @@ fn newer(a: &File, b: &File) -> io::Result<bool> {
     Ok(a.metadata()?.modified()? >= b.metadata()?.modified()?)
 }
 
-/// Seeks to `lines` lines before the end and returns how many lines the file was short by. An unterminated last line
-/// counts as a line.
+/// Seeks to `lines` lines before the end of the file. If the file has fewer lines, also returns how many are missing.
+/// An unterminated last line counts as a line.
 fn seek_back(file: Option<File>, lines: u64) -> io::Result<(Option<File>, u64)> {
     let Some(mut file) = file else { return Ok((None, lines)) };
     let end = file.metadata()?.len();

@@ -41,7 +41,8 @@ use tokio_rustls::TlsAcceptor;
 
 /// Maximum number of authenticated connections. Each uses up to about 50 KiB for short requests.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum number of unauthenticated connections. Any peer can hold one for up to [`HANDSHAKE_TIMEOUT`].
+/// Maximum number of unauthenticated connections. Any peer can keep such a connection open for up to
+/// [`HANDSHAKE_TIMEOUT`].
 const MAX_HANDSHAKES: usize = 32;
 /// Timeout for the TLS handshake, which takes about 100 ms on an emulated node.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -51,7 +52,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const TLS_BUFFER: usize = 32 * 1024;
 const LIMITS: Limits = Limits {
     header_timeout: Duration::from_secs(60),
-    // Stead's client sends five.
+    // Stead's client sends five headers.
     max_headers: 32,
     // Fits a percent-encoded path of 4096 bytes plus the headers.
     max_header_bytes: 16 * 1024,

@@ -32,7 +32,8 @@ use tokio::{
 
 /// Bytes per read: the size of a TLS record.
 const CHUNK: usize = 16 * 1024;
-/// Terminal output passes through a kernel worker, so the last bytes may arrive this long after the command exits.
+/// How long to wait for the last terminal output after the command exits. The output can be late, because it passes
+/// through a kernel worker thread.
 const TTY_GRACE: Duration = Duration::from_millis(100);
 /// Upper bound on the terminal output that the kernel buffers: 64 KiB (tty_buffer.c) plus 4 KiB in the line discipline,
 /// rounded up.

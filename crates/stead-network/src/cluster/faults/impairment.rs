@@ -5,7 +5,8 @@
 //! with faults:     node ── device ── _b… ══ impairment ══ network's bridge
 //! ```
 //!
-//! `_b…` is a helper bridge for that one device. The node's own interface is never changed.
+//! The impairment is the qdisc or thread that applies the faults. `_b…` is a helper bridge for that one device. The
+//! node's own interface is never changed.
 
 use super::{
     schedule::{Wire, WireFaults},
@@ -22,7 +23,8 @@ use std::{fmt, io, os::fd::BorrowedFd};
 use stead_model::{MacAddress, faults::Faults};
 use stead_os::{CommandError, Program};
 
-/// The first character of helper link names. Network names start with a letter, so they cannot collide.
+/// The first character of helper link names. Network names start with a letter, so they cannot collide with helper link
+/// names.
 pub const HELPER: char = '_';
 /// The MAC address of the helper bridges, which have no IP addresses.
 const HELPER_MAC: MacAddress = MacAddress([0x02, 0xad, 0xff, 0, 0, 1]);
@@ -44,7 +46,7 @@ pub enum ImpairmentBackend {
     /// The kernel's `netem` qdisc.
     #[serde(rename = "kernel")]
     Netem,
-    /// A thread in the network's supervisor that uses the switch's engine.
+    /// A thread in the network's supervisor, which applies the faults with the same code as Stead's userspace switch.
     #[serde(rename = "process")]
     Userspace,
 }
@@ -142,7 +144,7 @@ fn set_qdiscs(
     faults: &WireFaults,
 ) -> Result<(), ImpairmentError> {
     let [_, near, far] = helpers(&wire.device);
-    // Frames from the node leave through the near end on their way to the network.
+    // Frames from the node are sent out through the node-side end (`near`), so its qdisc applies their faults.
     for (link, faults) in [(near, &faults.from), (far, &faults.to)] {
         let args = qdisc_args(&link, by, faults).unwrap_or_else(|| {
             ["qdisc", "replace", "dev", &link, "root", "pfifo_fast"].map(str::to_owned).to_vec()
@@ -220,8 +222,8 @@ impl Impairment {
     }
 }
 
-/// Returns whether a link's traffic still passes through its impairment. It may not if the machine started while the
-/// faults were being applied, or if the userspace thread failed. Blocks.
+/// Returns whether a link's traffic still passes through its impairment. This can be false if the machine started while
+/// the faults were being applied, or if the userspace thread failed. Blocks.
 pub(super) fn is_in_effect(
     ns: BorrowedFd<'_>,
     wire: &Wire,

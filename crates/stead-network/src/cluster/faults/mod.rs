@@ -1,8 +1,8 @@
 //! Injects faults into the links between machines and networks. `<dir>/faults.json` holds the desired faults, and
 //! `<dir>/wires.json` the applied ones.
 //!
-//! [`change`] writes the first file, sends SIGUSR1 to the network's supervisor, and waits for it to update the second.
-//! [`FaultController`] is the supervisor's side. Callers decide which links exist.
+//! [`change`] writes `faults.json`, sends SIGUSR1 to the network's supervisor, and waits for the supervisor to update
+//! `wires.json`. [`FaultController`] implements the supervisor's part. Callers decide which links exist.
 
 mod impairment;
 mod schedule;
@@ -34,8 +34,8 @@ use stead_supervisor::{
 
 /// How long the supervisor may take to apply a change. It normally takes a few milliseconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The interval for rechecking links with faults. A userspace thread may fail, or a machine may start while its faults
-/// are being applied.
+/// The interval for checking that faults are still in effect. They can stop applying if a userspace thread fails, or if
+/// a machine starts while its faults are being applied.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The faults currently applied to a network's links.
@@ -70,8 +70,8 @@ fn schedule_file(dir: &Path) -> PathBuf {
     dir.join("faults.json")
 }
 
-/// Attaches a machine's device to its network or, if the link has faults, to its helper bridge, so that no frame
-/// bypasses the faults.
+/// Attaches a machine's device to its network. If the link has faults, the device is attached to its helper bridge
+/// instead, so that no frame bypasses the faults.
 pub async fn plug(
     links: &Links,
     device: &str,
@@ -79,7 +79,8 @@ pub async fn plug(
     attach: impl AsyncFn(&str) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
     let [carrier, ..] = impairment::helpers(device);
-    // The faults may be cleared concurrently, so fall back to the network.
+    // The helper bridge disappears if the faults are cleared concurrently. In that case, attach the device to the
+    // network.
     if links.find(&carrier).await?.is_some() && attach(&carrier).await.is_ok() {
         return Ok(());
     }
@@ -113,7 +114,7 @@ pub fn change(dir: &Path, change: impl FnOnce(&mut Schedule)) -> Result<WiresSta
     let Some(supervisor) = files::supervisor(dir).and_then(Pid::from_raw) else {
         return Err(NetworkError::NotRunning);
     };
-    // A supervisor from the first release does not write this file, and SIGUSR1 would terminate it.
+    // A supervisor from Stead's first release does not write `wires.json`, and SIGUSR1 would terminate that supervisor.
     if !dir.join("wires.json").exists() {
         return Err(NetworkError::NoFaults);
     }

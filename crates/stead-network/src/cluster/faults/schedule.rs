@@ -60,7 +60,7 @@ pub struct TimedFault {
 }
 
 impl TimedFault {
-    /// Returns whether the fault is active at `now_us` on the timeline, and when that next changes.
+    /// Returns whether the fault is active at `now_us` on the timeline, and the next time at which it starts or ends.
     fn at(&self, now_us: u64) -> (bool, Option<u64>) {
         let Some(since) = now_us.checked_sub(self.at_us) else { return (false, Some(self.at_us)) };
         let Some(lasts) = self.lasts_us else { return (true, None) };

@@ -1,4 +1,5 @@
-//! A userspace replacement for netem: forwards frames between two taps and applies faults with the switch's engine.
+//! A userspace replacement for netem. It forwards frames between two taps and applies faults with the same code as
+//! Stead's userspace switch.
 
 use super::schedule::WireFaults;
 use crate::tap;
@@ -51,7 +52,7 @@ impl UserspaceNetem {
         // Use a different seed for each link, or all links would drop the same frames.
         let seed = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_nsec as u64;
         thread::Builder::new().name("netem".to_owned()).spawn(move || {
-            // Forwarding fails once the taps are deleted, for example with the cluster's namespace.
+            // Forwarding fails once the taps are deleted, for example when the cluster's namespace is removed.
             let _ = forward(&ends, &wakeup, &taken, Switch::new(ends.len(), seed));
         })?;
         Ok(netem)
@@ -183,7 +184,7 @@ mod tests {
         cross(&mut network, &mut node, frame(2, 1, 2));
         let down = Faults { down: true, ..Faults::default() };
         netem.change(WireFaults { from: down, to: Faults::default() });
-        // The thread applies updates before it reads later frames.
+        // The thread applies an update before it reads any frame that was sent after the update.
         node.write_all(&frame(1, 2, 3)).unwrap();
         cross(&mut network, &mut node, frame(2, 1, 4));
         netem.change(WireFaults::default());

@@ -160,7 +160,7 @@ async fn background_processes_do_not_block_the_client() {
     let node = node().await;
     let result = sh(&node, "sleep 60 & echo started").await;
     assert_eq!((result.stdout.as_str(), result.exit.code), ("started\n", 0));
-    // This also holds if they never stop writing.
+    // The command also finishes if its background processes never stop writing.
     for tty in [None, Some(TerminalSize { rows: 24, columns: 80 })] {
         let talking =
             ExecRequest { tty, ..request(&["sh", "-c", "trap '' HUP; echo started; yes & exit 6"]) };
@@ -256,7 +256,7 @@ async fn terminal_supports_resize_interrupt_and_eof() {
 
     // Three cases: a typed Ctrl-C, a signal frame, and Ctrl-D sent by closing stdin.
     for how in 0..3 {
-        // Avoid `exec`: a shell that is interrupted just before it loses the signal.
+        // Avoid `exec`, because a signal that the shell receives just before `exec` is lost.
         let script = match how {
             2 => "stty -echo; echo ready; cat; exit 5",
             _ => "echo ready; while :; do sleep 0.05; done",

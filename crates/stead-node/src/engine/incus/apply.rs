@@ -30,8 +30,8 @@ use stead_os::poll::Poller;
 
 /// Timeout for a TLS handshake with a member, which normally takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Poll interval for a new filesystem. mkfs takes tens of milliseconds, and the engine checks for the by-uuid link
-/// immediately afterwards, then only every 500 ms.
+/// Poll interval for detecting a new filesystem on the storage disk. It is short because mkfs takes only tens of
+/// milliseconds. The engine looks for the by-uuid link immediately after mkfs, and then only every 500 ms.
 const LINK_POLL: Duration = Duration::from_millis(3);
 
 /// Observing the engine or applying a step failed.
@@ -145,8 +145,8 @@ fn inspect_storage(
     Ok(Storage { disk, disk_unused, leftovers })
 }
 
-/// Returns the directories under `storage-pools` that belong to no known pool. The flag is true if one contains files
-/// or cannot be read.
+/// Returns the directories under `storage-pools` that belong to no known pool. Each is paired with `true` if it
+/// contains files or cannot be read.
 fn leftovers(directory: &Path, pools: &[String]) -> Vec<(PathBuf, bool)> {
     reset::entries(&directory.join("storage-pools"))
         .into_iter()
@@ -250,8 +250,8 @@ impl Drop for SetOnDrop {
     }
 }
 
-/// Fetches the cluster certificate from all members in the token concurrently. Returns the address and PEM certificate
-/// of the first one that matches the token's fingerprint.
+/// Fetches the cluster certificate concurrently from all members listed in the token. Returns the address and PEM
+/// certificate of the first member whose certificate matches the token's fingerprint.
 pub async fn cluster_certificate(token: &JoinToken) -> Result<(String, String), ApplyError> {
     let mut fetches: FuturesUnordered<_> = token
         .addresses

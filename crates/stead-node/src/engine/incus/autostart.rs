@@ -1,9 +1,9 @@
 //! Restarts instances that were running when the node shut down but that the engine failed to start.
 //!
-//! The engine normally does this itself, with two gaps. It forgets an instance if it is killed right after stopping it
-//! (cmd/incusd/instances.go records the last state afterwards). It also gives up after three failed starts, which is
-//! common under CPU emulation. The node therefore keeps its own list of running instances in the engine's state
-//! directory.
+//! The engine normally restarts them itself, but fails to in two cases. If the engine is killed right after it stops an
+//! instance, it has not yet recorded that the instance was running (see cmd/incusd/instances.go). The engine also gives
+//! up after three failed starts, which are common under CPU emulation. The node therefore keeps its own list of running
+//! instances in the engine's state directory.
 
 use super::{Incus, IncusError, engine};
 use crate::{
@@ -17,7 +17,8 @@ use tokio::time::{Instant, sleep};
 
 /// Name of the list in the engine's state directory.
 const FILE: &str = "stead-running.json";
-/// The engine starts instances one after another. The node only steps in after an interval without progress.
+/// The interval for checking which instances have started. The engine starts them one after another, so the node starts
+/// the remaining instances only if none has started during a whole interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Instances that are still stopped after this long are left stopped.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,8 +32,8 @@ fn id(instance: &Instance) -> Id {
     (instance.project.clone(), instance.name.clone())
 }
 
-/// Returns whether an instance on this member was running before, is now stopped, and has no `boot.autostart` setting
-/// that overrides its last state.
+/// Returns whether an instance on this member was running before the reboot, is now stopped, and has no
+/// `boot.autostart` setting that overrides its last state.
 fn needs_restart(instance: &Instance, member: &str, ran: &BTreeSet<Id>) -> bool {
     let autostart = instance.expanded_config.get("boot.autostart").map_or("", String::as_str);
     instance.location == member
@@ -89,7 +90,8 @@ impl Incus {
         let _ = fs::remove_file(&path);
     }
 
-    /// Starts the previously running instances of a recovered pool, which the daemon did not know at startup.
+    /// Starts the instances of a recovered pool that were running before the reboot. The daemon did not start them,
+    /// because it had no record of them when it started.
     pub(super) async fn start_recovered(&self) {
         self.recovered.notified().await;
         let Ok((member, all)) = self.member_and_instances().await else { return };

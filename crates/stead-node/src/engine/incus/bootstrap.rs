@@ -1,5 +1,5 @@
-//! Takes a started daemon to cluster membership, or to waiting for a join token. Recovers from an interruption at any
-//! point.
+//! Sets up a started daemon until it is a cluster member or is waiting for a join token. Bootstrap can be interrupted
+//! at any point, and recovers when it runs again.
 
 use super::{
     FAST_POLL_INTERVAL, Incus, IncusError, ONLINE_TIMEOUT, STATUS_TIMEOUT, apply, certificate::Certificate,
@@ -40,8 +40,9 @@ impl Incus {
         Ok(preseed::desired(&self.spec, source.as_deref(), readings)?)
     }
 
-    /// Records a pending first start, and discards the state of an interrupted one. Otherwise the daemon can hang on a
-    /// half-created database, or treat a pool as created although its disk was never formatted.
+    /// Records that the engine is about to start for the first time. If an earlier first start was interrupted,
+    /// discards the state that it left. With that state, the daemon could hang on a half-created database, or treat a
+    /// pool as created although its disk was never formatted.
     ///
     /// Call this before the daemon starts. Blocks on I/O.
     pub(super) fn reset_if_first_start_interrupted(&self) -> Result<(), IncusError> {
@@ -101,7 +102,8 @@ impl Incus {
         while self.is_unfinished() {
             let watch = async {
                 match self.journal.read() {
-                    // A first start on empty state has no timeout, unless the daemon dies.
+                    // The first start has no timeout while the daemon keeps running. The timeout begins only if the
+                    // daemon exits.
                     Phase::Starting => daemon::await_failure_after_exit(&self.directory, *limit).await,
                     _ => daemon::await_failure(&self.directory, *limit).await,
                 }
@@ -158,7 +160,8 @@ impl Incus {
 
     /// Resets the engine to its initial state. The supervisor then restarts the daemon.
     async fn reset_engine(&self) -> Result<(), IncusError> {
-        // An init node only joins after it was removed, and must not then form a separate cluster.
+        // A node with the `init` role joins a cluster only after it has been removed from it. If that join is reset,
+        // the node must not form a separate cluster.
         let then = match (self.spec.role, self.journal.read()) {
             (EngineRole::Init, Phase::Joining) => Phase::Removed,
             _ => Phase::Starting,
@@ -179,7 +182,8 @@ impl Incus {
                     return;
                 }
             }
-            // A daemon that is still not ready is on a slow machine, where polling would slow it down further.
+            // If the daemon is not ready after the fast polling period, the machine is slow. Poll less often, to avoid
+            // slowing it down further.
             let pause =
                 if start.elapsed() < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { FAST_POLL_INTERVAL * 10 };
             sleep(pause).await;
@@ -190,7 +194,7 @@ impl Incus {
         self.set(EngineState::Forming, None);
         self.apply_init_plan(server).await?;
         if let Err(e) = self.replace_cluster_certificate().await {
-            // The engine's own certificate also works, but its TLS handshakes cost more CPU.
+            // Not fatal: the certificate that the engine generated also works, but its TLS handshakes use more CPU.
             self.handle.warn(format!("engine: {}", chain(&e)));
         }
         self.await_online(ONLINE_TIMEOUT).await?;
@@ -312,7 +316,7 @@ impl Incus {
         Ok(())
     }
 
-    /// Runs `work` while creating the storage disk's by-uuid link as soon as possible.
+    /// Runs `work`, and meanwhile creates the storage disk's by-uuid link as soon as the disk has a filesystem.
     async fn with_disk_link<T>(&self, device: Option<&Path>, work: impl Future<Output = T>) -> T {
         match device {
             None => work.await,

@@ -1,7 +1,8 @@
 //! Generates P-256 server certificates for the engine.
 //!
-//! By default the engines generate P-384 keys, which they handle slowly: in a cluster, where every member connects to
-//! every other, that took a seventh of all CPU time. An engine uses an existing certificate if it finds one.
+//! By default the engines generate P-384 keys, which are slow to use. In a cluster, where every member connects to
+//! every other, P-384 operations account for a seventh of all CPU time. An engine generates no certificate if it finds
+//! an existing one.
 
 use crate::sys::files;
 use rcgen::{

@@ -17,9 +17,10 @@ use tokio::time::{sleep, timeout};
 
 /// How long to wait for a killed process. It exits within milliseconds unless it is stuck in the kernel on a dead disk.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of exits without an API response that counts as a crash loop.
+/// The daemon is in a crash loop if it exits this many times without its API ever responding.
 const MAX_CRASHES: usize = 3;
-/// Well below the shortest restart delay, so that no restart is missed.
+/// The interval for polling the daemon's processes. It is well below the supervisor's shortest restart delay, so that
+/// no restart is missed.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Returns the file name of a process's executable, or `None` if the process is exiting or inaccessible.
@@ -40,7 +41,8 @@ fn facts(daemon: &str) -> Option<&'static EngineFacts> {
     EngineFacts::all().find(|f| f.daemon == daemon)
 }
 
-/// Returns the PIDs of the engine whose state is in `directory`, even if their mount namespace has it at another path.
+/// Returns the PIDs of the engine processes whose state directory is `directory`. A process is found even if that
+/// directory has a different path in its mount namespace.
 pub fn running(directory: &Path) -> BTreeSet<i32> {
     let identity = |path: &Path| fs::metadata(path).map(|m| (m.dev(), m.ino())).ok();
     let Some(own) = identity(directory) else { return BTreeSet::new() };
@@ -91,8 +93,8 @@ pub async fn await_exit(pids: &BTreeSet<i32>) -> Result<(), i32> {
     Ok(())
 }
 
-/// Resolves once the daemon has exited `times` times. It does not check the API; a caller that gets a response drops
-/// this future.
+/// Resolves once the daemon has exited `times` times. It does not check the API, so the caller must drop this future
+/// when the API responds.
 async fn await_crashes(directory: &Path, times: usize) {
     // Scanning /proc is slow on a host with many processes, and can block on kernel locks.
     let scan = || {
@@ -113,8 +115,8 @@ struct ExitCounter {
 }
 
 impl ExitCounter {
-    /// Records the current PIDs and returns the number of exits so far. The daemon has short-lived helpers, so it has
-    /// only exited when none of its previous PIDs remain.
+    /// Records the current PIDs and returns the number of exits so far. An exit is counted only when none of the PIDs
+    /// from the previous sample remain, because the daemon has short-lived helper processes.
     fn observe(&mut self, now: BTreeSet<i32>) -> usize {
         self.count += usize::from(!self.last.is_empty() && now.is_disjoint(&self.last));
         self.last = now;
@@ -130,7 +132,8 @@ pub async fn await_failure(directory: &Path, limit: Duration) -> &'static str {
     }
 }
 
-/// Like [`await_failure`], but only starts counting after the daemon's first exit. Never resolves if it keeps running.
+/// Like [`await_failure`], but the crash count and the time limit start only after the daemon's first exit. Never
+/// resolves if the daemon keeps running.
 pub async fn await_failure_after_exit(directory: &Path, limit: Duration) -> &'static str {
     await_crashes(directory, 1).await;
     await_failure(directory, limit).await
@@ -196,7 +199,8 @@ mod tests {
         let watch = await_failure_after_exit(dir.path(), POLL_INTERVAL * 8);
         tokio::pin!(watch);
         let child = engine(dir.path());
-        // Allow time for a /proc scan on a busy machine. An exit is only detected if the daemon was seen before.
+        // Allow time for a /proc scan on a busy machine. The daemon's exit is detected only if an earlier scan found it
+        // running.
         assert!(timeout(POLL_INTERVAL * 160, &mut watch).await.is_err(), "the daemon has not exited yet");
         kill(child);
         let again = engine(dir.path());

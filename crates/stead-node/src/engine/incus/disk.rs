@@ -19,8 +19,8 @@ use stead_os::poll::Poller;
 pub const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(20);
 pub const UNMOUNT_POLL: Duration = Duration::from_millis(30);
 
-/// All relevant signatures are in the first or last MiB of a device: btrfs, ext4, LVM, LUKS and GPT at the start, the
-/// backup GPT and md superblocks at the end.
+/// The number of bytes to probe at each end of a device. The signatures of btrfs, ext4, LVM, LUKS and GPT are in the
+/// first MiB. The backup GPT and md superblocks are in the last MiB.
 const EDGE: u64 = 1 << 20;
 /// Offsets of the primary btrfs superblock and its first mirror; see btrfs(5).
 const BTRFS_SUPERBLOCKS: [u64; 2] = [64 << 10, 64 << 20];
@@ -158,8 +158,8 @@ pub fn is_unused_pool(device: &Path, scratch: &Path) -> io::Result<bool> {
     result
 }
 
-/// Returns whether the storage disk is blank or holds a pool that was never used. Waits if a node that was just killed
-/// is still unmounting it.
+/// Returns whether the storage disk is blank or holds a pool that was never used. If the node was just killed and the
+/// kernel is still unmounting the disk, waits for the unmount to finish.
 pub fn has_no_data(device: &Path, scratch: &Path) -> io::Result<bool> {
     let poller = Poller::new(UNMOUNT_TIMEOUT, UNMOUNT_POLL);
     loop {

@@ -67,7 +67,7 @@ pub enum IncusError {
     )]
     StaleMember {
         member: String,
-        /// Describes one of its instances.
+        /// A description of one of the member's instances.
         holds: String,
     },
     /// Removing the member would delete its custom volumes.
@@ -86,7 +86,7 @@ pub enum IncusError {
     )]
     Tied {
         member: String,
-        /// Each instance with its reason.
+        /// Each affected instance, with the reason why it cannot be moved.
         reasons: String,
     },
     /// Stopping the instances for a move would delete them.
@@ -127,7 +127,7 @@ pub enum IncusError {
     #[error("cannot {action}: the daemon was killed and now {what}")]
     Interrupted {
         action: &'static str,
-        /// How the daemon fails now.
+        /// How the daemon has been failing since it was killed.
         what: &'static str,
     },
 }

@@ -1,5 +1,5 @@
-//! Drains a member that is leaving permanently: checks for obstacles before stopping anything, moves its instances, and
-//! finds leftovers of failed copies in its pools.
+//! Drains a member that is leaving the cluster permanently. It first checks that every instance can be moved, and then
+//! moves the instances. It also finds the files that failed instance copies left in the member's pools.
 //!
 //! The engine's evacuation does most of the work, but it moves nothing off a member that is already evacuated, and it
 //! ignores project restrictions. Instances in those two cases are moved individually.
@@ -105,7 +105,7 @@ struct Transfer {
     runs: bool,
 }
 
-/// Plans the moves that the engine's evacuation would skip or get wrong.
+/// Plans individual moves for the instances that the engine's evacuation would skip or send to the wrong member.
 fn plan_transfers(
     member: &Member,
     members: &[Member],
@@ -145,7 +145,8 @@ fn plan_transfers(
     Ok(all)
 }
 
-/// Stops and moves an instance. If it was running, starts it again, on the original member if the move fails.
+/// Stops an instance and moves it. An instance that was running is then started again: on the new member, or on the
+/// original member if the move failed.
 async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> Result<(), IncusError> {
     let Transfer { project, name, to, runs } = transfer;
     let set = |action, timeout| client.set_instance_state(project, name, action, timeout);
@@ -172,13 +173,13 @@ async fn apply_transfer(client: &Client, member: &str, transfer: &Transfer) -> R
     }
 }
 
-/// Runs the engine's evacuation. A failed evacuation leaves instances stopped, so the ones that were running are
-/// restarted.
+/// Runs the engine's evacuation. A failed evacuation leaves instances stopped, so in that case the instances that had
+/// been running are restarted.
 async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
     let mut ran = client.instances().await.map_err(engine("list instances"))?;
     ran.retain(|i| i.location == member && i.status != "Stopped");
     let Err(source) = client.set_member_state(member, MemberAction::Evacuate).await else {
-        // The engine starts frozen instances normally, so freeze them again.
+        // The engine does not restore the frozen state when it starts an instance, so freeze those instances again.
         for Instance { project, name, .. } in ran.iter().filter(|i| i.status == "Frozen") {
             let _ = client.set_instance_state(project, name, StateAction::Freeze, START_TIMEOUT).await;
         }
@@ -196,8 +197,9 @@ async fn evacuate(client: &Client, member: &str) -> Result<(), IncusError> {
     }
 }
 
-/// Starts each stopped instance in `ran` where it is now or, failing that, on its original member. Returns the names of
-/// the instances that had to move back, and whether all of them are running again.
+/// Starts each stopped instance in `ran` on its current member. If that fails, moves the instance back to its original
+/// member and starts it there. Returns the names of the instances that were moved back, and whether all of them are
+/// running again.
 async fn restart_stopped(client: &Client, member: &str, ran: &[Instance]) -> (Vec<String>, bool) {
     // If the daemon crashed, wait for the supervisor to restart it.
     let list = || async { client.instances().await.ok() };
@@ -246,8 +248,8 @@ pub async fn clear_origin(client: &Client, member: &str) -> Result<(), IncusErro
     outcome
 }
 
-/// Returns the directories that failed copies left in this member's pools, which would block its removal. Only call
-/// this on an empty member, where no copy can be in progress.
+/// Returns the directories that failed instance copies left in this member's pools. They would block the member's
+/// removal. Call this only on a member without instances, where no copy can be in progress.
 pub fn copy_leftovers(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for pool in entries(&directory.join("storage-pools"))? {
@@ -351,8 +353,8 @@ mod tests {
             [member("b", "Online", "west"), member("c", "Online", "east"), member("d", "Offline", "east")];
         let online = planned(&member("a", "Online", "east"), &others).unwrap();
         assert_eq!(online, ["bound to c, runs", "idle to c"]);
-        // On an evacuated member every instance is moved individually, and those that the evacuation stopped are
-        // started.
+        // If the member is already evacuated, every instance is moved individually. Instances that the evacuation
+        // stopped are started again.
         let evacuated = planned(&member("a", "Evacuated", "east"), &others).unwrap();
         assert_eq!(evacuated, ["free to b, runs", "bound to c, runs", "idle to c", "halted to b, runs"]);
         // No other member is eligible.

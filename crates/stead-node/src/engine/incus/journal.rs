@@ -1,5 +1,5 @@
-//! Records bootstrap progress in a file in the engine's state directory, so that it persists exactly as long as that
-//! state.
+//! Records bootstrap progress in a file. The file is in the engine's state directory, so it exists exactly as long as
+//! the engine's state does.
 
 use crate::sys::files;
 use serde::{Deserialize, Serialize};
@@ -14,21 +14,22 @@ use stead_model::{
 
 const FILE: &str = "stead-bootstrap.json";
 
-/// How far this node's engine has come in bootstrap.
+/// The bootstrap phase that this node's engine has reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Default)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// Bootstrap has not started.
     #[default]
     Fresh,
-    /// The engine has never responded, so it holds no user data. An interrupted first start may never recover, because
-    /// Incus mistakes the half-created database for one of an older version.
+    /// The engine is starting for the first time and has never responded, so it holds no user data. If this start is
+    /// interrupted, the engine may never recover, because Incus mistakes the half-created database for a database from
+    /// an older version.
     Starting,
     /// Initialisation has started but not succeeded. The engine holds no user data.
     Initialising,
     /// A join has started but not succeeded. The engine holds no user data.
     Joining,
-    /// The engine has been an online member.
+    /// The engine has been an online cluster member at least once.
     Member,
     /// The member was removed from its cluster. It can rejoin with a new token, but never forms its own cluster.
     Removed,

@@ -19,9 +19,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The `nodes.state` value, in both engines, of a member that was accepted but has not finished joining.
 const PENDING: u8 = 1;
 
-/// Config key that marks a running instance during a restore, so that it is started again on its original member.
+/// Config key that marks an instance as running while its original member is restored, so that the instance is started
+/// again after it moves back.
 const RETURNING_KEY: &str = "user.stead.returns";
-/// A heartbeat younger than this shows that the member is up: the next one is due before the 20 s offline threshold.
+/// A member is considered up if its last heartbeat is more recent than this, in milliseconds. Its next heartbeat is
+/// then due before the engine's 20 s offline threshold.
 const FRESH_MS: u64 = 10_000;
 /// How long to wait for a heartbeat. They are sent every ten seconds.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,7 +32,7 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Identifies a member by the name and address in the cluster file.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberRef<'a> {
-    /// The node's name, which is also the member's unless it was renamed in the engine.
+    /// The node's name. It is also the member's name, unless the member was renamed in the engine.
     pub name: &'a str,
     /// The address of the member's API.
     pub address: Option<SocketAddr>,
@@ -47,7 +49,8 @@ pub enum Removal {
 }
 
 impl MemberRef<'_> {
-    /// Finds the member by address, which never changes on its own, or else by name.
+    /// Finds the member by its address, or by its name if no address matches. The address is tried first because it
+    /// never changes on its own.
     fn find_in(self, members: Vec<Member>) -> Option<Member> {
         let at = self.address.and_then(|address| members.iter().position(|m| is_at(m, address)));
         // A member with this name at another address is a different member that was renamed.
@@ -68,8 +71,9 @@ fn address_of(member: &Member) -> Option<SocketAddr> {
     member.url.trim_start_matches("https://").parse().ok()
 }
 
-/// Removes what an earlier join left in the cluster: a pending member, which the API hides, or an unresponsive member
-/// without instances. With `is_lost`, an unresponsive member is removed even if it has instances.
+/// Removes what an earlier join of this node left in the cluster. That is either a pending member, which the API does
+/// not list, or an unresponsive member without instances. With `is_lost`, an unresponsive member is removed even if it
+/// has instances.
 ///
 /// # Errors
 /// Fails if the member is alive, or still has instances.
@@ -84,7 +88,8 @@ pub async fn remove_stale(client: &Client, target: MemberRef<'_>, is_lost: bool)
         return Err(IncusError::StaleMember { member: name.to_owned(), holds });
     }
     remove_now(client, name, true).await?;
-    // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
+    // Ignore errors. The member has been removed, even if an instance on an offline member still has it as its
+    // evacuation origin.
     let _ = evacuation::clear_origin(client, name).await;
     Ok(())
 }
@@ -117,7 +122,8 @@ pub async fn remove(client: &Client, target: MemberRef<'_>, removal: Removal) ->
         Removal::Force => {}
     }
     remove_now(client, name, removal != Removal::Evacuate).await?;
-    // Ignore errors: the member is removed, even if an instance on an offline member still refers to it.
+    // Ignore errors. The member has been removed, even if an instance on an offline member still has it as its
+    // evacuation origin.
     let _ = evacuation::clear_origin(client, name).await;
     Ok(())
 }
@@ -137,8 +143,8 @@ async fn instances_on(client: &Client, member: &str) -> Result<Vec<String>, Incu
     Ok(rows.filter_map(|row| Some(row.get(0)?.as_str()?.to_owned())).collect())
 }
 
-/// Restores an evacuated member and restarts the instances that were stopped to move them back. Does nothing if the
-/// member does not exist, and can be repeated after an interruption.
+/// Restores an evacuated member. Instances that have to be stopped for the move back are started again. Does nothing if
+/// the member does not exist, and can be repeated after an interruption.
 pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), IncusError> {
     let Some(member) = target.find_in(members(client).await?) else { return Ok(()) };
     let name = member.server_name.as_str();
@@ -175,7 +181,7 @@ pub async fn restore(client: &Client, target: MemberRef<'_>) -> Result<(), Incus
     Ok(())
 }
 
-/// Sets or, with an empty value, clears [`RETURNING_KEY`] on an instance.
+/// Sets [`RETURNING_KEY`] on an instance. An empty value removes the key.
 async fn mark(client: &Client, instance: &Instance, value: &str) -> Result<(), IncusError> {
     let config = Config::from([(RETURNING_KEY.to_owned(), value.to_owned())]);
     let devices = Devices::new();
@@ -253,9 +259,9 @@ fn quoted(text: &str) -> String {
     text.replace('\'', "''")
 }
 
-/// Returns evidence that a member is alive, if any: it presents the cluster certificate, or it is unreachable but the
-/// cluster considers it online. Broken connections are retried, because a daemon that was just killed can accept
-/// connections without responding.
+/// Returns a description of the evidence that a member is alive, or `None` if there is none. A member is alive if it
+/// presents the cluster certificate, or if it is unreachable but the cluster considers it online. Broken connections
+/// are retried, because a daemon that was just killed can accept connections without responding.
 async fn liveness_evidence(client: &Client, member: &Member) -> Result<Option<String>, IncusError> {
     let address = member.url.trim_start_matches("https://");
     let server =

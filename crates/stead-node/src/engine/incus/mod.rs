@@ -66,13 +66,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay between polls is at least this many times the last poll's duration. Each poll queries the cluster
 /// database, which would otherwise saturate emulated members.
 const POLL_BACKOFF_FACTOR: u32 = 15;
-/// Poll interval while a restarted member comes back online, which rolling updates wait for.
+/// Poll interval while a restarted member comes back online. It is short because rolling updates wait for the member.
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long after startup that interval is used. A member that takes longer is waiting for other members.
+/// How long after startup `REJOIN_POLL_INTERVAL` is used. A member that is not online by then is waiting for other
+/// members.
 const REJOIN_PERIOD: Duration = Duration::from_secs(30);
 /// Timeout for reading the engine's state. A healthy engine takes milliseconds; one without quorum never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a request for the current status waits for a join in progress. Together with two engine requests, this fits
+/// How long a status request waits for a join that is in progress. This wait plus two engine requests must fit within
 /// the agent API's ten-second timeout.
 const JOIN_WAIT: Duration = Duration::from_secs(3);
 /// How long `join` waits for the API of an engine that is still starting.
@@ -170,7 +171,7 @@ impl Incus {
             self.handle.warn(format!("engine: cannot check the storage disk for a pool to recover: {e}"));
         }
         if let Err(e) = certificate::ensure(&self.directory, self.node.as_str()) {
-            // Not fatal: the engine then generates its own.
+            // Not fatal: the engine then generates its own certificate.
             self.handle.warn(format!("engine: cannot create the server certificate: {e}"));
         }
         if let Some(device) = self.device()
@@ -350,7 +351,7 @@ impl Incus {
             found => found,
         };
         match self.get_server().await?.environment.server_name.as_str() {
-            // Bootstrap was interrupted before the server got its name in the cluster, and it will never get one.
+            // Bootstrap was interrupted before the server was given its member name, and the server will never get one.
             UNNAMED if found.is_err() => found,
             // The member was renamed in the engine, so use the name that the server reports.
             name => get_member(name).await,

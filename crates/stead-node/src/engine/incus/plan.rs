@@ -9,7 +9,8 @@ use serde::Serialize;
 use std::path::PathBuf;
 use stead_incus::types::{Config, Devices, Network, Profile, Project, StoragePool};
 
-/// One change to the engine. Each is either idempotent or not planned again once applied.
+/// One change to the engine. Repeating a plan is safe: a step is either idempotent, or is no longer planned once it has
+/// been applied.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[allow(missing_docs)] // The fields mirror the API's.
@@ -100,8 +101,9 @@ pub struct Observed {
     pub disk: Option<Disk>,
     /// Whether the disk has a pool without any instance, image or volume.
     pub disk_unused: bool,
-    /// Directories of pools that the engine has no record of, and whether each contains files. They remain if the
-    /// engine is killed while creating a pool, and block creating it again.
+    /// Directories of pools that the engine has no record of, each paired with `true` if it contains files. Such a
+    /// directory is left behind if the engine is killed while creating a pool, and it prevents the pool from being
+    /// created again.
     pub leftovers: Vec<(PathBuf, bool)>,
     /// The engine's `storage-pools` directory.
     pub pools_directory: PathBuf,
@@ -139,9 +141,9 @@ pub enum PlanError {
 
 /// Plans the steps that make this server the first member of a cluster, as the preseed describes.
 ///
-/// Cluster-wide settings come last, and are all that is planned for a server that is already clustered. The engines
-/// lose them if they are set earlier, and LXD and Incus up to 6.0.4 fail on `cluster.offline_threshold` because there
-/// are no heartbeats to reset.
+/// Cluster-wide settings are applied last, for two reasons. The engines lose them if they are set before the cluster
+/// exists. LXD, and Incus up to 6.0.4, also fail to set `cluster.offline_threshold` at that stage, because there are no
+/// heartbeats to reset. For a server that is already clustered, only the cluster-wide settings are planned.
 pub fn init(desired: &Preseed, member: &str, observed: &Observed) -> Result<Vec<Step>, PlanError> {
     let (cluster_wide, config) = changed(&desired.config, &observed.config)
         .into_iter()
@@ -163,8 +165,8 @@ pub fn init(desired: &Preseed, member: &str, observed: &Observed) -> Result<Vec<
     Ok(steps)
 }
 
-/// Plans the steps that prepare for a join, which requires no pools, no networks and a blank disk. A clustered server
-/// needs none.
+/// Plans the steps that prepare a server for a join. A joining server must have no pools, no networks and a blank
+/// storage disk. A server that is already clustered needs no steps.
 pub fn before_join(observed: &Observed) -> Result<Vec<Step>, PlanError> {
     if observed.clustered {
         return Ok(Vec::new());

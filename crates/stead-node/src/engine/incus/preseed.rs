@@ -70,7 +70,7 @@ pub struct Pool {
 #[serde(deny_unknown_fields)]
 pub struct Network {
     pub name: String,
-    /// Empty selects the engine's default type.
+    /// The network type. If it is empty, the engine uses its default type.
     #[serde(rename = "type", default)]
     pub kind: String,
     #[serde(default, deserialize_with = "texts")]
@@ -167,8 +167,8 @@ pub fn desired(
 /// Merges `over` into `base`. Maps merge by key, lists of named objects merge by name and project, and any other value
 /// is replaced. `null` removes a key.
 ///
-/// A pool with a different driver, or a device or network that sets `type`, replaces the generated one completely,
-/// because their settings are incompatible.
+/// A generated entry is replaced instead of merged if the settings would be incompatible. That is the case for a pool
+/// with a different driver, and for a device or network for which the user sets `type`.
 pub fn merge(base: Value, over: Value) -> Value {
     match (base, over) {
         (base, Value::Null) => base,

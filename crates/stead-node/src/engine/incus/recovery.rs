@@ -4,7 +4,7 @@
 //! given an empty subvolume of the disk instead of the device. Once the node is a member:
 //!
 //! 1. the pool's source is changed to the entire filesystem, which is mounted in place of the subvolume;
-//! 2. the records that `stead up` moved to a placeholder member are moved back;
+//! 2. the database records that `stead up` moved to a placeholder member are moved back to this member;
 //! 3. instances without a record are imported from their `backup.yaml`, as `admin recover` does.
 //!
 //! [`RECOVERY_DIRECTORY`] exists until recovery is complete. Every step is idempotent, and none deletes data.
@@ -35,7 +35,7 @@ const MOUNT: &str = "/run/stead/recovery";
 const PLACEHOLDER: &str = "/run/stead/recovery/.stead-recovery";
 /// The engine's default btrfs mount options.
 const MOUNT_OPTIONS: &str = "user_subvol_rm_allowed";
-/// Generous, because the engine reads every instance's `backup.yaml`.
+/// Timeout for importing the pool's instances. It is long because the engine reads every instance's `backup.yaml`.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The pool's instances could not be imported.
@@ -86,8 +86,8 @@ impl Incus {
         fs::create_dir_all(self.marker())
     }
 
-    /// Returns whether the preseed uses Stead's pool source and does not name the device directly, in which case the
-    /// engine would format it.
+    /// Returns whether the preseed uses the pool source that Stead generates, and no pool names the storage disk
+    /// directly. The engine would format a disk that is named directly.
     fn uses_generated_pool(&self) -> bool {
         let merged =
             preseed::merge(preseed::generated(&self.spec, Some(PLACEHOLDER)), self.spec.preseed.clone());
@@ -128,7 +128,7 @@ impl Incus {
         }
         let marker = self.marker();
         let cleaned = blocking(move || {
-            // The placeholder holds only empty directories, and removal would stop at any file.
+            // The placeholder subvolume holds only empty directories. `remove_pool` never deletes a file.
             let _ = reset::remove_pool(Path::new(PLACEHOLDER));
             let _ = unmount(MOUNT, UnmountFlags::DETACH);
             fs::remove_dir(marker)
@@ -185,7 +185,7 @@ impl Incus {
     }
 }
 
-/// Mounts the entire filesystem as the engine's pool, in place of the placeholder.
+/// Mounts the entire filesystem as the engine's pool, in place of the placeholder subvolume.
 fn mount_pool(device: &Path, directory: &Path) -> io::Result<()> {
     let target = directory.join("storage-pools").join(POOL);
     loop {

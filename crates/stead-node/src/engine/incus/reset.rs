@@ -1,8 +1,8 @@
 //! Resets an engine that was interrupted while forming or joining a cluster.
 //!
-//! Such a server can restart with a local database that refers to a cluster which has no record of it, and no API call
-//! undoes that. The journal shows that the engine was never used, so its database can be deleted. As a safeguard,
-//! nothing is touched if any storage pool contains files.
+//! Such a server can restart with a local database that names a cluster, although that cluster has no record of the
+//! server. No API call repairs this. The journal shows that the engine was never used, so its database can be deleted.
+//! As a safeguard, nothing is changed if any storage pool contains files.
 
 use super::{daemon, disk};
 use crate::sys::blocking::blocking;
@@ -60,8 +60,8 @@ pub async fn reset(socket: &Path, directory: &Path) -> Result<(), ResetError> {
     .await
 }
 
-/// Suspends the daemon and discards its database. Returns the suspended PIDs, which the caller must kill, and the
-/// result of discarding. Blocks on I/O.
+/// Suspends the daemon and discards its database. Returns the suspended PIDs, which the caller must kill, and whether
+/// the database could be discarded. Blocks on I/O.
 fn stop_and_discard(
     socket: &Path,
     directory: &Path,
@@ -72,8 +72,8 @@ fn stop_and_discard(
         }
     }
     check_socket_owner(socket)?;
-    // Use SIGSTOP: the daemon must not write while its files are removed, and a killed one would be restarted. Repeat
-    // if a new process appeared, because it may have opened the old database.
+    // The daemon must not write while its files are removed. Use SIGSTOP, because the supervisor would restart a killed
+    // daemon. Repeat if a new process has appeared, because it may have opened the old database.
     let mut stopped = BTreeSet::new();
     let discarded = loop {
         let daemons = daemon::running(directory);
@@ -109,7 +109,8 @@ fn check_socket_owner(socket: &Path) -> Result<(), ResetError> {
 
 /// Deletes the database and the cluster certificate. The daemon must be stopped.
 ///
-/// The database is renamed first, so a crash leaves either the old state, which is reset again, or a fresh one.
+/// The database is renamed before it is deleted. A crash therefore leaves either the complete old database, which is
+/// then reset again, or no database.
 pub fn discard(directory: &Path) -> Result<(), ResetError> {
     for name in ["cluster.crt", "cluster.key", "cluster.ca"] {
         let path = directory.join(name);

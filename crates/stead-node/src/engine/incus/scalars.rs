@@ -1,7 +1,7 @@
 //! Converts preseed scalars to strings exactly as each engine version's `admin init --preseed` does.
 //!
-//! The rules were measured on LXD 5.0.2, Incus 6.0.4 and Incus 7.0.2. These decode YAML into Go values. A string field
-//! receives the original text, while an untyped field is parsed as a number or boolean and formatted again.
+//! The rules were measured on LXD 5.0.2, Incus 6.0.4 and Incus 7.0.2. The engines decode YAML into Go values. A string
+//! field receives the original text, while an untyped field is parsed as a number or boolean and formatted again.
 
 use serde_json::{Map, Value};
 use stead_incus::Dialect;
@@ -77,7 +77,8 @@ fn convert_all(settings: &mut Map<String, Value>, decoding: Decoding) {
     settings.values_mut().for_each(|value| convert(value, decoding));
 }
 
-/// Converts one scalar. Other values are left for deserialization to reject, which reports their key.
+/// Converts one scalar. Other values are left unchanged, so that deserialization rejects them with an error that names
+/// their key.
 fn convert(value: &mut Value, decoding: Decoding) {
     if !value.is_null()
         && let Ok(written) = serde_json::from_value::<RawScalar>(value.clone())

@@ -1,7 +1,7 @@
 //! Stops a member's instances while the cluster still has quorum.
 //!
-//! The daemon also stops them at shutdown, but needs the cluster database to do so. When all members shut down
-//! together, the last ones have no quorum, so they time out and kill their instances.
+//! The daemon also stops its instances when it shuts down, but needs the cluster database to do so. When all members
+//! shut down together, the last members to stop have no quorum, so they time out and kill their instances.
 
 use super::{IncusError, engine};
 use futures_util::{StreamExt, stream};
@@ -28,8 +28,8 @@ pub async fn stop_instances(client: &Client, member: &str) -> Result<(), IncusEr
     Ok(())
 }
 
-/// Groups the instances to stop by priority. Skips ephemeral instances, which would be deleted, and instances with
-/// another `boot.host_shutdown_action`, which the daemon handles.
+/// Groups the instances to stop by priority. Skips ephemeral instances, because stopping would delete them. Also skips
+/// instances whose `boot.host_shutdown_action` is not to stop, because the daemon handles those.
 fn stop_order(all: Vec<Instance>, member: &str) -> BTreeMap<Reverse<i64>, Vec<Instance>> {
     let setting = |i: &Instance, key: &str| i.expanded_config.get(key).cloned().unwrap_or_default();
     let mut batches = BTreeMap::<_, Vec<_>>::new();

@@ -1,7 +1,7 @@
 //! A TCP load balancer that exposes the API server on a loopback port of every node.
 //!
-//! It forwards each connection to a reachable control plane. When one fails, kubelets only need to reconnect, and the
-//! cluster needs no virtual IP.
+//! It forwards each connection to a reachable control plane node. When that node fails, kubelets only need to
+//! reconnect, so the cluster needs no virtual IP.
 
 use std::{
     io,
@@ -28,7 +28,7 @@ pub async fn listen(port: u16) -> io::Result<TcpListener> {
 
 /// Forwards connections forever. `targets` lists the control planes in order of preference.
 pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAddr>>) {
-    // Try the last reachable target first, so that a dead one costs only one timeout.
+    // Start with the most recently reachable target, so that a dead target causes only one timeout.
     let (found, last) = watch::channel(None::<SocketAddr>);
     accept_loop(&listener, usize::MAX, |client, _| {
         let (order, found) = (order(&targets.borrow(), *last.borrow()), found.clone());
@@ -50,7 +50,7 @@ pub async fn serve(listener: TcpListener, targets: watch::Receiver<Vec<SocketAdd
     .await;
 }
 
-/// Orders the targets: this node's own control plane, then the last reachable one, then the rest.
+/// Orders the targets: this node's own control plane first, then the most recently reachable target, then the rest.
 fn order(targets: &[SocketAddr], last: Option<SocketAddr>) -> Vec<SocketAddr> {
     let local = |t: &&SocketAddr| t.ip().is_loopback();
     let rest = |t: &&SocketAddr| !t.ip().is_loopback() && Some(**t) != last;

@@ -109,8 +109,9 @@ impl Member {
         let context = self.context(true);
         let member = context.etcd_member();
         let peer = member.split_once('=').map_or(member.as_str(), |(_, peer)| peer);
-        // Clients must not mistake resource versions from the old database for newer ones. Bump the revision by the
-        // current time in milliseconds, which grows faster than etcd's writes, even across repeated restores.
+        // Bump the etcd revision, so that clients do not mistake resource versions from the old database for newer
+        // ones. The increment is the current time in milliseconds. That number grows faster than etcd's revision does,
+        // so it is large enough even after repeated restores.
         let revisions = now().unix_timestamp_nanos() / 1_000_000;
         let make = Program::new("etcdutl")
             .args(["snapshot", "restore"])
@@ -193,8 +194,8 @@ fn write_keys(dir: &Path, keys: &pki::ClusterKeys) -> Result<(), (PathBuf, io::E
     text.and_then(|text| files::replace(&path, &text)).map_err(|e| (path, e))
 }
 
-/// Installs the prepared database and keys. Can be repeated after an interruption. It works on the state directory
-/// rather than the bind mounts, because a rename cannot cross mounts.
+/// Installs the prepared database and keys. Can be repeated after an interruption. It uses paths in the state directory
+/// instead of their bind mounts, because a rename cannot cross mounts.
 fn install_prepared(directory: &Path) -> Result<(), (PathBuf, io::Error)> {
     let next = directory.join(NEXT);
     let path = next.join(KEYS);

@@ -29,8 +29,8 @@ use tokio::{
 
 /// Attempts to add or remove the firewall rule that blocks API clients.
 const NFT_ATTEMPTS: u32 = 5;
-/// How long a member's Node may be missing before it registers again. A node that is being removed stops sooner than
-/// this.
+/// How long a member's Node object may be missing before the kubelet is made to register again. A node that is being
+/// removed from the cluster stops within this time, so it does not register again.
 const REREGISTER_DELAY: Duration = Duration::from_secs(20);
 
 impl Member {
@@ -155,7 +155,7 @@ impl Member {
         };
         self.save_membership(membership.clone()).await?;
         let mut random = [0; 32];
-        // A request this small is never short; see getrandom(2).
+        // For a request this small, getrandom(2) never returns fewer bytes than requested.
         let filled = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());
         filled.map_err(|e| KubernetesError::File { path: "/dev/urandom".into(), source: e.into() })?;
         let keys = pki::ClusterKeys::create(random, now())?;
@@ -181,7 +181,7 @@ impl Member {
             let keys = blocking(credentials::keys).await?;
             self.control_planes.send_replace(api_targets(true, &membership.control_planes));
             let members = self.context(membership.single_control_plane).etcd_member();
-            // Without its data, etcd would form a new cluster.
+            // Do not start etcd without its data, because it would form a new cluster.
             let started = match !membership.replacing && etcd_repair::has_database() {
                 true => {
                     self.start_control_plane(&keys, &members, None, membership.single_control_plane).await
@@ -267,7 +267,8 @@ impl Member {
                 return Err(KubernetesError::Timeout { what, timeout: API_TIMEOUT, reason: Some(reason) });
             }
         }
-        // Unblock even a single control plane, since the rule may remain from when there were more.
+        // Unblock clients even if this is the only control plane. The rule may remain from when the cluster had
+        // several.
         self.block_api_clients(false).await;
         self.control_planes.send_modify(|all| *all = api_targets(true, all));
         self.start_controllers(&context);
@@ -280,8 +281,9 @@ impl Member {
         Ok(())
     }
 
-    /// Blocks or unblocks remote connections to this node's API server. A server that has just started denies all
-    /// requests, which clients treat as final, whereas a refused connection makes them try another control plane.
+    /// Blocks or unblocks remote connections to this node's API server. An API server that has just started denies all
+    /// requests, and clients do not retry a denied request. A refused connection makes them try another control plane
+    /// instead.
     async fn block_api_clients(&self, refuse: bool) {
         // Retry, so that a briefly overloaded host does not leave clients locked out.
         for _ in 0..NFT_ATTEMPTS {
@@ -433,8 +435,8 @@ impl Member {
         self.stop_static_pods().await;
     }
 
-    /// Deletes the certificates, configuration and database of an unused membership. Pod directories are kept, because
-    /// they may contain mounts.
+    /// Deletes the certificates, configuration and database of a cluster membership that is no longer needed. Pod
+    /// directories are kept, because they may contain mounts.
     pub(super) async fn discard_state(&self) -> Result<(), KubernetesError> {
         let emptied = blocking(|| {
             for dir in [paths::ETC, paths::ETCD, paths::KUBELET_PKI] {

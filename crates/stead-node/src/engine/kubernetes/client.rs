@@ -72,7 +72,7 @@ impl ApiError {
 pub enum Patch {
     /// JSON merge patch: keys are replaced, and `null` removes a key.
     Merge,
-    /// Server-side apply as field manager `stead`, forcing conflicts.
+    /// Server-side apply as the field manager `stead`. Conflicts with other field managers are overridden.
     Apply,
 }
 

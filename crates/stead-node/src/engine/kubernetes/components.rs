@@ -181,8 +181,8 @@ conf_dir = "/etc/cni/net.d"
         vec![(format!("{dir}/hosts.toml"), text), (format!("{dir}/ca.crt"), authority.to_owned())]
     }
 
-    /// Returns the built-in registry's service and files, if this node hosts it. It serves with the node's certificate
-    /// and accepts the cluster's nodes and operators.
+    /// Returns the built-in registry's service and files, if this node hosts the registry. The registry uses the node's
+    /// certificate for TLS, and accepts the cluster's nodes and operators as clients.
     pub fn registry(&self, identity: &AgentSpec) -> Option<(Service, Vec<ConfigFile>)> {
         let Registry { address, .. } =
             self.spec.registry.as_ref().filter(|r| self.spec.addresses.contains(&r.address.ip()))?;
@@ -346,8 +346,8 @@ conf_dir = "/etc/cni/net.d"
             ("root-ca-file", format!("{pki}/ca.crt")),
             ("service-account-private-key-file", format!("{pki}/sa.key")),
             ("use-service-account-credentials", "true".into()),
-            // Each controller requests its service account and a token at startup, which takes five seconds at the
-            // default of 20 QPS.
+            // Raise the request rate limit. At startup, each controller requests its service account and a token, which
+            // takes five seconds in total at the default of 20 QPS.
             ("kube-api-qps", "200".into()),
             ("kube-api-burst", "400".into()),
         ]));
@@ -424,8 +424,8 @@ conf_dir = "/etc/cni/net.d"
             "enableProfilingHandler": false,
             "enforceNodeAllocatable": ["pods"],
             "failSwapOn": false,
-            // Otherwise a preloaded image becomes unusable under its name once the same content has been pulled from a
-            // registry.
+            // With verification enabled, a preloaded image can no longer be used under its name once the same content
+            // has been pulled from a registry.
             "imagePullCredentialsVerificationPolicy": "NeverVerify",
             "makeIPTablesUtilChains": self.spec.proxy == ProxyMode::Iptables,
             "resolvConf": "/etc/resolv.conf",

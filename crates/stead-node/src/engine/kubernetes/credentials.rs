@@ -232,7 +232,7 @@ pub fn admin() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("ca", "admin")
 }
 
-/// Reads the identity with which a node watches Nodes and Services, which is kube-proxy's.
+/// Reads kube-proxy's identity, which the node also uses to watch Nodes and Services.
 pub fn viewer() -> Result<Identity, (PathBuf, io::Error)> {
     read_identity("ca", "kube-proxy")
 }

@@ -1,6 +1,7 @@
 //! Decides which certificate signing requests (CSRs) to approve, and builds the CSR for kube-proxy.
 //!
-//! The controller manager signs approved requests, and approves the kubelets' client certificates itself.
+//! The controller manager signs approved requests. It also approves the requests for the kubelets' client certificates,
+//! so they are not handled here.
 
 use super::{credentials::PROXY_USER, pki, pki::PkiError};
 use base64::{Engine as _, engine::general_purpose::STANDARD};

@@ -56,7 +56,8 @@ pub async fn set_schedulable(api: &ApiClient, node: &NodeName, allowed: bool) ->
     }
 }
 
-/// Lists what would be lost with a node: claims whose volume exists only there, and pods without a controller.
+/// Lists what would be lost if a node were removed: PersistentVolumeClaims whose volume exists only on that node, and
+/// pods without a controller.
 pub async fn node_local_data(api: &ApiClient, node: &NodeName) -> Result<Vec<String>, ApiError> {
     let volumes = api.get("/api/v1/persistentvolumes").await?;
     let pods = api.get(&format!("/api/v1/pods?fieldSelector=spec.nodeName={node}")).await?;

@@ -1,8 +1,9 @@
 //! Repairs a control plane whose etcd does not start, by resyncing it from the other members.
 //!
-//! If etcd keeps crashing and the others have quorum, the node records `replacing`, moves its data to `replaced/`,
-//! leaves etcd, rejoins as a learner and is promoted. An interrupted repair restarts at the next boot. A single control
-//! plane keeps its data and reports the error.
+//! If etcd keeps crashing and the other members have quorum, the node records `replacing` in its membership and moves
+//! its data to `replaced/`. It then leaves the etcd cluster, rejoins as a learner and is promoted. An interrupted
+//! repair starts again at the next boot. If the cluster has only one control plane, the node keeps its data and reports
+//! the error.
 
 use super::{
     Member, STOP_TIMEOUT, backup, components, credentials,
@@ -16,12 +17,13 @@ use crate::sys::blocking::blocking;
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Instant};
 use stead_model::agent::{EngineState, EventKind, ServiceState};
 
-/// Number of restarts without becoming ready that counts as a crash loop. A single exit may just have been a kill.
+/// etcd is in a crash loop if it restarts this many times without becoming ready. A single exit is not enough, because
+/// the process may simply have been killed.
 pub const MAX_RESTARTS: u32 = 4;
 /// etcd listens before it has read its entire database, so it only counts as ready after this long.
 const STEADY_MS: u64 = 5000;
-/// etcd grows its WAL in 64 MB segments (`SegmentSizeBytes`), and crashes with less free space even if its data is
-/// intact.
+/// The free disk space that etcd needs. It grows its WAL in 64 MB segments (`SegmentSizeBytes`), and crashes if a
+/// segment does not fit, even if its data is intact.
 const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// etcd's restart count when it was last seen ready.

@@ -1,8 +1,8 @@
 //! Imports the container images bundled in the node image into containerd.
 //!
-//! A normal import reads, hashes and copies every layer, which took a third of a new cluster's CPU time. Layers are
-//! therefore written straight into containerd's content store and only registered with it. They need no verification,
-//! because they come from the same image as the node's binaries.
+//! A normal import reads, hashes and copies every layer, which would take a third of a new cluster's CPU time. Layers
+//! are therefore written straight into containerd's content store, and containerd is only asked to register them. They
+//! need no verification, because they come from the same image as the node's binaries.
 
 use super::{FAST_POLL_INTERVAL, IMPORT_TIMEOUT, Member, error::KubernetesError, paths};
 use crate::{
@@ -25,7 +25,7 @@ use tokio::time::sleep;
 const CONTENT: &str = "/var/lib/containerd/io.containerd.content.v1.content/blobs/sha256";
 /// The blob directory in an OCI image layout.
 const BLOBS: &str = "blobs/sha256";
-/// Blobs of at least this many bytes are treated as layers, which containerd does not need in order to import an image.
+/// Blobs of at least this many bytes are treated as layers. containerd can import an image without its layers.
 const LAYER_BYTES: u64 = 1 << 20;
 
 /// Import attempts per image. An overloaded containerd can time out.
@@ -49,8 +49,8 @@ impl Member {
         while !Path::new(paths::RUNTIME).exists() {
             sleep(FAST_POLL_INTERVAL / 5).await;
         }
-        // Remove partial files left by a power loss. containerd's garbage collection stops at a name that is not a
-        // hash.
+        // Remove partial files left by a power loss. containerd's garbage collection stops when it finds a file whose
+        // name is not a hash.
         for left in files_in(CONTENT).filter(|path| path.extension().is_some()) {
             let _ = fs::remove_file(left);
         }
@@ -60,8 +60,8 @@ impl Member {
             for _ in 0..ATTEMPTS {
                 let Err(e) = self.import_one(archive.clone()).await else { break };
                 self.handle.warn(format!("kubernetes: {}", chain(&e)));
-                // Retry containerd failures, which could leave an image without its layers. A damaged archive or a full
-                // disk will not recover.
+                // Retry only if containerd failed, because that could leave an image without its layers. Retrying does
+                // not help with a damaged archive or a full disk.
                 if !matches!(e, KubernetesError::Program { .. }) {
                     break;
                 }

@@ -155,7 +155,7 @@ impl Context<'_> {
             "apiServer": part(&self.api_server(), Component::Apiserver),
             "controllerManager": part(&self.controller_manager(), Component::ControllerManager),
             "scheduler": part(&self.scheduler(), Component::Scheduler),
-            // The node provides both, just as it does without kubeadm.
+            // The node provides cluster DNS and kube-proxy itself, just as it does without kubeadm.
             "dns": { "disabled": true }, "proxy": { "disabled": true },
         });
         all["apiServer"]["certSANs"] = ["127.0.0.1", "::1", "localhost"]
@@ -258,8 +258,9 @@ pub fn embed(files: &mut Vec<ConfigFile>, server: &str) {
     }
 }
 
-/// Returns the API address for `admin.conf`, normally the local load balancer. kubeadm publishes the first control
-/// plane's value to joining machines, so that one must be reachable from them.
+/// Returns the API server URL for `admin.conf`, which is normally that of the local load balancer. The first control
+/// plane uses its own address instead, because kubeadm publishes that URL to joining machines, which must be able to
+/// reach it.
 pub fn admin_server_url(context: &Context<'_>, single_control_plane: bool) -> String {
     match single_control_plane {
         false => format!("https://127.0.0.1:{LOCAL_API_PORT}"),
@@ -308,8 +309,8 @@ impl Member {
         Ok(())
     }
 
-    /// Runs kubeadm to completion. Set `sets_up` if kubeadm configures the kubelet and waits for it, so that the node
-    /// starts it in time.
+    /// Runs kubeadm to completion. Set `sets_up` for a kubeadm command that configures the kubelet and then waits for
+    /// it. The node then starts the kubelet while kubeadm is still running.
     pub(super) async fn kubeadm(&self, arguments: &[&str], sets_up: bool) -> Result<(), KubernetesError> {
         let program = Program::new("kubeadm").args(arguments);
         let failed = |source| KubernetesError::File { path: paths::KUBEADM_LOG.into(), source };
@@ -358,7 +359,7 @@ impl Member {
         true
     }
 
-    /// Removes all pods on this node, so that none outlives a discarded membership.
+    /// Removes all pods on this node, so that none keeps running after the node's cluster membership is discarded.
     pub(super) async fn remove_pods(&self) {
         self.crictl_each(&["pods", "--quiet"], &["rmp", "--force"]).await;
     }

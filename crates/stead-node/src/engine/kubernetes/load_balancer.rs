@@ -14,8 +14,8 @@ use std::{
 };
 use stead_model::{NodeName, names::MacAddress};
 
-/// Node annotation that reports whether the node can forward Service traffic. A Node becomes Ready before that, and
-/// nodes that Stead does not manage never get it.
+/// Node annotation that reports whether the node can forward Service traffic. The Ready condition is not sufficient,
+/// because a Node becomes Ready before it can forward. Nodes that Stead does not manage never get this annotation.
 pub const SERVES: &str = "stead/serves";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// The discard port (RFC 863).
@@ -26,7 +26,7 @@ const DISCARD: u16 = 9;
 pub struct LoadBalancerPlan {
     /// The addresses that this node holds.
     pub own: BTreeSet<IpAddr>,
-    /// Status patches that assign addresses, by API path. Empty except on the leading control plane.
+    /// Status patches that assign addresses to Services, each with its API path. Empty unless this node is the leader.
     pub assignments: Vec<(String, Value)>,
 }
 
@@ -50,7 +50,8 @@ pub fn plan(
     ranges: &Ranges,
 ) -> LoadBalancerPlan {
     let Ranges { pool, network, machines } = ranges;
-    // Otherwise any user who can create a Service could hijack the address of a node or the host.
+    // Exclude the addresses of nodes and other machines. Otherwise any user who can create a Service could hijack the
+    // address of a node or the host.
     let of_nodes = nodes.iter().flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
     let machines: BTreeSet<IpAddr> =
         of_nodes.filter_map(|a| parsed(&a["address"])).chain(machines.iter().copied()).collect();
@@ -112,7 +113,8 @@ pub fn plan(
     plan
 }
 
-/// Returns whether a Service preserves client addresses, in which case only nodes with one of its pods forward traffic.
+/// Returns whether a Service preserves client addresses. Traffic for such a Service is forwarded only by nodes that run
+/// one of its pods.
 pub fn is_local(service: &Value) -> bool {
     service["spec"]["externalTrafficPolicy"] == "Local"
 }
@@ -132,7 +134,8 @@ fn name(node: &Value) -> Option<&str> {
     node["metadata"]["name"].as_str()
 }
 
-/// Returns whether this node performs cluster-wide tasks, as the first ready control plane by name.
+/// Returns whether this node is the leader, which performs the cluster-wide tasks. The leader is the ready control
+/// plane node whose name sorts first.
 pub fn is_leader(nodes: &[Value], own: &NodeName) -> bool {
     let eligible =
         nodes.iter().filter(|n| is_ready(n) && n["metadata"]["labels"].get(CONTROL_PLANE).is_some());
@@ -163,7 +166,8 @@ fn is_in(ranges: &[IpNet], address: &IpAddr) -> bool {
     ranges.iter().any(|range| range.contains(address))
 }
 
-/// Picks an address's node by rendezvous hashing, so that a node failure only moves that node's addresses.
+/// Picks the node that holds an address. It uses rendezvous hashing, so that a node failure moves only that node's
+/// addresses.
 fn owner<'a>(ready: &[&'a str], address: &IpAddr) -> Option<&'a str> {
     ready.iter().copied().max_by_key(|node| (rank(node, address), *node))
 }
@@ -175,8 +179,8 @@ fn rank(node: &str, address: &IpAddr) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Updates the neighbours' ARP or NDP caches after an address has moved to this node. If this fails, they recover
-/// within half a minute. Blocks on I/O.
+/// Updates the neighbours' ARP or NDP caches after an address has moved to this node. If this fails, the caches correct
+/// themselves within half a minute. Blocks on I/O.
 ///
 /// For IPv4, `unused` is an unassigned address on the same network. Sending to it makes the kernel broadcast an ARP
 /// request from `address`.
@@ -333,7 +337,8 @@ mod tests {
             ]
         );
         assert!(plan_for(&services, &nodes, "node2").assignments.is_empty(), "a worker assigns no addresses");
-        // If two Services have the same address, the later one keeps it and the other gets a new one.
+        // If two Services have the same address, the Service that is listed later keeps it and the other gets a new
+        // address.
         services[2] = service("c", &["IPv4"], &["10.88.0.241"]);
         assert_eq!(plan_for(&services, &nodes, "node1").assignments.len(), 2);
     }

@@ -10,7 +10,8 @@ use stead_incus::{
 use stead_model::instance::STOPPED;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-/// Grace period before a stopping instance is killed. It is short because the node is low on memory meanwhile.
+/// Grace period before a stopping instance is killed. It is short because the node stays low on memory until the
+/// instance has stopped.
 const GRACE: Duration = Duration::from_secs(5);
 /// Timeout for starting an instance.
 const START_TIMEOUT: Duration = Duration::from_secs(30);

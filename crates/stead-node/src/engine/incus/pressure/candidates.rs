@@ -1,6 +1,6 @@
 //! Determines which instances may be stopped under memory pressure, in what order, and where each may be moved.
 //!
-//! These moves run unattended, so an instance is not moved if any placement rule is in doubt.
+//! These moves run unattended, so an instance is moved only if the move is certain to satisfy every placement rule.
 
 use super::plan::{Candidate, Id};
 use std::collections::BTreeSet;
@@ -43,8 +43,8 @@ fn protection(i: &Instance) -> Option<&'static str> {
     i.ephemeral.then_some("is ephemeral, so stopping would delete it")
 }
 
-/// Returns the stop priority, from the engine's own settings for OOM kills (newer Incus versions) and for host
-/// shutdown.
+/// Returns an instance's stop priority. It is derived from two engine settings: the OOM kill priority (in newer Incus
+/// versions) and the host shutdown priority.
 fn priority(i: &Instance) -> (i64, i64) {
     let number = |key| i.setting(key).and_then(|v| v.parse().ok()).unwrap_or(0);
     (number("limits.memory.oom_priority"), number("boot.stop.priority"))

@@ -93,8 +93,8 @@ fn open(path: &Path, flags: OFlags) -> Option<std::os::fd::OwnedFd> {
     rustix::fs::open(path, flags | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 
-/// Returns the memory within a v2 cgroup's limit, if it has one. Only inactive page cache and reclaimable slab count as
-/// available.
+/// Returns the total and available memory under a v2 cgroup's limit, or `None` if it has no limit. Of the memory in
+/// use, only inactive page cache and reclaimable slab count as available.
 fn cgroup_v2_memory(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();
@@ -106,7 +106,7 @@ fn cgroup_v2_memory(cgroup: &Path) -> Option<Memory> {
     Some(Memory { total: Bytes(limit), available: Bytes(limit.saturating_sub(used)) })
 }
 
-/// Returns the memory within a v1 cgroup's limit, which is a huge number if unlimited.
+/// Returns the total and available memory under a v1 cgroup's limit. A cgroup without a limit reports a very large one.
 fn cgroup_v1_memory(cgroup: &Path) -> Option<Memory> {
     let read = |file: &str| fs::read_to_string(cgroup.join(file)).ok();
     let number = |file: &str| read(file)?.trim().parse::<u64>().ok();

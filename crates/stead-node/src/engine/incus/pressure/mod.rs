@@ -31,7 +31,7 @@ use stead_model::{Bytes, agent::EventKind, pressure::Pressure};
 use time::OffsetDateTime;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Poll interval between pressure notifications. Reading the memory takes microseconds.
+/// The interval for polling memory usage when no pressure notification arrives. A poll takes microseconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a step, so that the freed memory shows up in the kernel's counters.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
@@ -54,7 +54,8 @@ impl Incus {
             Ok(memory) if rules.fits(memory.total) => {}
             Ok(memory) => {
                 return self.handle.warn_unmet(format!(
-                    "memory pressure: eviction is disabled because {} cannot be kept free out of a total of {}",
+                    "memory pressure: eviction is disabled because the free memory threshold ({}) is more \
+                     than half of the node's memory ({})",
                     mib(rules.free),
                     mib(memory.total)
                 ));

@@ -77,7 +77,8 @@ pub struct Escalation {
 }
 
 impl Escalation {
-    /// Records a step, whether or not it succeeds. It is not repeated unless the instance is restarted.
+    /// Records that a step was attempted, whether or not it succeeds. The step is not repeated unless its instance is
+    /// restarted.
     pub fn record(&mut self, step: &Step, instances: &[Candidate]) {
         let of = |id: &Id| instances.iter().find(|i| i.id == *id);
         match step {

@@ -1,4 +1,4 @@
-//! Applies the built-in manifests and the user's manifests from the first control plane.
+//! Applies the built-in manifests and the user's manifests. This runs on the first control plane node.
 
 use crate::{
     chain,

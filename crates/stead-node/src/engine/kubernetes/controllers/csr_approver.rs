@@ -1,4 +1,4 @@
-//! Approves or denies the nodes' certificate signing requests, as `csr` decides.
+//! Approves or denies the nodes' certificate signing requests. The `csr` module makes the decisions.
 
 use crate::{
     chain,

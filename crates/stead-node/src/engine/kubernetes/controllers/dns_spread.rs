@@ -14,8 +14,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 const TOLERATED: &str = "node-role.kubernetes.io/control-plane";
 
 impl Member {
-    /// Evicts one replica if all are on one node and another node could run it. Only the leading control plane does
-    /// this.
+    /// Evicts one DNS replica if all replicas are on the same node and another node could run one. Only the control
+    /// plane node that is the leader does this.
     pub async fn spread_dns(&self, mut nodes: watch::Receiver<Vec<Value>>) {
         while nodes.changed().await.is_ok() {
             sleep(SETTLE_TIME).await;

@@ -20,8 +20,8 @@ const RENEWAL_POLL: Duration = Duration::from_secs(3600);
 const RENEWAL_RETRY: Duration = Duration::from_secs(30);
 
 impl Member {
-    /// Renews this node's certificates after half of their lifetime. The components reload them, and the kubelet
-    /// rotates its own.
+    /// Renews this node's certificates after half of their lifetime. The components reload the renewed certificates.
+    /// The kubelet's certificates are excluded, because the kubelet rotates them itself.
     pub async fn renew_certificates(&self) {
         loop {
             let due = blocking(|| match credentials::viewer() {

@@ -1,4 +1,5 @@
-//! Assigns addresses to LoadBalancer Services and holds this node's share of them, as `load_balancer` plans.
+//! Assigns addresses to LoadBalancer Services, and configures the addresses that belong to this node on its interface.
+//! The `load_balancer` module computes the plan.
 
 use super::kubelet_client;
 use crate::{
@@ -35,7 +36,8 @@ const MAX_HEALTH: usize = 64 << 10;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Member {
-    /// Holds this node's share of the load balancer addresses. On the leader, also assigns them to Services.
+    /// Keeps this node's share of the load balancer addresses configured on its interface. On the leader, also assigns
+    /// addresses to Services.
     pub async fn run_load_balancer(&self, api: ApiClient, mut nodes: watch::Receiver<Vec<Value>>) {
         let (services, mut seen) = watch::channel(Vec::new());
         let follow =
@@ -91,7 +93,7 @@ impl Member {
         let gateways = spec.interfaces.iter().flat_map(|i| i.routes.iter().filter_map(|r| r.via));
         let machines = spec.hosts.values().flatten().chain(&spec.nameservers).copied().chain(gateways);
         let network: Vec<IpNet> = self.node_addresses().map(|a| a.trunc()).collect();
-        // The host has the first address.
+        // The host uses the first address of each network.
         let hosts = network.iter().filter_map(|n| match n {
             IpNet::V4(v4) => v4.hosts().next().map(IpAddr::from),
             IpNet::V6(v6) => Some(Ipv6Addr::from(u128::from(v6.network()) + 1).into()),
@@ -100,8 +102,8 @@ impl Member {
         load_balancer::Ranges { pool: self.spec.load_balancer_cidrs.clone(), network, machines }
     }
 
-    /// Marks this node as able to hold load balancer addresses once kube-proxy has written its rules. The Node becomes
-    /// Ready before that.
+    /// Annotates this node as able to take load balancer addresses, once kube-proxy has written its rules. The Node's
+    /// Ready condition is not sufficient, because it is set before the rules exist.
     pub async fn advertise_when_ready(&self) {
         self.can_forward.send_replace(false);
         let api = self.node_client();
@@ -128,7 +130,7 @@ impl Member {
     /// Hands this node's load balancer addresses over to other nodes before it stops.
     pub async fn hand_over(&self) {
         let api = self.node_client();
-        // If this fails, the others take over once the Node is no longer Ready.
+        // If this fails, the other nodes take over the addresses once this Node is no longer Ready.
         let _ = timeout(HANDOVER_TIMEOUT, self.set_serves_annotation(&api, false)).await;
     }
 
@@ -160,7 +162,8 @@ impl Member {
         }
         for address in desired.difference(own) {
             netlink.add_service_address(link.index, *address).await?;
-            // The last address of a network is rarely assigned to a host.
+            // The announcement needs an unassigned address. Use the network's last host address, which is rarely
+            // assigned.
             let unused = self.node_addresses().find_map(|n| match n {
                 IpNet::V4(v4) if n.contains(address) => {
                     Some(IpAddr::from((u32::from(v4.broadcast()) - 1).to_be_bytes()))
@@ -177,8 +180,8 @@ impl Member {
     }
 }
 
-/// Returns kube-proxy's health by address family. It has an `IPv4` or `IPv6` entry once it has written that family's
-/// rules.
+/// Returns kube-proxy's health report by address family. The report has an `IPv4` or `IPv6` entry once kube-proxy has
+/// written the rules for that family.
 async fn proxy_health() -> Value {
     let fetch = async {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, components::PROXY_HEALTH_PORT));
